@@ -1,23 +1,31 @@
 """The commands that write a backup of a cluster, and bootstrap a new cluster from it."""
 
+import sys
 import time
+from contextlib import ExitStack, redirect_stdout
 from pathlib import Path
 from random import SystemRandom
-from typing import Literal
+from tempfile import TemporaryDirectory
+from typing import BinaryIO, Literal
 
 import msgspec
 
 from aegis_replication._client.admin.backup import BACKUP_SECONDS
+from aegis_replication._client.admin.file_work import in_thread
+from aegis_replication._client.client import Client
 from aegis_replication._server.offline.restoring import restore as restore_backup
-from aegis_replication.cli.new_file import refuse_stdout_path, warn_of_misleading_name
-from aegis_replication.cli.options import FORMAT, Flag, Format, make_command
+from aegis_replication.cli.backup_directory import locked_draft, rotate
+from aegis_replication.cli.new_file import warn_of_misleading_name
+from aegis_replication.cli.options import FORMAT, Flag, Format, PathOrDash, make_command
 from aegis_replication.cli.output import print_done, say
 from aegis_replication.cli.progress import progress, progress_callback
+from aegis_replication.cli.streams import CHUNK_BYTES, piped_backup, write_all
 from aegis_replication.cli.target import CLIENT_OPTIONS, ClientOptions
 from aegis_replication.config.sharding import ShardCount
-from aegis_replication.errors import InvalidArgument
+from aegis_replication.errors import InvalidArgument, StorageError
+from aegis_replication.storage.backup_file import BackupHead, BackupWriter
 
-backup_app = make_command("backup", "aegis backup orders.backup", "aegis backup orders.backup --force -o json")
+backup_app = make_command("backup", "aegis backup orders.backup", "aegis backup DIR --keep 7", "aegis backup - | gzip")
 save_app = make_command("save", "aegis snapshot save orders.backup")
 restore_app = make_command(
     "restore",
@@ -33,7 +41,13 @@ restore_app = make_command(
 @save_app.default
 @backup_app.default
 def backup(
-    file: Path, /, *, force: Flag = False, within: float = BACKUP_SECONDS, options: ClientOptions = CLIENT_OPTIONS
+    file: PathOrDash,
+    /,
+    *,
+    keep: int | None = None,
+    force: Flag = False,
+    within: float = BACKUP_SECONDS,
+    options: ClientOptions = CLIENT_OPTIONS,
 ) -> None:
     """Write a consistent, checksummed backup of a running cluster to FILE, with all writes acknowledged so far.
 
@@ -44,33 +58,66 @@ def backup(
     Parameters
     ----------
     file
-        The output file.
+        The output file, a directory with --keep, or - for standard output, which needs space for the backup in TMPDIR.
+    keep
+        Add a backup to the directory FILE, then delete all but this many of the cluster's newest backups in it.
     force
         Overwrite an existing file.
     within
-        The timeout for the whole backup, in seconds.
+        The timeout for copying the backup from the cluster, in seconds.
     """
-    refuse_stdout_path(file)
-    with progress() as shown:
-        told = progress_callback(shown, "backing up, bytes")
-        head = options.call(lambda db: db.backup(file, overwrite=force, on_progress=told, timeout=within))
-        shown.update(size_bytes := file.stat().st_size)
+    is_piped = str(file) == "-"
+    if keep is not None and (keep < 1 or is_piped or not file.is_dir()):
+        raise InvalidArgument(f"{file} --keep {keep}: give an existing directory, and keep at least 1 backup")
+    if is_piped and sys.stdout.isatty():
+        raise InvalidArgument("standard output is a terminal: pipe the backup to a program, or name a file")
+
+    async def back_up(db: Client) -> tuple[BackupHead, int, Path]:
+        """Write and deliver the backup, and only then report it to the nodes. Return its head, size and path."""
+        writer = BackupWriter(str(draft), overwrite=force or bool(keep))
+        head = await db._write_backup(writer, progress_callback(shown, "backing up, bytes"), within)
+        shown.update(size_bytes := draft.stat().st_size)
         shown.end()
+        if is_piped:
+            await _send(draft, sink)
+        path = await in_thread(rotate, draft, head, keep) if keep else file
+        await db._report_backup()
+        return head, size_bytes, path
+
+    sink = sys.stdout.buffer  # before a progress bar wraps the stream
+    with ExitStack() as stack:
+        draft = stack.enter_context(locked_draft(file)) if keep else file
+        if is_piped:  # a backup isn't written in order, and may start over
+            draft = Path(stack.enter_context(TemporaryDirectory(prefix="aegis-backup-")), "backup")
+        shown = stack.enter_context(progress())
+        head, size_bytes, file = options.call(back_up)
     warn_of_misleading_name(file, "aegis restore")
     held = f" up to entry {head.index} of term {head.term}, by {head.node}"
     if head.shards:
         held = f", the catalog and all shards ({head.shards}) at one point in time"
     record = {"path": str(file), "size_bytes": size_bytes, **msgspec.structs.asdict(head)}
-    print_done(f"{file} was written", record, options.output, message=f"{file}: cluster {head.cluster}{held}")
+    with redirect_stdout(sys.stderr if is_piped else sys.stdout):
+        print_done(f"{file} was written", record, options.output, message=f"{file}: cluster {head.cluster}{held}")
     if missing := ", ".join(head.objects_missing):
         say(f"aegis: {missing} didn't respond: the backup lacks any CRDT updates that no other node has received")
     elif options.output == "table":
         say("  The backup contains every write that was acknowledged before it started.")
 
 
+async def _send(draft: Path, sink: BinaryIO) -> None:
+    """Write the file `draft` to `sink`. It is unlinked first, so that a kill leaves no copy of the data behind."""
+    with draft.open("rb") as source:
+        await in_thread(draft.unlink)
+        try:
+            while chunk := source.read(CHUNK_BYTES):
+                await write_all(sink, chunk)
+        except OSError as error:
+            raise StorageError(f"standard output: {error.strerror}: the backup is incomplete, so discard it") from None
+
+
 @restore_app.default
 def restore(
-    file: Path,
+    file: PathOrDash,
     /,
     *,
     data: Path,
@@ -89,7 +136,7 @@ def restore(
     Parameters
     ----------
     file
-        A backup file written by `aegis backup`.
+        A backup file written by `aegis backup`, or - for standard input, which is first copied to TMPDIR.
     data
         The data directory of the first node. It must be empty or not exist.
     name
@@ -106,7 +153,7 @@ def restore(
     same_cluster
         Allow --cluster to be the name of the backed-up cluster. All nodes of that cluster must be permanently gone.
     """
-    if file.is_dir():
+    if not (stream := piped_backup(file)) and file.is_dir():
         raise InvalidArgument(f"{file} is a directory: give a backup file written by `aegis backup`")
     initial_voters = [each.strip() for each in nodes.split(",") if each.strip()]
     with progress() as shown:
@@ -121,6 +168,7 @@ def restore(
             shards=shards,
             strategy=strategy,
             same_cluster=same_cluster,
+            stream=stream,
             on_progress=progress_callback(shown, "restoring, pieces"),
         )
         shown.end()

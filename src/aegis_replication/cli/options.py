@@ -15,6 +15,7 @@ COMMON_OPTIONS_GROUP = Group("Common options", sort_key=90)
 _UNIT_BYTES = {"": 1, "b": 1, "kb": 10**3, "mb": 10**6, "gb": 10**9, "kib": 2**10, "mib": 2**20, "gib": 2**30}
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 
+PathOrDash = Annotated[Path, Parameter(allow_leading_hyphen=True)]
 Flag = Annotated[bool, Parameter(negative=())]
 Yes = Annotated[Flag, Parameter(help="Skip the confirmation prompt.")]
 KeyPrefix = Annotated[str, Parameter(help="Include only keys with this prefix. Default: all keys.")]

@@ -13,15 +13,16 @@ from aegis_replication._core.consensus.configuration import decode_configuration
 from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication._core.transactions.commands import IGNORING_LOCKS
 from aegis_replication._server.offline.backup_contents import count_backup_objects
-from aegis_replication.cli.options import FORMAT, Format, StoppedDirectory, make_command, subcommand
+from aegis_replication.cli.options import FORMAT, Format, PathOrDash, StoppedDirectory, make_command, subcommand
 from aegis_replication.cli.output import Row, print_record, print_rows, say, shell_quote
+from aegis_replication.cli.streams import piped_backup
 from aegis_replication.cli.typed_keys import key_value_row
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.log import SnapshotMeta
 from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX, Count, Range, encode_query
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine, machine_of
-from aegis_replication.storage.backup_file import BackupReader, is_backup, refuse_stream
+from aegis_replication.storage.backup_file import BackupReader, is_backup, refuse_other_format, refuse_stream
 from aegis_replication.storage.files import RealFiles
 from aegis_replication.storage.inspection import Inspection, SnapshotView
 from aegis_replication.storage.snapshot_format import MAGIC
@@ -73,18 +74,18 @@ def dump(path: Path, /, *, format: Format = FORMAT) -> None:
         print_rows(_scan_rows(machine, format.output), format.output, columns=("key", "version", "value"))
 
 
-@subcommand(app, "aegis snapshot inspect orders.backup", "aegis snapshot inspect ./n1 -o json")
-def inspect(path: Path, /, *, format: Format = FORMAT) -> None:
+@subcommand(app, "aegis snapshot inspect orders.backup", "gzip -dc orders.gz | aegis snapshot inspect -")
+def inspect(path: PathOrDash, /, *, format: Format = FORMAT) -> None:
     """Verify a backup or snapshot and print a summary. If it is damaged, the exit code is 1.
 
     Parameters
     ----------
     path
-        A backup file, a snapshot file, or the data directory of a stopped node, in which case the newest snapshot is
-        used.
+        A backup file, - for a backup on standard input, a snapshot file, or the data directory of a stopped node, in
+        which case the newest snapshot is used.
     """
-    if not path.is_dir() and is_backup(path):
-        with BackupReader(str(path)) as backup:
+    if (stream := piped_backup(path)) or (not path.is_dir() and is_backup(path)):
+        with BackupReader(str(path), stream=stream) as backup:
             head = msgspec.structs.asdict(backup.head)
             facts = _summary_fields(path, backup.head.group, backup.meta, backup.pieces(), backup.piece_count)
             facts["objects"] = count_backup_objects(backup)
@@ -110,7 +111,8 @@ def _open_snapshot(path: Path) -> Iterator[tuple[SnapshotView, Iterator[bytes], 
         return
     refuse_stream(path)
     with path.open("rb") as file:
-        if file.read(len(MAGIC)) != MAGIC:
+        if (first := file.read(len(MAGIC))) != MAGIC:
+            refuse_other_format(str(path), first)
             raise InvalidArgument(
                 f"{path} is not a backup or snapshot, or its first bytes are damaged: give another file"
             )

@@ -22,6 +22,7 @@ Item = TypeVar("Item")
 
 BATCH_ITEMS_MAX: Final = 1000
 BATCHES_MAX: Final = 2
+CHUNK_BYTES: Final = 1024 * 1024
 
 
 def open_input(file: Path) -> AbstractContextManager[BinaryIO]:
@@ -31,6 +32,15 @@ def open_input(file: Path) -> AbstractContextManager[BinaryIO]:
     if sys.stdin is None:
         raise InvalidArgument("standard input is closed: pipe the data in, or name a file")
     return nullcontext(sys.stdin.buffer)
+
+
+def piped_backup(file: Path) -> Iterator[bytes] | None:
+    """Return the chunks of standard input if `file` is "-", else None. Raises InvalidArgument for a terminal."""
+    if str(file) != "-":
+        return None
+    if sys.stdin is None or sys.stdin.isatty():
+        raise InvalidArgument("standard input is a terminal or closed: pipe the backup in, or name a file")
+    return iter(lambda: read_some(sys.stdin.buffer, CHUNK_BYTES), b"")
 
 
 def read_some(source: BinaryIO, size: int) -> bytes:

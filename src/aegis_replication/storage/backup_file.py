@@ -5,8 +5,9 @@ Format 3 is like format 2, with or without shards, and ends with a snapshot of t
 """
 
 import os
+import tempfile
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from struct import Struct as Layout
 from typing import Final
@@ -29,6 +30,12 @@ _HEAD_LAYOUT = Layout("<8sHHI")  # magic, format version, 0, bytes of the descri
 _LENGTH_LAYOUT = Layout("<Q")  # bytes of the snapshot that follows
 _SIZE_DIGITS: Final = 20
 _DESCRIPTION_BYTES_MAX: Final = 64 * 1024
+_OTHER_FORMATS: Final = {
+    b'{"key': "this is an export: use `aegis import`",
+    b"\x1f\x8b": "this is compressed with gzip: pipe it through `gzip -dc`, and give - as the file",
+    b"\x28\xb5\x2f\xfd": "this is compressed with zstd: pipe it through `zstd -dc`, and give - as the file",
+    b"\xfd7zXZ": "this is compressed with xz: pipe it through `xz -dc`, and give - as the file",
+}
 
 
 class BackupHead(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
@@ -147,16 +154,19 @@ class BackupPart(msgspec.Struct, frozen=True):
 class BackupReader:
     """An open backup, for a `with` block. Its description is verified at once, the rest while `pieces` reads it."""
 
-    def __init__(self, path: str, *, files: Files | None = None) -> None:
-        """Raises StorageError if there is no such file, CorruptRecord for damage, or IncompatibleVersion."""
+    def __init__(self, path: str, *, files: Files | None = None, stream: Iterable[bytes] | None = None) -> None:
+        """Open the file at `path`, or a temporary copy of `stream`, for which `path` is only the name in messages.
+
+        Raises StorageError if there is no such file, CorruptRecord for damage, or IncompatibleVersion.
+        """
         self.path = path
         files = files or RealFiles()
-        if isinstance(files, RealFiles):  # links are followed here, since people keep one to their latest backup
+        if stream is None and isinstance(files, RealFiles):  # follow links: people keep one to their latest backup
             refuse_stream(path)
             path = os.path.realpath(path)
         with ExitStack() as on_error:
             try:
-                handle = files.open(path, "read")
+                handle = files.open(path, "read") if stream is None else _spool(path, stream)
                 on_error.callback(files.close, handle)
                 fixed = files.pread(handle, _HEAD_LAYOUT.size, 0)  # fails for a directory, which can be opened
             except OSError as error:
@@ -194,6 +204,7 @@ class BackupReader:
 
     def _read_head(self, fixed: bytes, rest: bytes) -> tuple[BackupHead, int]:
         """Return the description, and the offset at which the snapshot begins."""
+        refuse_other_format(self.path, fixed)
         if len(fixed) < _HEAD_LAYOUT.size or not fixed.startswith(_MAGIC):
             raise CorruptBackup(self.path, 0, f"a backup beginning with {_MAGIC!r}", f"{fixed[:8]!r}")
         _, version, _, size = _HEAD_LAYOUT.unpack(fixed)
@@ -272,6 +283,29 @@ class CorruptBackup(CorruptRecord):
             f"{path}: damaged at byte {offset}: expected {expected}, found {found}. Nothing was changed: take another "
             "copy of this backup, or an earlier one",
         )
+
+
+def _spool(name: str, stream: Iterable[bytes]) -> int:
+    """Copy `stream` to a temporary file without a name, and return its descriptor. Stops early if it is no backup."""
+    try:
+        with tempfile.TemporaryFile() as file:
+            for chunk in stream:
+                file.write(chunk)
+                file.flush()
+                if not _MAGIC.startswith(os.pread(file.fileno(), len(_MAGIC), 0)):
+                    break
+            return os.dup(file.fileno())
+    except OSError as error:
+        raise StorageError(f"{name} can't be copied to a temporary file: {error.strerror}: check TMPDIR") from None
+
+
+def refuse_other_format(path: str, first: bytes) -> None:
+    """Raise CorruptBackup, with the cause as its message, if a file that begins with `first` has another format."""
+    causes = [cause for magic, cause in _OTHER_FORMATS.items() if first.startswith(magic)]
+    if causes or not first:
+        error = CorruptBackup(path, 0, "a backup", f"{first!r}")
+        error.args = (f"{path}: {causes[0] if first else 'this is empty: check the command that wrote it'}",)
+        raise error
 
 
 def is_backup(path: str | os.PathLike[str]) -> bool:

@@ -39,7 +39,7 @@ def test_output_follows_a_symlink_and_is_owner_only(aegis, served, command):
     assert os.listdir("volume") == ["file"]
 
 
-@pytest.mark.parametrize("command", ["backup", "snapshot save", "crdt export", "verify --history", "simulate --record"])
+@pytest.mark.parametrize("command", ["crdt export", "verify --history", "simulate --record"])
 def test_dash_is_refused_where_the_output_must_be_a_file(aegis, served, command):
     ran = aegis(*(f"{command}=-" if "--" in command else f"{command} -- -").split())
 
@@ -58,7 +58,7 @@ def test_dash_means_stdout_for_commands_that_default_to_it(aegis, served, comman
     assert ran.out == aegis(*command.split()).out != ""
 
 
-@pytest.mark.parametrize("command", [*WRITERS, "config init"])
+@pytest.mark.parametrize("command", ["export", "crdt export", "config init"])
 def test_bare_dash_never_names_a_file(aegis, served, command):
     """Whether the parser takes a bare dash for an option depends on the version of cyclopts."""
     served.put("k", "v")

@@ -4,11 +4,11 @@ import asyncio
 import os
 import time
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Final, TypeAlias
 
 from aegis_replication import __version__
-from aegis_replication._base.ids import DATA_GROUP
+from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP
 from aegis_replication._base.typed_decoders import decoder_of
 from aegis_replication._client.admin.file_work import in_thread
 from aegis_replication._client.admin.object_backup import ObjectBackup, fetch_objects
@@ -64,9 +64,24 @@ class BackupClient(ClientBase):
         Raises StorageError if the file exists or can't be written. Raises Unavailable or DeadlineExceeded if no leader
         replies at the start within the client's default timeout, or if `timeout` expires.
         """
+        deadline = asyncio.get_running_loop().time() + seconds_of(timeout)
+        head = await self._write_backup(BackupWriter(os.fspath(path), overwrite=overwrite), on_progress, timeout)
+        with suppress(DeadlineExceeded):
+            async with _until(deadline):
+                await self._report_backup()
+        return head
+
+    async def _report_backup(self) -> None:
+        """Tell the nodes that a backup has succeeded, for their metrics. Absent nodes and older ones are ignored."""
+        group = CATALOG_GROUP if self._exchange.links.is_sharded else DATA_GROUP
+        request = (wire.BACKUP, group, wire.BACKUP_DONE, "report a backup")
+        asked = [self._exchange.ask_node(address, *request) for address in self._routes.all_addresses()]
+        await asyncio.gather(*asked, return_exceptions=True)
+
+    async def _write_backup(self, file: BackupWriter, on_progress: OnBackup | None, timeout: float) -> BackupHead:
+        """Write a backup to `file`, which is removed if that fails."""
         seconds = seconds_of(timeout)
         deadline = asyncio.get_running_loop().time() + seconds
-        file = BackupWriter(os.fspath(path), overwrite=overwrite)
         try:
             left = await self._routes.fetch("make a backup", min(self.timeout, seconds))
             if self._routes.map is None:

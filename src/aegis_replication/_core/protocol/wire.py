@@ -562,6 +562,9 @@ def decode_read(body: bytes) -> tuple[int, bytes]:
     return _STALENESS.unpack_from(body)[0], body[_STALENESS.size :]
 
 
+BACKUP_DONE: Final = _ENCODER.encode("done")  # the body of a BACKUP that reports a successful backup
+
+
 def encode_backup_read(snapshot: EntryId, offset: int) -> bytes:
     """Return the body of a BACKUP that asks for a part of a snapshot's file. An empty body asks for a new snapshot."""
     return _ENCODER.encode((snapshot.term, snapshot.index, offset))

@@ -23,6 +23,7 @@ def node_metrics(node: Node) -> Iterator[MetricSample]:
     yield MetricSample("aegis_wal_bytes_total", notifications.written_bytes)
     yield MetricSample("aegis_snapshot_duration_seconds", notifications.snapshot_durations)
     yield MetricSample("aegis_snapshot_failures_total", notifications.snapshot_failures)
+    yield MetricSample("aegis_backup_timestamp_seconds", notifications.backup_unix_seconds)
     yield MetricSample("aegis_door_requests_total", notifications.requests, ("clients",))
     if not node.has_started:
         return

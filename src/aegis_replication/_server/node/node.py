@@ -414,6 +414,9 @@ class Node:
             if kind == wire.STATUS:
                 status = _encode(self.status_report(with_activity=body == wire.WITH_ACTIVITY))
                 reply_all(self.client_ports, [(connection, wire.encode_reply(number, wire.OK, status))])
+            elif kind == wire.BACKUP and body == wire.BACKUP_DONE:
+                self.notifications.backup_unix_seconds = time.time()
+                reply_all(self.client_ports, [(connection, wire.encode_reply(number, wire.OK, _encode(None)))])
             elif kind == wire.BACKUP and body:
                 chunk = self._backup_work.answer(group, number, body, self.guard.readable_snapshot_index(group))
                 reply_all(self.client_ports, [(connection, chunk)])

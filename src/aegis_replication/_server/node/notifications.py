@@ -42,6 +42,7 @@ class Notifications:
         # How many seconds it took to save each snapshot of this node's own state, and how many couldn't be saved.
         self.snapshot_durations = Histogram(LONG_BUCKETS_SECONDS)
         self.snapshot_failures = 0
+        self.backup_unix_seconds = 0.0  # when a client last reported a successful backup
         self._last_unsaved: tuple[GroupId, EntryId] | None = None  # the snapshot whose failure was logged last
 
     def tell(self, effects: Effects) -> None:

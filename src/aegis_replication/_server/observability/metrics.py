@@ -115,6 +115,7 @@ METRICS: Final = (
     _gauge("snapshot_size_bytes", "size of the newest snapshot since startup, or 0", "group"),
     _histogram("snapshot_duration", "time to save a snapshot"),
     _counter("snapshot_failures", "failed attempts to save a snapshot"),
+    _gauge("backup_timestamp_seconds", "Unix time of the last successful backup since startup, or 0"),
     _gauge("auth_users", "defined users; 0 means no access control"),
     _counter("auth_failures", "requests refused: unauthenticated, denied", "reason"),
     _gauge("door_connections", "open connections", "door"),

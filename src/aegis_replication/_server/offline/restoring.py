@@ -63,6 +63,7 @@ def restore(
     strategy: Strategy | None = None,
     same_cluster: bool = False,
     on_progress: OnProgress | None = None,
+    stream: Iterable[bytes] | None = None,
     files: Files | None = None,
     segment_bytes: int = SEGMENT_BYTES,
 ) -> Restored:
@@ -71,7 +72,7 @@ def restore(
     The sessions of clients come along: a command that was applied before the backup is still applied once. Lease
     reads are off, members and their addresses are forgotten. The name `cluster` must be a new one, since nodes of the
     old cluster would take this one for theirs, unless `same_cluster` says that they are gone permanently. `now_ms` is
-    Unix time.
+    Unix time. With `stream`, the backup is read from it, and `path` is only its name in messages.
 
     Shards can be restored on several `nodes`: the same call for each of them gives it its share of the replicas.
     With `shards` or `strategy`, a backup without shards becomes one shard, which the running cluster splits.
@@ -83,7 +84,7 @@ def restore(
         raise InvalidArgument("cluster = '': give the new cluster a name, such as 'orders-restored'")
     sharding = None if shards is None and strategy is None else requested_sharding(shards, strategy)
     _check_empty(files, root)
-    with BackupReader(os.fspath(path), files=files) as backup:
+    with BackupReader(os.fspath(path), files=files, stream=stream) as backup:
         if cluster == backup.head.cluster and not same_cluster:
             raise WrongIdentity(
                 f"{backup.path} is from cluster {cluster}, whose remaining nodes would mistake the new cluster for "

@@ -221,7 +221,7 @@ def test_restore_rejects_a_truncated_backup_and_creates_nothing(made, tmp_path, 
     bad = tmp_path / "bad.backup"
     bad.write_bytes(made.read_bytes()[: int(share * made.stat().st_size)])
 
-    with pytest.raises(CorruptRecord, match=r"bad\.backup: damaged at byte \d+"):
+    with pytest.raises(CorruptRecord, match=r"bad\.backup: (damaged at byte \d+|this is empty)"):
         restore_backup(bad, tmp_path / "m1")
 
     assert not (tmp_path / "m1").exists()

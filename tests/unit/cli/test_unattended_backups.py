@@ -1,0 +1,252 @@
+"""Tests of backups through pipes and into a directory, and of the metric that reports them."""
+
+import errno
+import gzip
+import io
+import lzma
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+
+from aegis_replication import sync
+from aegis_replication._client.admin import backup as client_backup
+from aegis_replication._core.protocol import wire
+from aegis_replication._server.local import LocalCluster
+from aegis_replication._server.node.metrics import node_metrics
+from aegis_replication._server.node.node import Node
+from aegis_replication.cli import exit_codes
+from aegis_replication.cli.backup_directory import locked_draft
+from aegis_replication.cli.main import main
+from aegis_replication.storage.backup_file import BackupReader
+from aegis_replication.storage.files import RealFiles
+from tests.support.free_ports import NOBODY
+from tests.support.waiting import HUNG_SECONDS
+
+pytestmark = pytest.mark.usefixtures("small_segments")
+
+RESTORE = ("restore", "-", "--data", "r1", "--name", "r1", "--cluster", "new")
+INSPECT = ("snapshot", "inspect", "-")
+ROTATE = ("backup", ".", "--keep")
+
+
+@pytest.fixture(autouse=True)
+def in_empty_directory(tmp_path, tmp_path_factory, monkeypatch):
+    """Run the test in an empty directory, and check that it leaves no temporary file."""
+    temporary = tmp_path_factory.mktemp("tmpdir")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("TMPDIR", str(temporary))
+    monkeypatch.setattr(tempfile, "tempdir", str(temporary))
+    yield
+    assert not list(temporary.rglob("backup*"))
+
+
+@pytest.fixture
+def piped(aegis, monkeypatch):
+    """A function that runs a command with the given bytes as its standard input."""
+
+    def run(data, *words):
+        monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(data)))
+        return aegis(*words)
+
+    return run
+
+
+@pytest.fixture
+def reports(monkeypatch):
+    """The reports of successful backups that nodes receive."""
+    received, on_requests = [], Node.on_requests
+
+    def record(node, connection, requests, **options):
+        received.extend(each for each in requests if each[3] == wire.BACKUP_DONE)
+        on_requests(node, connection, requests, **options)
+
+    monkeypatch.setattr(Node, "on_requests", record)
+    return received
+
+
+def numbers():
+    return sorted(int(path.name.split("-")[1]) for path in Path().glob("orders-*Z.backup"))
+
+
+# --- pipes ---
+
+
+@pytest.mark.parametrize("served", [None, 2], indirect=True)
+def test_piped_backup_is_verified_and_restored(served, piped, capfdbinary, reports):
+    served.put("k", "v")
+
+    assert main(["backup", "-", "-o", "json"]) == exit_codes.OK
+    data, said = capfdbinary.readouterr()
+
+    assert msgspec.json.decode(said[said.index(b"{") :])["size_bytes"] == len(data)
+    assert (os.listdir(), len(reports)) == ([], 1)
+    assert piped(data, *INSPECT, "-o", "json").json["keys"] == 1
+    assert piped(data, *RESTORE).code == exit_codes.OK
+    with sync.open("r1", node_id="r1", cluster="new", timeout=60) as db:
+        assert db.get("k").value == b"v"
+
+
+@pytest.mark.parametrize("words", [RESTORE, INSPECT])
+def test_bad_input_is_refused_with_its_cause(aegis, served, piped, words):
+    served.put("k", "a value")
+    served.backup("b")
+    data = Path("b").read_bytes()
+    causes = {
+        b"": "this is empty",
+        data[:-1]: "the end of the file",
+        data + b"\n": "trailing data",
+        data.replace(b"a value", b"a valve"): "checksum",
+        gzip.compress(data): "`gzip -dc`",
+        lzma.compress(data): "`xz -dc`",
+        aegis("export").out.encode(): "this is an export: use `aegis import`",
+    }
+
+    for bad, cause in causes.items():
+        Path("b").write_bytes(bad)
+        for ran in (piped(bad, *words), aegis(*("b" if word == "-" else word for word in words))):
+            assert (ran.code, ran.out, os.listdir()) == (exit_codes.ERROR, "", ["b"])
+            assert cause in ran.err
+
+
+def test_stream_that_is_no_backup_is_not_read_to_its_end():
+    chunks = iter([b"AEG", b"not a backup", b"unread"])
+
+    with pytest.raises(client_backup.CorruptBackup):
+        BackupReader("-", stream=chunks)
+
+    assert list(chunks) == [b"unread"]
+
+
+@pytest.mark.parametrize("words", [("backup", "-", "--endpoints", NOBODY), RESTORE, INSPECT])
+def test_terminal_is_refused(aegis, monkeypatch, words):
+    primary, secondary = os.openpty()
+    with open(primary, "rb"), open(secondary, "w") as terminal, monkeypatch.context() as patch:
+        patch.setattr(sys, "stdout" if words[0] == "backup" else "stdin", terminal)
+        ran = aegis(*words)
+
+    assert ran.code == exit_codes.USAGE
+    assert "is a terminal" in ran.err
+
+
+def test_failure_midway_writes_nothing_and_is_not_reported(aegis, served, monkeypatch, reports):
+    def fail(*_):
+        raise OSError(errno.EIO, "Input/output error")
+
+    monkeypatch.setattr(RealFiles, "rename", fail)
+
+    ran = aegis("backup", "-")
+
+    assert (ran.code, ran.out, reports) == (exit_codes.ERROR, "", [])
+
+
+@pytest.mark.parametrize(
+    "ending", ["close", *(pytest.param(each, marks=pytest.mark.long) for each in (signal.SIGTERM, signal.SIGKILL))]
+)
+def test_interrupted_stream_fails_and_is_not_reported(served, piped, reports, ending):
+    served.put("k", bytes(500_000))  # more than a pipe holds
+    command = [sys.executable, "-m", "aegis_replication.cli.main", "backup", "-"]
+
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
+        data = process.stdout.read(100)
+        if ending == "close":
+            process.stdout.close()
+            assert b"the backup is incomplete" in process.stderr.read()
+        else:
+            process.send_signal(ending)
+            process.wait(HUNG_SECONDS)
+            data += process.stdout.read()
+
+    assert process.returncode != exit_codes.OK
+    assert reports == []
+    assert piped(data, *INSPECT).code == exit_codes.ERROR
+
+
+# --- directories ---
+
+
+@pytest.mark.parametrize("served", [None, 2], indirect=True)
+def test_newest_backups_are_kept_while_the_clock_goes_back(aegis, served, monkeypatch):
+    for day in (4, 3, 2, 1):
+        clock = SimpleNamespace(time_ns=lambda day=day: day * 86400 * 10**9)
+        monkeypatch.setattr(client_backup, "time", clock)
+        monkeypatch.setattr("aegis_replication._client.admin.shard_backup.time", clock)
+        ran = aegis(*ROTATE, "2", "-o", "json")
+
+    assert numbers() == [3, 4]
+    assert ran.json["path"] == "orders-000004-19700102T000000Z.backup"
+
+
+def test_rotation_deletes_only_complete_backups_of_its_cluster(aegis, served):
+    served.backup("orders-by-hand.backup")
+    with sync.open(cluster="orders", timeout=60) as namesake:
+        namesake.backup("orders-000001-20200101T000000Z.backup")
+    served.backup("orders-000002-20200101T000000Z.backup")
+    served.backup("orders-000003-20200101T000000Z.backup")
+    Path("orders-000004-20200101T000000Z.backup").write_bytes(Path("orders-by-hand.backup").read_bytes()[:-1])
+    Path("orders-000005-20200101T000000Z.backup").symlink_to("orders-by-hand.backup")
+
+    ran = aegis(*ROTATE, "2")
+
+    assert numbers() == [1, 3, 4, 5, 6]
+    assert Path("orders-by-hand.backup").exists()
+    assert "neither counted nor deleted" in ran.err
+
+
+def test_nothing_is_deleted_until_the_new_name_is_durable(aegis, served, monkeypatch, reports):
+    def fail_after_naming(_files, _path):
+        if len(numbers()) == 2:
+            raise OSError(errno.EIO, "Input/output error")
+
+    aegis(*ROTATE, "1")
+    monkeypatch.setattr(RealFiles, "sync_directory", fail_after_naming)
+
+    ran = aegis(*ROTATE, "1")
+
+    assert (ran.code, numbers(), len(reports)) == (exit_codes.ERROR, [1, 2], 1)
+
+
+def test_overlapping_run_is_refused_and_leftovers_of_a_killed_one_are_removed(aegis, served):
+    with locked_draft(Path()) as draft:
+        leftovers = [draft, Path(f"{draft}.part")]
+        for path in leftovers:
+            path.write_bytes(b"unfinished")
+        assert aegis(*ROTATE, "1").code == exit_codes.CONFLICT
+        assert all(path.exists() for path in leftovers)
+
+    assert aegis(*ROTATE, "1").code == exit_codes.OK
+    assert not any(path.exists() for path in leftovers)
+
+
+@pytest.mark.parametrize(("where", "keep"), [(".", "0"), ("missing", "1"), ("-", "1")])
+def test_keep_needs_a_directory_and_a_positive_number(aegis, where, keep):
+    ran = aegis("backup", where, "--keep", keep, "--endpoints", NOBODY)
+
+    assert (ran.code, os.listdir()) == (exit_codes.USAGE, [])
+    assert "existing directory" in ran.err
+
+
+# --- the metric ---
+
+
+@pytest.mark.parametrize("shards", [None, 2])
+async def test_every_node_reports_the_time_of_a_backup(shards):
+    def times():
+        samples = [each for node in cluster.nodes.values() for each in node_metrics(node)]
+        return [each.value for each in samples if each.name == "aegis_backup_timestamp_seconds"]
+
+    async with LocalCluster(3, shards=shards) as cluster:
+        await cluster.client().put("k", "v")
+        assert times() == [0, 0, 0]
+        began = time.time()
+
+        await cluster.client().backup("b")
+
+        assert [each >= began for each in times()] == [True] * 3
