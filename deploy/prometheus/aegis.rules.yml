@@ -211,3 +211,15 @@ groups:
           description: >-
             Clients send more than the cluster can commit (they are told `Overloaded`, and try again), or disks are full.
             The slowest disk of the quicker majority sets the pace.
+
+      - alert: AegisBackupOverdue
+        expr: >-
+          time() - max by (job) (max_over_time(aegis_backup_timestamp_seconds[26h])) > 26 * 3600
+          and on (job) count_over_time(aegis_backup_timestamp_seconds[1d] offset 26h)
+        labels:
+          severity: ticket
+        annotations:
+          summary: "{{ $labels.job }}: no backup has succeeded for 26 hours"
+          description: >-
+            Read the log of the backup's timer or CronJob. The rule expects a daily backup, and ignores a cluster during
+            its first 26 hours. Nodes forget the time when they restart, so the rule also looks at their earlier samples.

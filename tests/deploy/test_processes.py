@@ -94,21 +94,50 @@ def install(files, directory, mode):
         Path(shutil.copy(file, directory)).chmod(mode)
 
 
+def client_files(authority):
+    cert = Path(authority.issue("client", "backup").cert)
+    return [cert, cert.with_suffix(".key"), cert.with_name("ca.crt")]
+
+
+def check_rotation(job, directory):
+    """Run a backup job in an empty `directory`, and again in a full one, whose oldest backup it must delete."""
+
+    def run_job():
+        job.start()
+        assert job.process.wait(HUNG_SECONDS) == 0, job.log.read_text()
+        return sorted(directory.glob("*.backup"))
+
+    directory.mkdir()
+    [first] = run_job()
+    for number in range(2, 8):
+        shutil.copy(first, directory / first.name.replace("-000001-", f"-{number:06}-"))
+    kept = run_job()
+
+    assert (len(kept), first.exists()) == (7, False)
+    assert job.run("aegis", "snapshot", "inspect", str(kept[-1].relative_to(job.root)))
+
+
 # --- Kubernetes ---
 
 
-def make_pod(network, ordinal, secret, rejoin=None):
-    """Return a pod as the kubelet sets it up. `rejoin` is the value in the optional config map."""
-    name = f"{OBJECTS['StatefulSet']['metadata']['name']}-{ordinal}"
-    fields = {"metadata.name": name, "metadata.namespace": "shop", "spec.nodeName": f"worker-{ordinal}"}
+def environment_of(container, fields, rejoin=None):
+    """Return the variables of a container, with their references resolved."""
     environment = {}
-    for variable in CONTAINER["env"]:
+    for variable in container["env"]:
         if "value" in variable:
             environment[variable["name"]] = re.sub(r"\$\((\w+)\)", lambda at: environment[at[1]], variable["value"])
         elif field := variable["valueFrom"].get("fieldRef"):
             environment[variable["name"]] = fields[field["fieldPath"]]
         elif rejoin:
             environment[variable["name"]] = rejoin
+    return environment
+
+
+def make_pod(network, ordinal, secret, rejoin=None):
+    """Return a pod as the kubelet sets it up. `rejoin` is the value in the optional config map."""
+    name = f"{OBJECTS['StatefulSet']['metadata']['name']}-{ordinal}"
+    fields = {"metadata.name": name, "metadata.namespace": "shop", "spec.nodeName": f"worker-{ordinal}"}
+    environment = environment_of(CONTAINER, fields, rejoin)
     host_name = f"{name}.{STATEFUL_SET['serviceName']}.shop.svc"
     pod = Host(network, host_name, CONTAINER["command"], IMAGE_ENVIRONMENT | environment)
     mounts = {mount["name"]: Path(pod.rooted(mount["mountPath"])) for mount in CONTAINER["volumeMounts"]}
@@ -148,6 +177,23 @@ def test_stateful_set_restarts_scales_and_replaces_a_lost_volume(network, author
         assert client.run("aegis", "node", "decommission", "aegis-3") is not None
         assert extra.stop() == 0
         wait_voters(client, 3)
+
+
+def test_cron_job_keeps_the_newest_backups(network, authority, tmp_path):
+    claim, cron_job = yaml.safe_load_all((DEPLOY / "kubernetes/backup.yaml").read_text())
+    spec = cron_job["spec"]["jobTemplate"]["spec"]["template"]["spec"]
+    [container], (backups, tls) = spec["containers"], spec["volumes"]
+    for ordinal in range(3):
+        authority.issue("node", f"aegis-{ordinal}")
+    secret = [tmp_path / "certs/ca.crt", *tmp_path.glob("certs/aegis-*")]
+    start([make_pod(network, ordinal, secret) for ordinal in range(3)], wait_for_probes)
+    environment = IMAGE_ENVIRONMENT | environment_of(container, {"metadata.namespace": "shop"})
+    job = Host(network, "job", ENTRYPOINT + container["args"], environment)
+    mounts = {mount["name"]: Path(job.rooted(mount["mountPath"])) for mount in container["volumeMounts"]}
+    install(client_files(authority), mounts[tls["name"]], tls["secret"]["defaultMode"])
+
+    assert backups["persistentVolumeClaim"]["claimName"] == claim["metadata"]["name"]
+    check_rotation(job, mounts[backups["name"]])
 
 
 # --- Compose ---
@@ -199,3 +245,15 @@ def test_systemd_unit_survives_a_reload_and_restarts(network, authority):
         machines[0].process.send_signal(signal.SIGHUP)
         restart_in_turn(machines[1:], wait_ready)
         wait_voters(machines[0], 3, "--endpoints", "db1:7480", "--tls-cert", "/etc/aegis/n1.crt")
+
+
+def test_systemd_backup_service_keeps_the_newest_backups(network, authority):
+    start([make_machine(network, number, authority) for number in (1, 2, 3)], wait_ready)
+    unit = configparser.ConfigParser(interpolation=None)
+    unit.read(DEPLOY / "systemd/aegis-backup.service")
+    service = unit["Service"]
+    environment = dict(each.split("=") for each in service["Environment"].split())
+    job = Host(network, "job", shlex.split(service["ExecStart"]), environment)
+    install(client_files(authority), job.root / "etc/aegis", 0o640)
+
+    check_rotation(job, job.root / "var/lib" / service["StateDirectory"])

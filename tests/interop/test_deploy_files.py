@@ -15,11 +15,12 @@ ROOT = Path(__file__).parents[2]
 DEPLOY = ROOT / "deploy"
 
 
-def test_systemd_accepts_the_unit(tmp_path):
-    unit = tmp_path / "aegis.service"
-    unit.write_text((DEPLOY / "systemd/aegis.service").read_text().replace("/opt/aegis", sys.prefix))
+def test_systemd_accepts_the_units(tmp_path):
+    units = [tmp_path / name for name in ("aegis.service", "aegis-backup.service", "aegis-backup.timer")]
+    for unit in units:
+        unit.write_text((DEPLOY / "systemd" / unit.name).read_text().replace("/opt/aegis", sys.prefix))
 
-    assert "aegis.service" not in run("systemd-analyze", "verify", unit)  # an unknown key is only a warning
+    assert "aegis" not in run("systemd-analyze", "verify", *units)  # an unknown key is only a warning
 
 
 def test_compose_accepts_the_file():
@@ -29,15 +30,16 @@ def test_compose_accepts_the_file():
     assert {port["host_ip"] for service in config["services"].values() for port in service["ports"]} == {"127.0.0.1"}
 
 
-def test_kubernetes_accepts_the_manifest_under_the_restricted_policy(deployment, spawn, tmp_path):
+def test_kubernetes_accepts_the_manifests_under_the_restricted_policy(deployment, spawn, tmp_path):
     kubectl = start_api_server(deployment, spawn, tmp_path)
     run(*kubectl, "create", "namespace", "shop")
     run(*kubectl, "label", "namespace", "shop", "pod-security.kubernetes.io/warn=restricted")
 
     strictly = ("--validate=strict", "--warnings-as-errors")
-    created = run(*kubectl, "apply", "--namespace=shop", *strictly, "--filename", DEPLOY / "kubernetes/aegis.yaml")
+    created = run(*kubectl, "apply", "--namespace=shop", *strictly, "--filename", DEPLOY / "kubernetes")
 
     assert created.count("/aegis created") == 3
+    assert "cronjob.batch/aegis-backup created" in created
 
 
 def test_promtool_parses_the_queries_of_the_dashboard(tmp_path):
