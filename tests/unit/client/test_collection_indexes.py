@@ -462,6 +462,7 @@ async def test_calls_need_a_fixed_number_of_requests(users: Users, size: int, mo
     await fill(users, size)
     await asyncio.gather(users.find(email=""), users.find(city=""))
     sent: list[Any] = []
+    monkeypatch.setattr(users._indexes.client, "_may_be_local", lambda _: False)  # a local read is no request
     group: Group = users._indexes.client._unsharded
     for method in ("write", "read"):
         monkeypatch.setattr(group, method, record(getattr(group, method)))

@@ -1,6 +1,6 @@
 """Mutants of the work on a node's event loop: flushes, marks, segment jobs, snapshot work and the timing of turns."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from aegis_replication._core.consensus.leader import Leader
@@ -96,7 +96,7 @@ def segment_job_not_awaited(wait: Any, jobs: SegmentJobs) -> None:
 
 
 @bugs.instead(SnapshotWork, "_in_thread")
-async def snapshot_flush_not_awaited(work: SnapshotWork, function: Callable[..., Any], *arguments: object) -> Any:
+async def snapshot_flush_not_awaited(work: SnapshotWork, function: Any, *arguments: object, **_: object) -> Any:
     """A snapshot counts as saved before its thread has flushed and renamed it."""
     result = work._loop.run_in_executor(None, function, *arguments)
     return 0 if function.__name__ == "publish" and not arguments else await result
