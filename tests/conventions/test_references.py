@@ -3,6 +3,8 @@
 import runpy
 from pathlib import Path
 
+import pytest
+
 TOOLS = Path(__file__).parents[2] / "tools"
 
 
@@ -12,3 +14,14 @@ def test_references_of_commands_and_settings_are_current() -> None:
     outdated = [path.name for path, text in pages.items() if path.read_text(encoding="utf-8") != text]
 
     assert outdated == [], "run `make references`"
+
+
+def test_every_public_member_of_a_main_class_is_in_a_group(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.syspath_prepend(TOOLS / "site")
+    reference = runpy.run_path(str(TOOLS / "site" / "reference.py"))
+    classes = reference["main_classes"]()
+
+    ungrouped = {cls: names for cls in classes if (names := reference["ungrouped_members"](cls))}
+
+    assert ungrouped == {}, "add them to tools/site/groups.py"
+    assert all(reference["class_page"](cls) for cls in classes)  # raises for a name that no longer exists

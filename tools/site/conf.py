@@ -6,6 +6,7 @@ import gc
 import re
 import sys
 import textwrap
+from pathlib import Path
 from typing import Any
 
 from docutils import nodes
@@ -14,6 +15,9 @@ from sphinx import addnodes
 from sphinx.application import Sphinx
 
 import aegis_replication
+
+sys.path.insert(0, str(Path(__file__).parent))
+import reference
 
 project = "aegis-replication"
 release = aegis_replication.__version__
@@ -38,22 +42,39 @@ html_show_copyright = False
 gc.set_threshold(200_000, 10, 10)  # a build keeps most of its objects
 
 _MARKDOWN = MarkdownIt("commonmark", {"html": False}).enable("table")
+# Code blocks, links and tags match first, so that the names in them stay as they are.
+_ERROR_NAME = re.compile(rf"<pre>.*?</pre>|<a .*?</a>|<[^>]*>|\b({'|'.join(reference.error_links())})\b", re.DOTALL)
 
 
 def render_docstring(_app: Sphinx, _what: str, _name: str, _object: Any, _options: Any, lines: list[str]) -> None:
     """Render a docstring as Markdown, because autodoc would read it as reStructuredText."""
     if html := _MARKDOWN.render("\n".join(lines)):
+        html = _ERROR_NAME.sub(_link_error, html)
         html = html.replace("<pre><code", '<div class="highlight"><pre><code').replace("</pre>", "</pre></div>")
         html = re.sub("(?<!<pre>)<code>", '<code class="literal">', html)  # the theme styles these classes
         lines[:] = [".. raw:: html", "", *textwrap.indent(html, "   ").splitlines(), ""]
 
 
+def _link_error(match: re.Match[str]) -> str:
+    return f'<a href="{reference.error_links()[match[1]]}">{match[1]}</a>' if match[1] else match[0]
+
+
+def hide_internal_constructor(_app: Sphinx, what: str, _name: str, value: Any, *_: Any) -> tuple[str, str] | None:
+    """Omit the parameters of a class that programs don't construct."""
+    return ("", "") if what == "class" and reference.has_internal_constructor(value) else None
+
+
+def hide_internal_member(_app: Sphinx, _what: str, _name: str, value: Any, *_: Any) -> bool | None:
+    """Omit a member that has a public name, but only serves the package."""
+    return reference.is_internal(value) or None
+
+
 def skip_search_for_standard_types(_app: Sphinx, tree: nodes.document) -> None:
     """Keep Sphinx from searching all documented names for each `str` or `typing.Any` in a signature."""
-    for reference in tree.findall(addnodes.pending_xref):
-        module, _, name = reference["reftarget"].partition(".")
+    for link in tree.findall(addnodes.pending_xref):
+        module, _, name = link["reftarget"].partition(".")
         if module in (sys.stdlib_module_names if name else vars(builtins)):
-            reference.attributes.pop("refspecific", None)
+            link.attributes.pop("refspecific", None)
 
 
 def sidebar_from_titles(app: Sphinx, _page: str, _template: str, context: dict[str, Any], _tree: Any) -> None:
@@ -89,3 +110,5 @@ def setup(app: Sphinx) -> None:
     app.connect("doctree-read", skip_search_for_standard_types)
     app.connect("html-page-context", sidebar_from_titles, priority=400)  # before the theme's hook
     app.connect("autodoc-process-docstring", render_docstring)
+    app.connect("autodoc-process-signature", hide_internal_constructor)
+    app.connect("autodoc-skip-member", hide_internal_member)
