@@ -107,6 +107,16 @@ def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, A
         return (yield)
 
 
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """On other systems than Linux, skip the tests that are marked `linux` or run over gRPC."""
+    if sys.platform == "linux":
+        return
+    for item in items:
+        parameters = item.callspec.params.values() if hasattr(item, "callspec") else ()
+        if item.get_closest_marker("linux") or "grpc" in [each for each in parameters if isinstance(each, str)]:
+            item.add_marker(pytest.mark.skip(reason="needs Linux"))
+
+
 def pytest_sessionstart() -> None:
     """Keep hypothesis from drawing the constants of imported modules, which differ with the tests that ran before."""
     if settings().derandomize:

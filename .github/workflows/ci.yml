@@ -53,3 +53,5 @@ jobs:
           python-version: ${{ matrix.python }}
       - name: Raise the limit of open files, which is 256 on macOS, and run the tests
         run: ulimit -Sn 10240 && make test
+        env:
+          TMPDIR: /tmp # the default on macOS is too long for the paths of Unix sockets

@@ -30,9 +30,9 @@ from aegis_replication._core.protocol.wire import (
     encode_request,
 )
 from aegis_replication.errors import LimitExceeded, Refused
-from aegis_replication.transport import GrpcClientPort, GrpcPeerTransport
 from aegis_replication.transport.base import PeerTransport
 from aegis_replication.transport.client_connection import ClientConnection, connect_tcp
+from aegis_replication.transport.grpc.ports import GrpcClientPort, GrpcPeerTransport
 from aegis_replication.transport.memory import MemoryNetwork
 from aegis_replication.transport.memory_clients import MemoryClientPort
 from aegis_replication.transport.tcp_clients import TcpClientPort

@@ -4,6 +4,8 @@ import re
 from pathlib import Path
 from pkgutil import resolve_name
 
+import pytest
+
 from aegis_replication.log import ENTRY_FORMATS
 
 REFERENCE = Path(__file__).parents[2] / "docs" / "reference"
@@ -15,6 +17,7 @@ def test_every_row_names_an_equivalent_or_says_not_offered() -> None:
     assert [old for old, new in rows(RENAMED) if "`" not in new and "not offered" not in new] == []
 
 
+@pytest.mark.linux  # it imports the gRPC transport
 def test_documented_names_can_be_imported() -> None:
     names = re.findall(r"`(\.[\w.]+)`", RENAMED)
     for module, items in rows(SAME):

@@ -16,6 +16,7 @@ def test_references_of_commands_and_settings_are_current() -> None:
     assert outdated == [], "run `make references`"
 
 
+@pytest.mark.linux  # it imports the gRPC transport
 def test_every_public_member_of_a_main_class_is_in_a_group(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(TOOLS / "site")
     reference = runpy.run_path(str(TOOLS / "site" / "reference.py"))

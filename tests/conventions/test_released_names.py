@@ -70,11 +70,13 @@ def accepts_calls_of(today, released):
     return True
 
 
+@pytest.mark.linux  # it imports the gRPC transport
 def test_every_released_name_exists():
     assert [name for name in NAMES if not exists(name)] == []
     assert not exists("client.client.never_released")
 
 
+@pytest.mark.linux  # it imports the gRPC transport
 def test_every_released_attribute_property_and_method_exists():
     names = {line.partition("(")[0] for line in MEMBERS}
 
@@ -82,6 +84,7 @@ def test_every_released_attribute_property_and_method_exists():
     assert not exists("crdt.List.never_released")
 
 
+@pytest.mark.linux  # it imports the gRPC transport
 def test_every_released_call_is_still_accepted():
     calls = [line.partition("(") for line in MEMBERS if "(" in line]
     today = {name: parameters_of(resolve(name)) for name, _, _ in calls}

@@ -5,6 +5,8 @@ import os
 import signal
 from pathlib import Path
 
+import pytest
+
 from aegis_replication._client.client import connect
 from aegis_replication.errors import OutcomeUnknown, Overloaded
 from tests.support.waiting import start_all
@@ -20,6 +22,7 @@ def resident_bytes(pid: int) -> int:
     return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
+@pytest.mark.linux
 async def test_leader_with_hung_followers_bounds_memory_rejects_writes_and_recovers(cluster_of, monkeypatch):
     monkeypatch.setenv("AEGIS_RAFT__MAX_UNCOMMITTED_BYTES", str(LIMIT_BYTES))
     monkeypatch.setenv("AEGIS_RAFT__ELECTION_TIMEOUT_MIN", "60000")  # it is to lead while the test presses it

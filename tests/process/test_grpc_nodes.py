@@ -12,6 +12,8 @@ from aegis_replication._client.client import connect
 from aegis_replication._tools.harness.processes import free_ports
 from tests.process.copies import ORIGINAL
 
+pytestmark = pytest.mark.linux
+
 HUNG_SECONDS = 60.0
 
 

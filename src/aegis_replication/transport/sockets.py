@@ -31,6 +31,7 @@ def tune_socket(transport: asyncio.Transport, *, dead_seconds: float) -> None:
         (socket.IPPROTO_TCP, "TCP_NODELAY", 1),
         (socket.SOL_SOCKET, "SO_KEEPALIVE", 1),
         (socket.IPPROTO_TCP, "TCP_KEEPIDLE", max(1, int(dead_seconds / 2))),
+        (socket.IPPROTO_TCP, "TCP_KEEPALIVE", max(1, int(dead_seconds / 2))),  # its name on macOS
         (socket.IPPROTO_TCP, "TCP_KEEPINTVL", max(1, int(dead_seconds / 6))),
         (socket.IPPROTO_TCP, "TCP_KEEPCNT", 3),
         (socket.IPPROTO_TCP, "TCP_USER_TIMEOUT", int(dead_seconds * 1000)),

@@ -19,7 +19,7 @@ with reporting_result("the write is done"):
 
 
 @pytest.mark.parametrize("output", ["table", "json"])
-@pytest.mark.parametrize("reader", ["gone", "full"])
+@pytest.mark.parametrize("reader", ["gone", pytest.param("full", marks=pytest.mark.linux)])
 def test_failure_to_print_the_report_does_not_fail_the_command(output: str, reader: str) -> None:
     if reader == "gone":
         reading, stdout = os.pipe()

@@ -54,6 +54,7 @@ async def test_restore_increases_fencing_tokens_and_invalidates_watch_cursors(tm
 
 
 @pytest.mark.long
+@pytest.mark.linux
 async def test_grpc_serves_over_a_thousand_concurrent_watches() -> None:
     address = f"127.0.0.1:{free_ports(1)[0]}"
     async with aegis.open(listen=address, transport="grpc"), aegis.connect(f"grpc://{address}", timeout=60) as db:

@@ -297,7 +297,7 @@ def test_stats_report_filesystem_segments_and_flush_mode(tmp_path: Path) -> None
 
     stats = storage.stats()
 
-    assert stats.filesystem not in ("", "unknown")
+    assert stats.filesystem not in ("", "unknown") or sys.platform != "linux"
     assert (stats.segments, stats.allocated_bytes, stats.flush_mode) == (1, SEGMENT, "inline")
     storage.close()
 

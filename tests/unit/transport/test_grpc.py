@@ -29,6 +29,8 @@ from aegis_replication.transport.keepalive import PEER_SILENCE_MAX
 from aegis_replication.transport.kinds import is_grpc
 from aegis_replication.transport.tls import Certified, Credentials, Tls
 
+pytestmark = pytest.mark.linux
+
 HUNG_SECONDS = 60.0
 EXCHANGE, CHECK, WATCH = "/aegis.v1.Node/Exchange", "/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch"
 HELLO = wire.Hello("client", 1, 1)

@@ -167,6 +167,7 @@ async def test_transient_error_is_raised_when_all_addresses_fail() -> None:
         await first_connected(["wrong", "down"], 1, connect_to)
 
 
+@pytest.mark.linux
 async def test_client_skips_foreign_server_at_first_address(name_server: Any, sandbox: Any) -> None:
     port = await sandbox.clients_port()
     stranger = await listen(asyncio.Protocol, f"127.0.0.2:{port_of(port.address)}", what="stranger", backlog=1)
@@ -179,6 +180,7 @@ async def test_client_skips_foreign_server_at_first_address(name_server: Any, sa
     stranger.close()
 
 
+@pytest.mark.linux
 async def test_peer_skips_foreign_server_at_first_address(name_server: Any, sandbox: Any, until: Any) -> None:
     class Closing(asyncio.Protocol):
         def connection_made(self, transport: Any) -> None:
@@ -206,6 +208,7 @@ async def test_address_in_use_raises_config_error() -> None:
     port.close()
 
 
+@pytest.mark.linux
 async def test_listen_binds_every_local_address_of_a_name(name_server: Any) -> None:
     name_server.addresses["n1.test"] = ["192.0.2.1", "127.0.0.1", "127.0.0.2"]  # the first is nowhere
 

@@ -25,6 +25,8 @@ from aegis_replication._tools.bench.leaders import Leaders
 from aegis_replication.shard.map import Shard, ShardMap
 from aegis_replication.state_machine import commands
 
+# Only Linux has epoll. poll has the same flags, but its timeout is in milliseconds.
+_new_poll, _POLL_SECOND = (select.epoll, 1) if sys.platform == "linux" else (select.poll, 1000)
 _KEY_DIGITS = 12
 _REPLY_HEADER_BYTES = 14
 _PREFILL_BATCH_BYTES = 1024 * 1024  # of values in one request, before reads are measured
@@ -156,7 +158,7 @@ class LoadGenerator:
         self.links = {link.socket.fileno(): link for client in self.clients for link in client.links.values()}
         self.latencies = array("d")
         self.result = LoadResult()
-        self.poll = select.epoll()
+        self.poll = _new_poll()
 
     def run(self) -> LoadResult:
         """Warm up, measure, drain, read back."""
@@ -171,7 +173,7 @@ class LoadGenerator:
         entries_before = plan.leaders.total(lambda group: group.committed_index)
         for link in self.links.values():
             link.socket.setblocking(False)
-            self.poll.register(link.socket, select.EPOLLIN)
+            self.poll.register(link.socket, select.POLLIN)
         for client in self.clients:
             self._send(client)
         self._run_until(time.perf_counter() + plan.warmup_seconds)
@@ -199,7 +201,7 @@ class LoadGenerator:
     def _run_until(self, until: float) -> None:
         wait, clock, links = self.poll.poll, time.perf_counter, self.links
         while clock() < until:
-            for descriptor, events in wait(0.5):
+            for descriptor, events in wait(0.5 * _POLL_SECOND):
                 link = links[descriptor]
                 self._handle_socket_events(link, events)
                 self._send(link.client)
@@ -227,7 +229,7 @@ class LoadGenerator:
                 link.unsent_bytes += b"".join(link.packets)
                 link.packets.clear()
                 if was_drained and not self._flush(link):
-                    self.poll.modify(link.socket, select.EPOLLIN | select.EPOLLOUT)
+                    self.poll.modify(link.socket, select.POLLIN | select.POLLOUT)
 
     def _flush(self, link: _LeaderConnection) -> bool:
         """Send as much as the socket accepts, and return whether everything was sent."""
@@ -240,9 +242,9 @@ class LoadGenerator:
 
     def _handle_socket_events(self, link: _LeaderConnection, events: int) -> None:
         """Send and receive what is possible now."""
-        if events & select.EPOLLOUT and self._flush(link):
-            self.poll.modify(link.socket, select.EPOLLIN)
-        if events & ~select.EPOLLOUT:
+        if events & select.POLLOUT and self._flush(link):
+            self.poll.modify(link.socket, select.POLLIN)
+        if events & ~select.POLLOUT:
             self._receive(link)
 
     def _receive(self, link: _LeaderConnection) -> None:
@@ -294,7 +296,7 @@ class LoadGenerator:
             any(client.oldest_unanswered < client.next_sequence for client in self.clients)
             and time.perf_counter() < deadline
         ):
-            for descriptor, events in self.poll.poll(0.2):
+            for descriptor, events in self.poll.poll(0.2 * _POLL_SECOND):
                 self._handle_socket_events(self.links[descriptor], events)
 
     def _prefill_keys(self) -> None:

@@ -167,17 +167,25 @@ class NodeProcess:
     last_words = log_tail  # the released name
 
     def cpu_seconds(self) -> float:
-        """Return the user and system time that the process has used (Linux)."""
+        """Return the user and system time that the process has used."""
+        if sys.platform != "linux":
+            return sum(float(part) * 60.0**place for place, part in enumerate(self._ps("time").split(":")[::-1]))
         fields = Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()
         return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
     def resident_bytes(self) -> int:
-        """Return how much memory the process uses now; 0 if it has ended, and on other systems than Linux."""
+        """Return how much memory the process uses now; 0 if it has ended."""
+        if sys.platform != "linux":
+            return int(self._ps("rss")) * 1024
         try:
             pages = Path(f"/proc/{self.pid}/statm").read_text().split()[1]
         except OSError:
             return 0
         return int(pages) * os.sysconf("SC_PAGE_SIZE")
+
+    def _ps(self, column: str) -> str:
+        command = ["/bin/ps", "-o", f"{column}=", "-p", str(self.pid)]
+        return subprocess.run(command, capture_output=True, text=True, check=False).stdout.strip() or "0"
 
 
 class LocalProcesses:
