@@ -3,10 +3,11 @@
 import os
 import signal
 import socket
+import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from itertools import count
+from itertools import count, product
 from typing import Any
 
 import pytest
@@ -109,6 +110,33 @@ def test_interrupt_at_any_point_leaves_no_reply_or_sequence_for_the_next_call(db
     assert point > 40
 
 
+@pytest.mark.parametrize(
+    ("kind", "method", "nth"),  # the first `sendall` and `recv` are those of the handshake
+    [(TimeoutError, "connect", 1), *product([TimeoutError, ValueError], ["sendall", "recv"], [1, 2])],
+)
+def test_exception_of_a_signal_handler_reaches_the_caller(db, monkeypatch, kind, method, nth):
+    def handle(*_):
+        raise kind("alarm")
+
+    def call_and_signal(*args):
+        result = original(*args)
+        if threading.current_thread() is threading.main_thread() and next(calls) == nth:
+            signal.raise_signal(signal.SIGINT)
+        return result
+
+    warm_up(db).close_channel()
+    original, calls, totals = getattr(socket.socket, method), count(1), [0]
+    monkeypatch.setattr(socket.socket, method, call_and_signal)
+    previous = signal.signal(signal.SIGINT, handle)
+    try:
+        with pytest.raises(kind, match="alarm"):
+            totals.extend(db.increment("n") for _ in range(100))
+    finally:
+        signal.signal(signal.SIGINT, previous)
+
+    assert db.increment("n", 0) - totals[-1] in (0, 1)
+
+
 def test_refusal_raises_its_usual_error_and_keeps_the_channel(db):
     link = warm_up(db)
     held = socket_of(link)
@@ -117,6 +145,18 @@ def test_refusal_raises_its_usual_error_and_keeps_the_channel(db):
         db.increment("warm")
 
     assert socket_of(warm_up(db)) is held
+
+
+def test_write_under_an_expired_session_opens_a_new_one(db):
+    warm_up(db)
+    writer = db._inner._unsharded.direct_writer
+    expired = writer.session
+    expired.id = expired.id[::-1]  # the node knows no such session
+
+    totals = [db.increment("n", timeout=10) for _ in range(10)]
+
+    assert totals == list(range(1, 11))
+    assert writer.session is not expired
 
 
 def test_socket_that_was_closed_while_idle_is_replaced(db):

@@ -8,14 +8,13 @@ import asyncio
 import time
 from collections.abc import Coroutine
 from contextvars import Context
-from itertools import pairwise
-from traceback import walk_tb
+from threading import get_ident
 from typing import Any, Final
 
 from aegis_replication._base import clock
 from aegis_replication._base.greenlets import threads_are_greenlets
 from aegis_replication._base.loop_thread import LoopThread
-from aegis_replication._base.short_paths import move_to_loop, running_loop
+from aegis_replication._base.short_paths import move_to_loop, raise_if_from_signal_handler, running_loop
 from aegis_replication._client.instances import InstancesClient
 from aegis_replication._client.rpc.groups import key_values
 from aegis_replication._client.rpc.levels import READ_OPTIONS, ReadOptions
@@ -39,8 +38,6 @@ _BUSY_SECONDS: Final = 0.002  # after a turn during its pause, a blocking caller
 _QUERY_BYTES_MAX: Final = 4096  # a larger query may exceed the limit of a request
 
 _NO_RESULT: Final = Failure(REFUSED, "not answered locally")
-_OTHER_THREAD_CONTEXT: Final = Context()
-_OTHER_THREAD_CONTEXT.run(IS_OTHER_THREAD.set, True)
 
 
 class LocalReads(InstancesClient):
@@ -114,11 +111,10 @@ class LocalReads(InstancesClient):
 
     def _release_gil(self) -> None:
         """Let other threads run. A turn needs the GIL after each system call, so a busy node gets it more often."""
-        node = self._member.node
-        turns = node.turns
+        turns = self._member.node.turns
         time.sleep(_PAUSE_SECONDS)
         now = time.monotonic()
-        if node.turns != turns:
+        if self._member.node.turns != turns:
             self._busy_until = now + _BUSY_SECONDS
         self._reads_left = 1 if now < self._busy_until else READS_PER_PAUSE
 
@@ -149,8 +145,7 @@ class LocalReads(InstancesClient):
             if type(result) is Failure or (type(replica) is ShardReplica and not replica.admit_local_read(generation)):
                 return None
         except (Exception, SystemExit) as error:  # of a user's query, or of a state that a turn is changing
-            if _is_from_signal_handler(error):
-                raise
+            raise_if_from_signal_handler(error)
             return None
         if node.last_turn != turn or clock.now_ms() >= until_ms:  # if a lease holds now, it held during the read
             return None
@@ -178,14 +173,7 @@ def _query_from_other_thread(node: Node, turn: int, replica: Replica, query: byt
     has_classes = replica.key_services is not None or type(getattr(replica.machine, "inner", None)) is UserMachine
     if not has_classes or node.query_lock.locked():  # this thread may hold it, if a signal handler is calling
         return _NO_RESULT
+    context, thread = Context(), get_ident()
+    context.run(IS_OTHER_THREAD.set, lambda: get_ident() == thread)
     with node.query_lock:
-        return _OTHER_THREAD_CONTEXT.copy().run(replica.machine.query, query) if node.last_turn == turn else _NO_RESULT
-
-
-def _is_from_signal_handler(error: BaseException) -> bool:
-    """Return whether `error` was raised in a function that got its caller's frame as an argument, as handlers do."""
-    for (caller, _), (frame, _) in pairwise(walk_tb(error.__traceback__)):
-        for value in frame.f_locals.values():
-            if value is caller or (type(value) is tuple and any(each is caller for each in value)):
-                return True
-    return False
+        return context.run(replica.machine.query, query) if node.last_turn == turn else _NO_RESULT

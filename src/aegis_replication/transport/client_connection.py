@@ -145,9 +145,8 @@ class TcpClientConnection(WatchedProtocol):
         """Send buffered data, and end the connection. Neither `on_replies` nor `on_lost` is called any more."""
         if self._is_closed:
             return
-        if (
-            self.handshake.get_loop().is_closed()
-        ):  # its transports can't be closed; the descriptor is freed when collected
+        # The transports of a closed loop can't be closed. The descriptor is freed when it is collected.
+        if self.handshake.get_loop().is_closed():
             self._end()
             if (connection := self.transport.get_extra_info("socket")) is not None:
                 with suppress(OSError):

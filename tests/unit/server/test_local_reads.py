@@ -400,6 +400,17 @@ def test_signal_handler_can_write_and_query_during_a_query(pair: Any) -> None:
     assert inner == [(7, 7)]
 
 
+def test_failing_query_of_a_signal_handler_during_a_query_does_not_stop_the_node(pair: Any) -> None:
+    def query_in_vain(_: Pair) -> None:
+        with pytest.raises(aegis.CommandFailed, match="ReadOnly"):
+            pair.overwrite()
+        failed.append(True)
+
+    failed: list[bool] = []
+    assert query_with_hook(pair, query_in_vain) == (0, 0)
+    assert failed
+
+
 @pytest.mark.parametrize("kind", [TimeoutError, SystemExit])
 def test_exception_of_a_signal_handler_is_not_taken_for_that_of_the_query(pair: Any, kind: type[BaseException]) -> None:
     def handle(*_: object) -> None:

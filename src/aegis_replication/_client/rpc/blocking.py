@@ -14,6 +14,7 @@ import msgspec
 from aegis_replication._base.forks import close_socket_on_fork, process_lock
 from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP, GroupId
 from aegis_replication._base.loop_thread import LoopThread
+from aegis_replication._base.short_paths import raise_if_from_signal_handler
 from aegis_replication._client.rpc.calls import final_error
 from aegis_replication._client.rpc.links import Link
 from aegis_replication._client.rpc.tokens import Login
@@ -55,6 +56,7 @@ class Connection:
                 self.socket = self._connect(NAMES.resolve_blocking(host.strip("[]"), timeout), int(port))
                 self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         except OSError as error:
+            raise_if_from_signal_handler(error)
             raise Unavailable(f"no node responds at {address} ({error}): is it running there?") from None
         self._received = bytearray()
         self._request = 0
@@ -82,8 +84,9 @@ class Connection:
                 self.socket.sendall(login.packet_for(self.hello))
         except OSError as error:
             self.close()
+            raise_if_from_signal_handler(error)
             raise Unavailable(f"the node at {address} closed the connection ({self._stream_error or error})") from None
-        except AegisError:
+        except BaseException:
             self.close()
             raise
         self._timeout = timeout
@@ -116,6 +119,7 @@ class Connection:
             try:
                 data = self.socket.recv(1 << 16)
             except OSError as error:
+                raise_if_from_signal_handler(error)
                 if isinstance(error, ssl.SSLError) and isinstance(failure := explain_failure(error), Refused):
                     raise failure from None
                 raise Unavailable(f"the node didn't respond ({self._stream_error or error})") from None
@@ -187,7 +191,8 @@ class SocketChannel:
                 connection.socket.sendall(self._login.packet_for(connection.hello))
             connection.send(kind, body, group=group, timeout=seconds)
             return connection.raw_reply()
-        except (OSError, AegisError):
+        except (OSError, AegisError) as error:
+            raise_if_from_signal_handler(error)
             return None
 
     def close(self) -> None:

@@ -96,7 +96,7 @@ class DirectCalls:
                 sequence = session.skip_sequence()
                 with suppress(TypeError, ValueError, OverflowError):  # the writer reports what can't be encoded
                     body = encode_command(session.id, sequence, sequence, command)
-                    attempt = self._ask(group, link, wire.COMMAND, body, deadline)
+                attempt = self._ask(group, link, wire.COMMAND, body, deadline) if body else None
             if attempt and attempt.status == wire.OK:
                 return type(command).decode_result(attempt.reply)
             try:
@@ -123,13 +123,11 @@ class DirectCalls:
             self._calls_left -= 1
             if self._calls_left > 0:
                 return None
-            self._calls_left = self._calls_before_channel
-            try:
+            self._calls_left, channel = self._calls_before_channel, None
+            with suppress(AegisError):
                 channel = self._open_channel(link, min(group.router.leader_timeout.seconds, seconds_until(deadline)))
-            except AegisError:
-                self._back_off()
-                return None
             if channel is None:
+                self._back_off()
                 return None
             link.channel_ends_at, loop = loop_time() + CHANNEL_SECONDS, self._exchange.loop
             self._keep(link, channel)

@@ -88,6 +88,7 @@ class Router(Sender):
         """Continue a call whose first attempt, over a channel of `link`, got a refusal or no reply."""
         if reply:
             self._exchange.on_refusal(call, link, status, reply)
+            self._exchange.on_calls_ended()  # as after any reply: the write may wait for a new session
             return
         call.started_at, call.may_have_applied = started_at, call.is_mutating
         self._waiting.append(call)

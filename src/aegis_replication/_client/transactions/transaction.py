@@ -385,11 +385,9 @@ class Transaction:
             written[name] = value  # the only change, so that an interrupt can't leave half of it
             if not self._is_confined:
                 return
-            await move_to_loop()
-            if name in self._written and self._written[name] is value:  # it came before the loop's copy
-                return
         await move_to_loop()
-        self._write(name, value, ttl, lease)
+        if not (is_short and name in self._written and self._written[name] is value):  # else the loop's copy has it
+            self._write(name, value, ttl, lease)
 
     def _operations(self) -> Iterator[Operation]:
         """Yield the operations that apply the buffered writes."""

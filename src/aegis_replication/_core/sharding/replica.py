@@ -116,10 +116,8 @@ class ShardReplica(Replica):
     def admit_local_read(self, generation: int) -> bool:
         """Count a read that bypasses `on_routed`. Return False if its generation differs, or it is due as a sample."""
         placed, meter = self._placement.shard.generation, self._meter
-        if (
-            not generation == self._generation == self.state.generation >= placed
-            or meter.count + 1 == meter.next_sample
-        ):
+        is_current = generation == self._generation == self.state.generation >= placed
+        if not is_current or meter.count + 1 == meter.next_sample:
             return False
         meter.count += 1
         return True

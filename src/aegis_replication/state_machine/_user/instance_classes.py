@@ -60,7 +60,7 @@ class ClassRunner(UserMachine):
 
     def run_query(self, instance: Instance, index: int, call: bytes) -> Any:
         """Return the result of an encoded query on `instance`, or a Failure."""
-        if IS_OTHER_THREAD.get():
+        if IS_OTHER_THREAD.get()():
             return self._query_copy(call, {**instance.values, "clock_ms": instance.clock_ms, "index": index})
         return self._run(instance, index, self.query, call)
 

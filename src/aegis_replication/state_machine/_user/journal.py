@@ -23,8 +23,11 @@ LOG = logging.getLogger("aegis.state_machine")
 ABSENT = object()
 """In place of the old value of a key that wasn't there."""
 
-IS_OTHER_THREAD = ContextVar("aegis_is_other_thread", default=False)
-"""True for a query outside the node's thread. It must not write, even while the journal is that of a command."""
+IS_OTHER_THREAD = ContextVar[Callable[[], bool]]("aegis_is_other_thread", default=bool)
+"""Returns True for a query outside the node's thread. It must not write, even while the journal is that of a command.
+
+It isn't a flag, because the node inherits the context of a call that the query or a signal handler makes.
+"""
 
 
 class CallMode(Enum):
@@ -54,7 +57,7 @@ class Journal:
 
     def require_command(self, what: str) -> None:
         """Raise ReadOnly unless a command is running: nothing else may change `what`."""
-        if self.mode is CallMode.QUERY or IS_OTHER_THREAD.get():
+        if self.mode is CallMode.QUERY or IS_OTHER_THREAD.get()():
             raise ReadOnly(f"a @query must not change {what}: make it a @command")
         if self.mode is CallMode.NOTHING:
             raise ReadOnly(f"{what} is replicated: change it by a @command that is proposed, not on one replica")
@@ -151,7 +154,7 @@ class TrackedDict(ManagedDict):
 
     def touch(self, key: Any) -> None:
         """Save the undo record for `key`, which is about to change. Raises ReadOnly outside a command."""
-        if self.journal.mode is not CallMode.COMMAND or IS_OTHER_THREAD.get():
+        if self.journal.mode is not CallMode.COMMAND or IS_OTHER_THREAD.get()():
             self.journal.require_command(self._name)
         self.keep(key)
 

@@ -340,7 +340,7 @@ class UserMachine:
 
     def query(self, query: bytes) -> Any:
         """Return the answer to an encoded query, or a Failure. Changes nothing."""
-        if IS_OTHER_THREAD.get():
+        if IS_OTHER_THREAD.get()():
             return self._query_copy(query, self.machine.__dict__)
         try:
             asked = self._query_decoder.decode(query)
