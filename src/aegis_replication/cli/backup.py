@@ -6,7 +6,7 @@ from contextlib import ExitStack, redirect_stdout
 from pathlib import Path
 from random import SystemRandom
 from tempfile import TemporaryDirectory
-from typing import BinaryIO, Literal
+from typing import Literal
 
 import msgspec
 
@@ -79,12 +79,11 @@ def backup(
         shown.update(size_bytes := draft.stat().st_size)
         shown.end()
         if is_piped:
-            await _send(draft, sink)
+            await _send(draft)
         path = await in_thread(rotate, draft, head, keep) if keep else file
         await db._report_backup()
         return head, size_bytes, path
 
-    sink = sys.stdout.buffer  # before a progress bar wraps the stream
     with ExitStack() as stack:
         draft = stack.enter_context(locked_draft(file)) if keep else file
         if is_piped:  # a backup isn't written in order, and may start over
@@ -104,13 +103,13 @@ def backup(
         say("  The backup contains every write that was acknowledged before it started.")
 
 
-async def _send(draft: Path, sink: BinaryIO) -> None:
-    """Write the file `draft` to `sink`. It is unlinked first, so that a kill leaves no copy of the data behind."""
+async def _send(draft: Path) -> None:
+    """Write the file `draft` to standard output. It is unlinked first, so that a kill leaves no copy behind."""
     with draft.open("rb") as source:
         await in_thread(draft.unlink)
         try:
             while chunk := source.read(CHUNK_BYTES):
-                await write_all(sink, chunk)
+                await write_all(sys.stdout.buffer, chunk)
         except OSError as error:
             raise StorageError(f"standard output: {error.strerror}: the backup is incomplete, so discard it") from None
 

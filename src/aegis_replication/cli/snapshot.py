@@ -12,14 +12,14 @@ from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP
 from aegis_replication._core.consensus.configuration import decode_configuration
 from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication._core.transactions.commands import IGNORING_LOCKS
-from aegis_replication._server.offline.backup_contents import count_backup_objects
+from aegis_replication._server.offline.backup_contents import CountingStore, count_backup_objects
 from aegis_replication.cli.options import FORMAT, Format, PathOrDash, StoppedDirectory, make_command, subcommand
 from aegis_replication.cli.output import Row, print_record, print_rows, say, shell_quote
 from aegis_replication.cli.streams import piped_backup
 from aegis_replication.cli.typed_keys import key_value_row
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.log import SnapshotMeta
-from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX, Count, Range, encode_query
+from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX, Range, encode_query
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine, machine_of
 from aegis_replication.storage.backup_file import BackupReader, is_backup, refuse_other_format, refuse_stream
@@ -156,9 +156,9 @@ def _summary_fields(
     machine, sessions = machine_of(first)
     keys: int | None = None
     if machine == KeyValueMachine().kind:
-        restored = shard_machine()  # which reads the snapshots of unsharded clusters, too
-        restored.restore(chain((first,), pieces))
-        keys = restored.query(IGNORING_LOCKS + encode_query(Count()))
+        store = CountingStore()
+        shard_machine(store=store).restore(chain((first,), pieces))  # which reads unsharded snapshots, too
+        keys = store.row_count
     else:
         for _ in pieces:
             pass

@@ -30,7 +30,7 @@ class BackupContents(msgspec.Struct, frozen=True):
         return ", ".join(f"{count:,} {name[:-1] if count == 1 else name}" for name, count in counts)
 
 
-class _CountingStore(MemoryStore):
+class CountingStore(MemoryStore):
     """A store that counts the rows of the snapshots restored into it, and keeps none."""
 
     row_count = 0
@@ -43,7 +43,7 @@ class _CountingStore(MemoryStore):
 
 def read_contents(backup: BackupReader) -> BackupContents:
     """Read all parts of a backup and count their items. Raises CorruptRecord or IncompatibleVersion."""
-    store, instances, leases = _CountingStore(), 0, set[int]()
+    store, instances, leases = CountingStore(), 0, set[int]()
     for group in backup.shards or [backup.head.group]:
         machine, pieces = shard_machine(store=store), backup.pieces(group)  # also reads unsharded snapshots
         state, first = key_value_of(machine), next(pieces, b"")
