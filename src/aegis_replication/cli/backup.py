@@ -25,7 +25,9 @@ from aegis_replication.config.sharding import ShardCount
 from aegis_replication.errors import InvalidArgument, StorageError
 from aegis_replication.storage.backup_file import BackupHead, BackupWriter
 
-backup_app = make_command("backup", "aegis backup orders.backup", "aegis backup DIR --keep 7", "aegis backup - | gzip")
+backup_app = make_command(
+    "backup", "aegis backup orders.backup", "aegis backup DIR --keep 7", "aegis backup - | gzip > orders.gz"
+)
 save_app = make_command("save", "aegis snapshot save orders.backup")
 restore_app = make_command(
     "restore",
