@@ -2,6 +2,7 @@
 
 import os
 from contextlib import suppress
+from math import inf
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -13,6 +14,7 @@ from aegis_replication.cli import exit_codes
 from aegis_replication.cli.leases import parse_lease_id
 from aegis_replication.cli.options import Flag, KeyPrefix, make_command, subcommand
 from aegis_replication.cli.output import (
+    Row,
     print_bytes,
     print_done,
     print_record,
@@ -43,6 +45,7 @@ WriteConsistency = Annotated[
         "until it is visible on every voter. Default: the cluster's setting."
     ),
 ]
+Key = Annotated[str, Parameter(help="The key to read.")]
 File = Annotated[Path | None, Parameter(allow_leading_hyphen=True)]  # "-" is standard input
 Lease = Annotated[str | None, Parameter(help="Delete the key when the lease with this id expires or is revoked.")]
 Typed = Annotated[
@@ -101,7 +104,7 @@ def put(
     "aegis kv get hello --consistency one",
 )
 def get(
-    key: str,
+    key: Key,
     /,
     *,
     typed: Typed = False,
@@ -114,8 +117,6 @@ def get(
 
     Parameters
     ----------
-    key
-        The key to read.
     consistency
         The consistency level. one: a possibly stale read from any node that has caught up, even without a majority.
         quorum: a linearizable read. all: a linearizable read that also waits until the result is visible on every
@@ -254,10 +255,7 @@ def incr(
     """
     total = options.call(lambda db: db.increment(os.fsencode(key), by, ttl=ttl, consistency=consistency))
     with reporting_result(f"{key} is now {total}"):
-        if options.output == "table":
-            print_bytes(str(total).encode())
-        else:
-            print_record({"key": key, "value": total}, options.output)
+        _print_answer(str(total), {"key": key, "value": total}, options.output)
 
 
 @subcommand(
@@ -307,6 +305,24 @@ def list_(
     print_rows(rows, options.output, columns=["key"] if keys_only else ["key", "version", "value"])
     if more:
         say(f"aegis: there are more keys: {_continuation(items[-1].key)}raise --limit")
+
+
+@subcommand(app, "aegis kv count", "aegis kv count user/")
+def count(prefix: KeyPrefix = "", /, *, typed: Typed = False, options: ClientOptions = CLIENT_OPTIONS) -> None:
+    """Print the number of keys that begin with PREFIX."""
+    start, end = _parse_range(prefix, None, None, typed)
+    total = options.call(lambda db: db.count(start=start, end=end))
+    _print_answer(str(total), {**text_or_base64("prefix", os.fsencode(prefix)), "count": total}, options.output)
+
+
+@subcommand(app, "aegis kv ttl session/ada")
+def ttl(key: Key, /, *, typed: Typed = False, options: ClientOptions = CLIENT_OPTIONS) -> None:
+    """Print the seconds until KEY or its lease expires, or "never". If the key doesn't exist, the exit code is 4."""
+    name = parse_key(key, typed)
+    if (left := options.call(lambda db: db.ttl(name))) is None:
+        raise _not_found_error(key)
+    record = {**text_or_base64("key", name), "ttl_seconds": None if left == inf else left}
+    _print_answer("never" if left == inf else str(left), record, options.output)
 
 
 @subcommand(app, "aegis kv watch cfg/ --initial -o jsonl")
@@ -413,6 +429,14 @@ def _read_value(value: str | None, file: Path | None) -> bytes:
 def _not_found_error(key: str) -> exit_codes.NotFound:
     hint = "; for the key of a typed collection, use --typed" if key.endswith(")") else ""
     return exit_codes.NotFound(f"key {key!r} doesn't exist{hint}")
+
+
+def _print_answer(text: str, record: Row, output: str) -> None:
+    """Print `text` for people, or `record` for programs."""
+    if output == "table":
+        print_bytes(text.encode())
+    else:
+        print_record(record, output)
 
 
 def _print_written(key: str | bytes, output: str, **versions: int) -> None:

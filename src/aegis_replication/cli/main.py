@@ -36,7 +36,7 @@ _COMMANDS = {
     "demo": ("demo:app", "Run a local cluster, or check its durability (--check)."),
     "node": ("node:app", "Run a node; list and change the cluster's members."),
     "cluster": ("cluster:app", "Change cluster settings, transfer leadership, or recover from a lost majority."),
-    "shard": ("shard:app", "Enable, inspect, move, split and rebalance shards."),
+    "shard": ("shard:app", "Enable, inspect, move, split, merge and rebalance shards."),
     "tx": ("tx:app", "Inspect and resolve cross-shard transactions."),
     "auth": ("auth:app", "Manage users, tokens and roles."),
     "kv": ("kv:app", "Read and write keys."),
@@ -46,7 +46,7 @@ _COMMANDS = {
     "lease": ("leases:app", "Grant, renew, revoke and list leases."),
     "history": ("leases:history_app", "Inspect, limit and compact the change history."),
     "crdt": ("crdt:app", "Use counters, sets and other CRDTs, which any node can update without a quorum."),
-    "import": ("transfer:import_app", "Load keys and values from a .jsonl or .csv file."),
+    "import": ("transfer:import_app", "Load keys and values from a backup, or a .jsonl or .csv file."),
     "export": ("transfer:export_app", "Write keys and values to a .jsonl file."),
     "backup": ("backup:backup_app", "Back up a running cluster to a file."),
     "restore": ("backup:restore_app", "Bootstrap a new cluster from a backup."),
@@ -56,13 +56,21 @@ _COMMANDS = {
     "verify": ("verify:app", "Check the consistency of a local cluster under injected faults."),
     "simulate": ("simulate:app", "Run a deterministic simulation of a cluster with faults."),
     "replay": ("simulate:replay_app", "Replay a recorded simulation."),
-    "snapshot": ("snapshot:app", "Inspect snapshots and backups."),
+    "snapshot": ("snapshot:app", "Take snapshots; inspect snapshots and backups."),
     "wal": ("wal:app", "Inspect the write-ahead log of a stopped node."),
     "ring": ("ring:app", "Plan key placement, without a cluster."),
     "cert": ("cert:app", "Create TLS certificates."),
     "config": ("config:app", "Show, check or create a configuration file."),
     "completion": ("completion:app", "Print a shell completion script."),
     "version": ("version:app", "Print the versions of aegis and its dependencies."),
+}
+_GROUPS = {
+    "Data": "kv queue lock elect lease history crdt tx",
+    "Cluster": "node status cluster shard config gateway",
+    "Backup": "backup restore import export snapshot wal",
+    "Security": "auth cert",
+    "Testing": "demo bench verify simulate replay ring",
+    "Other": "completion version",
 }
 
 
@@ -113,7 +121,7 @@ def _run(words: list[str], debug: bool) -> int:
 
 def make_app() -> Any:
     """Return the tree of commands."""
-    from cyclopts import App
+    from cyclopts import App, Group
 
     from aegis_replication.cli.help_text import HelpText
     from aegis_replication.cli.options import refuse_fractions
@@ -131,8 +139,12 @@ def make_app() -> Any:
         print_error=False,
         suppress_keyboard_interrupt=False,
     )
-    for name, (target, text) in _COMMANDS.items():
-        app.command(f"aegis_replication.cli.{target}", name=name, help=text)
+    groups = [Group(title, sort_key=position) for position, title in enumerate(_GROUPS)]
+    for group in groups:
+        for rank, name in enumerate(_GROUPS[group.name].split()):
+            target, text = _COMMANDS[name]
+            app.command(f"aegis_replication.cli.{target}", name=name, help=text, group=group, sort_key=rank)
+    app["--help"].group = app["--version"].group = groups[-1]
     return app
 
 

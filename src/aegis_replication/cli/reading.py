@@ -17,6 +17,7 @@ FORMAT_BY_EXTENSION: Final = {"jsonl": "jsonl", "ndjson": "jsonl", "csv": "csv",
 """The file format for each extension."""
 
 _FIELDS: Final = ("key", "key_base64", "value", "value_base64", "expires_ms")
+_RAW_FIELDS: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
 _DELIMITERS: Final = ",;\t|"
 # As csv.reader takes them. The latter half is for files with a blank between a delimiter and a quotation mark.
 _CSV_DIALECTS: Final = [
@@ -89,6 +90,8 @@ def _read_jsonl(lines: Iterator[TextLine], name: str, from_line: int, tell: OnWa
                 told.update(others)
                 tell(_ignored_fields_warning(where, others))
         given = {field: fields[names[place]] for field, place in places.items()}
+        if not isinstance(given.get("value"), str | None):  # as written, so that no number is rounded
+            given["value"] = str(_RAW_FIELDS.decode(text)[names[places["value"]]], "utf-8")
         key, value = (
             _decode_field(field, given.get(field), given.get(f"{field}_base64"), where) for field in ("key", "value")
         )

@@ -1,4 +1,4 @@
-"""The commands of `aegis snapshot`: list and print snapshots, and verify backups."""
+"""The commands of `aegis snapshot`: take, list and print snapshots, and verify backups."""
 
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -31,6 +31,7 @@ from aegis_replication.storage.snapshot_reader import SnapshotReader
 app = make_command("snapshot", "aegis snapshot inspect orders.backup", "aegis snapshot list ./n1")
 app.command("aegis_replication.cli.backup:save_app", name="save", help="An alias of `aegis backup`.")
 app.command("aegis_replication.cli.backup:restore_app", name="restore", help="An alias of `aegis restore`.")
+app.command("aegis_replication.cli.snapshot_all:app", name="take", help="Make every node save a snapshot.")
 
 
 @subcommand(app, "aegis snapshot list ./n1", name="list")

@@ -127,7 +127,7 @@ class ReadAhead(Generic[Item]):
 
     def read1(self, size: int) -> bytes:
         """Return the parser's next bytes. Parsed items are sent to the loop first, because the read may block."""
-        self._send_batch()
+        self.send_batch()
         return read_some(self._source, size)
 
     def _parse_all(self) -> None:
@@ -139,14 +139,14 @@ class ReadAhead(Generic[Item]):
                     return
                 self._batch.append(item)
                 if len(self._batch) >= BATCH_ITEMS_MAX:
-                    self._send_batch()
+                    self.send_batch()
         except Exception as error:
             failure = error
         with suppress(RuntimeError):  # the loop is closed
-            self._send_batch()
+            self.send_batch()
             self._loop.call_soon_threadsafe(self._on_end, failure)
 
-    def _send_batch(self) -> None:
+    def send_batch(self) -> None:
         """Wait until the loop may hold another batch, and send the current one."""
         if self._batch and not self._has_ended:
             self._free_batch_slots.acquire()

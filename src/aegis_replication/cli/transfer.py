@@ -4,7 +4,10 @@ import asyncio
 import os
 import sys
 import time
+from collections import Counter
 from contextlib import ExitStack
+from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import Annotated, BinaryIO, Literal
 
@@ -13,16 +16,21 @@ from cyclopts import Parameter
 
 from aegis_replication._client.client import Client
 from aegis_replication._client.coordination.lease_requests import scan_unleased
+from aegis_replication._core.protocol.status import parse_status
+from aegis_replication._server.offline.backup_contents import BackupKeys
 from aegis_replication._tools.demo.progress import Progress
+from aegis_replication.cli.backup_lines import backup_lines, counted
+from aegis_replication.cli.exit_codes import NotFound
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.new_file import check_export_name, new_file
 from aegis_replication.cli.options import Flag, KeyPrefix, make_command
 from aegis_replication.cli.output import escape_json, say, text_or_base64
-from aegis_replication.cli.progress import progress
+from aegis_replication.cli.progress import progress, progress_callback
 from aegis_replication.cli.reading import FORMAT_BY_EXTENSION, BadLine, Line, read_lines
-from aegis_replication.cli.streams import ReadAhead, open_input, write_all
+from aegis_replication.cli.streams import ReadAhead, open_input, read_some, read_up_to, write_all
 from aegis_replication.cli.target import TARGET, Target
 from aegis_replication.errors import InvalidArgument
+from aegis_replication.storage.backup_file import MAGIC, BackupReader, is_backup
 
 import_app = make_command(
     "import",
@@ -30,6 +38,8 @@ import_app = make_command(
     "aegis import people.csv",
     "aegis import people.jsonl --from-line 120001   # resume an interrupted import",
     "zcat dump.gz | aegis import - --as jsonl",
+    "aegis import orders.backup --prefix users/ --dry-run",
+    "zcat orders.backup.gz | aegis import - --prefix users/ --only-missing",
 )
 export_app = make_command(
     "export", "aegis export all.jsonl", "aegis export users.jsonl --prefix user/", "aegis export | gzip > dump.gz"
@@ -44,6 +54,9 @@ def import_file(
     /,
     *,
     form: Annotated[Literal["jsonl", "csv"] | None, Parameter(name="--as")] = None,
+    prefix: str | None = None,
+    only_missing: Flag = False,
+    dry_run: Flag = False,
     encoding: str = "",
     from_line: int = 1,
     in_flight: int = 256,
@@ -52,17 +65,26 @@ def import_file(
     """Import the keys and values in FILE. When the command succeeds, all of them are durable on a majority.
 
     In JSON Lines, each line is {"key": "...", "value": "..."}. Use "key_base64" and "value_base64" for binary data.
-    Other fields are ignored. In CSV, the first line is a header with the same field names, and the delimiter is a
-    comma, semicolon, tab or |.
+    A value that isn't a string is stored as JSON. Other fields are ignored. In CSV, the first line is a header with the
+    same field names, and the delimiter is a comma, semicolon, tab or |.
 
-    If the import stops early, it prints the line to resume from. Importing a line is idempotent.
+    A backup is verified first. Its keys keep their expiry times. Leased and expired keys, index entries, instances and
+    objects are left out. Keys that already have the same value aren't written, and no key is ever deleted.
+
+    If the import stops early, repeat it, or resume from the line that it prints.
 
     Parameters
     ----------
     file
         The input file, or - for standard input.
     form
-        The file format. Default: taken from the extension, .jsonl or .csv.
+        The file format. Default: taken from the extension, .jsonl or .csv. A backup is recognized by its contents.
+    prefix
+        Import only keys with this prefix. Default: all keys.
+    only_missing
+        Keep the current value of each key that exists. Default: overwrite it.
+    dry_run
+        Write nothing, and count the keys that are missing from the cluster, differ, or are equal.
     encoding
         The text encoding, such as cp1252. Default: UTF-8, or UTF-16 if the file starts with its byte order mark.
     from_line
@@ -74,40 +96,70 @@ def import_file(
         raise InvalidArgument(f"--from-line {from_line}: lines are counted from 1")
     if not 1 <= in_flight <= 1000:
         raise InvalidArgument(f"--in-flight {in_flight}: give 1 to 1000")
+    if prefix == "":  # often an unset shell variable
+        raise InvalidArgument("--prefix is empty: give at least one character, or omit it to import all keys")
+    start, notes = os.fsencode(prefix or ""), list[str]()
     endings = [each.removeprefix(".").lower() for each in reversed(file.suffixes)]  # of people.csv.gz, too
     chosen: str | None = form or next(
         (FORMAT_BY_EXTENSION[each] for each in endings if each in FORMAT_BY_EXTENSION), None
     )
+    if str(file) != "-" and file.is_file() and is_backup(file):
+        chosen = None
     with ExitStack() as stack:
         source = stack.enter_context(open_input(file))
-        if chosen is None:
-            raise InvalidArgument(f"{file}: unknown file format: use --as jsonl or --as csv")
-        total = 0 if str(file) == "-" else os.fstat(source.fileno()).st_size
         shown = stack.enter_context(progress())
-        lines = ReadAhead(
-            source, lambda stream: read_lines(stream, str(file), chosen, from_line, encoding=encoding, tell=shown.say)
-        )
-        job = _Import(lines, str(file), shown, total)
-        count, seconds = run(job.run(target, in_flight), "auto")
-    say(f"imported {count:,} keys in {seconds:.1f} s")
+        if chosen is None:
+            if from_line > 1:
+                raise InvalidArgument("--from-line needs JSON Lines or CSV: to resume with a backup, repeat the import")
+            backup = stack.enter_context(_open_backup(file, source))
+            backup.verify()
+            keys, total = BackupKeys(backup, progress_callback(shown, "verifying (bytes)")), backup.size
+            shown.end()
+            lines = ReadAhead(source, partial(backup_lines, keys, start, notes))
+        else:
+            total = 0 if str(file) == "-" else os.fstat(source.fileno()).st_size
+            read = partial(read_lines, name=str(file), form=chosen, from_line=from_line, encoding=encoding)
+            lines = ReadAhead(source, lambda at: (one for one in read(at, tell=shown.say) if one.key.startswith(start)))
+        job = _Import(lines, str(file), shown, total, chosen is None, only_missing, dry_run)
+        seconds = run(job.run(target, in_flight), "auto")
+    found = job.found
+    count = found.total() - found["equal"] - only_missing * found["differing"]
+    done = f"would import {count:,} keys" if dry_run else f"imported {count:,} keys in {seconds:.1f} s"
+    fate = "kept" if only_missing else "to overwrite" if dry_run else "overwritten"
+    detail = f": {found['missing']:,} missing, {found['differing']:,} differing ({fate}), {found['equal']:,} equal"
+    say(done + detail * job.compares, *notes)
+    if prefix and not found:
+        raise NotFound(f"{file} has no key to import that begins with {prefix!r}")
+
+
+def _open_backup(file: Path, source: BinaryIO) -> BackupReader:
+    """Return a reader of the backup in `source`. A pipe is copied to a temporary file."""
+    if source.isatty() or read_up_to(source, len(MAGIC)) != MAGIC:
+        raise InvalidArgument(f"{file}: unknown file format: use --as jsonl or --as csv, or give an unpacked backup")
+    stream = chain([MAGIC], iter(partial(read_some, source, _WRITE_BUFFER_BYTES), b""))
+    return BackupReader(str(file), stream=None if str(file) != "-" and file.is_file() else stream)
 
 
 class _Import:
     """Writes lines concurrently, and tracks the first line that is not yet acknowledged."""
 
-    def __init__(self, lines: ReadAhead[Line], name: str, shown: Progress, total_bytes: int) -> None:
-        self._lines, self._file_name, self._progress, self._total_bytes = lines, name, shown, total_bytes
+    def __init__(
+        self, lines: ReadAhead[Line], name: str, shown: Progress, size: int, is_backup: bool, keeps: bool, is_dry: bool
+    ) -> None:
+        self._lines, self._file_name, self._progress, self._total_bytes = lines, name, shown, size
+        self._is_backup, self._keeps_existing, self._is_dry = is_backup, keeps, is_dry
+        self.compares = is_backup or keeps or is_dry
+        self.found = Counter[str]()  # the finished lines, by the result of `_put`
         self._unacknowledged_lines: dict[int, None] = {}  # numbers of lines sent and not yet answered, in order
         self._keys: dict[bytes, asyncio.Event] = {}  # keys in these lines, each with what tells that it is there
         self._last_line_number = 0  # number of the last line taken
         self._read_bytes = 0
-        self._imported_count = 0
         self._bad_lines: dict[int, BadLine] = {}  # by line; with any, no further line is taken
 
-    async def run(self, target: Target, in_flight: int) -> tuple[int, float]:
-        """Put all lines. Return how many, and the seconds it took. After an error, say from which line to go on."""
+    async def run(self, target: Target, in_flight: int) -> float:
+        """Put all lines, and return the seconds it took. After an error, say from which line to go on."""
         began = time.monotonic()
-        self._progress.begin("importing (bytes)", self._total_bytes)
+        self._progress.begin(f"{'comparing' if self._is_dry else 'importing'} (bytes)", self._total_bytes)
         showing = asyncio.create_task(self._progress.follow(lambda: self._read_bytes))
         self._lines.start()
         try:
@@ -130,7 +182,7 @@ class _Import:
             showing.cancel()
         self._progress.update(self._read_bytes)
         self._progress.end()
-        return self._imported_count, time.monotonic() - began
+        return time.monotonic() - began
 
     async def _put_lines(self, database: Client) -> None:
         """Put lines until there are no more or one is bad. Lines that are under way are still answered."""
@@ -149,10 +201,10 @@ class _Import:
             try:
                 if earlier is not None:  # of two lines with one key the later one counts
                     await earlier.wait()
-                ttl = max(line.expires_ms / 1000 - time.time(), 0.001) if line.expires_ms else None
-                await database.put(line.key, line.value, ttl=ttl)
+                state = await self._put(database, line)
             except InvalidArgument as error:
-                self._bad_lines[line.number] = BadLine(f"{self._file_name}: line {line.number}: {error}")
+                where = f"key {line.key[:200]!r}" if self._is_backup else f"line {line.number}"
+                self._bad_lines[line.number] = BadLine(f"{self._file_name}: {where}: {error}")
                 self._lines.stop()
                 return
             finally:
@@ -160,13 +212,28 @@ class _Import:
                 if self._keys[line.key] is done:
                     del self._keys[line.key]
             del self._unacknowledged_lines[line.number]
-            self._imported_count += 1
+            self.found[state] += 1
+
+    async def _put(self, database: Client, line: Line) -> str:
+        """Write a line if the options ask for it. Return how the cluster's key compared with it before."""
+        state = "not compared"
+        if self.compares:
+            current = await database.get(line.key, consistency="quorum")
+            state = "missing" if current is None else "equal" if current.value == line.value else "differing"
+            if self._is_dry or state == "equal" or (self._keeps_existing and current is not None):
+                return state
+        ttl = max(line.expires_ms / 1000 - time.time(), 0.001) if line.expires_ms else None
+        if self._keeps_existing:  # an application may have created the key since the read
+            return state if await database.cas(line.key, line.value, expect_version=0, ttl=ttl) else "differing"
+        await database.put(line.key, line.value, ttl=ttl)
+        return state
 
     def _print_resume_hint(self, when: str) -> None:
         """Name the first line that may not have been put, if a line before it was."""
-        if self._imported_count:
+        if self.found and not self._is_dry:
             line = next(iter(self._unacknowledged_lines), self._last_line_number + 1)
-            say(f"aegis: {self._imported_count:,} keys were imported {when} resume with --from-line {line}")
+            advice = "repeat the command" if self._is_backup else f"resume with --from-line {line}"
+            say(f"aegis: {self.found.total():,} keys were {'handled' if self.compares else 'imported'} {when} {advice}")
 
 
 # --- writing files --------------------------------------------------------------------------------------------------
@@ -184,7 +251,7 @@ def export_file(
     """Export keys and values as JSON Lines, in the format that `aegis import` reads.
 
     Each page of keys is read linearizably, but the export is not a snapshot: it may miss concurrent writes. Keys with a
-    TTL get the field expires_ms, which `aegis import` honors. Keys attached to a lease are omitted.
+    TTL get the field expires_ms, which `aegis import` honors. Leased keys, instances and objects are only counted.
 
     Parameters
     ----------
@@ -195,17 +262,20 @@ def export_file(
     """
     if file is not None:
         check_export_name(file)
+    left_out = Counter[str]()
     with progress() as shown:
         if file is None or str(file) == "-":
-            count = run(_export(sys.stdout.buffer, prefix, target, shown), "auto")
+            count = run(_export(sys.stdout.buffer, prefix, target, shown, left_out), "auto")
         else:
             with new_file(file, force=force) as sink:
-                count = run(_export(sink, prefix, target, shown), "auto")
+                count = run(_export(sink, prefix, target, shown, left_out), "auto")
     say(f"exported {count:,} keys")
+    if text := counted(left_out):
+        say(f"aegis: left out {text}; `aegis backup` saves everything, and `aegis restore --shards` can shard it")
 
 
-async def _export(sink: BinaryIO, prefix: str, target: Target, shown: Progress) -> int:
-    """Write the keys that begin with `prefix` to `sink`, and return their number."""
+async def _export(sink: BinaryIO, prefix: str, target: Target, shown: Progress, left_out: Counter[str]) -> int:
+    """Write the keys that begin with `prefix` to `sink`, and return their number. Count the rest in `left_out`."""
     encode = msgspec.json.Encoder().encode
     chosen = os.fsencode(prefix) if prefix else None
     count, lines = 0, bytearray()
@@ -217,7 +287,7 @@ async def _export(sink: BinaryIO, prefix: str, target: Target, shown: Progress) 
     async with target.connect() as database:
         shown.begin("exporting", await database.count(prefix=chosen))
         topology = await database._topology("export")
-        async for item, expires_ms in scan_unleased(topology, chosen, database.scan(prefix=chosen)):
+        async for item, expires_ms in scan_unleased(topology, chosen, database.scan(prefix=chosen), left_out):
             expiry = {"expires_ms": expires_ms} if expires_ms else {}
             lines += (
                 encode({**text_or_base64("key", item.key), **text_or_base64("value", item.value), **expiry}) + b"\n"
@@ -230,4 +300,9 @@ async def _export(sink: BinaryIO, prefix: str, target: Target, shown: Progress) 
         await flush()
         shown.update(count)
         shown.end()
+        statuses = await database.status()
+    replicas = [pair for status in statuses for pair in parse_status(status.report).groups.items()]
+    newest = dict(sorted(replicas, key=lambda pair: pair[1].applied_index))
+    left_out["instance"] = sum(replica.instances or 0 for replica in newest.values())
+    left_out["object"] = max((status.object_count for status in statuses), default=0)
     return count

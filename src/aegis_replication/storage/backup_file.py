@@ -25,7 +25,7 @@ from aegis_replication.storage.snapshot_reader import SnapshotReader
 from aegis_replication.storage.snapshot_writing import AppendedFile, writing_snapshot
 
 BACKUP_FORMAT_VERSION: Final = 3
-_MAGIC: Final = b"AEGISBAK"
+MAGIC: Final = b"AEGISBAK"
 _HEAD_LAYOUT = Layout("<8sHHI")  # magic, format version, 0, bytes of the description
 _LENGTH_LAYOUT = Layout("<Q")  # bytes of the snapshot that follows
 _SIZE_DIGITS: Final = 20
@@ -139,7 +139,7 @@ def _pack_description(head: BackupHead) -> bytes:
     version = 3 if head.has_objects else 2 if head.shards else 1
     if version > 1:
         description += b" " * (_SIZE_DIGITS - len(str(head.snapshot_bytes)))
-    return seal(_HEAD_LAYOUT.pack(_MAGIC, version, 0, len(description)) + description)
+    return seal(_HEAD_LAYOUT.pack(MAGIC, version, 0, len(description)) + description)
 
 
 class BackupPart(msgspec.Struct, frozen=True):
@@ -205,8 +205,8 @@ class BackupReader:
     def _read_head(self, fixed: bytes, rest: bytes) -> tuple[BackupHead, int]:
         """Return the description, and the offset at which the snapshot begins."""
         refuse_other_format(self.path, fixed)
-        if len(fixed) < _HEAD_LAYOUT.size or not fixed.startswith(_MAGIC):
-            raise CorruptBackup(self.path, 0, f"a backup beginning with {_MAGIC!r}", f"{fixed[:8]!r}")
+        if len(fixed) < _HEAD_LAYOUT.size or not fixed.startswith(MAGIC):
+            raise CorruptBackup(self.path, 0, f"a backup beginning with {MAGIC!r}", f"{fixed[:8]!r}")
         _, version, _, size = _HEAD_LAYOUT.unpack(fixed)
         head = fixed + rest[: size + CHECKSUM.size]
         if len(head) != _HEAD_LAYOUT.size + size + CHECKSUM.size or not is_sealed(head):
@@ -292,7 +292,7 @@ def _spool(name: str, stream: Iterable[bytes]) -> int:
             for chunk in stream:
                 file.write(chunk)
                 file.flush()
-                if not _MAGIC.startswith(os.pread(file.fileno(), len(_MAGIC), 0)):
+                if not MAGIC.startswith(os.pread(file.fileno(), len(MAGIC), 0)):
                     break
             return os.dup(file.fileno())
     except OSError as error:
@@ -312,7 +312,7 @@ def is_backup(path: str | os.PathLike[str]) -> bool:
     """Return whether the file begins like a backup. Raises OSError if it cannot be read."""
     refuse_stream(path)
     with open(path, "rb") as file:
-        return file.read(len(_MAGIC)) == _MAGIC
+        return file.read(len(MAGIC)) == MAGIC
 
 
 def refuse_stream(path: str | os.PathLike[str]) -> None:

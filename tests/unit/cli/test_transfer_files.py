@@ -40,6 +40,9 @@ class Keys(dict):
     async def _topology(self, name):
         return SimpleNamespace(each=AsyncMock(return_value={}))  # no shard tracks expiry
 
+    async def status(self):
+        return ()
+
     async def count(self, **_) -> int:
         return len(self)
 
@@ -86,7 +89,7 @@ def test_reading_can_resume_from_a_line_number():
         ("jsonl", b'{"key":"a","value":"1"}\n[1]', "data:2: not an object"),
         ("jsonl", b'{"value":"1"}', "data:1: key is missing"),
         ("jsonl", b'{"key":"a"}', "data:1: value is missing"),
-        ("jsonl", b'{"key":"a","value":5}', "data:1: value is not text"),
+        ("jsonl", b'{"key":5,"value":"a"}', "data:1: key is not text"),
         ("jsonl", b'{"key":"a","value_base64":"*"}', "data:1: value_base64 is not base64"),
         ("jsonl", b'{"key":"\xff","value":"1"}', "data:1: not JSON"),
         ("csv", b"", "data: empty"),

@@ -7,6 +7,7 @@ from random import Random
 import pytest
 
 import aegis_replication as aegis
+from aegis_replication._server.offline.backup_contents import BackupKeys
 from aegis_replication._server.offline.recovering_shards import recover_shards
 from aegis_replication.cluster import Cluster
 from aegis_replication.errors import CorruptRecord, IncompatibleVersion, InvalidArgument, Unavailable
@@ -30,6 +31,28 @@ async def take_backup(file, nodes=3, shards=4):
     async with aegis.LocalCluster(nodes, shards=shards, seed=1) as cluster:
         await fill(cluster.client())
         return await cluster.client().backup(file)
+
+
+def importable(file):
+    with backup_file.BackupReader(str(file)) as backup:
+        return sorted(row[:2] for rows in BackupKeys(backup) for row in rows)
+
+
+@pytest.mark.parametrize("strategy", ["hash", "range"])
+def test_backups_during_a_split_and_a_merge_hold_each_key_once(tmp_path, strategy):
+    async def main():
+        async with aegis.LocalCluster(3, shards=aegis.Sharding(strategy=strategy, shard_count=1), seed=1) as cluster:
+            db = cluster.client()
+            await fill(db)
+            first = (await at_rest(db)).shards[0].id
+            for change in (Cluster(db).split, Cluster(db).merge):
+                task = asyncio.ensure_future(change(first))
+                while not task.done():
+                    await db.backup(tmp_path / "b", overwrite=True)
+                    assert importable(tmp_path / "b") == sorted(KEYS.items())
+                await task
+
+    run(main())
 
 
 def test_cluster_restored_to_one_node_can_add_new_nodes(tmp_path):
@@ -114,6 +137,7 @@ def test_backup_during_transfers_restores_the_total_balance_without_locks(tmp_pa
 
         async with started(tmp_path, "r1") as db:
             assert sum(map(int, (await contents(db)).values())) == 0
+            assert importable(tmp_path / "b") == sorted((await contents(db)).items())
             await asyncio.sleep(3.0)
             assert not (await db.unsettled_transactions()).transactions
 

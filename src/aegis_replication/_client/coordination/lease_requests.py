@@ -2,6 +2,7 @@
 
 import asyncio
 import secrets
+from collections import Counter
 from collections.abc import AsyncIterator, Iterable
 from functools import partial
 from math import inf
@@ -80,9 +81,9 @@ async def time_to_live(topology: Topology, key: bytes) -> float | None:
 
 
 async def scan_unleased(
-    topology: Topology, prefix: bytes | None, plain: AsyncIterator[KeyValue]
+    topology: Topology, prefix: bytes | None, plain: AsyncIterator[KeyValue], left_out: Counter[str]
 ) -> AsyncIterator[tuple[KeyValue, int]]:
-    """Yield the keys of `prefix` that have no lease, in order, each with its `expires_ms`.
+    """Yield the keys of `prefix` that have no lease, in order, each with its `expires_ms`. Count the others.
 
     If no shard tracks expiry, the scan `plain` is used, so that tracking stays off.
     """
@@ -100,7 +101,11 @@ async def scan_unleased(
         pages = (await topology.each(partial(topology.ask, query=Select(cursor, end)), (cursor, end))).values()
         cursor = min((page.cursor for page in pages if page.cursor is not None), default=None)
         for key, item in sorted(pair for page in pages for pair in page.items):
-            if (cursor is None or key < cursor) and not item.lease and item.expires_ms != OVERDUE_EXPIRES_MS:
+            if cursor is not None and key >= cursor:
+                break
+            if item.lease or item.expires_ms == OVERDUE_EXPIRES_MS:
+                left_out["leased key"] += 1
+            else:
                 yield KeyValue(key, item.value, item.version), item.expires_ms
 
 

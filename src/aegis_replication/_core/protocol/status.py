@@ -100,6 +100,7 @@ class GroupStatus(msgspec.Struct, frozen=True):
     unapplied_bytes: int = 0
     commands_refused: int = 0  # under overload, since the process started
     transactions: TransactionStatus | UnsetType = UNSET  # only in a shard
+    instances: int | UnsetType = UNSET  # of replicated classes; only if there are any
 
     @property
     def is_leader(self) -> bool:

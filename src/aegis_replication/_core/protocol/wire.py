@@ -30,7 +30,7 @@ from aegis_replication._core.consensus.messages import (
     TimeoutNow,
     VoteReply,
 )
-from aegis_replication._core.consensus.peer_info import CHECKS_ACCESS, COMPARES_STATES, PeerInfo
+from aegis_replication._core.consensus.peer_info import CHECKS_ACCESS, COMPARES_STATES, TAKES_SNAPSHOTS, PeerInfo
 from aegis_replication._core.consensus.peer_info import REPORTS_ORIGIN as REPORTS_ORIGIN
 from aegis_replication._core.consensus.peer_info import RESERVES_KEYS as RESERVES_KEYS
 from aegis_replication._core.consensus.peer_info import RUNS_INSTANCES as RUNS_INSTANCES
@@ -72,7 +72,7 @@ GOSSIP: Final = 50
 HELLO: Final = 255
 
 REQUEST_NUMBERS: Final = frozenset((*range(16, 32), *range(64, 128))) - {PING}
-"""The packet kinds that are set aside for the rows of REQUESTS. New ones continue at 64."""
+"""The packet kinds that are set aside for the rows of REQUESTS. New ones continue at 65."""
 
 Route: TypeAlias = Literal[
     "node",  # the node itself, without the engine
@@ -136,6 +136,7 @@ LOGIN = _add(RequestKind(27, "a login", "node", feature=_USERS_FEATURE))
 ACCESS = _add(RequestKind(28, "a request about users", "home", audited=True, mutates=True, feature=_USERS_FEATURE))
 SHARD_BACKUP = _add(RequestKind(29, "a backup", "sharding", audited=True))
 RESERVE = _add(RequestKind(31, "a reservation", "group", large=True, feature=_RESERVATIONS_FEATURE))
+SNAPSHOT = _add(RequestKind(64, "a snapshot", "node", feature=Feature(TAKES_SNAPSHOTS, "requested snapshots")))
 
 WITH_ACTIVITY: Final = b"activity"
 """The body of a STATUS request that also asks for the status page's samples. Earlier releases ignore any body."""

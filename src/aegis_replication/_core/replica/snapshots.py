@@ -70,6 +70,13 @@ class Snapshots:
         """Make a checkpoint due. Returns False if the replica takes full snapshots instead."""
         return False
 
+    def discard_log(self, index: LogIndex) -> None:
+        """Discard the log up to `index` if the newest snapshot covers it. Otherwise make a snapshot due."""
+        if self.newest is not None and self.newest.index >= index:
+            self._raft.on_snapshot_saved(self.newest, index + 1)
+        elif index <= self._raft.log.committed and not (self.is_saving or self.request_checkpoint()):
+            self.needs_checkpoint = True
+
     def discard_state(self) -> None:
         """Discard the rows for which `damage` is set."""
 
@@ -80,6 +87,8 @@ class Snapshots:
 
     def is_due(self, *, is_sending: bool) -> bool:
         """Whether the next snapshot should be taken. `is_sending`: the last one is on its way to a follower."""
+        if self.needs_checkpoint:
+            return self.saving is None
         return self.saving is None and is_due(
             self._raft.config,
             commands=self.applied_commands,
@@ -94,7 +103,7 @@ class Snapshots:
 
     def save(self, machine: Machine, applied: LogIndex, effects: Effects) -> None:
         """Ask the host to write a snapshot of the current state, which ends at entry `applied`."""
-        self.saving = self._take_meta(applied)
+        self.saving, self.needs_checkpoint = self._take_meta(applied), False
         self.applied_commands = self.applied_bytes = 0
         if isinstance(machine, DurableMachine):
             machine.sync(self.saving.id)  # durable before the entries that it came from are deleted

@@ -31,6 +31,7 @@ from aegis_replication._core.replica.events import (
     Received,
     Requested,
     SnapshotsDropped,
+    StoreChanged,
 )
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding.engine import ShardedEngine
@@ -420,6 +421,11 @@ class Node:
             elif kind == wire.BACKUP and body:
                 chunk = self._backup_work.answer(group, number, body, self.guard.readable_snapshot_index(group))
                 reply_all(self.client_ports, [(connection, chunk)])
+            elif kind == wire.SNAPSHOT:
+                if group in self.engine.replicas:
+                    self.engine.replicas[group].snapshots.discard_log(int.from_bytes(body[:8], "little"))
+                    self._driver.queue_event(StoreChanged())  # wakes the replicas
+                reply_all(self.client_ports, [(connection, wire.encode_reply(number, wire.OK, _encode(None)))])
             else:
                 self._driver.turn.from_clients.append(Requested(connection, number, kind, group, body))
         if may_run_turn:

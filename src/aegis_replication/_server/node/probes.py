@@ -20,6 +20,7 @@ from aegis_replication._core.sharding.engine import ShardedEngine
 from aegis_replication._core.transactions.commands import format_id, primary_of
 from aegis_replication._core.transactions.lock_waits import LockWaits
 from aegis_replication._server.node.catalog_notifications import DECOMMISSIONED_TEXT, is_decommissioned
+from aegis_replication.state_machine.key_value import key_value_of
 
 Checks: TypeAlias = dict[str, str]
 """The checks of a probe by name, in order. The value says what is wrong, and is "" if the check passed."""
@@ -152,6 +153,7 @@ def _describe_full_disk(replica: Replica) -> str:
 def replica_status(replica: Replica) -> GroupStatus:
     """Return the status of one replica."""
     raft, waits = replica.raft, replica.key_services.waits if replica.key_services else None
+    keys = key_value_of(replica.machine)
     return GroupStatus(
         machine=replica.programs.kind,
         role=raft.role,
@@ -182,6 +184,7 @@ def replica_status(replica: Replica) -> GroupStatus:
         unapplied_bytes=raft.log.bytes_between(replica.applied, raft.log.committed),
         commands_refused=replica.intake.refused,
         transactions=lock_status(waits) if waits else msgspec.UNSET,
+        instances=(0 if keys is None else sum(keys.instances.counts().values())) or msgspec.UNSET,
     )
 
 

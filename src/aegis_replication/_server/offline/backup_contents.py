@@ -1,16 +1,23 @@
-"""Counts what a backup holds, without loading its keys into memory."""
+"""Counts what a backup holds, and reads its keys, without loading them all into memory."""
 
-from collections.abc import Iterable, Iterator
-from itertools import chain, islice
+from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
+from typing import Any
 
 import msgspec
 
-from aegis_replication._base.ids import OWN_GROUP
+from aegis_replication._base.ids import OWN_GROUP, GroupId
 from aegis_replication._core.auth.rules import list_users
 from aegis_replication._core.consensus.configuration import decode_configuration
 from aegis_replication._core.sharding.catalog_machine import shard_machine
-from aegis_replication.state_machine.key_value import key_value_of
+from aegis_replication._core.sharding.shard_machine import shard_state_of
+from aegis_replication._core.transactions.commands import Resolve, TransactionId
+from aegis_replication._core.transactions.intents import Intents
+from aegis_replication.state_machine.base import finish
+from aegis_replication.state_machine.footprints import LockSet
 from aegis_replication.state_machine.memory_store import MemoryStore
+from aegis_replication.state_machine.message import Footprint
+from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES
 from aegis_replication.state_machine.sessions import machine_of
 from aegis_replication.state_machine.store import Row
 from aegis_replication.storage.backup_file import BackupReader
@@ -31,31 +38,72 @@ class BackupContents(msgspec.Struct, frozen=True):
 
 
 class CountingStore(MemoryStore):
-    """A store that counts the rows of the snapshots restored into it, and keeps none."""
+    """A store that counts the rows of a snapshot, and keeps only those of the latest piece."""
 
+    rows: Iterable[Row] = ()
     row_count = 0
 
+    def __len__(self) -> int:
+        return self.row_count + super().__len__()
+
     def restore(self, pieces: Iterable[list[Row]]) -> Iterator[None]:
-        """Count the rows."""
-        self.row_count += sum(map(len, pieces))
-        yield
+        """Offer each piece in `rows` for one step."""
+        for rows in pieces:
+            self.rows, self.row_count = rows, self.row_count + len(rows)
+            yield
+        self.rows = ()
+
+    def open_sibling(self) -> "CountingStore":
+        """Return a store for the instances of a class."""
+        return CountingStore()
 
 
-def read_contents(backup: BackupReader) -> BackupContents:
-    """Read all parts of a backup and count their items. Raises CorruptRecord or IncompatibleVersion."""
-    store, instances, leases = CountingStore(), 0, set[int]()
-    for group in backup.shards or [backup.head.group]:
-        machine, pieces = shard_machine(store=store), backup.pieces(group)  # also reads unsharded snapshots
-        state, first = key_value_of(machine), next(pieces, b"")
-        if state is None or machine_of(first)[0] != state.kind:
-            instances += 1
-            continue
-        machine.restore(chain((first,), pieces))
-        instances += sum(state.instances.counts().values())
-        if state.tracked is not None:  # a lease may be known to several shards
-            leases.update(lease.id for lease in state.tracked.leases.snapshot())
-    users = list_users(decode_configuration(backup.meta.configuration).access)
-    return BackupContents(store.row_count, instances, count_backup_objects(backup), len(leases), len(users))
+class BackupKeys:
+    """The keys of a backup. Each is in exactly one shard: what a split or merge holds besides is only a copy."""
+
+    def __init__(self, backup: BackupReader, on_progress: Callable[[int, int], None] = lambda *_: None) -> None:
+        """Read all parts of a backup, and count their items. Raises CorruptRecord or IncompatibleVersion."""
+        self._backup, self._intents, self._committed = backup, dict[GroupId, Intents](), set[TransactionId]()
+        self.read_bytes = keys = instances = 0
+        leases = set[int]()  # a lease may be known to several shards
+        for group in backup.shards or [backup.head.group]:
+            if machine_of(next(backup.pieces(group), b""))[0] != KEYS_AND_VALUES:
+                instances += 1
+                continue
+            machine = shard_machine(store=CountingStore())  # also reads unsharded snapshots
+            for _ in machine.restore_in_steps(self._pieces(group)):
+                on_progress(self.read_bytes, backup.size)
+            state = shard_state_of(machine)
+            self._intents[group] = state.intents
+            self._committed.update(state.intents.records)
+            keys, instances = keys + len(state), instances + sum(state.instances.counts().values())
+            if state.tracked is not None:
+                leases.update(lease.id for lease in state.tracked.leases.snapshot())
+        users = list_users(decode_configuration(backup.meta.configuration).access)
+        self.contents = BackupContents(keys, instances, count_backup_objects(backup), len(leases), len(users))
+        self.read_bytes = 0
+
+    def __iter__(self) -> Iterator[list[Any]]:
+        """Yield lists of rows. Locked rows come last, after the prepared transactions have committed or aborted."""
+        for group, intents in self._intents.items():
+            machine, locked = shard_machine(store=(store := CountingStore())), list[Row]()
+            for _ in machine.restore_in_steps(self._pieces(group)):
+                free: list[Row] = []
+                for row in store.rows:
+                    is_locked = intents.prepared and intents.holder(LockSet(Footprint(written=(row[0],))))
+                    (locked if is_locked else free).append(row)
+                yield free
+            for row in locked:
+                store.put(row[0], row[1:])
+            outcomes = tuple((each, each in self._committed) for each in intents.prepared)
+            finish(shard_state_of(machine).handlers[Resolve](Resolve(outcomes)))
+            yield [(key, *item) for key, item in store.items()]
+
+    def _pieces(self, group: GroupId) -> Iterator[bytes]:
+        """Yield the pieces of a group, and count their bytes."""
+        for piece in self._backup.pieces(group):
+            self.read_bytes += len(piece)
+            yield piece
 
 
 def count_backup_objects(backup: BackupReader) -> int:

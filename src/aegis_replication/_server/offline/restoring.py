@@ -15,7 +15,7 @@ from aegis_replication._core.consensus.changes import MEMBERS_MAX
 from aegis_replication._core.consensus.configuration import Intervention, decode_configuration, make_configuration
 from aegis_replication._core.sharding.catalog_machine import catalog_machine, catalog_of
 from aegis_replication._server.offline import bootstrap
-from aegis_replication._server.offline.backup_contents import BackupContents, read_contents
+from aegis_replication._server.offline.backup_contents import BackupContents, BackupKeys
 from aegis_replication.config.sharding import ShardCount, requested_sharding
 from aegis_replication.errors import AegisError, InvalidArgument, StorageError, WrongIdentity
 from aegis_replication.log import FORMAT_COORDINATION, SnapshotMeta, check_format
@@ -105,7 +105,7 @@ def restore(
             first = _snapshots_for_voter(backup, identity, founders, now_ms, sharding)
         else:
             first = {head.group: (_first_snapshot_meta(backup, identity, now_ms), *_pieces(backup, head.group))}
-        held, contents = tuple(sorted(first.keys() - {head.group, CATALOG_GROUP})), read_contents(backup)
+        held, contents = tuple(sorted(first.keys() - {head.group, CATALOG_GROUP})), BackupKeys(backup).contents
         if head.has_objects:
             identity = identity.with_objects()
             first[OWN_GROUP] = backup.parts[OWN_GROUP].meta, *_pieces(backup, OWN_GROUP)
