@@ -13,8 +13,7 @@ import pytest
 
 from aegis_replication._tools.harness.polling import wait_until
 from aegis_replication._tools.harness.processes import free_ports
-from aegis_replication._tools.verify.history import History, Record
-from aegis_replication._tools.verify.judgement import check_linearizability
+from aegis_replication._tools.verify.history import History, Record, check_linearizability
 from aegis_replication._tools.verify.workers import Worker
 from tests.support import embedded_member
 from tests.support.embedded_member import THREADS, Event

@@ -29,12 +29,11 @@ from aegis_replication.log import (
     make_entry,
 )
 from aegis_replication.simulation.checkers.agreement import AgreementChecker
-from aegis_replication.simulation.checkers.backpressure import BackpressureChecker
 from aegis_replication.simulation.checkers.durability import DurabilityChecker
-from aegis_replication.simulation.checkers.linearizability import NEVER_RETURNED, Operation
+from aegis_replication.simulation.checkers.intake import BackpressureChecker
+from aegis_replication.simulation.checkers.linearizability import NEVER_RETURNED, Operation, check_in_log_order
 from aegis_replication.simulation.checkers.machines import MachineChecker
 from aegis_replication.simulation.checkers.model import KeyValueModel
-from aegis_replication.simulation.checkers.witness import check_in_log_order
 from aegis_replication.state_machine import commands
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine

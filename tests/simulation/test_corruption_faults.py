@@ -6,7 +6,7 @@ import pytest
 
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.simulation import Cluster
-from aegis_replication.simulation.checkers.transfers import check_published_snapshot
+from aegis_replication.simulation.checkers.durability import check_published_snapshot
 from aegis_replication.simulation.cluster import CALM_CONFIG, GROUP
 from aegis_replication.simulation.faults.bit_rot import BitRot
 from aegis_replication.simulation.faults.churn import MembershipChurn

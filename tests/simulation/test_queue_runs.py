@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from aegis_replication.simulation import run
-from aegis_replication.simulation.queues.clients import Worker
+from aegis_replication.simulation.queues import Worker
 from aegis_replication.state_machine.commands import Batch
 
 SEED = 3

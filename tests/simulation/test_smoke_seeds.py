@@ -12,8 +12,8 @@ import msgspec
 import pytest
 
 from aegis_replication.simulation import Cluster, Report, run
+from aegis_replication.simulation.driver import combine
 from aegis_replication.simulation.replication import FAULT_COUNTERS
-from aegis_replication.simulation.report import combine
 from tools.find_mutants import smoke_runs
 
 SEEDS = (4, 7, 22)

@@ -4,7 +4,7 @@ import pytest
 
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.simulation import run, run_many
-from aegis_replication.simulation.recording import save_recording
+from aegis_replication.simulation.run import save_recording
 
 
 def test_a_run_with_transactions_violates_no_invariant() -> None:

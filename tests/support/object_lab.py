@@ -8,8 +8,8 @@ from aegis_replication._client.client import Client
 from aegis_replication._core.objects.store import ObjectLimits
 from aegis_replication._core.protocol import wire
 from aegis_replication.errors import Unavailable
-from aegis_replication.simulation.objects.clients import ObjectClient
 from aegis_replication.simulation.objects.cluster import ObjectCluster
+from aegis_replication.simulation.objects.scenario import ObjectClient
 from tests.support.virtual_time import run
 
 

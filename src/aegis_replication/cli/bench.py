@@ -8,8 +8,7 @@ from cyclopts import Parameter
 
 from aegis_replication._client.rpc.tokens import Login, find_token
 from aegis_replication._tools.bench.failover import FailoverBench, run_failover
-from aegis_replication._tools.bench.kv import KvBench, run_kv
-from aegis_replication._tools.bench.shards import run_shards
+from aegis_replication._tools.bench.kv import KvBench, run_kv, run_shards
 from aegis_replication.cli import exit_codes
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.options import (

@@ -11,11 +11,10 @@ from aegis_replication.cli.options import FORMAT, Flag, Format, make_command
 from aegis_replication.cli.output import print_bytes, print_record, print_rows, say, shell_quote
 from aegis_replication.cli.progress import progress
 from aegis_replication.errors import InvalidArgument
+from aegis_replication.simulation.driver import Report, Violation
 from aegis_replication.simulation.mutants import MUTANTS
-from aegis_replication.simulation.recording import load_recording, save_recording
-from aegis_replication.simulation.recording import replay as play_again
-from aegis_replication.simulation.report import Report, Violation
-from aegis_replication.simulation.run import run_many
+from aegis_replication.simulation.run import load_recording, run_many, save_recording
+from aegis_replication.simulation.run import replay as play_again
 from aegis_replication.simulation.scenarios import SCENARIOS
 
 app = make_command(

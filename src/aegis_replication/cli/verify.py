@@ -9,8 +9,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from aegis_replication._tools.verify.history import load_history
-from aegis_replication._tools.verify.judgement import check_linearizability
+from aegis_replication._tools.verify.history import check_linearizability, load_history
 from aegis_replication._tools.verify.run import VerifyPlan, VerifyReport, parse_fault_kinds
 from aegis_replication._tools.verify.run import verify as run_verify
 from aegis_replication.cli import exit_codes

@@ -2,11 +2,10 @@
 
 from aegis_replication.simulation.cluster import Cluster
 from aegis_replication.simulation.disk import DiskSpeed
+from aegis_replication.simulation.driver import Report, Violation
 from aegis_replication.simulation.mutants import MUTANTS, Mutant
 from aegis_replication.simulation.network import CALM, Weather
-from aegis_replication.simulation.recording import Recording, load_recording, replay, save_recording
-from aegis_replication.simulation.report import Report, Violation
-from aegis_replication.simulation.run import run, run_many
+from aegis_replication.simulation.run import Recording, load_recording, replay, run, run_many, save_recording
 
 __all__ = [
     "Cluster",

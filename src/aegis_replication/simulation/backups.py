@@ -10,25 +10,24 @@ from aegis_replication._core.protocol import wire
 from aegis_replication._server.offline import restoring
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.log import EntryId, HardState
-from aegis_replication.simulation import lifts
 from aegis_replication.simulation.checkers.model import KeyValueModel
+from aegis_replication.simulation.clock import WALL_EPOCH_MS
 from aegis_replication.simulation.cluster import GROUP, Cluster
 from aegis_replication.simulation.disk import ROOT, SimulatedDisk
-from aegis_replication.simulation.host_settings import WALL_EPOCH_MS
+from aegis_replication.simulation.faults.disaster_recovery import (
+    check_next_version,
+    highest_version,
+    start_with_power_cuts,
+)
 from aegis_replication.simulation.operator import OperatorRequest, RawRequest, Task
 from aegis_replication.simulation.subject import Workload
 from aegis_replication.state_machine import commands
 from aegis_replication.storage.backup_file import BackupHead, BackupWriter, CorruptBackup
 
-FAULT_COUNTERS: Final = ("backup_taken", "backup_restored", *lifts.FAULT_COUNTERS)
+FAULT_COUNTERS: Final = ("backup_taken", "backup_restored")
 
 _BACKUP_PATH: Final = f"{ROOT}/cluster.backup"
 _BACKUP_GAP_MS_MAX: Final = 300.0  # at most, between two backups
-
-
-def are_taken(groups: int, random: Random) -> bool:
-    """Draw whether this run takes backups."""
-    return groups == 1 and random.random() < 0.15
 
 
 class BackupClient:
@@ -137,13 +136,13 @@ def restore_cluster(cluster: Cluster, backup_client: BackupClient, workload: Wor
     answered = _last_command_per_session(cluster, backup_client.newest)
     for name in cluster.nodes:
         cluster.retire(name)
-    issued = lifts.highest_version(cluster)
+    issued = highest_version(cluster)
     cluster.upgrade_all()
     cluster.watch.rewind_to(GROUP, backup_client.newest.index)
     first = _restore_first_node(cluster, backup_client, backup_client.newest, random)
     cluster.recover()
     _check_restored_state(cluster, workload, backup_client.newest)
-    lifts.check_next_version(cluster, issued)
+    check_next_version(cluster, issued)
     second = cluster.add_node()
     requests: list[OperatorRequest] = [RawRequest(wire.COMMAND, command) for command in answered]
     requests.append(AddLearner(second.node, second.peer_info.peer_address, promote=True))
@@ -189,7 +188,7 @@ def _restore_first_node(cluster: Cluster, backup_client: BackupClient, snapshot:
     shadow.hard_state = HardState(snapshot.term)
     shadow.publish_snapshot(snapshot)
     host.renew(backup_client.disk, restored.incarnation)
-    lifts.start_with_power_cuts(cluster, host.node)
+    start_with_power_cuts(cluster, host.node)
     return host.node
 
 

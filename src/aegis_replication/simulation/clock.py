@@ -3,7 +3,10 @@
 from collections.abc import Callable
 from heapq import heappop, heappush
 from random import Random
-from typing import Any
+from typing import Any, Final
+
+WALL_EPOCH_MS: Final = 1_700_000_000_000
+"""What wall clocks show when a run begins, in Unix time."""
 
 
 class NodeClock:
@@ -82,19 +85,3 @@ class Clock:
         while queue and queue[0][0] <= when_ms:
             self.step()
         self.now_ms = max(self.now_ms, when_ms)
-
-
-class Agenda:
-    """A set of scheduled actions that are all cancelled by setting `is_over`."""
-
-    def __init__(self, clock: Clock) -> None:
-        self._clock = clock
-        self.is_over = False
-
-    def later(self, delay_ms: float, action: Callable[..., None], *arguments: Any) -> None:
-        """Call `action(*arguments)` in `delay_ms`, unless `is_over` is set by then."""
-        self._clock.after(delay_ms, self._run_unless_cancelled, action, arguments)
-
-    def _run_unless_cancelled(self, action: Callable[..., None], arguments: tuple[Any, ...]) -> None:
-        if not self.is_over:
-            action(*arguments)

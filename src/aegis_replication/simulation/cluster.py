@@ -27,10 +27,16 @@ from aegis_replication.log import FORMAT_HIGHEST, EntryId
 from aegis_replication.shard.map import Shard, ShardMap
 from aegis_replication.simulation.checkers.invariants import InvariantChecker
 from aegis_replication.simulation.clock import Clock
-from aegis_replication.simulation.cluster_state import describe_hosts, has_caught_up, hold_the_same, running
 from aegis_replication.simulation.disk import ROOT, DiskSpeed, Losing, SimulatedDisk
-from aegis_replication.simulation.host import Host
-from aegis_replication.simulation.host_settings import CHUNK_BYTES, HostSettings
+from aegis_replication.simulation.host import (
+    CHUNK_BYTES,
+    Host,
+    HostSettings,
+    describe_hosts,
+    has_caught_up,
+    hold_the_same,
+    running,
+)
 from aegis_replication.simulation.network import CALM, Network, Weather
 from aegis_replication.simulation.operator import Operator, OperatorRequest, Task
 from aegis_replication.simulation.subject import KeyValueSubject, Subject, UserSubject, check_size

@@ -1,12 +1,18 @@
-"""One simulated node: a machine with a disk, on which processes are started, paused and killed."""
+"""Simulated nodes: machines with disks, on which processes are started, paused and killed, and their joint state."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
+from itertools import chain
 from random import Random
-from typing import Any, NamedTuple
+from typing import Any, Final, Literal, NamedTuple, TypeAlias
+
+import msgspec
 
 from aegis_replication._base.ids import GroupId, NodeId
+from aegis_replication._core.consensus.config import RaftConfig
+from aegis_replication._core.consensus.configuration import Configuration
 from aegis_replication._core.consensus.peer_info import PeerInfo
+from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.engine.engine import ReplicationEngine
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.replica.events import (
@@ -17,17 +23,45 @@ from aegis_replication._core.replica.events import (
     Requested,
 )
 from aegis_replication._core.replica.replica import Replica
-from aegis_replication._core.replica.spec import GroupSpec
+from aegis_replication._core.replica.spec import GroupSpec, ReplicaLimits
 from aegis_replication.errors import DiskFailed, IncompatibleVersion, InvariantBroken, StorageError
-from aegis_replication.log import FORMAT_HIGHEST, RecoveredGroup
+from aegis_replication.log import FORMAT_HIGHEST, NOTHING, EntryId, HardState, RecoveredGroup
 from aegis_replication.simulation.clock import Clock, drawn_clock
 from aegis_replication.simulation.disk import Losing, PowerCut, SimulatedDisk
-from aegis_replication.simulation.host_settings import HostSettings, HostState, Watcher, empty_group
 from aegis_replication.simulation.process import Process
-from aegis_replication.simulation.store_opening import open_state
 from aegis_replication.simulation.trace import Trace
+from aegis_replication.state_machine.base import Machine
 from aegis_replication.storage._disk_store.node_state import DiskState
+from aegis_replication.storage._disk_store.opening import EXPORTS_NAME, expand_checkpoints
 from aegis_replication.storage.base import Storage
+from aegis_replication.storage.directory import storage_errors
+from aegis_replication.storage.snapshots import FileSnapshots
+
+HostState: TypeAlias = Literal["down", "up", "paused", "refused"]
+"""The state of a node's process. `refused` means that the process found damage on its disk and didn't start."""
+
+CHUNK_BYTES: Final = 120
+"""The size of a snapshot's chunks. It is so small that each transfer takes several."""
+_BATCH_BYTES: Final = 300  # two or three writes, so that batches end within entries
+
+
+@dataclass
+class HostSettings:
+    """The settings of a host, apart from its place in the cluster."""
+
+    config: RaftConfig
+    groups: tuple[GroupId, ...]
+    make_machine: Callable[[NodeId, GroupId], Machine]
+    open_storage: Callable[[SimulatedDisk, NodeId], Storage]
+    limits: ReplicaLimits
+    aside: bool  # whether each process starts with background flushes
+    clock_error: float  # by which share the host's clock may run too fast or too slow
+    lease_ms: int  # the lease time in the first configuration of each group
+    wall_skew_ms: float = 0.0  # by which the host's wall clock is wrong
+
+    def first_configuration(self, config: RaftConfig) -> Configuration:
+        """Return the configuration with which an initial voter bootstraps."""
+        return msgspec.structs.replace(config.configuration(), lease_ms=self.lease_ms)
 
 
 class ProcessId(NamedTuple):
@@ -49,7 +83,7 @@ class Host:
     clock: Clock
     disk: SimulatedDisk
     send: Callable[[str, str, bytes], None]
-    watcher: Watcher
+    watcher: Any  # the InvariantChecker of its cluster
     trace: Trace
     incarnation: int  # of the data directory on its disk
     is_initial_voter: bool  # whether it starts with the list of peers; others wait to be added
@@ -129,7 +163,7 @@ class Host:
             f"group {group} {each.base} + {len(each.entries)}" for group, each in sorted(recovered.items())
         )
         self.trace.note(self.node, "starts from", found or "an empty disk")
-        self.disk_state = open_state(self)
+        self.disk_state = _open_state(self)
         self.engine = self._make_engine(recovered)
         for replica in self.engine.replicas.values():
             if replica.raft.repair.lacks_state and not self.disk.is_damaged:
@@ -150,7 +184,7 @@ class Host:
 
     def _replica_spec(self, group: GroupId, found: RecoveredGroup | None) -> GroupSpec:
         """Return what the replica of `group` starts from. `found` is what the disk holds of it."""
-        recovered = found or empty_group()
+        recovered = found or RecoveredGroup(HardState(), NOTHING, [])
         peers = () if self.listening_ms else self.settings.config.voters
         config = self.settings.config.replace(node_id=self.node, peers=peers)
         pieces = self.storage.snapshots.pieces(group, recovered.snapshot.id) if recovered.snapshot else None
@@ -312,3 +346,95 @@ class Host:
             raise InvariantBroken("the node's own assertions", f"{self.node}: {said}") from error
         except Exception as error:
             raise InvariantBroken("no crash of our own making", f"{self.node}: {error!r}") from error
+
+
+def _open_state(host: Any) -> DiskState | None:
+    """Return the disk state of a starting process. None for the memory store."""
+    disk, storage = host.disk, host.storage
+    if disk.store is None:
+        return None
+    disk.faults["store_unflushed_lost"] += disk.store.reopen()
+    snapshots = storage.snapshots
+    exports = FileSnapshots(disk, f"{storage.path}/{EXPORTS_NAME}", cluster=snapshots.cluster)
+    with storage_errors(storage.path):
+        disk.make_directory(exports.path)
+    state = DiskState(disk.store, snapshots, exports, disk.random, _BATCH_BYTES)
+    if disk.store.is_retiring:
+        expand_checkpoints(
+            snapshots, lambda *which: chain(*map(state.space.expand_checkpoint_piece, snapshots.pieces(*which)))
+        )
+        disk.store = None
+        return None
+    return state
+
+
+Hosts: TypeAlias = Mapping[NodeId, Host]
+
+
+def running(hosts: Hosts) -> list[Host]:
+    """Return the hosts whose processes run."""
+    return [host for host in hosts.values() if host.is_up]
+
+
+def holding(hosts: Iterable[Host], group: GroupId) -> list[Host]:
+    """Return those of `hosts` that have a replica of `group`."""
+    return [host for host in hosts if group in host.engine.replicas]
+
+
+def hold_the_same(hosts: Hosts, group: GroupId) -> bool:
+    """Return whether all members of `group` have applied the same entry, and none has a later one in its log."""
+    rafts = [host.replica(group).raft for host in holding(running(hosts), group)]
+    members = max(rafts, key=lambda raft: raft.log.committed).configuration.members
+    replicas = [hosts[name].replica(group) for name in sorted(members)]
+    if len({(replica.applied, replica.raft.log.last) for replica in replicas}) > 1:
+        return False
+    return bool(replicas) and replicas[0].applied == replicas[0].raft.log.last_index
+
+
+def has_caught_up(hosts: Hosts, group: GroupId, goals: dict[GroupId, EntryId]) -> bool:
+    """Return whether every member has applied what was the leader's last entry when the leader was first seen here.
+
+    That entry is kept in `goals`, which the caller passes again. No change of members may be under way either. Clients
+    may go on meanwhile, so there need be no moment at which all members have applied the same entry.
+    """
+    if not all(host.is_up or host.is_retired for host in hosts.values()):
+        return False
+    leading = [raft for host in running(hosts) if (raft := host.replica(group).raft).is_leader]
+    if not leading:
+        return False
+    leader = max(leading, key=lambda raft: raft.term)
+    log, members = leader.log, leader.configuration
+    if any(raft is not leader and (raft.node in members.members or _is_refused(hosts, raft)) for raft in leading):
+        return False
+    if members.is_joint or members.promotions:
+        return False
+    replicas = [hosts[name].replica(group) for name in members.members]
+    goal = goals.get(group)
+    if goal is None or log.term_at(goal.index) not in (goal.term, None):
+        goals[group] = log.last
+        return False
+    return log.committed >= goal.index and all(replica.applied >= goal.index for replica in replicas)
+
+
+def _is_refused(hosts: Hosts, leader: Raft) -> bool:
+    """Return whether any peer refuses a leader that was removed, so that the leader hears of its removal.
+
+    None does if all peers that it knows were removed too, or are down.
+    """
+    return any(hosts[peer].judge_peer(hosts[leader.node]) for peer in leader.peer_addresses)
+
+
+def describe_hosts(hosts: Hosts, within_ms: float) -> str:
+    """Say where each node stands after it has had `within_ms` to catch up."""
+    lines = [f"healed for {within_ms:.0f} ms of virtual time, but:"]
+    for name, host in hosts.items():
+        if not host.is_up:
+            lines.append(f"{name} is {host.state} ({host.damage})")
+            continue
+        for group, replica in host.engine.replicas.items():
+            raft = replica.raft
+            lines.append(
+                f"{name} group {group}: {raft.role} of term {raft.term}, leader {raft.leader}, last {raft.log.last}, "
+                f"committed {raft.log.committed}, applied {replica.applied}, {raft.configuration}"
+            )
+    return "\n  ".join(lines)

@@ -96,12 +96,7 @@ class Operator:
         request = task.requests[0]
         kind, body = request if isinstance(request, RawRequest) else (wire.ADMIN, encode_admin(request))
         self._send(self.site, self.target, wire.encode_request(kind, self.group, self._attempt_number, body))
-        self._clock.after(ATTEMPT_MS, self._retry_on_timeout, self._attempt_number)
-
-    def _retry_on_timeout(self, turn: int) -> None:
-        if turn == self._attempt_number and self.tasks:  # no answer came
-            self.target = None
-            self._attempt()
+        self._clock.after(ATTEMPT_MS, self._try_again, self._attempt_number, True)
 
     def receive(self, packet: bytes) -> None:
         """Handle a node's reply."""
@@ -125,8 +120,9 @@ class Operator:
         self._attempt_number += 1
         self._clock.after(20.0 + 60.0 * self._random.random(), self._try_again, self._attempt_number)
 
-    def _try_again(self, turn: int) -> None:
+    def _try_again(self, turn: int, is_unanswered: bool = False) -> None:
         if turn == self._attempt_number and self.tasks:
+            self.target = None if is_unanswered else self.target
             self._attempt()
 
     def _finish(self, *, done: bool) -> None:

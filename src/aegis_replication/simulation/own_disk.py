@@ -1,7 +1,6 @@
 """A key-value machine with its own simulated storage, whose unsynced transactions a power cut can undo."""
 
 from collections.abc import Iterable
-from random import Random
 from typing import NamedTuple, cast
 
 from aegis_replication.simulation.disk import Losing, SimulatedDisk
@@ -11,11 +10,6 @@ from aegis_replication.state_machine.key_value import KeyValueMachine
 FAULT_COUNTERS = ("machine_set_back",)
 
 _UNSYNCED_COMMITS_MAX = 40  # transactions; beyond this, the oldest become durable without a sync
-
-
-def keeps_its_state(random: Random) -> bool:
-    """Draw whether the machines of this run have their own storage."""
-    return random.random() < 0.15
 
 
 class _State(NamedTuple):

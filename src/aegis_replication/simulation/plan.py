@@ -7,7 +7,8 @@ import msgspec
 
 from aegis_replication._base.ids import NodeId
 from aegis_replication._core.consensus.config import RaftConfig
-from aegis_replication.simulation.disk import Losing
+from aegis_replication._core.replica.spec import ReplicaLimits
+from aegis_replication.simulation.disk import DiskSpeed, Losing
 from aegis_replication.simulation.network import Weather
 
 KINDS: Final = (
@@ -83,6 +84,7 @@ FAULT_COUNTERS: Final = (
     "garbage_behind_tail",
     "clock_jump",
     "client_crash",
+    "states_compared",
 )
 """Every kind of fault that a report counts; each must happen in a hundred seeds."""
 
@@ -129,6 +131,12 @@ class Plan(msgspec.Struct, frozen=True):
     def config(self) -> RaftConfig:
         """The replicas' settings."""
         return RaftConfig(**self.raft)
+
+    def cluster_options(self) -> dict[str, Any]:
+        """Return the arguments of Cluster that depend only on the plan."""
+        names = ("weather", "flush_aside", "sessions_max", "idle_ms", "segment_bytes", "priorities")
+        limits = ReplicaLimits(frame_bytes=self.segment_bytes // 4, frame_commands=self.frame_commands)
+        return {name: getattr(self, name) for name in names} | {"speed": DiskSpeed(self.flush_ms), "limits": limits}
 
 
 def draw_plan(random: Random) -> Plan:

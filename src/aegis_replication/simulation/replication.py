@@ -5,51 +5,37 @@ from random import Random
 
 import msgspec
 
-from aegis_replication._core.replica.spec import ReplicaLimits
 from aegis_replication.errors import InvariantBroken, Unavailable
 from aegis_replication.simulation import backups, own_disk
-from aegis_replication.simulation.bank import is_bank
 from aegis_replication.simulation.cluster import Cluster
-from aegis_replication.simulation.disk import DiskSpeed
 from aegis_replication.simulation.driver import Options, Run
 from aegis_replication.simulation.faults import (
-    backpressure,
     churn,
     disaster_recovery,
-    foreign_data,
-    isolated_leader,
-    mounts,
-    older_copies,
+    leaders,
     snapshot_transfers,
-    stale_acks,
-    state_corruption,
     timing,
     upgrades,
+    wrong_data,
 )
 from aegis_replication.simulation.faults.nemesis import Nemesis
 from aegis_replication.simulation.faults.timing import ClockPlan, draw_clock_plan, with_follower_reads
 from aegis_replication.simulation.faults.upgrades import RollingUpgrade, UpgradePlan, draw_upgrade_plan
-from aegis_replication.simulation.own_disk import keeps_its_state
 from aegis_replication.simulation.plan import FAULT_COUNTERS as PLANNED
-from aegis_replication.simulation.plan import Plan, draw_plan
+from aegis_replication.simulation.plan import draw_plan
 from aegis_replication.simulation.subject import KeyValueSubject, Subject, Workload, find_subject
 from aegis_replication.simulation.variants import Variant, draw_variant
 
 _FAULT_MODULES = (
     churn,
     timing,
-    stale_acks,
-    mounts,
-    backpressure,
-    isolated_leader,
+    leaders,
+    wrong_data,
     upgrades,
     own_disk,
     disaster_recovery,
     snapshot_transfers,
     backups,
-    foreign_data,
-    older_copies,
-    state_corruption,
 )
 FAULT_COUNTERS: tuple[str, ...] = (*PLANNED, *(kind for part in _FAULT_MODULES for kind in part.FAULT_COUNTERS))
 """Every kind of fault that a report counts; each must happen in a hundred seeds."""
@@ -61,11 +47,6 @@ SMALL_APPEND_BYTES = 2_000
 """An append of this size holds few entries of simulated clients, often one."""
 
 
-def _maybe_unusual_node_count(plan: Plan, random: Random) -> Plan:
-    """Return `plan`, in one run of ten with an unusual number of nodes: 1, 6 or 7."""
-    return msgspec.structs.replace(plan, nodes=random.choice((1, 6, 7))) if random.random() < 0.1 else plan
-
-
 class ReplicationRun(Run):
     """One seed on an unsharded cluster. Unless `variant` is given, the seed decides whether the run has a variant."""
 
@@ -75,7 +56,9 @@ class ReplicationRun(Run):
         self, seed: int, options: Options, subject: Subject | None = None, variant: Variant | None = None
     ) -> None:
         self.seed = seed
-        base = _maybe_unusual_node_count(draw_plan(Random(f"{seed}/plan")), Random(f"{seed}/size"))
+        base, size, comparison = draw_plan(Random(f"{seed}/plan")), Random(f"{seed}/size"), Random(f"{seed}/comparison")
+        if size.random() < 0.1:
+            base = msgspec.structs.replace(base, nodes=size.choice((1, 6, 7)))
         if variant is None:
             variant, plan = draw_variant(seed, base, has_user_machine=bool(subject or options.machine))
             with_churn = churn.add_churn_to_plan(base, Random(f"{seed}/members"))
@@ -93,7 +76,7 @@ class ReplicationRun(Run):
         of_transfers = snapshot_transfers.draw_transfer_plan(Random(f"{seed}/transfers"))
         transfer_plan = snapshot_transfers.TransferPlan() if variant or self.clocks.is_alone else of_transfers
         groups = tuple(range(1, plan.groups + 1))
-        compare_every_ms = plan.compare_every_ms or state_corruption.compare_every_ms(Random(f"{seed}/comparison"))
+        compare_every_ms = comparison.choice((40.0, 150.0, 600.0)) if comparison.random() < 0.15 else float("inf")
         self.cluster = Cluster(
             plan.nodes,
             seed=seed,
@@ -101,25 +84,18 @@ class ReplicationRun(Run):
                 format_highest=upgrade_plan.format_highest
             ),
             groups=groups,
-            weather=plan.weather,
-            speed=DiskSpeed(plan.flush_ms),
-            flush_aside=plan.flush_aside,
-            sessions_max=plan.sessions_max,
-            idle_ms=plan.idle_ms,
-            segment_bytes=plan.segment_bytes,
-            priorities=plan.priorities,
             lease=self.clocks.lease,
             clock_error=self.clocks.clock_error,
             machine=subject,
-            compare_every_ms=compare_every_ms,
-            limits=ReplicaLimits(frame_bytes=plan.segment_bytes // 4, frame_commands=plan.frame_commands),
+            compare_every_ms=plan.compare_every_ms or compare_every_ms,
+            **plan.cluster_options(),
         )
         # Most runs deliver packets in order, as TCP does.
         self.cluster.network.is_orderly = Random(f"{seed}/order").random() < 0.75
         self.workload: Workload = subject.make_workload(groups, plan.skew, plan.is_uniform)
         self.nemesis = Nemesis(self.cluster, plan, self.clocks, transfer_plan)
         self.upgrades = RollingUpgrade(self.cluster, upgrade_plan, self.cluster.clock.random("upgrades"))
-        are_backed_up = not variant and backups.are_taken(plan.groups, Random(f"{seed}/away"))
+        are_backed_up = not variant and plan.groups == 1 and Random(f"{seed}/away").random() < 0.15
         self.backup_client = (
             backups.BackupClient(self.cluster, self.cluster.clock.random("clerk")) if are_backed_up else None
         )
@@ -153,12 +129,12 @@ class ReplicationRun(Run):
     def heal(self) -> None:
         """End the faults, recover under load, then stop the clients and wait for their answers."""
         cluster = self.cluster
-        clients = [client for client in cluster.clients.values() if client.index > 0]
+        clients = cluster.workload_clients
         self.nemesis.stop()
         cluster.network.is_orderly = True  # healed, a link is a TCP connection again
         if self.backup_client is not None:
             self.backup_client.end()
-        self.upgrades.settle()
+        self.upgrades.stop()
         self._wait_wiped_nodes_repaired()
         self._recover_under_load()
         if self._after_recovery is not None:
@@ -180,7 +156,7 @@ class ReplicationRun(Run):
         self.upgrades.count_format_raise()
         if self.backup_client is not None:
             backups.restore_cluster(cluster, self.backup_client, self.workload, cluster.clock.random("restored"))
-        elif disaster_recovery.draw_loses_majority(self.plan.groups, Random(f"{self.seed}/last resort")):
+        elif self.plan.groups == 1 and Random(f"{self.seed}/last resort").random() < 0.12:
             disaster_recovery.lose_majority(cluster, self.workload, cluster.clock.random("survivor"))
 
     def _wait_wiped_nodes_repaired(self) -> None:
@@ -229,5 +205,5 @@ def _draw_subject(seed: int, machine: str | None, variant: Variant | None) -> Su
     """Return the user's machine if one is named, or else the kind of key-value machine that the seed draws."""
     if machine is not None:
         return find_subject(machine)
-    is_durable = (variant is None or variant.accepts_machine) and keeps_its_state(Random(f"{seed}/own disk"))
-    return KeyValueSubject(keeps_its_state=is_durable, is_bank=is_bank(Random(f"{seed}/bank")))
+    is_durable = (variant is None or variant.accepts_machine) and Random(f"{seed}/own disk").random() < 0.15
+    return KeyValueSubject(keeps_its_state=is_durable, is_bank=Random(f"{seed}/bank").random() < 0.1)

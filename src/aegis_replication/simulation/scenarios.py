@@ -7,18 +7,16 @@ from typing import Final
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.shard.catalog import SHARDS_MAX
 from aegis_replication.simulation import mutants
-from aegis_replication.simulation.conversion.scenario import make_conversion_run
+from aegis_replication.simulation.conversion import make_conversion_run
 from aegis_replication.simulation.coordination.scenario import CoordinationRun, ShardedCoordinationRun
 from aegis_replication.simulation.disk_store import DiskStoreRun
 from aegis_replication.simulation.driver import Options, Scenario
-from aegis_replication.simulation.instances.scenario import InstanceRun
+from aegis_replication.simulation.instances import InstanceRun
 from aegis_replication.simulation.objects.scenario import ObjectRun
-from aegis_replication.simulation.queues.scenario import make_queue_run
+from aegis_replication.simulation.queues import make_queue_run
 from aegis_replication.simulation.replication import ReplicationRun
-from aegis_replication.simulation.shards.ranges import RangeRun
-from aegis_replication.simulation.shards.replication_factor import ReplicationFactorRun
-from aegis_replication.simulation.shards.scenario import ShardedRun
-from aegis_replication.simulation.shards.transactions import TransactionRun
+from aegis_replication.simulation.shards.scenario import ReplicationFactorRun, ShardedRun
+from aegis_replication.simulation.shards.transactions import RangeRun, TransactionRun
 from aegis_replication.simulation.subject import KeyValueSubject
 from aegis_replication.simulation.variants import VARIANTS
 

@@ -1,21 +1,20 @@
-"""The state machine under test and its workload: the key-value machine or a user's class."""
+"""The state machine under test and its workload: the key-value machine, a bank on it, or a user's class."""
 
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from inspect import getattr_static
 from random import Random
-from typing import Any, Protocol
+from typing import Any, Final, TypeAlias
 
 import msgspec
 
 from aegis_replication._base.ids import GroupId
 from aegis_replication.config.classes import import_class
-from aegis_replication.errors import InvalidArgument, LimitExceeded
-from aegis_replication.simulation.bank import BankWorkload
-from aegis_replication.simulation.checkers.model import KeyValueModel, SessionModel
-from aegis_replication.simulation.checkers.user_model import UserModel
+from aegis_replication.errors import InvalidArgument, InvariantBroken, LimitExceeded
+from aegis_replication.simulation.checkers.model import KeyValueModel, SessionModel, UserModel
 from aegis_replication.simulation.own_disk import KeyValueOnDisk
 from aegis_replication.simulation.workload import Ask, Client, KeyValueWorkload
+from aegis_replication.state_machine import commands
 from aegis_replication.state_machine._user.api import COMMAND_KIND, MARK, QUERY_KIND, StateMachine, method_of
 from aegis_replication.state_machine._user.machine import UserMachine
 from aegis_replication.state_machine.base import Machine
@@ -23,31 +22,11 @@ from aegis_replication.state_machine.durable_sessions import DurableSessionMachi
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
 
+ACCOUNTS: Final = tuple(b"account/%d" % number for number in range(4))
+OPENING_BALANCE: Final = 100
 
-class Workload(Protocol):
-    """The source of the clients' requests."""
-
-    def choose(self, client: Client, random: Random) -> Ask:
-        """Return the next request of `client`."""
-
-    def learn(self, asked: Ask, result: Any) -> None:
-        """Record the result of a request."""
-
-    def read_all(self) -> list[Ask]:
-        """Return the reads to make at the end of a run."""
-
-
-class Subject(Protocol):
-    """A state machine under test, with its reference model and its workload."""
-
-    def make_machine(self, sessions_max: int, idle_ms: int) -> Machine:
-        """Return a new machine for one replica."""
-
-    def make_model(self, sessions_max: int, idle_ms: int) -> SessionModel:
-        """Return the reference model against which results are checked."""
-
-    def make_workload(self, groups: Sequence[GroupId], skew: float, is_uniform: bool) -> Workload:
-        """Return the workload of one run."""
+View = dict[bytes, tuple[int, int]]
+"""A transaction's read set: the balance and version of each account. Version 0 means that the account is absent."""
 
 
 class KeyValueSubject:
@@ -64,7 +43,7 @@ class KeyValueSubject:
     def make_model(self, sessions_max: int, idle_ms: int) -> SessionModel:
         return KeyValueModel(sessions_max, idle_ms)
 
-    def make_workload(self, groups: Sequence[GroupId], skew: float, is_uniform: bool) -> Workload:
+    def make_workload(self, groups: Sequence[GroupId], skew: float, is_uniform: bool) -> "Workload":
         if self._is_bank and not is_uniform:
             return BankWorkload(groups)
         return KeyValueWorkload(groups, key_count=4, skew=skew, is_uniform=is_uniform)
@@ -90,7 +69,7 @@ class UserSubject:
     def make_model(self, sessions_max: int, idle_ms: int) -> SessionModel:
         return UserModel(self._make_user_machine, sessions_max, idle_ms)
 
-    def make_workload(self, groups: Sequence[GroupId], skew: float, is_uniform: bool) -> Workload:
+    def make_workload(self, groups: Sequence[GroupId], skew: float, is_uniform: bool) -> "Workload":
         return UserWorkload(groups, skew, self.draw_request)
 
     def _make_request_generator(self) -> Callable[[Random], tuple[Any, bool]]:
@@ -152,6 +131,78 @@ class UserWorkload:
         return []
 
 
+class BankAsk(Ask, frozen=True):
+    """One request of a transaction. It is checked by the sum of all accounts, not by a per-key history."""
+
+    client: int = 0
+    audited: int | None = None  # of a commit: the sum that its transaction read
+
+
+class BankWorkload:
+    """Generates optimistic transactions as the client does: reads, then one batch conditional on those reads."""
+
+    def __init__(self, groups: Sequence[GroupId]) -> None:
+        self._groups = list(groups)
+        self._reads_by_client: dict[int, View] = {}  # of each client's transaction
+
+    def choose(self, client: Client, random: Random) -> Ask:
+        """Return the next request of the client's transaction: a read or the commit."""
+        group = self._groups[client.index % len(self._groups)]
+        view = self._reads_by_client.setdefault(client.index, {})
+        missing = [account for account in ACCOUNTS if account not in view]
+        if missing:
+            read = commands.GetMany(ACCOUNTS) if random.random() < 0.5 else commands.Get(missing[0])
+            return BankAsk(group, read, (), is_query=True, client=client.index)
+        self._reads_by_client[client.index] = {}
+        if not all(version for _, version in view.values()):
+            return self._make_commit_request(client, group, view, dict.fromkeys(ACCOUNTS, OPENING_BALANCE))
+        if random.random() < 0.4:
+            return self._make_commit_request(
+                client, group, view, {}, audited=sum(balance for balance, _ in view.values())
+            )
+        payer, payee = random.sample(ACCOUNTS, 2)
+        amount = random.randint(0, view[payer][0])
+        checked = {payer: view[payer], payee: view[payee]}
+        written = {payer: view[payer][0] - amount, payee: view[payee][0] + amount}
+        return self._make_commit_request(client, group, checked, written)
+
+    def _make_commit_request(
+        self, client: Client, group: GroupId, read: View, written: dict[bytes, int], *, audited: int | None = None
+    ) -> Ask:
+        puts = [commands.Put(account, b"%d" % balance) for account, balance in written.items()]
+        conditions = [commands.Condition(account, expect_version=version) for account, (_, version) in read.items()]
+        return BankAsk(group, commands.batch(puts, conditions), (), client=client.index, audited=audited)
+
+    def learn(self, asked: Ask, result: Any) -> None:
+        """Record what was read. Raises InvariantBroken if an atomic read or a committed audit has the wrong sum."""
+        assert isinstance(asked, BankAsk), "a request that no bank made"
+        if isinstance(asked.body, commands.Batch):
+            if result[0] and asked.audited is not None:
+                _check_total(asked.audited, "a committed transaction")
+            return
+        is_whole = isinstance(asked.body, commands.GetMany)
+        found = zip(ACCOUNTS, result, strict=True) if is_whole else [(asked.body.key, result)]
+        seen = {account: (0, 0) if item is None else (int(item[0]), item[1]) for account, item in found}
+        if is_whole and any(version for _, version in seen.values()):
+            _check_total(sum(balance for balance, _ in seen.values()), "one moment")
+        self._reads_by_client.setdefault(asked.client, {}).update(seen)
+
+    def read_all(self) -> list[Ask]:
+        """Return a read request for each account."""
+        return [Ask(group, commands.Get(account), (), is_query=True) for group in self._groups for account in ACCOUNTS]
+
+
+def _check_total(total: int, what: str) -> None:
+    if total != OPENING_BALANCE * len(ACCOUNTS):
+        raise InvariantBroken("no money is lost", f"{what} shows {total} in {len(ACCOUNTS)} accounts")
+
+
+Workload: TypeAlias = KeyValueWorkload | BankWorkload | UserWorkload
+"""The source of the clients' requests: `choose` draws one, `learn` records its result, and `read_all` ends a run."""
+
+Subject: TypeAlias = KeyValueSubject | UserSubject
+"""A state machine under test. It makes each replica's machine, the reference model of a group, and the workload."""
+
 # --- where the class comes from -------------------------------------------------------------------------------------
 
 
@@ -180,6 +231,8 @@ def draw_call(arguments: type, random: Random) -> Any:
 
 def draw_value(type_: Any, random: Random) -> Any:
     """Draw a value of a type. Raises KeyError with the type's name if the type is unsupported."""
+    if isinstance(type_, msgspec.inspect.CustomType):
+        raise KeyError(getattr(type_.cls, "__name__", str(type_.cls)))
     draw = _DRAW_BY_TYPE.get(type(type_).__name__)
     if draw is None:
         raise KeyError(type(type_).__name__.removesuffix("Type"))
@@ -215,9 +268,4 @@ _DRAW_BY_TYPE: dict[str, Callable[[Any, Random], Any]] = {
     },
     "StructType": _draw_fields,
     "DataclassType": _draw_fields,
-    "CustomType": lambda type_, random: _raise_unsupported_type(type_),
 }
-
-
-def _raise_unsupported_type(type_: Any) -> Any:
-    raise KeyError(getattr(type_.cls, "__name__", str(type_.cls)))

@@ -7,17 +7,14 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from aegis_replication.simulation.cluster import Cluster
-from aegis_replication.simulation.faults.backpressure import BACKPRESSURE_FAULT
-from aegis_replication.simulation.faults.foreign_data import ForeignData
-from aegis_replication.simulation.faults.isolated_leader import ISOLATED_LEADER_FAULT
-from aegis_replication.simulation.faults.mounts import MountFaults
-from aegis_replication.simulation.faults.older_copies import OLDER_COPY
-from aegis_replication.simulation.faults.stale_acks import STALE_ACK_FAULT
-from aegis_replication.simulation.faults.state_corruption import StateCorruption
+from aegis_replication.simulation.faults.wrong_data import (
+    COMPARE_INTERVAL_MS,
+    ForeignData,
+    MountFaults,
+    StateCorruption,
+)
 from aegis_replication.simulation.network import CALM, Weather
 from aegis_replication.simulation.plan import FREEING, Plan, TornWrites
-
-_COMPARE_INTERVAL_MS: Final = 100.0
 
 
 class Variant(NamedTuple):
@@ -89,9 +86,7 @@ def _flush_modes(plan: Plan, random: Random) -> Plan:
 
 def _stale_acks(plan: Plan, _: Random) -> Plan:
     """Return a plan with five nodes and no other fault: a stale acknowledgement takes many steps to do harm."""
-    return replace(
-        plan, nodes=5, groups=1, gap_ms=80.0, frame_commands=1, without_session=1.0, kinds=(STALE_ACK_FAULT,)
-    )
+    return replace(plan, nodes=5, groups=1, gap_ms=80.0, frame_commands=1, without_session=1.0, kinds=("echo",))
 
 
 def _backpressure_plan(plan: Plan, random: Random) -> Plan:
@@ -102,7 +97,7 @@ def _backpressure_plan(plan: Plan, random: Random) -> Plan:
         nodes=random.choice((3, 3, 5)),
         groups=1,
         gap_ms=200.0,
-        kinds=(*(kind for kind in plan.kinds if random.random() < 0.2), *[BACKPRESSURE_FAULT] * 3),
+        kinds=(*(kind for kind in plan.kinds if random.random() < 0.2), *["pressure"] * 3),
         raft={**plan.raft, **limits, "check_quorum": random.random() < 0.5},
     )
 
@@ -115,14 +110,14 @@ def _isolated_leader(plan: Plan, random: Random) -> Plan:
         groups=1,
         duration_ms=6000.0,
         gap_ms=100.0,
-        kinds=(ISOLATED_LEADER_FAULT,),
+        kinds=("solitude",),
         raft={**plan.raft, "check_quorum": random.random() < 0.2},
     )
 
 
 def _disk_rollback_plan(plan: Plan, random: Random) -> Plan:
     """Return a plan with no other fault: a node that has lost entries can't repair another node's log."""
-    return replace(plan, nodes=random.choice((3, 3, 5)), groups=1, gap_ms=400.0, kinds=(OLDER_COPY,), weather=CALM)
+    return replace(plan, nodes=random.choice((3, 3, 5)), groups=1, gap_ms=400.0, kinds=("older_copy",), weather=CALM)
 
 
 def _plan_without_faults(plan: Plan, random: Random) -> Plan:
@@ -143,14 +138,7 @@ def _foreign_data_plan(plan: Plan, random: Random) -> Plan:
 def _state_corruption_plan(plan: Plan, random: Random) -> Plan:
     """Return a plan in which states are compared often, and the node to be altered never leads."""
     plan = _plan_without_faults(plan, random)
-    return replace(plan, groups=1, priorities={"a": 0}, may_upgrade=False, compare_every_ms=_COMPARE_INTERVAL_MS)
-
-
-def _schedule_state_corruption(cluster: Cluster) -> Callable[[], None]:
-    """Schedule the change of one replica's state, and return the function that waits for the repair."""
-    fault = StateCorruption(cluster, cluster.clock.random("altered state"), _COMPARE_INTERVAL_MS)
-    fault.begin()
-    return fault.settle
+    return replace(plan, groups=1, priorities={"a": 0}, may_upgrade=False, compare_every_ms=COMPARE_INTERVAL_MS)
 
 
 VARIANTS: Final = (
@@ -181,7 +169,7 @@ VARIANTS: Final = (
         "altered",
         0.06,
         _state_corruption_plan,
-        script=_schedule_state_corruption,
+        script=lambda cluster: StateCorruption(cluster, cluster.clock.random("altered state")).begin(),
         accepts_machine=False,
     ),
     Variant("flush-modes", "the flush mode changes while segments are recycled", "flushes", 0.15, _flush_modes),

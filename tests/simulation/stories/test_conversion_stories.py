@@ -17,7 +17,7 @@ from aegis_replication.errors import Unavailable
 from aegis_replication.log import NOTHING, HardState, RecoveredGroup, SnapshotMeta
 from aegis_replication.shard.catalog import Sharding
 from aegis_replication.simulation import run
-from aegis_replication.simulation.conversion.cluster import ConvertingCluster
+from aegis_replication.simulation.conversion import ConvertingCluster
 from aegis_replication.simulation.store_engine import SimulatedEngine
 from aegis_replication.simulation.workload import Ask
 from aegis_replication.state_machine.commands import Get, Put

@@ -162,7 +162,7 @@ async def test_failing_job_is_retried_with_backoff_and_becomes_a_dead_letter(clu
 @story()
 async def test_delayed_job_is_not_early_if_the_clients_clock_is_slow(cluster, db):
     queue = db.queue("q", str)
-    with patch("aegis_replication._client.queues.clock._MS_PER_LOOP_SECOND", 500):
+    with patch("aegis_replication._client.queues.settings._MS_PER_LOOP_SECOND", 500):
         await queue.put("now")
         await asyncio.sleep(9)
         await queue.put("later", delay=2)

@@ -10,7 +10,7 @@ import aegis_replication as aegis
 from aegis_replication._core.sharding.shard_machine import Split
 from aegis_replication.errors import IncompatibleVersion, InvalidCommand
 from aegis_replication.shard.map import token_of
-from aegis_replication.simulation.instances.scenario import Wallet
+from aegis_replication.simulation.instances import Wallet
 from aegis_replication.simulation.store_engine import SimulatedEngine
 from aegis_replication.state_machine._instances.messages import CallInstance, DeleteInstance
 from aegis_replication.state_machine._instances.table import ResidencyLimits

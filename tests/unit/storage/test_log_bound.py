@@ -4,7 +4,7 @@ import pytest
 
 from aegis_replication._base.ids import OWN_GROUP
 from aegis_replication.log import HardState
-from aegis_replication.simulation.checkers.log_size import LogSizeChecker
+from aegis_replication.simulation.checkers.process import LogSizeChecker
 from aegis_replication.storage.flush_policy import FlushMode
 from aegis_replication.storage.memory import MemoryFiles
 from aegis_replication.storage.records import offset_of, segment_of

@@ -8,7 +8,7 @@ import pytest
 
 from aegis_replication.errors import DiskFailed
 from aegis_replication.log import HardState
-from aegis_replication.simulation.checkers.log_size import LogSizeChecker
+from aegis_replication.simulation.checkers.process import LogSizeChecker
 from aegis_replication.storage import segment_jobs
 from aegis_replication.storage.memory import MemoryFiles
 from aegis_replication.storage.segment_jobs import SegmentJobs

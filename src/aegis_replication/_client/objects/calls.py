@@ -109,7 +109,7 @@ class ObjectCalls:
             return await self._run_with_failover(what, node, deadline, partial(self._update_at, what, make, deadline))
 
     async def reach(self, what: str, wait: Wait, node: str | None, deadline: float) -> None:
-        """Repeat `wait` until its level is reached. Raises NotEverywhere."""
+        """Repeat `wait` until its level is reached. Raises NotEnoughNodes."""
         now, why, is_read = asyncio.get_running_loop().time, "timed out", wait.goal == "gathered"
         missing: tuple[str, ...] = ()
         while deadline - now() > (_REPLY_SECONDS if missing else 0.0):

@@ -91,7 +91,7 @@ class ObjectHandle(ObjectMethods[K_co]):
     ) -> None:
         """Call the mutating method named `method`, and return when the update is durable on the node.
 
-        Raises OutcomeUnknown if the node fails before it replies, and NotEverywhere if the update was applied but
+        Raises OutcomeUnknown if the node fails before it replies, and NotEnoughNodes if the update was applied but
         didn't reach the nodes that `consistency` requires in time.
         """
         methods.check_change(self._kind, method)
@@ -184,7 +184,7 @@ class ObjectHandle(ObjectMethods[K_co]):
     async def _reach(
         self, what: str, goal: Literal["spread", "gathered"], level: Level, marks: Versions, deadline: float
     ) -> None:
-        """Wait until as many members as `level` requires have reached `goal`. Raises NotEverywhere."""
+        """Wait until as many members as `level` requires have reached `goal`. Raises NotEnoughNodes."""
         await self._calls.reach(
             what, Wait(self.name, self._root, goal, level, marks, WAIT_MS_MAX), self._node, deadline
         )

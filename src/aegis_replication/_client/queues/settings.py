@@ -1,20 +1,58 @@
-"""The settings of a queue, and the state that all its handles in one client share."""
+"""The settings of a queue, and the state that all its handles in one client share, such as the cluster's time."""
 
 import asyncio
 from collections.abc import Callable
+from itertools import count
+from math import inf
 from typing import Final
 
-from aegis_replication._client.arguments import Result, whole
+from aegis_replication._client.arguments import Result, seconds_until, whole
 from aegis_replication._client.base import ClientBase
 from aegis_replication._client.guards import Ttl, ttl_ms_of
 from aegis_replication._client.queues.claimer import Claimer
-from aegis_replication._client.queues.clock import QueueClock
 from aegis_replication._client.queues.layout import QueueKeys
-from aegis_replication.errors import InvalidArgument
+from aegis_replication.errors import InvalidArgument, OutcomeUnknown, Unavailable
+from aegis_replication.state_machine.queues import Claim, job_key
 
+REFRESH_SECONDS: Final = 10.0
+_MS_PER_LOOP_SECOND: Final = 999  # deliberately slow, so that a job without a delay is due at once
 SHARED_MAX: Final = 1_024  # clocks and claimers per client; beyond that, the oldest is no longer shared
 VISIBILITY_MS_MIN: Final = 100
 RELEASE_SECONDS: Final = 1.0  # how long a worker or client that is stopping tries to return its jobs
+
+
+class QueueClock:
+    """The clock of a queue's leader, continued by the event loop's. It lags by at most one request and 10 ms."""
+
+    def __init__(self, client: ClientBase, keys: QueueKeys) -> None:
+        self._client, self._keys = client, keys
+        self._producer, self._sequence = client._random.randbytes(8), count()
+        self._reading = asyncio.Lock()
+        self._asked_at = -inf  # the loop's time at which the last reading was requested
+        self._offset_ms = 0.0  # the cluster's time minus the loop's
+        self._latest_ms = 0  # the highest result so far
+
+    async def now_ms(self, deadline: float, max_age: float = REFRESH_SECONDS) -> int:
+        """Return the cluster's time from a reading of at most `max_age` seconds before the call. It never decreases."""
+        now = self._client._exchange.check_usable().time
+        oldest, jobs, label = now() - max_age, self._keys.jobs, self._keys.label
+        if self._asked_at <= oldest or self._reading.locked():  # a caller must not overtake those that wait
+            try:
+                async with asyncio.timeout_at(deadline + 0.01), self._reading:  # the request's own error comes first
+                    if self._asked_at <= oldest:
+                        asked_at = now()
+                        claim = Claim(jobs, jobs, jobs + b"\0", 0, 0)
+                        read = await self._client._write(claim, "quorum", seconds_until(deadline), name=label)
+                        self._asked_at, self._offset_ms = asked_at, read.now_ms - now() * _MS_PER_LOOP_SECOND
+            except (TimeoutError, OutcomeUnknown):
+                raise Unavailable(f"{label}: no reply in time; nothing was written: try again") from None
+        self._latest_ms = max(self._latest_ms, int(self._offset_ms + now() * _MS_PER_LOOP_SECOND))
+        return self._latest_ms
+
+    async def new_key(self, delay_ms: int, deadline: float) -> bytes:
+        """Return the key for a new job. A delay counts from a new reading, because an old one could end it early."""
+        now_ms = await (self.now_ms(deadline, 0.0) if delay_ms else self.now_ms(deadline))
+        return job_key(self._keys.jobs, now_ms + delay_ms, next(self._sequence).to_bytes(6) + self._producer)
 
 
 class QueueSettings:

@@ -4,6 +4,7 @@ Their tags continue those in `commands`. docs/internals/why-it-is-safe.md descri
 """
 
 import struct
+from operator import attrgetter
 from typing import Annotated, Any, Final, Literal, TypeAlias
 
 import msgspec
@@ -47,6 +48,17 @@ class UnsettledPart(_Result, frozen=True):
     keys: tuple[bytes, ...] = ()  # the first of these, cut short
 
 
+def _footprint_of_part(self: Any) -> Footprint:
+    """Return the footprint of the command's part."""
+    footprint: Footprint = self.part.footprint()
+    return footprint
+
+
+def _validate_part(self: Any, limits: KeyValueLimits) -> None:
+    """Check the command's part."""
+    self.part.validate(limits)
+
+
 class Prepare(Message, frozen=True, tag=8):
     """Lock the keys of `part` if it could be applied now, without writing them. Result: Vote.
 
@@ -60,24 +72,10 @@ class Prepare(Message, frozen=True, tag=8):
     abort_after_ms: Annotated[int, msgspec.Meta(ge=1, le=ABORT_AFTER_MS_MAX)] = ABORT_AFTER_MS
 
     result = Vote
-
-    @property
-    def needs_tracking(self) -> bool:
-        """Whether the part needs tracking."""
-        return self.part.needs_tracking
-
-    @property
-    def format_lowest(self) -> int:
-        """The entry format that the part needs."""
-        return self.part.format_lowest
-
-    def footprint(self) -> Footprint:
-        """Return the footprint of the part."""
-        return self.part.footprint()
-
-    def validate(self, limits: KeyValueLimits) -> None:
-        """Check the part."""
-        self.part.validate(limits)
+    needs_tracking = property(attrgetter("part.needs_tracking"))
+    format_lowest = property(attrgetter("part.format_lowest"))
+    footprint = _footprint_of_part
+    validate = _validate_part
 
 
 class Commit(Message, frozen=True, tag=9):
@@ -88,24 +86,10 @@ class Commit(Message, frozen=True, tag=9):
     others: Annotated[tuple[GroupId, ...], msgspec.Meta(min_length=1)]
 
     result = Vote
-
-    @property
-    def needs_tracking(self) -> bool:
-        """Whether the part needs tracking."""
-        return self.part.needs_tracking
-
-    @property
-    def format_lowest(self) -> int:
-        """The entry format that the part needs."""
-        return self.part.format_lowest
-
-    def footprint(self) -> Footprint:
-        """Return the footprint of the part."""
-        return self.part.footprint()
-
-    def validate(self, limits: KeyValueLimits) -> None:
-        """Check the part."""
-        self.part.validate(limits)
+    needs_tracking = property(attrgetter("part.needs_tracking"))
+    format_lowest = property(attrgetter("part.format_lowest"))
+    footprint = _footprint_of_part
+    validate = _validate_part
 
 
 class Defer(Message, frozen=True, tag=53):

@@ -1,4 +1,4 @@
-"""The key-value benchmark: start local nodes, run a load generator, and report the metrics of both."""
+"""The benchmarks `kv` and `shards`: start local nodes, load them or leave them idle, and report the metrics."""
 
 import subprocess
 import sys
@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from statistics import mean
 from typing import Any
 
 import msgspec
@@ -22,6 +23,7 @@ from aegis_replication._tools.bench.load import LoadPlan, LoadResult
 from aegis_replication._tools.harness.processes import LocalProcesses, local_sharding
 from aegis_replication.config.sharding import ShardCount
 from aegis_replication.errors import AegisError, ConfigError
+from aegis_replication.shard.catalog import SHARDS_MAX
 from aegis_replication.storage.base import StoreKind
 from aegis_replication.transport.kinds import TransportKind, with_scheme
 from aegis_replication.transport.tls import Tls
@@ -254,3 +256,51 @@ def _build_metrics(
         "loop": after.loop,
         "turns": after.turns - before.turns,
     }
+
+
+def run_shards(bench: KvBench, say: Callable[[str], None], *, is_idle: bool) -> dict[str, Any]:
+    """Start the nodes of `bench`, leave them idle or load them, and return the metrics. Raises AegisError."""
+    if bench.shards not in range(1, SHARDS_MAX + 1):
+        raise ConfigError(f"--groups {bench.shards}: give 1 to {SHARDS_MAX}")
+    if bench.local < 1 or not 0 < bench.seconds <= 3600 or not 0 <= bench.warmup_seconds <= 3600:
+        raise ConfigError("--local must be 1 or more, and durations at most an hour: try --local 3 --seconds 10")
+    began = time.monotonic()
+    with local_cluster(bench, say) as cluster:
+        start_s = time.monotonic() - began
+        cores, metrics = (_measure_idle if is_idle else _measure_under_load)(bench, cluster, say)
+        return {
+            "cpu_percent": round(100 * mean(cores.values()), 2),
+            "cpu_percent_by_node": {name: round(100 * share, 2) for name, share in cores.items()},
+            "resident_bytes": max(node.resident_bytes() for node in cluster.nodes.values()),
+            "groups": bench.shards,
+            "nodes": bench.local,
+            "idle": is_idle,
+            "start_s": round(start_s, 1),
+            **metrics,
+        }
+
+
+def _measure_idle(
+    bench: KvBench, cluster: LocalProcesses, say: Callable[[str], None]
+) -> tuple[dict[str, float], dict[str, Any]]:
+    """Leave the nodes idle. Return each node's CPU use in cores, and further metrics."""
+    leaders = find_leaders(cluster.endpoints.split(","), cluster.tls)
+    terms = leaders.total(lambda group: group.term)
+    say(f"leaving {bench.shards} shards idle for {bench.seconds:g} s")
+    time.sleep(bench.warmup_seconds)
+    began, before = time.monotonic(), {name: node.cpu_seconds() for name, node in cluster.nodes.items()}
+    time.sleep(bench.seconds)
+    seconds = time.monotonic() - began
+    cores = {name: (node.cpu_seconds() - before[name]) / seconds for name, node in cluster.nodes.items()}
+    return cores, {"seconds": round(seconds, 3), "elections": leaders.total(lambda group: group.term) - terms}
+
+
+def _measure_under_load(
+    bench: KvBench, cluster: LocalProcesses, say: Callable[[str], None]
+) -> tuple[dict[str, float], dict[str, Any]]:
+    """Write to all shards. Return each node's CPU use in cores, and further metrics."""
+    metrics = measure(bench, cluster, say)
+    thousands_per_second = metrics["writes_per_second"] / 1000
+    cores = {name: each * thousands_per_second for name, each in metrics["server_cpu_s_per_1000_by_node"].items()}
+    names = ("seconds", "elections", "writes_per_second", "commands_per_entry", "errors")
+    return cores, {name: metrics[name] for name in names}

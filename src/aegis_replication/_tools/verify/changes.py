@@ -1,4 +1,4 @@
-"""Membership changes, disk replacements and the enabling of shards during fault injection, one at a time."""
+"""An operator's changes during fault injection: of members, of disks and of shards."""
 
 import asyncio
 import shutil
@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from random import Random
 from typing import Final
 
 from aegis_replication._base.ids import NodeId
@@ -16,6 +17,7 @@ from aegis_replication._tools.harness.processes import LocalProcesses, NodeProce
 from aegis_replication._tools.verify.faulty_node import FAULT_FILE_VARIABLE
 from aegis_replication.cluster import Cluster
 from aegis_replication.errors import (
+    AegisError,
     ChangeRefused,
     DeadlineExceeded,
     LearnerLags,
@@ -30,6 +32,8 @@ CLUSTER_NAME: Final = "verify"
 
 _ASK_SECONDS: Final = 5.0
 _RETRY_PAUSE_SECONDS: Final = 0.1
+_GAP_SECONDS: Final = 1.0
+_PAGE_KEYS: Final = 100
 
 
 def fault_path(cluster: LocalProcesses, name: NodeId) -> Path:
@@ -176,3 +180,24 @@ async def _wait_incarnation_known(operator: Client, node: NodeId) -> None:
         return bool(row and row.incarnation and is_told)
 
     await wait_until(is_known)
+
+
+async def keep_resharding(database: Client, random: Random) -> None:
+    """Split or merge the shard of a random key, again and again. The number of shards stays near its minimum.
+
+    A request that is refused, or interrupted by a fault, is not repeated.
+    """
+    cluster = Cluster(database)
+    while True:
+        await asyncio.sleep(random.uniform(0.0, 2 * _GAP_SECONDS))
+        with suppress(AegisError):
+            overview, page = (
+                await cluster.shards(),
+                await database.list(limit=_PAGE_KEYS, reverse=random.random() < 0.5),
+            )
+            key = random.choice([item.key for item in page.items] or [b"key"])
+            shard = await database.shard_of(key)
+            if len(overview.shards) > overview.sharding.shards_min + random.randrange(2):
+                await cluster.merge(shard, wait=False)
+            else:
+                await cluster.split(shard, at=key, wait=False)

@@ -16,7 +16,7 @@ from typing import Final, Literal, TypeAlias
 import msgspec
 
 from aegis_replication.errors import InvalidArgument
-from aegis_replication.simulation.checkers.linearizability import NEVER_RETURNED, Operation
+from aegis_replication.simulation.checkers.linearizability import NEVER_RETURNED, Operation, Undecided, check
 from aegis_replication.storage.output_file import atomic_output
 
 OPERATIONS_MAX: Final = 5_000_000
@@ -161,3 +161,19 @@ def _to_operation(record: Record) -> Operation:
 
 def _to_bytes(text: str | None) -> bytes | None:
     return None if text is None else text.encode()
+
+
+class LinearizabilityResult(msgspec.Struct, frozen=True):
+    """The result of the linearizability check."""
+
+    linearizable: bool | None  # None: undecided, the history has too many orders to try
+    why: str = ""
+
+
+def check_linearizability(history: History) -> LinearizabilityResult:
+    """Search for a linearization of each key's operations. Linearizability is local, so keys are independent."""
+    try:
+        anomaly = check(history.operations())
+    except Undecided as undecided:
+        return LinearizabilityResult(None, str(undecided))
+    return LinearizabilityResult(True) if anomaly is None else LinearizabilityResult(False, str(anomaly))

@@ -4,7 +4,7 @@ import asyncio
 import os
 import signal
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 import msgspec
@@ -16,7 +16,7 @@ from aegis_replication._tools.harness.processes import LocalProcesses, NodeProce
 from aegis_replication._tools.verify.changes import CLUSTER_NAME, MembershipChanges, fault_path
 from aegis_replication._tools.verify.faulty_node import NodeFaults
 from aegis_replication._tools.verify.flood import MEMORY_GROWTH_BYTES_MAX, flood, track_memory_growth
-from aegis_replication._tools.verify.plan import ENABLE_SHARDS, Fault
+from aegis_replication._tools.verify.plan import Fault
 from aegis_replication._tools.verify.stalls import StallMonitor
 from aegis_replication.shard.catalog import Sharding
 
@@ -101,13 +101,13 @@ class Nemesis:
         told = f"{words} {victim} at {fault.at_s:.1f} s"
         self.watch.faults.append(told)
         try:
-            await _INJECTORS.get(fault.kind, Nemesis._set_node_fault)(self, fault, victim, other)
+            await getattr(self, f"_inject_{fault.kind.replace('-', '_')}", self._set_node_fault)(fault, victim, other)
         finally:
             self.watch.faults.remove(told)
 
     # --- processes ---
 
-    async def _kill(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
+    async def _inject_kill(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
         victims = self._node_names if fault.how == "all" else [victim]
         mine = [name for name in victims if name not in self._killed_nodes]
         self._killed_nodes.update(mine)
@@ -122,7 +122,9 @@ class Nemesis:
             await asyncio.to_thread(_start_if_stopped, self._cluster.nodes[name])
             self._killed_nodes.discard(name)
 
-    async def _pause(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
+    _inject_absence = _inject_kill
+
+    async def _inject_pause(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
         node, paused = self._cluster.nodes[victim], self.watch.paused_pids
         process = node.pid if node.is_running else 0
         self._signal(victim, signal.SIGSTOP)
@@ -155,7 +157,7 @@ class Nemesis:
 
     # --- links ---
 
-    async def _partition(self, fault: Fault, victim: NodeId, other: NodeId) -> None:
+    async def _inject_partition(self, fault: Fault, victim: NodeId, other: NodeId) -> None:
         links = self._links(fault.how, victim, other)
         break_one = self._proxy.cut if fault.how == "reset" else self._proxy.hold
         if fault.how != "flapping":
@@ -201,7 +203,7 @@ class Nemesis:
                 self._broken_links[link] -= 1
         self._proxy.heal(link for link in links if not self._broken_links[link])
 
-    async def _slow_link(self, fault: Fault, victim: NodeId, other: NodeId) -> None:
+    async def _inject_slow_link(self, fault: Fault, victim: NodeId, other: NodeId) -> None:
         links = [(victim, other), (other, victim)]
         for link in links:
             self._broken_links[link] += 1
@@ -226,10 +228,10 @@ class Nemesis:
         }
         await self._inject_temporarily(victim, fault.lasts_s, **fields[fault.kind])
 
-    async def _unreadable_disk(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
+    async def _inject_unreadable_disk(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
         faults = [self._inject_temporarily(victim, fault.lasts_s, unreadable=True)]
         if fault.how == "starting":  # only then does a node read much
-            faults.append(self._kill(msgspec.structs.replace(fault, lasts_s=0.0), victim, victim))
+            faults.append(self._inject_kill(msgspec.structs.replace(fault, lasts_s=0.0), victim, victim))
         await asyncio.gather(*faults)
 
     async def _inject_temporarily(self, victim: NodeId, seconds: float, **what: float | str) -> None:
@@ -248,29 +250,29 @@ class Nemesis:
 
     # --- members and load ---
 
-    async def _wiped_disk(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
+    async def _inject_wiped_disk(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
         self.watch.wiped_nodes[victim] += 1
         try:
             await self._changes.wipe(victim)
         finally:
             self.watch.wiped_nodes[victim] -= 1
 
-    async def _change_members(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
+    async def _inject_members(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
         await self._changes.change_members(fault.how, victim, fault.lasts_s)
 
-    async def _enable_shards(self, fault: Fault, victim: NodeId, other: NodeId) -> None:
+    async def _inject_enable_shards(self, fault: Fault, victim: NodeId, other: NodeId) -> None:
         """Shard the cluster. With `fault.how`, kill `victim` just after the request, and `other` during the splits."""
         victims = [other, victim]
 
         async def kill_soon() -> None:
             if fault.how:
                 await asyncio.sleep(fault.amount)
-                await self._kill(fault, victims.pop(), other)
+                await self._inject_kill(fault, victims.pop(), other)
 
         async with asyncio.TaskGroup() as group:
             await self._changes.enable_shards(self._sharding, lambda: group.create_task(kill_soon()))
 
-    async def _flood(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
+    async def _inject_flood(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
         grown: Counter[str] = Counter()
         watching = asyncio.create_task(track_memory_growth([*self._cluster.nodes.values()], grown))
         try:
@@ -287,17 +289,3 @@ class Nemesis:
 def _start_if_stopped(node: NodeProcess) -> None:
     if not node.is_running:
         node.start()
-
-
-_INJECTORS: Final[dict[str, Callable[[Nemesis, Fault, NodeId, NodeId], Awaitable[None]]]] = {
-    "kill": Nemesis._kill,
-    "pause": Nemesis._pause,
-    "partition": Nemesis._partition,
-    "slow-link": Nemesis._slow_link,
-    "absence": Nemesis._kill,
-    "unreadable-disk": Nemesis._unreadable_disk,
-    "wiped-disk": Nemesis._wiped_disk,
-    "members": Nemesis._change_members,
-    "flood": Nemesis._flood,
-    ENABLE_SHARDS: Nemesis._enable_shards,
-}

@@ -1,21 +1,65 @@
-"""The workload "queue": producers enqueue numbered jobs for worker processes that are paused and killed."""
+"""The workload "queue": producers enqueue numbered jobs for worker processes that are paused and killed.
+
+No job may be lost, invented or delivered twice under one attempt, and each must take effect once.
+"""
 
 import asyncio
 from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from random import Random
-from typing import Any, Final
+from typing import Any, Final, Literal, TypeAlias
 
+import msgspec
+
+from aegis_replication._client.client import Client
 from aegis_replication._client.queues.queue import Queue
+from aegis_replication._client.transactions.transaction import Transaction
 from aegis_replication._tools.harness.polling import wait_until
-from aegis_replication._tools.verify import consumer
-from aegis_replication._tools.verify.coordination import Workload, WorkloadSetup
-from aegis_replication._tools.verify.queue_history import JobEvent, PutOutcome, find_violations
 from aegis_replication._tools.verify.register import PAUSE_SECONDS_MAX
-from aegis_replication._tools.verify.workers import WorkerPool
-from aegis_replication.errors import DeadlineExceeded, OutcomeUnknown, Retryable, SessionExpired
+from aegis_replication._tools.verify.workers import WorkerPool, Workload, WorkloadSetup, emit_event, run_worker
+from aegis_replication.errors import ClaimLost, DeadlineExceeded, OutcomeUnknown, Retryable, SessionExpired
 
+PutOutcome: TypeAlias = Literal["accepted", "failed", "unknown"]
 _BACKLOG_MAX: Final = 100
+COUNTER_PREFIX: Final = "done/"
+VISIBILITY_SECONDS: Final = 0.5  # shorter than most pauses
+
+
+class JobEvent(msgspec.Struct, frozen=True, gc=False):
+    """A step of a worker. "committed" and "refused" are outcomes of an acknowledgement, and "started" has no job."""
+
+    kind: Literal["started", "delivered", "committed", "refused"]
+    job: int = 0
+    attempt: int = 0
+
+
+def find_violations(
+    puts: Mapping[int, PutOutcome], events: Sequence[JobEvent], writes: Mapping[tuple[int, ...], int] | None
+) -> Iterator[str]:
+    """Yield the violations. `writes` has the final count of each job and attempt, or is None if jobs remain queued."""
+    deliveries = Counter((each.job, each.attempt) for each in events if each.kind == "delivered")
+    for (job, attempt), count in deliveries.items():
+        if puts.get(job, "failed") == "failed":
+            yield f"invented job: {job} was delivered, but never enqueued"
+        if count > 1:
+            yield f"duplicate delivery: attempt {attempt} of job {job} was delivered {count} times"
+    if writes is None:
+        return
+    last_attempts, totals = dict(sorted(deliveries)), Counter[int]()
+    for (job, attempt), count in writes.items():
+        totals[job] += count
+        if attempt != last_attempts.get(job):
+            yield f"stale acknowledgement: attempt {attempt} of job {job} wrote, but wasn't its last delivery"
+    for job, outcome in puts.items():
+        if totals[job] > 1:
+            yield f"repeated write: job {job} took effect {totals[job]} times"
+        elif outcome == "accepted" and not totals[job]:
+            yield f"lost job: {job} was accepted, but never took effect"
+    for each in events:
+        count = writes.get((each.job, each.attempt), 0)
+        if (each.kind == "committed" and not count) or (each.kind == "refused" and count):
+            yield f"wrong outcome: attempt {each.attempt} of job {each.job} was {each.kind}, but has {count} writes"
 
 
 class QueueWorkload(Workload[JobEvent]):
@@ -25,7 +69,7 @@ class QueueWorkload(Workload[JobEvent]):
         super().__init__(setup)
         self._names = [f"queue{number}" for number in range(min(setup.keys, setup.clients))]
         workers = [
-            self._make_worker(consumer.__name__, f"consumer{number}", JobEvent, lambda _, name=name: name)
+            self._make_worker(__name__, f"consumer{number}", JobEvent, lambda _, name=name: name)
             for number, name in enumerate((self._names * setup.clients)[: setup.clients], 1)
         ]
         self.crew = WorkerPool(workers, self._random)
@@ -52,7 +96,7 @@ class QueueWorkload(Workload[JobEvent]):
         if not is_drained:
             self._liveness_failures.append(f"jobs are still queued {seconds:.0f} s after healing")
             return
-        counters = self._database.scan(prefix=consumer.COUNTER_PREFIX)
+        counters = self._database.scan(prefix=COUNTER_PREFIX)
         self._writes = {tuple(map(int, each.key.split(b"/")[1:])): int(each.value) async for each in counters}
 
     def counts(self) -> dict[str, Any]:
@@ -95,3 +139,31 @@ class QueueWorkload(Workload[JobEvent]):
             self._puts[job] = "accepted"
         except (OutcomeUnknown, SessionExpired):
             self._puts[job] = "unknown"
+
+
+async def consume_jobs(database: Client, random: Random, name: str) -> None:
+    """Acknowledge most jobs, retry some, and work on a few for longer than their claims last."""
+    queue: Queue[int] = database.queue(name, int, visibility=VISIBILITY_SECONDS, attempts=1_000)
+
+    async def acknowledge(tx: Transaction) -> None:
+        """Acknowledge the job, and increment its attempt's counter. With shards, that is mostly in another shard."""
+        await tx.increment(f"{COUNTER_PREFIX}{job.value}/{job.attempt}")
+        await queue.within(tx).ack(job)
+
+    emit_event(JobEvent("started"))
+    async for job in queue:
+        emit_event(JobEvent("delivered", job.value, job.attempt))
+        await asyncio.sleep(VISIBILITY_SECONDS * (2.0 if random.random() < 0.02 else random.uniform(0.0, 0.02)))
+        with suppress(OutcomeUnknown, SessionExpired):
+            try:
+                if random.random() < 0.1:
+                    await job.retry(delay=random.uniform(0.0, VISIBILITY_SECONDS))
+                else:
+                    await database.transact(acknowledge)
+                    emit_event(JobEvent("committed", job.value, job.attempt))
+            except (ClaimLost, Retryable, DeadlineExceeded):
+                emit_event(JobEvent("refused", job.value, job.attempt))
+
+
+if __name__ == "__main__":
+    run_worker(consume_jobs)

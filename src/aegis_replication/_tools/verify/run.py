@@ -19,12 +19,11 @@ from aegis_replication._tools.harness.polling import wait_until
 from aegis_replication._tools.harness.processes import LocalProcesses, local_sharding
 from aegis_replication._tools.verify.append import AppendClient, AppendLists
 from aegis_replication._tools.verify.bank import ANOMALIES_MAX, Bank, BankClient
-from aegis_replication._tools.verify.changes import CLUSTER_NAME, fault_path
-from aegis_replication._tools.verify.coordination import LockWorkload, WatchWorkload, Workload, WorkloadSetup
+from aegis_replication._tools.verify.changes import CLUSTER_NAME, fault_path, keep_resharding
 from aegis_replication._tools.verify.faulty_node import FAULT_FILE_VARIABLE
 from aegis_replication._tools.verify.flood import UNCOMMITTED_BYTES_MAX, limit_history
-from aegis_replication._tools.verify.history import History
-from aegis_replication._tools.verify.judgement import LinearizabilityResult, check_linearizability
+from aegis_replication._tools.verify.history import History, LinearizabilityResult, check_linearizability
+from aegis_replication._tools.verify.locks import LockWorkload
 from aegis_replication._tools.verify.nemesis import Nemesis
 from aegis_replication._tools.verify.objects import UNSUPPORTED_FAULTS, ObjectClient, ObjectOutcomes
 from aegis_replication._tools.verify.plan import ENABLE_SHARDS, KINDS, NODES_MIN_BY_FAULT, Fault, draw_faults
@@ -35,8 +34,9 @@ from aegis_replication._tools.verify.register import (
     BlockingRegisterClient,
     RegisterClient,
 )
-from aegis_replication._tools.verify.resharding import keep_resharding
 from aegis_replication._tools.verify.stalls import explain_longest_stall
+from aegis_replication._tools.verify.watch import WatchWorkload
+from aegis_replication._tools.verify.workers import Workload, WorkloadSetup
 from aegis_replication.config.sharding import ShardCount
 from aegis_replication.errors import InvalidArgument, Unavailable
 from aegis_replication.storage.base import StoreKind

@@ -7,12 +7,13 @@ import asyncio
 import os
 import signal
 import sys
+from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Collection, Coroutine, Sequence
 from contextlib import suppress
 from pathlib import Path
 from random import Random
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 import msgspec
 
@@ -151,3 +152,70 @@ def run_worker(work: Callable[..., Coroutine[Any, Any, None]]) -> None:
         await work(database, Random(seed), *arguments)
 
     asyncio.run(main())
+
+
+class WorkloadSetup(NamedTuple):
+    """The parameters of one run of a watch, lock or queue workload."""
+
+    url: str
+    directory: Path  # for the workers' logs
+    seed: int
+    clients: int
+    keys: int
+    faults: Collection[str]
+    is_sharded: bool
+    ended: asyncio.Event  # ends the load and the faults of the workers, which keep running
+
+
+class Workload(ABC, Generic[Event]):
+    """Worker processes and their faults. Call `start`, `run` and `check`."""
+
+    crew: WorkerPool[Event]
+
+    def __init__(self, setup: WorkloadSetup) -> None:
+        self._setup, self._random = setup, Random(f"{setup.seed}/workers")
+        self._database: Client
+        self._liveness_failures: list[str] = []
+
+    async def start(self, database: Client) -> None:
+        """Start the workers."""
+        self._database = database
+        await self.crew.start()
+
+    async def run(self) -> None:
+        """Disturb the workers until the run ends."""
+        await self.crew.inject_faults(self._setup.faults, self._is_preferred_victim, self._setup.ended)
+
+    @abstractmethod
+    async def check(self, seconds: float) -> None:
+        """Check that all workers make progress in the healed cluster within `seconds`, and stop them."""
+
+    def violations(self) -> list[str]:
+        """Return all violations, also if the cluster didn't recover for `check`."""
+        return [
+            *self._find_violations(),
+            *self._liveness_failures,
+            *filter(None, (each.failure for each in self.crew.workers)),
+        ]
+
+    @abstractmethod
+    def counts(self) -> dict[str, Any]:
+        """Return the report's fields that are specific to the workload, and `operations`."""
+
+    @abstractmethod
+    def _find_violations(self) -> list[str]:
+        """Return the violations in the history."""
+
+    def _is_preferred_victim(self, events: list[Event]) -> bool:
+        """Return whether the worker with these events is a preferred victim now."""
+        return False
+
+    def _make_worker(self, module: str, name: str, kind: Any, last_argument: Any) -> Worker[Event]:
+        """Return a worker that gets a new seed at each start. `last_argument` maps its events to its own argument."""
+        setup = self._setup
+        return Worker(
+            module,
+            lambda events: (setup.url, f"{setup.seed}/{name}/{len(events)}", last_argument(events)),
+            kind,
+            setup.directory / f"{name}.log",
+        )

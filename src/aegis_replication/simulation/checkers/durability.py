@@ -6,6 +6,7 @@ promise more than the shadow holds. A restart must recover the shadow, followed 
 
 from collections import deque
 from collections.abc import Iterator
+from typing import Any
 
 from aegis_replication._base.ids import GroupId, LogIndex, NodeId, Term
 from aegis_replication._core.consensus.messages import (
@@ -16,7 +17,7 @@ from aegis_replication._core.consensus.messages import (
     SnapshotReply,
     VoteReply,
 )
-from aegis_replication.errors import InvariantBroken
+from aegis_replication.errors import CorruptRecord, InvariantBroken
 from aegis_replication.log import NOTHING, Entry, EntryId, HardState, LogWrite, RecoveredGroup, SnapshotMeta
 
 
@@ -204,3 +205,19 @@ def _unkept_promise(shadow: DurableModel, node: NodeId, target: NodeId, message:
         case RequestVote(term=term, pre=False) if held.term < term or (held.term == term and held.voted_for != node):
             return f"its disk holds term {held.term} and a vote for {held.voted_for}"
     return None
+
+
+def check_published_snapshot(host: Any, group: GroupId, meta: SnapshotMeta) -> None:
+    """Check that a snapshot is intact when it gets its final name, since it isn't verified again until needed."""
+    if host.disk.has_flipped_bit(host.storage.snapshots.path_of(group, meta.id)):
+        return  # a fault has corrupted the file between its renaming and this report
+    found = host.storage.snapshots.newest(group)
+    if found is not None and found.index > meta.index:
+        return  # a newer snapshot from the leader has already replaced it
+    if found != meta:
+        raise InvariantBroken("named snapshots are whole", f"{host.node} named {meta.id} and has {found}")
+    try:
+        for _ in host.storage.snapshots.pieces(group, meta.id):
+            pass
+    except CorruptRecord as error:
+        raise InvariantBroken("named snapshots are whole", f"{host.node}: {error}") from error

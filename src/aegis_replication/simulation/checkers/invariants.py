@@ -11,26 +11,19 @@ from aegis_replication._core.protocol.wire import Gossip
 from aegis_replication._core.replica.effects import Effects
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.events import StatesDiffer
-from aegis_replication.log import LogWrite, RecoveredGroup, SnapshotMeta
+from aegis_replication.log import NOTHING, HardState, LogWrite, RecoveredGroup, SnapshotMeta
 from aegis_replication.shard.reports import NodeMessage
 from aegis_replication.simulation.checkers import linearizability
 from aegis_replication.simulation.checkers.agreement import AgreementChecker
-from aegis_replication.simulation.checkers.backpressure import BackpressureChecker
-from aegis_replication.simulation.checkers.durability import DurabilityChecker, DurableModel
-from aegis_replication.simulation.checkers.leases import AcknowledgedIndexes, check_leases
-from aegis_replication.simulation.checkers.levels import MonotonicReadChecker
+from aegis_replication.simulation.checkers.durability import DurabilityChecker, DurableModel, check_published_snapshot
+from aegis_replication.simulation.checkers.intake import BackpressureChecker, StampChecker, check_chunk_window
 from aegis_replication.simulation.checkers.linearizability import Operation
 from aegis_replication.simulation.checkers.machines import CheckedDurableMachine, CheckedMachine, MachineChecker
 from aegis_replication.simulation.checkers.members import MembersChecker
-from aegis_replication.simulation.checkers.model import SessionModel
-from aegis_replication.simulation.checkers.stamps import StampChecker
-from aegis_replication.simulation.checkers.transfers import check_chunk_window, check_published_snapshot
-from aegis_replication.simulation.checkers.user_model import Query, UserModel
-from aegis_replication.simulation.checkers.witness import check_in_log_order
-from aegis_replication.simulation.cluster_state import holding
+from aegis_replication.simulation.checkers.model import Query, SessionModel, UserModel
+from aegis_replication.simulation.checkers.reads import AcknowledgedIndexes, MonotonicReadChecker, check_leases
 from aegis_replication.simulation.disk import LOG
-from aegis_replication.simulation.host import Host
-from aegis_replication.simulation.host_settings import empty_group
+from aegis_replication.simulation.host import Host, holding
 from aegis_replication.simulation.own_disk import KeyValueOnDisk, own_disk
 from aegis_replication.simulation.workload import Client, Journal, Pending
 from aegis_replication.state_machine import commands
@@ -92,12 +85,13 @@ class InvariantChecker:
     # --- hosts ---
 
     def on_recovered(self, host: Host, recovered: Mapping[GroupId, RecoveredGroup]) -> None:
+        """Check what a process has recovered from its disk."""
         for group in self.groups:
             self._check_recovered(host, group, recovered.get(group))
 
     def _check_recovered(self, host: Host, group: GroupId, found: RecoveredGroup | None) -> None:
         """Check what a process has found of one group on its disk."""
-        found = found or empty_group()
+        found = found or RecoveredGroup(HardState(), NOTHING, [])
         self.durability.on_recovered(host.node, group, found, is_damaged=host.disk.is_damaged)
         self.agreement[group].on_restarted(host.node)
         for entry in found.entries:
@@ -105,6 +99,7 @@ class InvariantChecker:
                 self.agreement[group].on_entry_found(host.node, entry)
 
     def on_effects(self, host: Host, effects: Effects) -> None:
+        """Check effects that are about to be carried out."""
         node, agreement, durability = host.node, self.agreement, self.durability
         for target, group, message in effects.messages:
             if isinstance(message, Gossip | NodeMessage):
@@ -135,19 +130,23 @@ class InvariantChecker:
             check_leases(host, change, self.hosts)
 
     def on_durable(self, host: Host, write: LogWrite) -> None:
+        """Note that a write is durable. The engine isn't told yet."""
         # A repeated flush would falsely succeed. A segment that is still being prepared holds no record.
         if any(path.startswith(LOG) and not path.endswith("/fill.tmp") for path in host.disk.failed):
             raise InvariantBroken("a failed flush is the last", f"{host.node} goes on with write {write.number}")
         self.durability.model_of(host.node, write.group).settle(write.number)
 
     def on_snapshot(self, host: Host, group: GroupId, meta: SnapshotMeta) -> None:
+        """Note that a snapshot is on the disk as a whole and under its name: the node's own, or one of a leader."""
         self.durability.model_of(host.node, group).publish_snapshot(meta.id)
         check_published_snapshot(host, group, meta)
 
     def on_dropped(self, host: Host, group: GroupId) -> None:
+        """Note that the disk holds nothing of a group any more, which has left the node."""
         self._forget_replica(host.node, group)
 
     def on_turn(self, host: Host) -> None:
+        """Check the engine after it has handled the events of a turn, before any effect is carried out."""
         for group, replica in host.take_touched().items():
             invariants.check(replica.raft)
             self.agreement[group].on_turn(host.node, replica)
@@ -274,7 +273,7 @@ class InvariantChecker:
                 continue
             if (position := self._apply_position(pending)) and not self._was_voided_by_split(pending):
                 placed.append((position, operation))
-        return check_in_log_order(placed, reads)
+        return linearizability.check_in_log_order(placed, reads)
 
     def _was_voided_by_split(self, pending: Pending) -> bool:
         """Return whether a command was logged without effect, because its shard had split."""

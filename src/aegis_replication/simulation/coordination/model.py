@@ -10,8 +10,13 @@ from aegis_replication._core.transactions.commands import Prepare
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.log import Entry
 from aegis_replication.simulation.checkers.model import Answer, entry_decoder, failure_answer
-from aegis_replication.simulation.checkers.ranges import RangeModel
-from aegis_replication.simulation.checkers.transactions import Items, TransactionLedger, _batches_conflict, _Body
+from aegis_replication.simulation.checkers.transactions import (
+    Items,
+    RangeModel,
+    TransactionLedger,
+    _batches_conflict,
+    _Body,
+)
 from aegis_replication.state_machine import commands
 from aegis_replication.state_machine.coordination import Grant, LimitHistory, Renew, Revoke, Tick, Track
 from aegis_replication.state_machine.key_value import make_history_id

@@ -9,23 +9,23 @@ from aegis_replication._core.consensus.quorum import is_supported
 from aegis_replication._core.consensus.repair import FORMAT_NEEDED
 from aegis_replication.log import FRAME_HEADER_BYTES, Kind
 from aegis_replication.simulation.cluster import Cluster
-from aegis_replication.simulation.cluster_state import holding, running
 from aegis_replication.simulation.disk import LOG, SNAPSHOTS
-from aegis_replication.simulation.host import Host
+from aegis_replication.simulation.faults.injector import Injector
+from aegis_replication.simulation.host import Host, holding, running
 from aegis_replication.storage.directory import DirectoryStorage
 from aegis_replication.storage.records import HEADER_BYTES
 
 
-class BitRot:
+class BitRot(Injector):
     """Corrupts the disks of nodes, always leaving an intact copy of the data that must be recovered."""
 
     def __init__(self, cluster: Cluster, random: Random) -> None:
-        self._cluster, self._random = cluster, random
+        super().__init__(cluster, random)
         # Nodes whose disks may still be corrupt. No other disk is corrupted until they are repaired.
         self.corrupted_nodes: set[NodeId] = set()
         self.removed_nodes: set[NodeId] = set()  # may still run, and be voters of shards, but no peer accepts them
 
-    def damage(self) -> None:
+    def inject_damage(self) -> None:
         """Crash a node and corrupt one bit, or every third byte, of data that it flushed earlier.
 
         The node must detect the corruption if it needs the data.
@@ -49,7 +49,7 @@ class BitRot:
                 for at in range(first, first + length, 3):
                     host.disk.flip(path, at, self._random.randrange(8))
 
-    def rot(self) -> None:
+    def inject_rot(self) -> None:
         """Corrupt the payloads of entries on one or two nodes, often of the same entry on both."""
         for count in (2, 2, 2, 1, 1, 1) if self._random.random() < 0.6 else (1, 1, 1):
             if hosts := self._choose_victims(count):

@@ -1,6 +1,5 @@
 """Faults: membership changes, leadership transfers and wiped disks."""
 
-from collections.abc import Callable
 from random import Random
 
 import msgspec
@@ -18,6 +17,7 @@ from aegis_replication._core.consensus.changes import (
 from aegis_replication._core.consensus.configuration import Configuration
 from aegis_replication._core.protocol.admin import AdminRequest, Jointly, Transfer
 from aegis_replication.simulation.cluster import GROUP, Cluster
+from aegis_replication.simulation.faults.injector import Injector
 from aegis_replication.simulation.operator import Operator, Task
 from aegis_replication.simulation.plan import Plan
 
@@ -35,18 +35,16 @@ _COUNTER_BY_CHANGE_TYPE = {
 }
 
 
-class MembershipChurn:
+class MembershipChurn(Injector):
     """An operator that requests random membership changes, and always completes the repair of a wiped node."""
 
     def __init__(self, cluster: Cluster, random: Random) -> None:
-        self._cluster = cluster
-        self._random = random
+        super().__init__(cluster, random)
         self._operator: Operator = cluster.add_operator()
         # The member that was wiped and is not yet re-added or replaced. There is at most one.
         self.wiped_node: NodeId | None = None
-        self._is_stopped = False
 
-    def change_members(self) -> None:
+    def inject_change_members(self) -> None:
         """Request a random membership change, which the leader may refuse."""
         configuration = self._configuration()
         if configuration is None or self.wiped_node is not None or not self._operator.is_idle:
@@ -76,7 +74,7 @@ class MembershipChurn:
         removable = [*learners, *(voters if len(voters) > 2 else ())]
         return Remove(random.choice(removable)) if removable else None
 
-    def transfer_leader(self) -> None:
+    def inject_transfer_leader(self) -> None:
         """Request a leadership transfer to a random voter, or to the leader's choice."""
         configuration = self._configuration()
         if configuration is not None and self._operator.is_idle:
@@ -88,7 +86,7 @@ class MembershipChurn:
         if self.wiped_node is None and self._operator.is_idle:
             self._submit_request(Remove(node))
 
-    def wipe(self) -> None:
+    def inject_wipe(self) -> None:
         """Restart a voter on an empty disk. The operator then removes it, and adds it or a new node."""
         cluster, configuration, victim = self._cluster, self._configuration(), self._choose_to_wipe()
         if configuration is None or victim is None:
@@ -101,7 +99,7 @@ class MembershipChurn:
             self._wipe(victim)
 
     def wipe_without_partition(self) -> None:
-        """Wipe a voter as `wipe` does, but without a network partition."""
+        """Wipe a voter as `inject_wipe` does, but without a network partition."""
         if (victim := self._choose_to_wipe()) is not None:
             self.wiped_node = victim
             self._wipe(victim)
@@ -175,11 +173,6 @@ class MembershipChurn:
             not raft.repair.is_needed and raft.configurations.oldest.incarnations.get(node) == wanted for raft in rafts
         )
 
-    def settle(self) -> None:
-        """Cancel all requests except those that repair a wiped node."""
-        self._is_stopped = True
-        self._operator.cancel_optional()
-
     @property
     def is_settled(self) -> bool:
         return self._operator.is_idle and self.wiped_node is None
@@ -201,7 +194,7 @@ class MembershipChurn:
 
     def _submit_request(self, request: AdminRequest) -> None:
         self._cluster.trace.note("operator", "asks for", request)
-        self._operator.do(Task([request], self._on_done, must=False))
+        self._request(request, self._on_done)
 
     def _on_done(self, request: AdminRequest, done: bool) -> None:
         if done:
@@ -220,11 +213,7 @@ class MembershipChurn:
             self.wiped_node = None
 
 
-INJECTORS: dict[str, Callable[[MembershipChurn], None]] = {
-    "change_members": MembershipChurn.change_members,
-    "transfer_leader": MembershipChurn.transfer_leader,
-    "wipe": MembershipChurn.wipe,
-}
+KINDS = ("change_members", "transfer_leader", "wipe")
 
 FAULT_COUNTERS: tuple[str, ...] = (
     *_COUNTER_BY_CHANGE_TYPE.values(),
@@ -248,6 +237,6 @@ def add_churn_to_plan(plan: Plan, random: Random) -> Plan:
             return msgspec.structs.replace(plan, priorities=priorities)
         return plan
     kinds = tuple(kind for kind in plan.kinds if random.random() < 0.5)
-    churn = tuple(kind for kind in INJECTORS if random.random() < 0.7) or tuple(INJECTORS)
+    churn = tuple(kind for kind in KINDS if random.random() < 0.7) or KINDS
     # Repeat the kinds so that changes often overlap.
     return msgspec.structs.replace(plan, groups=1, kinds=(*kinds, *churn, *churn, "change_members", *churn))

@@ -1,4 +1,4 @@
-"""Fault: the permanent loss of a majority. One survivor is recovered as the only voter, and a new node joins it."""
+"""Fault: the permanent loss of a majority. Also the checks of the revision lift after a recovery or a restore."""
 
 from random import Random
 
@@ -8,22 +8,17 @@ from aegis_replication._core.consensus.configuration import Configuration
 from aegis_replication._server.offline import recovering
 from aegis_replication.errors import ChangeRefused, InvariantBroken
 from aegis_replication.log import LogWrite, RecoveredGroup
-from aegis_replication.simulation import lifts
+from aegis_replication.simulation.checkers.model import KeyValueModel
+from aegis_replication.simulation.clock import WALL_EPOCH_MS
 from aegis_replication.simulation.cluster import GROUP, Cluster
 from aegis_replication.simulation.disk import ROOT, PowerCut
-from aegis_replication.simulation.host_settings import WALL_EPOCH_MS
 from aegis_replication.simulation.subject import Workload
 from aegis_replication.storage.directory import read_identity
 from aegis_replication.storage.inspection import Inspection
 
-FAULT_COUNTERS = ("majority_lost",)
+FAULT_COUNTERS = ("majority_lost", "lift_interrupted")
 
 _DATA_DIRECTORY = f"{ROOT}/data"
-
-
-def draw_loses_majority(groups: int, random: Random) -> bool:
-    """Draw whether this run ends with the loss of a majority."""
-    return groups == 1 and random.random() < 0.12
 
 
 def lose_majority(cluster: Cluster, workload: Workload, random: Random) -> None:
@@ -44,13 +39,13 @@ def lose_majority(cluster: Cluster, workload: Workload, random: Random) -> None:
             cluster.crash(name, losing="unsynced")
         else:
             cluster.retire(name)
-    issued = lifts.highest_version(cluster) + 1  # the survivor can't know that the lost voters took no further write
+    issued = highest_version(cluster) + 1  # the survivor can't know that the lost voters took no further write
     cluster.upgrade_all()
     _recover_survivor(cluster, survivor, random)
-    lifts.start_with_power_cuts(cluster, survivor)
+    start_with_power_cuts(cluster, survivor)
     cluster.wait_until(lambda: _leads_alone(cluster, survivor), "survivor that leads alone")
     _check_survivor_state(cluster, survivor, before, workload)
-    lifts.check_next_version(cluster, issued)
+    check_next_version(cluster, issued)
     _check_new_voter_joins(cluster, survivor)
 
 
@@ -118,3 +113,32 @@ def _check_survivor_state(cluster: Cluster, survivor: NodeId, before: list[objec
     told = [each.what for each in _configuration(cluster, survivor).interventions]
     if told[-1:] != ["recovered"]:
         raise InvariantBroken("an intervention is never forgotten", f"{survivor} leads alone and tells of {told}")
+
+
+def highest_version(cluster: Cluster) -> int:
+    """Return the highest version that the cluster has issued; 0 if its machine has no versions."""
+    model = cluster.watch.machines[GROUP].model
+    return model.revision if isinstance(model, KeyValueModel) else 0
+
+
+def start_with_power_cuts(cluster: Cluster, node: NodeId) -> None:
+    """Start a restored or recovered node, and cut its power up to twice, just before or after it appends the lift."""
+    random, host = cluster.clock.random("lift"), cluster.hosts[node]
+    cluster.start(node)
+    for _ in range(random.randint(0, 2)):
+        for _ in range(random.choice((2, 200))):
+            if host.is_up and host.replica(GROUP).raft.configuration.needs_lift:
+                cluster.step()
+        cluster.crash(node, losing="some")
+        cluster.faults["lift_interrupted"] += 1
+        cluster.start(node)
+
+
+def check_next_version(cluster: Cluster, issued: int) -> None:
+    """Write a key, and raise InvariantBroken unless its version is above `issued`."""
+    if isinstance(cluster.watch.machines[GROUP].model, KeyValueModel):
+        version = cluster.put("after the lift", "")
+        if version <= issued:
+            raise InvariantBroken(
+                "no version is issued twice", f"a write gets version {version}; lost writes had those up to {issued}"
+            )

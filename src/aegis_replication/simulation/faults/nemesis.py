@@ -1,53 +1,49 @@
 """The nemesis, which injects the faults of a plan while clients work."""
 
-from collections.abc import Callable, Mapping
-from functools import partial
 from random import Random
-from typing import Final
 
 from aegis_replication._base.ids import GroupId, NodeId
 from aegis_replication._core.consensus.messages import AppendReply, Message, RequestVote, VoteReply
 from aegis_replication._core.protocol import wire
 from aegis_replication.log import EntryId
 from aegis_replication.simulation.cluster import Cluster
-from aegis_replication.simulation.cluster_state import running
 from aegis_replication.simulation.disk import LOG, DiskSpeed
-from aegis_replication.simulation.faults import churn as churning
-from aegis_replication.simulation.faults import timing
-from aegis_replication.simulation.faults.backpressure import BACKPRESSURE_FAULT, Overload
 from aegis_replication.simulation.faults.bit_rot import BitRot
 from aegis_replication.simulation.faults.churn import MembershipChurn
-from aegis_replication.simulation.faults.isolated_leader import ISOLATED_LEADER_FAULT, IsolatedLeader
-from aegis_replication.simulation.faults.links import LinkFaults
-from aegis_replication.simulation.faults.older_copies import OLDER_COPY, DiskRollbacks
+from aegis_replication.simulation.faults.injector import Injector
+from aegis_replication.simulation.faults.leaders import IsolatedLeader, Overload, StaleAcks
 from aegis_replication.simulation.faults.snapshot_transfers import TransferFaults, TransferPlan
-from aegis_replication.simulation.faults.stale_acks import STALE_ACK_FAULT, StaleAcks
 from aegis_replication.simulation.faults.timing import ClockFaults, ClockPlan
-from aegis_replication.simulation.host import Host
-from aegis_replication.simulation.plan import FREEING, HEAVY, KINDS, Plan
+from aegis_replication.simulation.faults.wrong_data import DiskRollbacks
+from aegis_replication.simulation.host import Host, running
+from aegis_replication.simulation.network import Weather
+from aegis_replication.simulation.plan import HEAVY, Plan
 from aegis_replication.simulation.sectors import SECTOR_BYTES
 
 
-class Nemesis(LinkFaults):
+class Nemesis(Injector):
     """Injects faults at random times. Each fault ends after a random duration, or when the cluster is healed."""
 
     def __init__(self, cluster: Cluster, plan: Plan, clock_plan: ClockPlan, transfers: TransferPlan) -> None:
-        super().__init__(cluster, plan)
+        super().__init__(cluster, cluster.clock.random("nemesis"))
+        self._plan = plan
+        self._election_timeout_ms = plan.config().election_timeout_max_ms  # the unit of fault durations
         random = cluster.clock.random
         self.churn = MembershipChurn(cluster, random("churn"))
         self.clock_faults = ClockFaults(cluster, clock_plan, random("clock faults"))
         self.rot = BitRot(cluster, random("rot"))
         self.transfer_faults = TransferFaults(cluster, transfers, random("transfer faults"), self.rot)
         self.stale_acks = StaleAcks(cluster, random("echoes"))
-        self._injectors: dict[str, Callable[[], None]] = {
-            **{kind: partial(inject, self) for kind, inject in _INJECTORS.items()},
-            **{kind: partial(inject, self.churn) for kind, inject in churning.INJECTORS.items()},
-            **{kind: partial(inject, self.clock_faults) for kind, inject in timing.INJECTORS.items()},
-            STALE_ACK_FAULT: self.stale_acks.begin,
-            BACKPRESSURE_FAULT: Overload(cluster, random("pressure"), self._later).begin,
-            OLDER_COPY: DiskRollbacks(cluster, random("older copies")).begin,
-            ISOLATED_LEADER_FAULT: IsolatedLeader(cluster, random("solitude"), self._later, self.churn).begin,
-        }
+        self._parts = (
+            self.churn,
+            self.clock_faults,
+            self.rot,
+            self.transfer_faults,
+            self.stale_acks,
+            Overload(cluster, random("pressure")),
+            DiskRollbacks(cluster, random("older copies")),
+            IsolatedLeader(cluster, random("solitude"), self.churn),
+        )
         self._fault_kinds = (
             clock_plan.kinds if clock_plan.is_alone and clock_plan.kinds else (*plan.kinds, *clock_plan.kinds)
         )
@@ -64,11 +60,9 @@ class Nemesis(LinkFaults):
 
     def stop(self) -> None:
         """Stop injecting faults. Existing failures remain until the cluster recovers."""
-        self._scheduler.is_over = True
-        self.churn.settle()
-        self.clock_faults.settle()
-        self.transfer_faults.settle()
-        self.stale_acks.settle()
+        super().stop()
+        for part in self._parts:
+            part.stop()
         for host in self._cluster.hosts.values():
             host.disk.put_back()
 
@@ -77,7 +71,8 @@ class Nemesis(LinkFaults):
         if not (self.clock_faults.is_quiet or self.clock_faults.is_overtaking or self.stale_acks.is_active):
             kind = self._random.choices(self._fault_kinds, self._fault_weights)[0]
             self._cluster.trace.note("nemesis", kind)
-            self._injectors[kind]()
+            (injector,) = [each for each in (self, *self._parts) if hasattr(each, f"inject_{kind}")]
+            getattr(injector, f"inject_{kind}")()
         self._later(self._random.expovariate(1.0) * self._plan.gap_ms, self._inject)
 
     def _schedule_restarts(self) -> None:
@@ -98,9 +93,20 @@ class Nemesis(LinkFaults):
         if host.state in ("down", "refused"):
             self._cluster.start(name)
 
+    def _choose_victim(self) -> Host | None:
+        """Return a running node, or None. Half of the time the choice is limited to leaders."""
+        up = running(self._cluster.hosts)
+        leading = [host for host in up if host.leads]
+        chosen = leading if leading and self._random.random() < 0.5 else up
+        return self._random.choice(chosen) if chosen else None
+
+    def _draw_duration_ms(self) -> float:
+        """Draw a fault's duration: usually about an election timeout, occasionally much longer."""
+        return self._election_timeout_ms * self._random.choice((0.3, 1.0, 3.0, 8.0)) * self._random.random()
+
     # --- processes ---
 
-    def _crash(self) -> None:
+    def inject_crash(self) -> None:
         if host := self._choose_victim():
             self._crash_when_writing(host, host.life, self._random.choice((0, 1, 1, 1, 2, 3)), 400)
 
@@ -114,7 +120,7 @@ class Nemesis(LinkFaults):
         self._cluster.faults["crash"] += 1
         self._cluster.crash(host.node, losing=self._random.choice(("some", "some", "some", "unsynced")))
 
-    def _crash_while_freeing(self) -> None:
+    def inject_crash_while_freeing(self) -> None:
         if host := self._choose_victim():
             self._cut_when_freed(host, host.life, self._oldest_segment(host), 600)
 
@@ -131,22 +137,22 @@ class Nemesis(LinkFaults):
     def _oldest_segment(self, host: Host) -> str:
         return next(name for name in host.disk.list(LOG) if name.endswith(".wal"))
 
-    def _kill(self) -> None:
+    def inject_kill(self) -> None:
         if host := self._choose_victim():
             self._cluster.faults["kill"] += 1
             self._cluster.crash(host.node, losing="nothing")
 
-    def _crash_all(self) -> None:
+    def inject_crash_all(self) -> None:
         self._cluster.faults["crash_all"] += 1
         for host in self._cluster.hosts.values():
             self._cluster.crash(host.node, losing=self._random.choice(("some", "unsynced", "nothing")))
 
-    def _crash_in_disk_call(self) -> None:
+    def inject_crash_in_call(self) -> None:
         """Cut a node's power during one of its next calls that modify files."""
         if host := self._choose_victim():
             host.disk.cut_at = host.disk.calls + self._random.choice((1, 2, 3, 5, 8, 20))
 
-    def _crash_loop(self) -> None:
+    def inject_crash_loop(self) -> None:
         """Restart a node and cut its power several times in a row."""
         if host := self._choose_victim():
             self._continue_crash_loop(host.node, self._random.randint(2, 6))
@@ -154,8 +160,7 @@ class Nemesis(LinkFaults):
     def _continue_crash_loop(self, name: NodeId, left: int) -> None:
         """Start a node and cut its power after a few flushes, `left` times."""
         host = self._cluster.hosts[name]
-        if host.state == "down":
-            self._cluster.start(name)
+        self._start_if_down(name)
         if left and host.is_up:
             flushes = self._random.choice(self._plan.torn_writes.flushes)
             self._crash_after_flushes(host, host.life, flushes, 60)
@@ -170,12 +175,12 @@ class Nemesis(LinkFaults):
         self._cluster.faults["crash_loop"] += 1
         self._cluster.crash(host.node, losing="some")
 
-    def _restart(self) -> None:
+    def inject_restart(self) -> None:
         if host := self._choose_victim():
             self._cluster.faults["restart"] += 1
             self._cluster.stop(host.node)
 
-    def _pause(self) -> None:
+    def inject_pause(self) -> None:
         if host := self._choose_victim():
             self._cluster.faults["pause"] += 1
             self._cluster.pause(host.node)
@@ -185,9 +190,105 @@ class Nemesis(LinkFaults):
         if {"rot", "damage"} & {*self._fault_kinds}:
             self.rot.corrupt_uncommitted_tail(host, is_wanted="rot" in self._fault_kinds)
 
-    # --- peers ---
+    # --- links and peers ---
 
-    def _inject_stranger_messages(self) -> None:
+    def inject_partition(self) -> None:
+        """Partition the nodes into two sides."""
+        nodes = self._cluster.nodes
+        self._random.shuffle(nodes)
+        cut = self._random.randint(1, max(1, len(nodes) - 1))
+        self._cluster.partition(nodes[:cut], nodes[cut:])
+        self._later(2.0 * self._draw_duration_ms(), self._cluster.network.heal)
+
+    def inject_isolate(self) -> None:
+        """Cut all links between one node and its peers."""
+        if host := self._choose_victim():
+            self._cluster.isolate(host.node)
+            self._later(2.0 * self._draw_duration_ms(), self._cluster.network.heal)
+
+    def inject_lonely_leader(self) -> None:
+        """Isolate a leader under client load, so that it accumulates a long uncommitted tail."""
+        up = running(self._cluster.hosts)
+        leading = [host for host in up if host.leads]
+        if leading and len(self._cluster.nodes) > 2:
+            host = self._random.choice(leading)
+            self._cluster.faults["lonely_leader"] += 1
+            self._cluster.isolate(host.node)
+            host.pause()  # so that all requests arrive in one turn
+            self._send_request_burst(host, 12)
+            self._later(20.0 * self._random.random(), self._cluster.resume, host.node)
+            # Another node leads by then, and the old leader must not serve stale reads.
+            self._later(self._election_timeout_ms * (2.0 + 3.0 * self._random.random()), self._send_request_burst, host)
+            if self._random.random() < 0.6:  # so that it is still writing when its tail is truncated
+                host.disk.speed = DiskSpeed(self._election_timeout_ms * (1.0 + 5.0 * self._random.random()))
+                self._later(10.0 * self._election_timeout_ms, self._reset_disk_speed, host)
+            self._later(self._election_timeout_ms * (3.0 + 2.0 * self._random.random()), self._corrupt_tail, host)
+            self._later(self._election_timeout_ms * (3.0 + 5.0 * self._random.random()), self._cluster.network.heal)
+
+    def inject_one_way(self) -> None:
+        """Cut a node's incoming or outgoing links, or a single link in one direction."""
+        if host := self._choose_victim():
+            others = [name for name in self._cluster.nodes if name != host.node]
+            if others and self._random.random() < 0.4:
+                others = self._random.sample(others, 1)
+            is_mute = self._random.random() < 0.5
+            for other in others:
+                self._cluster.cut(*((host.node, other) if is_mute else (other, host.node)))
+            if not is_mute:
+                self._send_request_burst(host)  # only a later leader can commit these requests
+            self._later(2.0 * self._draw_duration_ms(), self._cluster.network.heal)
+
+    def inject_ring(self) -> None:
+        """Connect each node only to its two neighbours, so that no node reaches all others."""
+        nodes = self._cluster.nodes
+        self._random.shuffle(nodes)
+        if len(nodes) > 3:
+            for position, node in enumerate(nodes):
+                for step in range(2, len(nodes) - 1):
+                    self._cluster.network.cut(node, nodes[(position + step) % len(nodes)], kind="partition_ring")
+            self._later(2.0 * self._draw_duration_ms(), self._cluster.network.heal)
+
+    def inject_flap(self) -> None:
+        """Cut and restore one link repeatedly."""
+        if len(self._cluster.nodes) > 1:
+            one, other = self._random.sample(self._cluster.nodes, 2)
+            self._toggle_link(one, other, self._random.randint(4, 10))
+
+    def _toggle_link(self, one: NodeId, other: NodeId, left: int) -> None:
+        network = self._cluster.network
+        for source, target in ((one, other), (other, one)):
+            if left % 2:
+                network.mend(source, target)
+            else:
+                network.cut(source, target, kind="link_flapping")
+        if left > 1:
+            self._later(self._draw_duration_ms() / 3.0, self._toggle_link, one, other, left - 1)
+        else:
+            self._cluster.network.heal()
+
+    def inject_slow_link(self) -> None:
+        """Add latency to one link in one direction."""
+        if len(self._cluster.nodes) > 1:
+            one, other = self._random.sample(self._cluster.nodes, 2)
+            extra_ms = self._random.choice((20.0, 100.0, 400.0))
+            self._cluster.network.slow(one, other, extra_ms)
+            self._later(self._draw_duration_ms() * 2.0, self._cluster.network.slow, one, other, 0.0)
+
+    def inject_storm(self) -> None:
+        """Drop, duplicate and delay packets on all links."""
+        network = self._cluster.network
+        network.weather = Weather(
+            delay_mean_ms=self._random.choice((2.0, 20.0, 60.0)),
+            drop=self._random.choice((0.05, 0.2, 0.3)),
+            duplicate=self._random.choice((0.0, 0.2, 0.5)),
+            straggle=self._random.choice((0.0, 0.1, 0.3)),
+        )
+        self._later(self._draw_duration_ms() * 2.0, setattr, network, "weather", self._plan.weather)
+
+    def _reset_disk_speed(self, host: Host) -> None:
+        host.disk.speed = DiskSpeed(self._plan.flush_ms)
+
+    def inject_stranger(self) -> None:
         """Send a node plausible Raft messages from a non-member."""
         if host := self._choose_victim():
             for group in host.engine.replicas:
@@ -220,14 +321,14 @@ class Nemesis(LinkFaults):
             host.process.switch_flush_mode()
         self._later(random.expovariate(1.0) * gap_ms, self._disturb_flushes, random, gap_ms)
 
-    def _slow_disk(self) -> None:
+    def inject_slow_disk(self) -> None:
         if host := self._choose_victim():
             host.disk.speed = DiskSpeed(
                 self._plan.flush_ms, slow=0.3, slow_max_ms=self._random.choice((50.0, 300.0, 1000.0))
             )
             self._later(3.0 * self._draw_duration_ms(), self._reset_disk_speed, host)
 
-    def _crash_while_flushing(self) -> None:
+    def inject_crash_while_flushing(self) -> None:
         """Make a follower catch up on a slow disk, and cut its power during a write of several sectors."""
         following = [host for host in running(self._cluster.hosts) if not host.leads]
         if following:
@@ -263,11 +364,11 @@ class Nemesis(LinkFaults):
             self._cluster.crash(host.node, losing=self._plan.torn_writes.losing)
             self._continue_crash_loop(host.node, self._random.randint(2, 8))
 
-    def _failing_disk(self) -> None:
+    def inject_failing_disk(self) -> None:
         if host := self._choose_victim():
             host.disk.failing = True
 
-    def _full_disk(self) -> None:
+    def inject_full_disk(self) -> None:
         """Fill one disk or all disks. Sometimes overwrites fail too, as on a copy-on-write file system."""
         if host := self._choose_victim():
             for full in running(self._cluster.hosts) if self._random.random() < 0.3 else [host]:
@@ -278,7 +379,7 @@ class Nemesis(LinkFaults):
     def _free_disk(self, host: Host) -> None:
         host.disk.full = host.disk.full_in_place = False
 
-    def _garbage(self) -> None:
+    def inject_garbage(self) -> None:
         """Flip bits after the end of a node's log, in unused or recycled space. The node must still start."""
         host = self._choose_victim()
         if host is None:
@@ -294,45 +395,13 @@ class Nemesis(LinkFaults):
 
     # --- clocks and clients ---
 
-    def _clock_jump(self) -> None:
+    def inject_clock_jump(self) -> None:
         if host := self._choose_victim():
             self._cluster.faults["clock_jump"] += 1
             host.settings.wall_skew_ms += (
                 self._random.choice((-60_000.0, -500.0, 200.0, 700.0, 60_000.0)) * self._random.random()
             )
 
-    def _client_crash(self) -> None:
+    def inject_client_crash(self) -> None:
         self._cluster.faults["client_crash"] += 1
         self._random.choice(self._cluster.workload_clients).crash()
-
-
-_INJECTORS: Final[Mapping[str, Callable[[Nemesis], None]]] = {
-    "crash": Nemesis._crash,
-    FREEING: Nemesis._crash_while_freeing,
-    "kill": Nemesis._kill,
-    "crash_all": Nemesis._crash_all,
-    "crash_in_call": Nemesis._crash_in_disk_call,
-    "crash_loop": Nemesis._crash_loop,
-    "restart": Nemesis._restart,
-    "pause": Nemesis._pause,
-    "stranger": Nemesis._inject_stranger_messages,
-    "slow_disk": Nemesis._slow_disk,
-    "crash_while_flushing": Nemesis._crash_while_flushing,
-    "failing_disk": Nemesis._failing_disk,
-    "full_disk": Nemesis._full_disk,
-    "damage": lambda nemesis: nemesis.rot.damage(),
-    "rot": lambda nemesis: nemesis.rot.rot(),
-    "partition": Nemesis.partition,
-    "isolate": Nemesis.isolate,
-    "lonely_leader": Nemesis.isolate_busy_leader,
-    "one_way": Nemesis.cut_one_way,
-    "ring": Nemesis.partition_into_ring,
-    "flap": Nemesis.flap_link,
-    "slow_link": Nemesis.slow_link,
-    "storm": Nemesis.start_packet_storm,
-    "garbage": Nemesis._garbage,
-    "clock_jump": Nemesis._clock_jump,
-    "client_crash": Nemesis._client_crash,
-}
-
-assert {*_INJECTORS} == {*KINDS, FREEING}, f"plans draw from {KINDS}, the nemesis knows {[*_INJECTORS]}"

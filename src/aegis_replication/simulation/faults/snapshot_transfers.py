@@ -9,9 +9,9 @@ import msgspec
 from aegis_replication._base.ids import NodeId
 from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication._core.protocol import wire
-from aegis_replication.simulation.clock import Agenda
 from aegis_replication.simulation.cluster import Cluster
 from aegis_replication.simulation.faults.bit_rot import BitRot
+from aegis_replication.simulation.faults.injector import Injector
 from aegis_replication.simulation.host import Host
 
 _META_LENGTH_OFFSET: Final = 33  # offset of the last header field of an INSTALL_SNAPSHOT packet
@@ -65,14 +65,13 @@ def rate_limited_transfer_ms(cluster: Cluster) -> float:
     )
 
 
-class TransferFaults:
+class TransferFaults(Injector):
     """Makes a follower lag, and injects a fault during the snapshot transfer that catches it up."""
 
     def __init__(self, cluster: Cluster, plan: TransferPlan, random: Random, rot: BitRot) -> None:
-        self._cluster, self._plan, self._random, self._bit_rot = cluster, plan, random, rot
+        super().__init__(cluster, random)
+        self._plan, self._bit_rot = plan, rot
         self._bit_rot_random = cluster.clock.random("rot in what is sent")
-        self._scheduler = Agenda(cluster.clock)
-        self._later = self._scheduler.later
 
     def begin(self) -> None:
         """Start injecting faults, if the plan is active."""
@@ -81,9 +80,9 @@ class TransferFaults:
             self._schedule_next_fault()
             self._schedule_corruption()
 
-    def settle(self) -> None:
+    def stop(self) -> None:
         """Stop injecting faults."""
-        self._scheduler.is_over = True
+        super().stop()
         self._cluster.network.spoil = None
 
     def _schedule_next_fault(self) -> None:

@@ -8,15 +8,15 @@ import msgspec
 from aegis_replication._core.consensus.leader import Leader
 from aegis_replication._core.consensus.leader_lease import CLOCK_DRIFT_MAX
 from aegis_replication._core.protocol.admin import AdminRequest, SetLease, Transfer
-from aegis_replication.simulation.clock import Agenda
 from aegis_replication.simulation.cluster import Cluster
-from aegis_replication.simulation.cluster_state import running
 from aegis_replication.simulation.faults import churn
-from aegis_replication.simulation.host import Host
-from aegis_replication.simulation.operator import Operator, Task
+from aegis_replication.simulation.faults.injector import Injector
+from aegis_replication.simulation.host import Host, running
 from aegis_replication.simulation.workload import Ask, Client
 
 RequestChooser = Callable[[Client, Random], Ask]
+
+KINDS = ("drift", "stall", "overtake", "lag", "hand_over", "forget", "switch_lease")
 
 LEASE_RACE_FAULTS = ("overtake",)
 """The faults of a run that only isolates one leader after another, racing each lease against an election."""
@@ -42,7 +42,7 @@ def draw_clock_plan(random: Random, others: Collection[str] = ()) -> ClockPlan:
     Many of the remaining runs have maximum drift and no other faults, because other faults usually end a lease before a
     bug could show.
     """
-    has_churn = bool(set(others) & churn.INJECTORS.keys())
+    has_churn = bool(set(others) & set(churn.KINDS))
     if random.random() < (0.75 if has_churn else 0.4):
         return ClockPlan()
     is_alone = not has_churn and random.random() < 0.6
@@ -51,7 +51,7 @@ def draw_clock_plan(random: Random, others: Collection[str] = ()) -> ClockPlan:
         is_alone=is_alone,
         clock_error=CLOCK_DRIFT_MAX if is_alone else random.choice((0.0, 0.01, CLOCK_DRIFT_MAX, CLOCK_DRIFT_MAX)),
         reads_elsewhere=random.choice((0.4, 0.8) if is_alone else (0.0, 0.4, 0.8)),
-        kinds=(1 if has_churn else 4) * tuple(kind for kind in INJECTORS if random.random() < 0.75),
+        kinds=(1 if has_churn else 4) * tuple(kind for kind in KINDS if random.random() < 0.75),
     )
     if not is_alone:
         return plan
@@ -76,35 +76,31 @@ def with_follower_reads(choose: RequestChooser, part: float) -> RequestChooser:
     return spread
 
 
-class ClockFaults:
+class ClockFaults(Injector):
     """Injects clock drift, process stalls and lease faults."""
 
     def __init__(self, cluster: Cluster, plan: ClockPlan, random: Random) -> None:
-        self._cluster = cluster
+        super().__init__(cluster, random)
         self._clock_error = plan.clock_error
-        self._random = random
-        self._operator: Operator | None = None
-        self._scheduler = Agenda(cluster.clock)
-        self._later = self._scheduler.later
-        # Whether `race_lease_expiry` is the run's only fault.
+        # Whether `inject_overtake` is the run's only fault.
         self._is_race = plan.kinds == LEASE_RACE_FAULTS
         self.is_overtaking = False
         # Whether a scenario is in progress that other faults would disturb.
         self.is_quiet = False
 
-    def drift(self) -> None:
+    def inject_drift(self) -> None:
         """Change the rate of one node's clock."""
         if host := self._draw_host():
             host.own_clock.set_rate(self._random.uniform(1.0 - self._clock_error, 1.0 + self._clock_error))
             self._cluster.faults["clock_drift"] += 1
 
-    def stall(self) -> None:
+    def inject_stall(self) -> None:
         """Stall a process in the middle of a turn, often for longer than the election timeout."""
         if host := self._draw_host():
             self._cluster.faults["process_stalled"] += 1
             host.stall_ms = host.settings.config.election_timeout_max_ms * self._random.choice((0.5, 1.5, 3.0, 8.0))
 
-    def race_lease_expiry(self) -> None:
+    def inject_overtake(self) -> None:
         """Isolate a leader from its peers while clients send it requests around the end of its lease.
 
         Often only its outgoing links are cut, and the peers' earlier replies arrive late.
@@ -138,12 +134,9 @@ class ClockFaults:
 
     def _end_lease_race(self) -> None:
         self._cluster.network.heal()
-        self._later(100.0, self._allow_next_lease_race)
+        self._later(100.0, setattr, self, "is_overtaking", False)
 
-    def _allow_next_lease_race(self) -> None:
-        self.is_overtaking = False
-
-    def delay_replica(self) -> None:
+    def inject_lag(self) -> None:
         """Delay a leader's messages to one replica while clients keep sending requests to both."""
         host = self._draw_leader()
         if host is None or not (others := self._other_hosts(host)):
@@ -158,14 +151,13 @@ class ClockFaults:
         self._later(4.0 * config.election_timeout_min_ms, self._cluster.network.heal)
         self._cluster.faults["replica_late"] += 1
 
-    def hand_over(self) -> None:
+    def inject_hand_over(self) -> None:
         """Start a leadership transfer and cut the old leader's incoming links, while clients use all nodes."""
         host = self._draw_leader()
         if host is None or len(self._cluster.nodes) < 3:
             return
-        operator = self._get_operator()
-        if operator.is_idle:
-            operator.do(Task([Transfer(None)], lambda request, done: None, must=False))
+        if self._is_operator_idle:
+            self._request(Transfer(None))
             self._cut_after_timeout_now(host, 200)
 
     def _cut_after_timeout_now(self, host: Host, remaining_ms: int) -> None:
@@ -184,7 +176,7 @@ class ClockFaults:
         elif roles and remaining_ms > 0:
             self._later(1.0, self._cut_after_timeout_now, host, remaining_ms - 1)
 
-    def forget(self) -> None:
+    def inject_forget(self) -> None:
         """Leave a leader a bare majority and restart its followers, so that they forget having heard from it.
 
         The disconnected nodes keep requesting votes. Clients are paused, so that all logs stay up to date.
@@ -228,7 +220,7 @@ class ClockFaults:
         if voter.is_up and leader.is_up:
             cluster.cut(leader.node, voter.node)
             cluster.crash(voter.node, losing="nothing")
-            self._later(1.0, self._start, voter)
+            self._later(1.0, self._start_if_down, voter.node)
             after_ms = voter.settings.config.election_timeout_max_ms * self._random.uniform(0.3, 1.0)
             self._later(after_ms, cluster.network.mend, leader.node, voter.node)
 
@@ -241,32 +233,20 @@ class ClockFaults:
     def _other_hosts(self, host: Host) -> list[Host]:
         return [other for other in self._cluster.hosts.values() if other is not host]
 
-    def _start(self, host: Host) -> None:
-        if host.state == "down":
-            self._cluster.start(host.node)
-
-    def toggle_leases(self) -> None:
+    def inject_switch_lease(self) -> None:
         """Have an operator enable or disable leases."""
-        operator = self._get_operator()
-        if operator.is_idle:
-            operator.do(Task([SetLease(self._random.random() < 0.75)], self._on_leases_toggled, must=False))
-
-    def _get_operator(self) -> Operator:
-        if self._operator is None:
-            self._operator = self._cluster.add_operator()
-        return self._operator
+        if self._is_operator_idle:
+            self._request(SetLease(self._random.random() < 0.75), self._on_leases_toggled)
 
     def _on_leases_toggled(self, request: AdminRequest, done: bool) -> None:
         if done:
             self._cluster.faults["lease_switched"] += 1
 
-    def settle(self) -> None:
-        """Cancel all requests and scheduled faults. The caller restarts nodes and heals links."""
-        self._scheduler.is_over = True
+    def stop(self) -> None:
+        """Also resume the clients, and cancel the stalls."""
         if self.is_quiet:
             self._set_clients_paused(False)
-        if self._operator is not None:
-            self._operator.cancel_optional()
+        super().stop()
         for host in self._cluster.hosts.values():
             host.stall_ms = 0.0
 
@@ -279,16 +259,6 @@ class ClockFaults:
         leading = [host for host in self._cluster.hosts.values() if host.is_up and host.leads]
         return self._random.choice(leading) if leading else None
 
-
-INJECTORS: dict[str, Callable[[ClockFaults], None]] = {
-    "drift": ClockFaults.drift,
-    "stall": ClockFaults.stall,
-    "overtake": ClockFaults.race_lease_expiry,
-    "lag": ClockFaults.delay_replica,
-    "hand_over": ClockFaults.hand_over,
-    "forget": ClockFaults.forget,
-    "switch_lease": ClockFaults.toggle_leases,
-}
 
 FAULT_COUNTERS: tuple[str, ...] = (
     "clock_drift",

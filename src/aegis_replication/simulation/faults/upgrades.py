@@ -7,6 +7,7 @@ import msgspec
 
 from aegis_replication.log import FORMAT_HIGHEST, FORMAT_LOWEST
 from aegis_replication.simulation.cluster import Cluster
+from aegis_replication.simulation.faults.injector import Injector
 from aegis_replication.simulation.host import Host
 
 FAULT_COUNTERS: Final = ("node_upgraded", "old_program_away", "format_raised")
@@ -26,24 +27,24 @@ def draw_upgrade_plan(random: Random, *, is_off: bool) -> UpgradePlan:
     return UpgradePlan(FORMAT_LOWEST, random.choice((150.0, 400.0, 1500.0)))
 
 
-class RollingUpgrade:
-    """Performs a rolling upgrade by stopping one node at a time."""
+class RollingUpgrade(Injector):
+    """Performs a rolling upgrade by stopping one node at a time. After `stop`, the others keep their version."""
 
     def __init__(self, cluster: Cluster, plan: UpgradePlan, random: Random) -> None:
-        self._cluster, self._plan, self._random = cluster, plan, random
-        self._is_stopped = False
+        super().__init__(cluster, random)
+        self._plan = plan
 
     def begin(self) -> None:
         if self._plan.every_ms:
             self._schedule_next_upgrade()
 
     def _schedule_next_upgrade(self) -> None:
-        self._cluster.clock.after(self._random.expovariate(1.0) * self._plan.every_ms, self._upgrade)
+        self._later(self._random.expovariate(1.0) * self._plan.every_ms, self._upgrade)
 
     def _upgrade(self) -> None:
         """Stop and upgrade a random older node. The new version runs from its next start."""
         older = [host for host in self._cluster.hosts.values() if host.settings.config.format_highest < FORMAT_HIGHEST]
-        if self._is_stopped or not older:
+        if not older:
             return
         host = self._random.choice(older)
         was_up = host.is_up
@@ -58,10 +59,6 @@ class RollingUpgrade:
             host.upgrade()
             self._cluster.faults["node_upgraded"] += 1
         self._schedule_next_upgrade()
-
-    def settle(self) -> None:
-        """Stop upgrading. The remaining nodes keep the older version."""
-        self._is_stopped = True
 
     def count_format_raise(self) -> None:
         """Count `format_raised` if the upgrade has raised the entry format."""

@@ -1,10 +1,12 @@
-"""Mutants of a leader's backpressure."""
+"""Mutants of a leader's intake of commands: its backpressure, and its timestamps when the wall clock jumps."""
 
 from typing import Any
 
 from aegis_replication._base.ids import LogIndex
 from aegis_replication._core.replica.intake import Intake
-from aegis_replication.simulation.mutants.mutant import MutantGroup
+from aegis_replication._core.replica.stamps import StampClock, SteadyWallClock
+from aegis_replication.events import ClockLeapt
+from aegis_replication.simulation.mutants.mutant import MutantGroup, instead
 
 bugs = MutantGroup()
 
@@ -22,3 +24,16 @@ def waiting_not_counted(shortage: Any, intake: Intake, size_bytes: int, applied:
     result: str = shortage(intake, size_bytes, applied)
     intake.size_bytes = size
     return result
+
+
+@bugs.instead(SteadyWallClock, "tick")
+def leap_followed_at_once(clock: SteadyWallClock, now_ms: float, wall_ms: int) -> ClockLeapt | None:
+    """Stamps follow the wall clock when it leaps, though it may be put right a moment later."""
+    clock.ms = wall_ms
+    return None
+
+
+@bugs.instead(StampClock, "advance", also=instead(SteadyWallClock, "tick", leap_followed_at_once))
+def time_stands_still(clock: StampClock, now_ms: float, least_ms: int) -> int:
+    """Stamps that are ahead of the wall clock wait until it has caught up."""
+    return least_ms

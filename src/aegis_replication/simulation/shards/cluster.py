@@ -20,8 +20,7 @@ from aegis_replication.shard.planning import Site, place
 from aegis_replication.simulation.checkers.model import SessionModel
 from aegis_replication.simulation.checkers.transactions import TransactionLedger
 from aegis_replication.simulation.cluster import Cluster
-from aegis_replication.simulation.cluster_state import describe_hosts, running
-from aegis_replication.simulation.host import Host
+from aegis_replication.simulation.host import Host, describe_hosts, running
 from aegis_replication.simulation.operator import RawRequest
 from aegis_replication.simulation.shards.clients import RoutingClient
 from aegis_replication.simulation.shards.host import ShardedHost

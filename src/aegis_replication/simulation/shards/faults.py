@@ -16,10 +16,9 @@ from aegis_replication._core.protocol.management import (
     SetReplicationFactor,
     SplitShard,
 )
-from aegis_replication.simulation.clock import Agenda
-from aegis_replication.simulation.cluster_state import holding, running
 from aegis_replication.simulation.faults.bit_rot import BitRot
-from aegis_replication.simulation.host import Host
+from aegis_replication.simulation.faults.injector import Injector
+from aegis_replication.simulation.host import Host, holding, running
 from aegis_replication.simulation.operator import Operator, OperatorRequest, Task
 from aegis_replication.simulation.shards.cluster import ShardedCluster, order
 from aegis_replication.simulation.shards.invariants import ShardChangeStep
@@ -60,12 +59,14 @@ FAULT_COUNTERS: Final = (
 )
 
 
-class ShardFaults:
+class ShardFaults(Injector):
     """Injects a fault every few periods, from a subset of the kinds that is drawn for each run."""
 
+    _cluster: ShardedCluster
+
     def __init__(self, cluster: ShardedCluster, random: Random, rot: BitRot) -> None:
-        self._cluster, self._random, self._bit_rot = cluster, random, rot
-        self._scheduler = Agenda(cluster.clock)
+        super().__init__(cluster, random)
+        self._bit_rot = rot
         self._operators: list[Operator] = []
         self._fault_kinds = [ShardFaults.move_and_back, *random.sample(_INJECTORS, random.randint(2, 6))]
         self._merge_random = cluster.clock.random("merges")
@@ -91,7 +92,7 @@ class ShardFaults:
 
     def stop(self) -> None:
         """Stop injecting faults, start the nodes that are away, and cancel optional requests."""
-        self._scheduler.is_over = True
+        super().stop()
         for operator in self._operators:
             operator.cancel_optional()
         for host in self._cluster.hosts.values():
@@ -127,7 +128,7 @@ class ShardFaults:
 
     def _call_within_periods(self, periods: float, action: Callable[..., None], *arguments: object) -> None:
         """Call `action` at some time within so many periods, unless the faults are over by then."""
-        self._scheduler.later(periods * self._cluster.period_ms * self._random.random(), action, *arguments)
+        self._later(periods * self._cluster.period_ms * self._random.random(), action, *arguments)
 
     def _active_members(self) -> list[NodeId]:
         """Return the members of the cluster that aren't switched off."""
@@ -250,7 +251,7 @@ class ShardFaults:
             self._absent_nodes.append(node := self._random.choice(self._active_members()))
             self._cluster.retire(node)
             away_ms = self._cluster.sharding.replace_after_ms
-            self._scheduler.later(away_ms, self._call_within_periods, 12.0, self._bring_back, node)
+            self._later(away_ms, self._call_within_periods, 12.0, self._bring_back, node)
 
     def _bring_back(self, node: NodeId) -> None:
         """Start a node that was away."""

@@ -1,4 +1,4 @@
-"""The scenario "shards": faults while clients work and shards move, split and merge."""
+"""The scenarios "shards" and "replication-factor": faults while clients work and shards move, split and merge."""
 
 from random import Random
 from typing import Any, Final
@@ -6,17 +6,18 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from aegis_replication._base.ids import CATALOG_GROUP
+from aegis_replication._core.consensus.cluster_settings import ClusterSettings, merged
 from aegis_replication._core.consensus.leader_lease import CLOCK_DRIFT_MAX
+from aegis_replication._core.protocol.admin import ChangeSettings
 from aegis_replication._core.protocol.management import SetPolicy
-from aegis_replication._core.replica.spec import ReplicaLimits
-from aegis_replication.errors import Unavailable
+from aegis_replication.errors import InvariantBroken, Unavailable
 from aegis_replication.shard.catalog import SPLIT_BYTES_MIN, Sharding
-from aegis_replication.simulation.disk import DiskSpeed
 from aegis_replication.simulation.driver import Options, Run
 from aegis_replication.simulation.faults import snapshot_transfers, timing
 from aegis_replication.simulation.faults.nemesis import Nemesis
 from aegis_replication.simulation.faults.snapshot_transfers import TransferPlan
 from aegis_replication.simulation.faults.timing import ClockPlan, with_follower_reads
+from aegis_replication.simulation.operator import Task
 from aegis_replication.simulation.plan import FAULT_COUNTERS, KINDS, Plan, draw_plan
 from aegis_replication.simulation.shards import backups, faults
 from aegis_replication.simulation.shards.clients import ShardWorkload
@@ -27,7 +28,6 @@ SHARDED_FAULT_COUNTERS: Final = (
     *(kind for kind in FAULT_COUNTERS if kind != "stranger"),
     *timing.FAULT_COUNTERS,
     *snapshot_transfers.FAULT_COUNTERS,
-    "states_compared",
     *("split_for_load", "leader_balanced", "replica_balanced"),
     *faults.FAULT_COUNTERS,
     *backups.FAULT_COUNTERS,
@@ -39,6 +39,7 @@ _FAULT_KINDS: Final = tuple(kind for kind in KINDS if kind != "stranger")
 
 _PERIOD_MS: Final = 200
 """The longest election timeout. Heartbeats of many groups are most of a run's cost, so a period has few of them."""
+_SETTINGS_CHANGES = 6
 
 
 class ShardedRun(Run):
@@ -68,17 +69,10 @@ class ShardedRun(Run):
             seed=seed,
             machine=subject,
             config=snapshot_transfers.with_transfer_settings(plan.config(), transfer_plan),
-            weather=plan.weather,
-            speed=DiskSpeed(plan.flush_ms),
-            flush_aside=plan.flush_aside,
-            sessions_max=plan.sessions_max,
-            idle_ms=plan.idle_ms,
-            segment_bytes=plan.segment_bytes,
-            priorities=plan.priorities,
             lease=clock_plan.lease,
             clock_error=clock_plan.clock_error,
             compare_every_ms=1_000.0 if random.random() < 0.15 else float("inf"),
-            limits=ReplicaLimits(frame_bytes=plan.segment_bytes // 4, frame_commands=plan.frame_commands),
+            **plan.cluster_options(),
         )
         cluster.network.is_orderly = random.random() < 0.75
         self.workload = ShardWorkload(cluster.ranges, plan.skew)
@@ -199,5 +193,36 @@ def _draw_clock_plan(random: Random) -> ClockPlan:
         lease=random.random() < 0.6,
         clock_error=random.choice((0.01, CLOCK_DRIFT_MAX)),
         reads_elsewhere=random.choice((0.0, 0.5)),
-        kinds=tuple(random.sample(list(timing.INJECTORS), 2)),
+        kinds=tuple(random.sample(timing.KINDS, 2)),
     )
+
+
+class ReplicationFactorRun(ShardedRun):
+    """A ShardedRun whose factor and settings change. Disks are lost only in runs whose factor stays at 3 or more."""
+
+    counted = (*ShardedRun.counted, "factor_raised", "factor_lowered", "settings_changed")
+
+    def __init__(self, seed: int, options: Options) -> None:
+        super().__init__(seed, options)
+        self.faults.replication_factors = self.cluster.clock.random("factors").choice(((1, 2, 3, 4, 5), (3, 4, 5)))
+        self._operator = self.cluster.add_operator()
+
+    def inject_faults(self) -> None:
+        """Schedule changes of the settings, each with a new value, and run the other faults."""
+        random = self.cluster.clock.random("settings")
+        for number in range(1, _SETTINGS_CHANGES + 1):
+            changes = ClusterSettings(random.choice(("quorum", "all")), 2**20 + number)
+            task = Task([ChangeSettings(changes)], self._count_change, must=False)
+            self.cluster.clock.after(random.random() * self.plan.duration_ms, self._operator.do, task)
+        super().inject_faults()
+
+    def check(self) -> None:
+        """Check the run, and that the version of the committed settings counts every acknowledged change."""
+        super().check()
+        version, acknowledged = merged(self.cluster.members.settings).version, self.cluster.faults["settings_changed"]
+        if version < acknowledged:
+            raise InvariantBroken("settings are durable", f"{acknowledged} changes acknowledged, version {version}")
+
+    def _count_change(self, request: ChangeSettings, is_done: bool) -> None:
+        """Count a change of the settings if it was acknowledged."""
+        self.cluster.faults["settings_changed"] += is_done

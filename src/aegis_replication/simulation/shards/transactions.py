@@ -1,24 +1,47 @@
-"""The scenario "transactions": a sharded run with additional clients that transfer money across shards."""
+"""The scenarios "transactions" and "ranges": sharded runs with additional clients that transfer money across shards.
 
+Some runs of the first begin with a rolling upgrade. The second adds scans, snapshots and abandoned reservations.
+"""
+
+from collections.abc import Callable
+from random import Random
 from typing import Any, Final
 
-from aegis_replication.errors import InvariantBroken, Unavailable
-from aegis_replication.simulation.checkers.transactions import ShardModel, TransactionLedger
+import msgspec
+
+from aegis_replication._base.ids import GroupId, NodeId
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.sharding.catalog_machine import shard_machine
+from aegis_replication._core.transactions.reservations import ReservationStatus, Reserve
+from aegis_replication.errors import InvalidCommand, InvariantBroken, Unavailable
+from aegis_replication.log import Entry
+from aegis_replication.simulation.checkers.machines import CheckedMachine
+from aegis_replication.simulation.checkers.transactions import Items, RangeModel, ShardModel, TransactionLedger
 from aegis_replication.simulation.driver import Options
-from aegis_replication.simulation.shards import transaction_clients, upgrades
-from aegis_replication.simulation.shards.cluster import ShardSubject
+from aegis_replication.simulation.shards import transaction_clients
+from aegis_replication.simulation.shards.cluster import ShardedCluster, ShardSubject
 from aegis_replication.simulation.shards.scenario import ShardedRun
-from aegis_replication.simulation.shards.transaction_clients import BankClient, check_sum
+from aegis_replication.simulation.shards.transaction_clients import _ACCOUNTS, BankClient, Script, check_sum
+from aegis_replication.state_machine import commands
+from aegis_replication.state_machine._user.member_programs import describe_commands
+from aegis_replication.state_machine.base import Machine, Steps
+from aegis_replication.state_machine.commands import Command
+from aegis_replication.state_machine.coordination import AsOf
+from aegis_replication.state_machine.key_value import KeyValueMachine
+from aegis_replication.state_machine.message import Footprint
+from aegis_replication.state_machine.sessions import SessionMachine
 
 _BANK_CLIENT_COUNT: Final = 3
 _RESOLVE_TIMEOUT_MS: Final = 6_000.0
 """Covers the longest transaction timeout, the grace period, and several of the leaders' scans."""
+_PLAIN_COMMANDS_DECODER: Final = msgspec.msgpack.Decoder(list[tuple[bytes, int, int, Command | None]])
+_RESERVE_NUMBER: Final = 2**60  # the number of a Reserve is this, plus 256 times its shard, plus its account's index
 
 
 class TransactionRun(ShardedRun):
     """A ShardedRun in which transactions run beside the faults, the moves and the plain requests."""
 
-    counted = (*ShardedRun.counted, *transaction_clients.FAULT_COUNTERS, *upgrades.FAULT_COUNTERS)
+    counted = (*ShardedRun.counted, *transaction_clients.FAULT_COUNTERS, "node_upgraded")
     teller, model = BankClient, ShardModel
     more_sessions = _BANK_CLIENT_COUNT
     upgrade_chance = 0.15  # of beginning with a program that knows no two-phase commit
@@ -41,7 +64,7 @@ class TransactionRun(ShardedRun):
         if random.random() < self.upgrade_chance:
             for teller in self._bank_clients:
                 teller.begin()
-            upgrades.upgrade_node_by_node(self.cluster, random)
+            _upgrade_node_by_node(self.cluster, random)
         super().start()
 
     def heal(self) -> None:
@@ -77,3 +100,132 @@ class TransactionRun(ShardedRun):
         replicas = [each for host in hosts if host.is_up for each in host.engine.replicas.values()]
         held = [each.key_services.waits.intents for each in replicas if each.key_services and each.key_services.waits]
         return sum(len(each.prepared) + len(each.records) for each in held)
+
+
+class _OlderMachine(CheckedMachine):
+    """The machine of a shard in a program that reads only plain commands."""
+
+    def check(self, command: bytes) -> Any:
+        """Return a command decoded. Raises InvalidCommand for a command of two-phase commit."""
+        if not _has_only_plain_commands(self.join([command])):
+            raise InvalidCommand(f"{self._node} doesn't know this command")
+        return super().check(command)
+
+    def apply_in_steps(self, entry: Entry) -> Steps:
+        """Apply an entry. Raises InvariantBroken if the entry holds a command of two-phase commit."""
+        if not _has_only_plain_commands(entry.payload):
+            raise InvariantBroken("all members read the log", f"the program of {self._node} can't read {entry.id}")
+        return super().apply_in_steps(entry)
+
+
+def _has_only_plain_commands(payload: bytes | memoryview) -> bool:
+    """Return whether an entry's payload holds only plain commands."""
+    try:
+        _PLAIN_COMMANDS_DECODER.decode(payload)
+    except msgspec.ValidationError:
+        return False
+    return True
+
+
+def _upgrade_node_by_node(cluster: ShardedCluster, random: Random) -> None:
+    """Restart a new cluster with the older program, and then one node after the other with the present one."""
+
+    def make_older_machine(node: NodeId, group: GroupId) -> Machine:
+        new = cluster.watch.make_machine(node, group)
+        return _OlderMachine(new.inner, node, cluster.watch.machines[group]) if isinstance(new, CheckedMachine) else new
+
+    def restart(node: NodeId, make_machine: Callable[[NodeId, GroupId], Machine], commands: bytes) -> None:
+        cluster.stop(node)
+        cluster.hosts[node].settings.make_machine, cluster.hosts[node].commands = make_machine, commands
+        cluster.start(node)
+
+    cluster.commands = describe_commands(shard_machine())
+    for node in cluster.nodes:
+        restart(node, make_older_machine, describe_commands(SessionMachine(KeyValueMachine())))
+    for node in random.sample(cluster.nodes, len(cluster.nodes)):
+        cluster.run(random.uniform(2.0, 5.0) * cluster.period_ms)
+        restart(node, cluster.watch.make_machine, cluster.commands)
+        cluster.faults["node_upgraded"] += 1
+
+
+class RangeBankClient(BankClient):
+    """A BankClient that also reads the accounts as a range."""
+
+    def _next_script(self) -> Script:
+        """Do one thing, drawn at random."""
+        if self._random.random() < 0.1:
+            self._abandon_reservation()
+        scripts = (self._scan_and_transfer, self._audit_snapshot, super()._next_script, super()._next_script)
+        yield from self._random.choice(scripts)()
+
+    def _scan_and_transfer(self) -> Script:
+        """Scan all accounts in small pages, and move one whole balance to another account."""
+        kind = self._random.choice((commands.Range, commands.ReverseRange))
+        requests = {shard.id: kind(*_ACCOUNTS, 2) for shard in self._ranges.shards_for_range(*_ACCOUNTS)}
+        found: Items = {}
+        operations: list[commands.Operation] = []
+        while requests:
+            if len(answers := (yield requests)) < len(requests):
+                return
+            for shard, (rows, cursor) in answers.items():
+                asked = requests.pop(shard)
+                span = asked.start, asked.end
+                if cursor is not None:
+                    span, rest = [(asked.start, cursor), (cursor, asked.end)][:: 1 if kind is commands.Range else -1]
+                    requests[shard] = kind(*rest, 2)
+                newest, model = max([row[2] for row in rows], default=0), self._model(shard)
+                check = commands.CheckRange(shard, self._ranges[shard].generation, *span, len(rows), newest)
+                operations.append(check)
+                assert isinstance(model, RangeModel), f"shard {shard} has a {type(model).__name__}"
+                model.seen[check] = {key: (value, version) for key, value, version in rows}
+                found |= model.seen[check]
+        payer, payee = self._random.sample(self.accounts, 2)
+        total = sum(int(found[key][0]) for key in (payer, payee) if key in found)
+        operations += [commands.Delete(payer), commands.Put(payee, b"%d" % total)]
+        if (yield from self._commit(commands.batch(operations))):
+            check_sum(found, "a committed scan")
+
+    def _audit_snapshot(self) -> Script:
+        """Take a snapshot, let others write, and add up all accounts as of the snapshot."""
+        shards = self._ranges.shards_for_range(*_ACCOUNTS)
+        marks = [commands.MarkRevision(each.id, each.generation, *_ACCOUNTS) for each in shards]
+        if not (done := (yield from self._commit(commands.batch(marks)))):
+            return
+        yield self._random.uniform(0.0, 200.0)
+        self._ranges = self.map or self._ranges
+        requests = {
+            part.id: AsOf(history_id, revision, commands.Range(*_ACCOUNTS))
+            for shard, (history_id, revision) in zip(shards, done.results, strict=True)
+            for part in self._ranges.shards_within(shard)
+        }
+        if len(answers := (yield requests)) == len(requests):
+            self._cluster.faults["snapshot_summed"] += 1
+            check_sum({row[0]: (row[1], row[2]) for _, (rows, _) in answers.values() for row in rows}, "a snapshot")
+
+    def _abandon_reservation(self) -> None:
+        """Reserve an account at whichever node leads its shard, and never release it."""
+        self._cluster.faults["reservation_abandoned"] += 1
+        key = self._random.choice(self.accounts)
+        shard, body = self._shard_of(key), commands.encode_query(Reserve(self.index, 0, 500, Footprint((key,), (key,))))
+        number = _RESERVE_NUMBER + 256 * shard + self.accounts.index(key)
+        for node in self.nodes:
+            self.send(self.site, node, wire.encode_request(wire.RESERVE, shard, number, body))
+
+    def receive(self, packet: bytes) -> None:
+        """Handle a reply. A value that comes with a grant may be outdated, but must have been committed."""
+        number, status, body = wire.decode_reply(packet[4:])
+        shard, index = divmod(number - _RESERVE_NUMBER, 256)
+        if status == wire.OK and shard in self._cluster.watch.machines:
+            for item in msgspec.msgpack.decode(body, type=ReservationStatus).values:
+                self._cluster.faults["value_granted"] += 1
+                key = self.accounts[index]
+                self._model(shard).check_read([key], {key: (item.value, item.version)} if item else {}, 0)
+        super().receive(packet)
+
+
+class RangeRun(TransactionRun):
+    """A TransactionRun with RangeBankClients."""
+
+    counted = (*TransactionRun.counted, "snapshot_summed", "reservation_abandoned", "value_granted")
+    teller, model = RangeBankClient, RangeModel
+    upgrade_chance = 0.0

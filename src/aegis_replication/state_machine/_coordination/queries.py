@@ -8,8 +8,12 @@ from heapq import merge
 from itertools import chain, islice
 from typing import Any, Final
 
-from aegis_replication.state_machine._coordination.past import HistoricalStoreView
-from aegis_replication.state_machine._coordination.state import NOT_TRACKED, TrackedState, TrackingMachine
+from aegis_replication.state_machine._coordination.state import (
+    NOT_TRACKED,
+    HistoricalStoreView,
+    TrackedState,
+    TrackingMachine,
+)
 from aegis_replication.state_machine._coordination.tables import row_bytes
 from aegis_replication.state_machine._reading import READ_HANDLERS
 from aegis_replication.state_machine.base import BEHIND, COMPACTED, Failure

@@ -1,18 +1,65 @@
-"""The tracked state of a key-value machine, and what its commands and queries need from that machine."""
+"""The tracked state of a key-value machine: its leases and views of past revisions, and the machine's interface."""
 
-from collections.abc import Iterator, Sequence
-from itertools import takewhile
-from typing import Final, Protocol
+from collections.abc import Iterable, Iterator, Sequence
+from heapq import merge
+from itertools import islice, repeat, takewhile
+from operator import itemgetter
+from typing import Any, Final, Protocol
+
+from sortedcontainers import SortedList  # type: ignore[import-untyped]
 
 from aegis_replication.state_machine._coordination.history import History
 from aegis_replication.state_machine._coordination.items import OVERDUE_EXPIRES_MS, expiry_of
-from aegis_replication.state_machine._coordination.leases import LeaseTable
 from aegis_replication.state_machine._coordination.tables import Tables
 from aegis_replication.state_machine.base import REFUSED, STEP_KEYS, Failure, Steps
-from aegis_replication.state_machine.coordination import PUT
+from aegis_replication.state_machine.coordination import ANY_OWNER, PUT, Lease
 from aegis_replication.state_machine.store import Change, OrderedStore, Stored
 
 NOT_TRACKED: Final = Failure(REFUSED, "the group hasn't begun to track changes yet: send again")
+
+
+class LeaseTable:
+    """Leases, ordered by id and by deadline. The table changes only through `put` and `remove`."""
+
+    def __init__(self) -> None:
+        self.clock_ms = 0  # only a Tick advances it
+        self._leases: dict[int, Lease] = {}
+        self._ids: Any = SortedList()
+        self._deadlines: Any = SortedList()
+
+    def __len__(self) -> int:
+        return len(self._leases)
+
+    def get(self, id: int, owner: bytes = ANY_OWNER) -> Lease | None:
+        """Return a lease, or None if `owner` has no lease with this id."""
+        lease = self._leases.get(id)
+        return lease if lease is not None and owner in (ANY_OWNER, lease.owner) else None
+
+    def next_to_expire(self) -> Lease | None:
+        """Return the lease with the earliest deadline, or None if there are no leases."""
+        return self._leases[self._deadlines[0][1]] if self._leases else None
+
+    def since(self, id: int) -> Iterator[Lease]:
+        """Iterate over the leases from an id on. The next write invalidates the iterator."""
+        return map(self._leases.__getitem__, self._ids.irange(id))
+
+    def put(self, lease: Lease) -> None:
+        """Add a lease, or replace the lease with the same id."""
+        if (previous := self._leases.get(lease.id)) is None:
+            self._ids.add(lease.id)
+        else:
+            self._deadlines.remove((previous.deadline_ms, lease.id))
+        self._leases[lease.id] = lease
+        self._deadlines.add((lease.deadline_ms, lease.id))
+
+    def remove(self, id: int) -> None:
+        """Remove a lease that exists."""
+        self._deadlines.remove((self._leases.pop(id).deadline_ms, id))
+        self._ids.remove(id)
+
+    def snapshot(self) -> Iterator[Lease]:
+        """Return the leases as of this call, ordered by id."""
+        return map(self._leases.copy().__getitem__, list(self._ids))
 
 
 class TrackedState:
@@ -84,3 +131,51 @@ class TrackingMachine(Protocol):
 
     def remove_keys(self, keys: Sequence[bytes], cause: int) -> Steps:
         """Delete keys in one revision, in steps."""
+
+
+class HistoricalStoreView:
+    """The items as of `revision`, which must not be below the history's floor. The next write invalidates the view.
+
+    The cost of a read is independent of writes outside its range.
+    """
+
+    __slots__ = ("_revision", "_state", "_store")
+
+    def __init__(self, store: OrderedStore, state: TrackedState, revision: int) -> None:
+        self._store, self._state, self._revision = store, state, revision
+
+    def get(self, key: bytes, /) -> Stored | None:
+        """Return the item that `key` had, or None."""
+        row = self._state.history.by_key.first_after(key, self._revision)
+        return self._store.get(key) if row is None else row[3]
+
+    def items(self, start: bytes, end: bytes | None, *, reverse: bool = False) -> Iterator[tuple[bytes, Stored]]:
+        """Iterate over the keys and items that [start, end) had."""
+        return ((key, former) for key, former, _ in self.versions(start, end, reverse=reverse) if former is not None)
+
+    def versions(
+        self, start: bytes, end: bytes | None, *, reverse: bool = False
+    ) -> Iterator[tuple[bytes, Stored | None, Stored | None]]:
+        """Yield each key of [start, end) that exists or may have existed, with its former and its current item."""
+        state, previous = self._state, None
+        pairs: Iterable[tuple[bytes, Stored | None]] = self._store.items(start, end, reverse=reverse)
+        removed = zip(self._removed(start, end, reverse=reverse), repeat(None))
+        for key, item in merge(pairs, removed, key=itemgetter(0), reverse=reverse):
+            if key != previous:  # of equal keys, the merge yields the store's first
+                row, previous = state.history.by_key.first_after(key, self._revision), key
+                state.scanned_rows += 1
+                yield key, item if row is None else row[3], item
+
+    def _removed(self, start: bytes, end: bytes | None, *, reverse: bool) -> Iterable[bytes]:
+        """Return the ordered keys of a range that were removed since the revision, and possibly some removed earlier.
+
+        They come from the index, unless fewer rows were written since. Many keys of a queue were removed earlier.
+        """
+        history = self._state.history
+        count = history.by_key.count_removed(start, end)
+        rows = list(islice(history.rows.since(self._revision + 1), count))
+        self._state.scanned_rows += len(rows)
+        if len(rows) == count:
+            return history.by_key.removed(start, end, reverse=reverse)
+        keys = {row[2] for row in rows if row[4] is None}
+        return sorted([key for key in keys if start <= key and (end is None or key < end)], reverse=reverse)

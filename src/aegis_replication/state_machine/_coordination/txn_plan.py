@@ -7,7 +7,6 @@ from itertools import chain, islice
 from typing import Any, Final, TypeAlias
 
 from aegis_replication.state_machine._coordination.items import expiry_of, item_after_write
-from aegis_replication.state_machine._coordination.past import HistoricalStoreView
 from aegis_replication.state_machine._coordination.selector import (
     FIELD_GETTERS,
     Aborted,
@@ -15,7 +14,12 @@ from aegis_replication.state_machine._coordination.selector import (
     Selector,
     pair_bytes,
 )
-from aegis_replication.state_machine._coordination.state import NOT_TRACKED, TrackedState, TrackingMachine
+from aegis_replication.state_machine._coordination.state import (
+    NOT_TRACKED,
+    HistoricalStoreView,
+    TrackedState,
+    TrackingMachine,
+)
 from aegis_replication.state_machine.base import INVALID, Failure, Steps
 from aegis_replication.state_machine.commands import Delete, Operation, Store
 from aegis_replication.state_machine.coordination import Header

@@ -9,7 +9,7 @@ from aegis_replication._core.objects.methods import DELETE
 from aegis_replication._core.protocol import wire
 from aegis_replication.errors import InvalidArgument, InvalidCommand
 from aegis_replication.simulation.checkers.objects import COUNTER_ID, SET_ID
-from aegis_replication.simulation.objects.model import content_of
+from aegis_replication.simulation.objects.invariants import content_of
 from tests.support.object_lab import Lab, story
 
 EAGER = {"collect_ms": 100.0, "grace_ms": 0.0, "garbage_dots": 1, "ended_actors": 2}

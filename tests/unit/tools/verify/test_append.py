@@ -6,9 +6,14 @@ from random import Random
 
 import pytest
 
-from aegis_replication._tools.verify import append_history
-from aegis_replication._tools.verify.append import AppendClient, AppendLists
-from aegis_replication._tools.verify.append_history import ListRead, TransactionAttempt, find_anomalies
+from aegis_replication._tools.verify import append
+from aegis_replication._tools.verify.append import (
+    AppendClient,
+    AppendLists,
+    ListRead,
+    TransactionAttempt,
+    find_anomalies,
+)
 from tests.support.engine_clients import story
 
 
@@ -52,7 +57,7 @@ async def test_concurrent_appends_are_serializable(cluster, db):
 
 
 def test_checker_without_dependency_edges_misses_known_anomalies(monkeypatch):
-    monkeypatch.setattr(append_history, "_dependencies", lambda committed, final: ())
+    monkeypatch.setattr(append, "_dependencies", lambda committed, final: ())
 
     with pytest.raises(AssertionError, match="phantom"):
         test_known_bad_histories_are_rejected()

@@ -3,9 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
-from aegis_replication._tools.verify import lock_history, watch_history
-from aegis_replication._tools.verify.lock_history import Fenced, Released, Trusted
-from aegis_replication._tools.verify.watch_history import Dropped, Seen, Started, Write
+from aegis_replication._tools.verify import locks, watch
+from aegis_replication._tools.verify.locks import Fenced, Released, Trusted
+from aegis_replication._tools.verify.watch import Dropped, Seen, Started, Write
 
 WRITES = [
     Write("a", "1", 1, outcome="ok", returned_ns=2, version=1),
@@ -30,9 +30,9 @@ CHANGES = LISTED, DELETED, PUT, EXPIRED, UNKNOWN, LAST = [
 def test_valid_watch_histories_are_accepted() -> None:
     events = [START, *CHANGES[:3], Dropped(5), Started(30, 31, ""), replace(LAST, is_initial=True)]
 
-    assert watch_history.find_violations(WRITES, [START, *CHANGES], is_sharded=False) == []
-    assert watch_history.find_violations(WRITES, events, is_sharded=False) == []
-    assert watch_history.find_violations(WRITES, [START, *CHANGES[:4], LAST, UNKNOWN], is_sharded=True) == []
+    assert watch.find_violations(WRITES, [START, *CHANGES], is_sharded=False) == []
+    assert watch.find_violations(WRITES, events, is_sharded=False) == []
+    assert watch.find_violations(WRITES, [START, *CHANGES[:4], LAST, UNKNOWN], is_sharded=True) == []
 
 
 @pytest.mark.parametrize(
@@ -53,7 +53,7 @@ def test_valid_watch_histories_are_accepted() -> None:
     ],
 )
 def test_invalid_watch_history_is_rejected(events: list, violation: str) -> None:
-    found = watch_history.find_violations(WRITES, [START, *events], is_sharded=False)
+    found = watch.find_violations(WRITES, [START, *events], is_sharded=False)
 
     assert any(each.startswith(violation) for each in found), found
 
@@ -78,7 +78,7 @@ SECOND = [Trusted("slot", 9, 200, 300), *write(9, 210, "committed", 2)]
     ],
 )
 def test_valid_lock_histories_are_accepted(first: list, second: list, count: int) -> None:
-    assert lock_history.find_violations({"a": first, "b": second}, {"slot": count}) == []
+    assert locks.find_violations({"a": first, "b": second}, {"slot": count}) == []
 
 
 @pytest.mark.parametrize(
@@ -94,6 +94,6 @@ def test_valid_lock_histories_are_accepted(first: list, second: list, count: int
     ],
 )
 def test_invalid_lock_histories_are_rejected(first: list, second: list, count: int, violation: str) -> None:
-    (found,) = lock_history.find_violations({"a": first, "b": second}, {"slot": count})
+    (found,) = locks.find_violations({"a": first, "b": second}, {"slot": count})
 
     assert found.startswith(violation)

@@ -6,8 +6,7 @@ from typing import Any
 
 import pytest
 
-from aegis_replication._tools.verify.history import History, Record, load_history
-from aegis_replication._tools.verify.judgement import check_linearizability
+from aegis_replication._tools.verify.history import History, Record, check_linearizability, load_history
 from aegis_replication.cli.main import main
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.simulation.checkers import linearizability

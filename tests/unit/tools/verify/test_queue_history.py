@@ -2,7 +2,7 @@
 
 import pytest
 
-from aegis_replication._tools.verify.queue_history import JobEvent, find_violations
+from aegis_replication._tools.verify.queues import JobEvent, find_violations
 
 PUTS = {1: "accepted", 2: "accepted", 3: "unknown", 4: "unknown", 5: "failed"}
 EVENTS = [

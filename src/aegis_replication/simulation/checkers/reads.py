@@ -1,10 +1,11 @@
-"""Checks that leases are exclusive, and tracks acknowledgements for checking bounded-staleness reads."""
+"""Checks what reads without a quorum rely on: exclusive leases, staleness bounds, and monotonic replicas."""
 
 from bisect import bisect_left
 from collections.abc import Mapping
 
 from aegis_replication._base.ids import LogIndex, NodeId
 from aegis_replication._core.replica.effects import RoleChanged
+from aegis_replication._core.replica.replica import Replica
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.simulation.host import Host
 
@@ -43,3 +44,25 @@ class AcknowledgedIndexes:
         """Return the highest index that was acknowledged before `moment_ms`."""
         position = bisect_left(self._times_ms, moment_ms)
         return self._indexes[position - 1] if position else 0
+
+
+class MonotonicReadChecker:
+    """The newest state of one group that each node was ready to show to readers who take any committed state."""
+
+    def __init__(self) -> None:
+        self._readable_indexes: dict[NodeId, LogIndex] = {}
+
+    def on_turn(self, node: NodeId, replica: Replica) -> None:
+        """Raise InvariantBroken if `node` would show an older state than before."""
+        if not replica.raft.may_show(replica.applied):
+            return
+        before = self._readable_indexes.get(node, 0)
+        if replica.applied < before:
+            raise InvariantBroken(
+                "level one never goes back", f"{node} shows entry {replica.applied}, and showed {before} before"
+            )
+        self._readable_indexes[node] = replica.applied
+
+    def forget(self, node: NodeId) -> None:
+        """Note that the disk of `node` is another one now."""
+        self._readable_indexes.pop(node, None)

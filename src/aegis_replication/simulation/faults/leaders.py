@@ -1,20 +1,82 @@
-"""Fault: stale acknowledgements reach a leader when it leads again in a later term."""
+"""Faults in several steps that aim at a leader: overload, long isolation, and stale acknowledgements."""
 
 from random import Random
 from typing import Final
 
 from aegis_replication._core.protocol.admin import Transfer
-from aegis_replication.simulation.clock import Agenda
 from aegis_replication.simulation.cluster import GROUP, Cluster
-from aegis_replication.simulation.host import Host
-from aegis_replication.simulation.operator import Operator, Task
+from aegis_replication.simulation.faults.churn import MembershipChurn
+from aegis_replication.simulation.faults.injector import Injector
+from aegis_replication.simulation.host import Host, running
 
-STALE_ACK_FAULT: Final = "echo"
-
-FAULT_COUNTERS: Final = ("acknowledgement_echoed",)
+FAULT_COUNTERS: Final = ("acknowledgement_echoed", "followers_hung", "command_refused", "leader_forsaken")
 
 
-class StaleAcks:
+class Overload(Injector):
+    """Pauses a leader's followers while clients send the leader far more than its limit."""
+
+    def inject_pressure(self) -> None:
+        """Pause the followers. In a cluster of five, one sometimes keeps running, which is too few for a majority."""
+        hosts = running(self._cluster.hosts)
+        leading = [host for host in hosts if host.replica(GROUP).raft.is_leader]
+        if len(leading) != 1 or len(hosts) < 3:
+            return
+        leader = leading[0]
+        followers = [host for host in hosts if host is not leader]
+        for host in followers[len(followers) > 2 and self._random.random() < 0.5 :]:
+            host.pause()
+            self._later(400.0 + 400.0 * self._random.random(), self._cluster.resume, host.node)
+        self._cluster.faults["followers_hung"] += 1
+        refused = leader.replica(GROUP).intake.refused
+        for number in range(20):
+            self._later(8.0 * number, self._overload, leader, leader.life)
+        self._later(300.0, self._count_refused, leader, leader.life, refused)
+
+    def _overload(self, leader: Host, life: int) -> None:
+        if leader.life == life and leader.is_up and leader.replica(GROUP).raft.is_leader:
+            for client in self._cluster.workload_clients:
+                client.press(leader.node, 6)
+
+    def _count_refused(self, leader: Host, life: int, before: int) -> None:
+        if leader.life == life and leader.is_up:
+            self._cluster.faults["command_refused"] += leader.replica(GROUP).intake.refused - before
+
+
+class IsolatedLeader(Injector):
+    """Isolates a leader from its peers but not its clients, and changes the membership meanwhile."""
+
+    def __init__(self, cluster: Cluster, random: Random, churn: MembershipChurn) -> None:
+        super().__init__(cluster, random)
+        self._churn = churn
+        self._is_active = False
+
+    def inject_solitude(self) -> None:
+        """Isolate the leader for up to 20 election timeouts."""
+        leading = [host for host in self._cluster.hosts.values() if host.is_up and host.leads]
+        if self._is_active or len(leading) != 1:
+            return
+        leader, random = leading[0], self._random
+        timeout_ms = leader.settings.config.election_timeout_max_ms
+        duration_ms = timeout_ms * random.uniform(5.0, 20.0)
+        self._is_active = True
+        self._cluster.faults["leader_forsaken"] += 1
+        self._cluster.isolate(leader.node)
+        for number in range(int(duration_ms / timeout_ms)):
+            self._later(timeout_ms * (number + random.random()), self._send_request_burst, leader)
+        if random.random() < 0.8:
+            for _ in range(3):  # the operator may be busy, or ask this very leader
+                self._later(timeout_ms * random.uniform(2.0, 8.0), self._churn.remove, leader.node)
+        for _ in range(random.randint(0, 3)):
+            change = random.choice((self._churn.wipe_without_partition, self._churn.inject_change_members))
+            self._later(random.uniform(2.0 * timeout_ms, duration_ms), change)
+        self._later(duration_ms, self._end)
+
+    def _end(self) -> None:
+        self._is_active = False
+        self._cluster.network.heal()
+
+
+class StaleAcks(Injector):
     """Captures a follower's messages to a minority leader, and replays them when that node leads in a later term.
 
     The two nodes accumulate a tail that the majority later overwrites. Clients are paused meanwhile, so the new log
@@ -22,16 +84,12 @@ class StaleAcks:
     """
 
     def __init__(self, cluster: Cluster, random: Random) -> None:
-        self._cluster = cluster
-        self._random = random
-        self._operator: Operator | None = None
+        super().__init__(cluster, random)
         self._captured_packets: list[bytes] = []
-        self._scheduler = Agenda(cluster.clock)
-        self._later = self._scheduler.later
         # Whether the scenario is in progress. Other faults would disturb it.
         self.is_active = False
 
-    def begin(self) -> None:
+    def inject_echo(self) -> None:
         """Partition the leader and one follower from the rest, and send the leader many requests."""
         cluster = self._cluster
         leading = [host for host in cluster.hosts.values() if host.is_up and host.replica(GROUP).raft.is_leader]
@@ -53,10 +111,8 @@ class StaleAcks:
         )
 
     def _transfer_leadership_to(self, leader: Host) -> None:
-        if self._operator is None:
-            self._operator = self._cluster.add_operator()
-        if self._operator.is_idle:
-            self._operator.do(Task([Transfer(leader.node)], lambda request, done: None, must=False))
+        if self._is_operator_idle:
+            self._request(Transfer(leader.node))
 
     def _replay_when_leading(
         self, leader: Host, follower: str, others: list[str], term: int, remaining_ms: float
@@ -101,11 +157,9 @@ class StaleAcks:
                 else:
                     client.begin()
 
-    def settle(self) -> None:
+    def stop(self) -> None:
         """Cancel the scenario and resume the clients."""
-        self._scheduler.is_over = True
+        super().stop()
         self._cluster.network.keep_nothing()
-        if self._operator is not None:
-            self._operator.cancel_optional()
         if self.is_active:
             self._set_clients_paused(False)

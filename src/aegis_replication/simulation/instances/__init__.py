@@ -1,1 +1,0 @@
-"""The simulation of instances: a user's class, spread over shards by key."""
