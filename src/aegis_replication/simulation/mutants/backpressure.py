@@ -6,7 +6,7 @@ from aegis_replication._base.ids import LogIndex
 from aegis_replication._core.replica.intake import Intake
 from aegis_replication._core.replica.stamps import StampClock, SteadyWallClock
 from aegis_replication.events import ClockLeapt
-from aegis_replication.simulation.mutants.mutant import MutantGroup, instead
+from aegis_replication.simulation.mutants.mutant import MutantGroup, instead, replaced
 
 bugs = MutantGroup()
 
@@ -20,10 +20,8 @@ def room_not_checked(intake: Intake, size_bytes: int, applied: LogIndex) -> str:
 @bugs.around(Intake, "_exceeded_limit")
 def waiting_not_counted(shortage: Any, intake: Intake, size_bytes: int, applied: LogIndex) -> str:
     """Commands that wait for their entry don't count among what a leader holds."""
-    size, intake.size_bytes = intake.size_bytes, 0
-    result: str = shortage(intake, size_bytes, applied)
-    intake.size_bytes = size
-    return result
+    with replaced(intake, "size_bytes", 0):
+        return str(shortage(intake, size_bytes, applied))
 
 
 @bugs.instead(SteadyWallClock, "tick")

@@ -23,7 +23,7 @@ from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.replica.restoring import load_snapshot
 from aegis_replication._core.replica.snapshot_flow import SnapshotFlow
 from aegis_replication.log import Entry, EntryId, ReplicatedLog, SnapshotMeta
-from aegis_replication.simulation.mutants.mutant import MutantGroup, around, instead
+from aegis_replication.simulation.mutants.mutant import MutantGroup, around, instead, replaced
 
 bugs = MutantGroup()
 
@@ -191,13 +191,10 @@ def reply_before_flush(propose: Any, leader: Leader, *arguments: Any, **options:
 
 
 @bugs.around(Raft, "take_output")
-def apply_before_flush(take_output: Any, raft: Raft) -> Output:
+def apply_before_flush(take_output: Any, raft: Raft) -> Any:
     """A replica applies what its own disk doesn't hold."""
-    log = raft.log
-    durable, log.durable = log.durable, max(log.durable, log.committed)
-    output: Output = take_output(raft)
-    log.durable = durable
-    return output
+    with replaced(raft.log, "durable", max(raft.log.durable, raft.log.committed)):
+        return take_output(raft)
 
 
 @bugs.around(Raft, "take_output")

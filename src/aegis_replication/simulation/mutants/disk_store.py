@@ -5,7 +5,7 @@ from typing import Any
 
 from aegis_replication._base.ids import GroupId
 from aegis_replication._core.consensus.replica_state import ReplicaState
-from aegis_replication.simulation.mutants.mutant import MutantGroup, instead
+from aegis_replication.simulation.mutants.mutant import MutantGroup, instead, replaced
 from aegis_replication.state_machine._references import Layers, Reference
 from aegis_replication.state_machine.store import Row
 from aegis_replication.storage._disk_store import tables
@@ -81,6 +81,5 @@ def parent_overwrites_child(write: Any, space: TableSpace, table: int, writes: I
 def split_totals_miss_writes(change: Any, store: DiskStore, key: bytes, before: bytes, after: bytes) -> None:
     """The totals of a split lack the writes that were applied while its rows were counted."""
     # Write a row without telling the running count.
-    tally, store._tally = store._tally, None
-    change(store, key, before, after)
-    store._tally = tally
+    with replaced(store, "_tally", None):
+        change(store, key, before, after)

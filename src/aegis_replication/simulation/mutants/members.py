@@ -22,7 +22,7 @@ from aegis_replication._core.consensus.replica_state import ReplicaState
 from aegis_replication._core.engine.engine import ReplicationEngine
 from aegis_replication._core.replica.commands import Commands
 from aegis_replication.log import HardState, ReplicatedLog
-from aegis_replication.simulation.mutants.mutant import MutantGroup, around, instead
+from aegis_replication.simulation.mutants.mutant import MutantGroup, around, instead, replaced
 
 bugs = MutantGroup()
 
@@ -33,10 +33,8 @@ bugs = MutantGroup()
 @bugs.around(Membership, "change_refusal")
 def change_before_own_commit(change_refusal: Any, membership: Membership) -> str:
     """A new leader changes members before it has committed an entry of its own term."""
-    first_own, membership._first_own = membership._first_own, 0
-    why_not: str = change_refusal(membership)
-    membership._first_own = first_own
-    return why_not
+    with replaced(membership, "_first_own", 0):
+        return str(change_refusal(membership))
 
 
 def _decide_anything(decide: Any, membership: Membership, change: MemberChange, **options: Any) -> Any:
@@ -62,11 +60,8 @@ def joint_left_at_once(next_step: Any, membership: Membership) -> Any:
     state = membership._state
     if not state.configuration.is_joint or state.log.committed < membership._first_own:
         return next_step(membership)
-    committed, state.log.committed = state.log.committed, state.log.last_index
-    try:
+    with replaced(state.log, "committed", state.log.last_index):
         return next_step(membership)
-    finally:
-        state.log.committed = committed
 
 
 # --- who counts -----------------------------------------------------------------------------------------------------
@@ -163,9 +158,8 @@ def origin_forgotten(
 @bugs.around(ReplicaState, "adopt_cluster_id")
 def origin_by_first_entries(note_origin: Any, state: ReplicaState) -> None:
     """A new node takes its cluster id from entries that predate a recovery."""
-    leader, state.leader = state.leader, state.node
-    note_origin(state)
-    state.leader = leader
+    with replaced(state, "leader", state.node):
+        note_origin(state)
 
 
 # --- handing over ---------------------------------------------------------------------------------------------------
@@ -186,11 +180,8 @@ def _may_always_propose(may_propose: Any, commands: Commands) -> bool:
 @bugs.around(Leader, "propose", also=around(Commands, "may_propose", _may_always_propose))
 def proposals_while_handing_over(propose: Any, leader: Leader, *arguments: Any, **options: Any) -> Any:
     """A leader accepts proposals during a leadership transfer."""
-    leadership_transfer, leader.leadership_transfer = leader.leadership_transfer, None
-    try:
+    with replaced(leader, "leadership_transfer", None):
         return propose(leader, *arguments, **options)
-    finally:
-        leader.leadership_transfer = leadership_transfer
 
 
 @bugs.instead(voting, "_is_last_resort")

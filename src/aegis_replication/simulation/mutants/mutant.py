@@ -126,6 +126,17 @@ def around(owner: Any, name: Any, wrapper: Callable[..., Any]) -> Patch:
     return Patch(owner, name, make)
 
 
+@contextmanager
+def replaced(target: Any, name: str, value: Any) -> Iterator[None]:
+    """Give an attribute of one object another value for the duration of the block."""
+    original = getattr(target, name)
+    setattr(target, name, value)
+    try:
+        yield
+    finally:
+        setattr(target, name, original)
+
+
 def _check_signature_matches(name: Any, original: Any, replacement: Any, *first: Any) -> None:
     """Check that `replacement` accepts the original's arguments. Otherwise a TypeError would pass as a detection."""
     if not callable(original) or not callable(replacement) or isinstance(original, type):

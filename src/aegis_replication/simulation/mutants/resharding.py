@@ -14,7 +14,7 @@ from aegis_replication._core.sharding.replica import ShardReplica
 from aegis_replication._core.sharding.saved_catalog import SavedCatalog
 from aegis_replication._core.sharding.shard_machine import WAS_SPLIT, ShardState, Split
 from aegis_replication.shard.catalog import Catalog
-from aegis_replication.simulation.mutants.mutant import MutantGroup, around, instead
+from aegis_replication.simulation.mutants.mutant import MutantGroup, around, instead, replaced
 from aegis_replication.simulation.mutants.shards import catalog_not_saved
 from aegis_replication.state_machine._coordination.history import History
 from aegis_replication.state_machine.base import Steps
@@ -59,9 +59,8 @@ def retry_sent_to_new_shard(replica: ShardReplica, command: bytes, caller: Calle
 @bugs.around(ShardReplica, "_note_leadership")
 def new_leader_overlooks_split(note_leadership: Any, replica: ShardReplica) -> None:
     """A new leader appends commands after a split that it hasn't applied yet."""
-    held_until = replica.commands.held_until
-    note_leadership(replica)
-    replica.commands.held_until = held_until
+    with replaced(replica.commands, "held_until", replica.commands.held_until):
+        note_leadership(replica)
 
 
 bugs.add(
@@ -74,9 +73,8 @@ bugs.add(
 @bugs.around(ShardState, "freeze")
 def snapshot_without_split_off(freeze: Any, state: ShardState) -> Any:
     """A shard's snapshot passes a split, and lacks the keys that the new shard has yet to save."""
-    split_off, state.split_off = state.split_off, None
-    pieces, state.split_off = freeze(state), split_off
-    return pieces
+    with replaced(state, "split_off", None):
+        return freeze(state)
 
 
 bugs.add(
@@ -99,19 +97,15 @@ bugs.add(
 @bugs.around(ShardState, "_split")
 def versions_begin_anew(split: Any, state: ShardState, command: Split) -> Steps:
     """A new shard gives its keys versions that they had before the split."""
-    revision, state._revision = state._revision, 0
-    result = yield from split(state, command)
-    state._revision = revision
-    return result
+    with replaced(state, "_revision", 0):
+        return (yield from split(state, command))
 
 
 @bugs.around(ShardState, "_split", shards=0, transactions=True)
 def split_cuts_prepared(split: Any, state: ShardState, command: Split) -> Steps:
     """A shard splits although a transaction has prepared just before."""
-    prepared, state.intents.prepared = state.intents.prepared, {}
-    result = yield from split(state, command)
-    state.intents.prepared = prepared
-    return result
+    with replaced(state.intents, "prepared", {}):
+        return (yield from split(state, command))
 
 
 @bugs.around(MergingState, "_stop")
@@ -175,9 +169,8 @@ def lease_deadline_not_converted(join: Any, state: MergingState, own: Any, donor
 @bugs.around(MergingState, "_take_over", shards=0, transactions=True)
 def takeover_widens_lock(take_over: Any, state: MergingState, command: Any) -> Steps:
     """A receiver takes over although a transaction has prepared just before."""
-    prepared, state.intents.prepared = state.intents.prepared, {}
-    yield from take_over(state, command)
-    state.intents.prepared = prepared
+    with replaced(state.intents, "prepared", {}):
+        yield from take_over(state, command)
 
 
 @bugs.around(ShardReplica, "report")

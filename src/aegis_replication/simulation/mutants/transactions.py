@@ -12,7 +12,7 @@ from aegis_replication._core.transactions.intents import Intent, Intents
 from aegis_replication._core.transactions.lock_waits import LockWaits, Waiter
 from aegis_replication._core.transactions.participant import Participant
 from aegis_replication.log import Entry
-from aegis_replication.simulation.mutants.mutant import MutantGroup, around, instead
+from aegis_replication.simulation.mutants.mutant import MutantGroup, around, instead, replaced
 from aegis_replication.simulation.shards.transaction_clients import ScriptedClient
 from aegis_replication.simulation.workload import Pending
 from aegis_replication.state_machine._user.member_programs import MemberPrograms
@@ -35,9 +35,8 @@ def reads_not_locked(hold: Any, intents: Intents, intent: Intent, locks: LockSet
 @bugs.around(Intents, "may_block")
 def write_overlooks_read_lock(may_block: Any, intents: Intents, footprint: Footprint) -> Any:
     """A plain write changes a key that a prepared transaction has read."""
-    readers, intents._readers = intents._readers, {}
-    result, intents._readers = may_block(intents, footprint), readers
-    return result
+    with replaced(intents, "_readers", {}):
+        return may_block(intents, footprint)
 
 
 bugs.add(
@@ -64,10 +63,8 @@ def scan_misses_key_to_come(refusal: Any, machine: Participant, wanted: LockSet)
 @bugs.around(Participant, "_commit")
 def anchor_overlooks_locks(commit: Any, machine: Participant, command: Commit) -> Steps:
     """The primary shard commits over the locks of others."""
-    prepared, machine.intents.prepared = machine.intents.prepared, {}
-    result = yield from commit(machine, command)
-    machine.intents.prepared = prepared
-    return result
+    with replaced(machine.intents, "prepared", {}):
+        return (yield from commit(machine, command))
 
 
 bugs.add(
