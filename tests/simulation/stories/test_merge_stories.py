@@ -1,6 +1,7 @@
 """Scripted crashes of a simulated sharded cluster at each step of a merge."""
 
 import pytest
+from msgspec.structs import replace
 
 from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication._core.protocol.management import MergeShard, SplitShard
@@ -8,6 +9,8 @@ from aegis_replication.shard.catalog import Sharding
 from aegis_replication.simulation.host import Host
 from aegis_replication.simulation.shards.clients import ShardWorkload
 from aegis_replication.simulation.shards.cluster import ShardedCluster, order
+from aegis_replication.simulation.workload import Ask, put_request, read_request
+from aegis_replication.state_machine.commands import GetMany
 
 RECEIVER, DONOR = 2, 3
 CONFIG = RaftConfig(election_timeout=(150, 200), heartbeat_interval=50)
@@ -41,3 +44,28 @@ def test_merge_under_load_survives_a_crash_of_the_leader(step: str) -> None:
     cluster.check()
     assert ([shard.id for shard in cluster.shards], cluster.catalog.heirs) == ([RECEIVER], {DONOR: RECEIVER})
     assert cluster.journal.acknowledged > 10
+
+
+def test_every_acknowledged_write_to_the_donor_reaches_the_receiver() -> None:
+    cluster = ShardedCluster(3, Sharding("range", auto_rebalance=False, adaptive=False), config=CONFIG)
+    cluster.put("z", "a value that fills several blocks" * 100)
+    cluster.recover()
+    assert cluster.administer(order(SplitShard(RECEIVER, 1, b"r5")))
+    cluster.recover()
+    donor, keys = cluster.shards[DONOR], []
+
+    def put_a_new_key(*_: object) -> Ask:
+        keys.append(b"z%d" % len(keys))
+        return replace(put_request(DONOR, keys[-1], b"written"), generation=donor.generation)
+
+    client = cluster.add_client(1, put_a_new_key, pause_ms=0.5, timeout_ms=200.0, depth=4)
+    client.begin()
+    cluster.wait_until(lambda: cluster.journal.acknowledged > 20, "steady writes")
+    assert cluster.administer(order(MergeShard(DONOR)))
+    cluster.wait_until(lambda: bool(cluster.catalog.heirs), "end of the merge")
+    client.stopped = True
+    cluster.recover(within_ms=10_000)
+
+    read_all = read_request(RECEIVER, GetMany(tuple(keys)), keys)
+    assert any(cluster.ask(replace(read_all, generation=cluster.shards[RECEIVER].generation)))
+    cluster.check()

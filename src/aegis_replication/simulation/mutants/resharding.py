@@ -5,6 +5,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from aegis_replication._core.protocol.replies import Caller, reply_with
+from aegis_replication._core.protocol.wire import GENERATION
 from aegis_replication._core.replica.effects import Effects
 from aegis_replication._core.sharding import splitter
 from aegis_replication._core.sharding.engine import ShardedEngine
@@ -108,12 +109,12 @@ def split_cuts_prepared(split: Any, state: ShardState, command: Split) -> Steps:
         return (yield from split(state, command))
 
 
-@bugs.around(MergingState, "_stop")
-def frozen_donor_serves(stop: Any, state: MergingState, command: Freeze) -> Steps:
+@bugs.around(ShardReplica, "on_routed")
+def frozen_donor_serves(on_routed: Any, replica: ShardReplica, event: Any, effects: Any) -> None:
     """A donor goes on executing writes after its freeze."""
-    generation = state.generation
-    yield from stop(state, command)
-    state.generation = generation
+    if replica.state.merges.is_frozen:
+        event = replace(event, body=GENERATION.pack(replica.state.generation) + event.body[GENERATION.size :])
+    on_routed(replica, event, effects)
 
 
 @bugs.around(ShardReplica, "_handle_split")
