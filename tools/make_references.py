@@ -5,7 +5,7 @@ import json
 import re
 from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
 import msgspec
 
@@ -44,7 +44,7 @@ def commands_page() -> str:
         "The same texts as `aegis COMMAND --help`. Output and exit codes are on [another page](commands.md).",
     ]
     for words, app in _commands(make_app(), ("aegis",)):
-        parts += [f"{'##' if len(words) == 2 else '###'} {' '.join(words)}", _escaped(app.help)]
+        parts += [f"{'##' if len(words) == 2 else '###'} {' '.join(words)}", _escaped(_description(app.help))]
         if app.default_command is not None:
             arguments = [each for each in app.assemble_argument_collection(parse_docstring=True) if each.show]
             if arguments:
@@ -98,6 +98,11 @@ def _commands(app: Any, words: tuple[str, ...]) -> Iterator[tuple[tuple[str, ...
             yield from _commands(app[name], (*words, name))
 
 
+def _description(help_text: str) -> str:
+    """Return a command's help text without the section "Parameters", which becomes the table."""
+    return inspect.cleandoc(help_text).partition("\n\nParameters\n---")[0]
+
+
 def _argument_row(argument: Any) -> tuple[str, str]:
     names = [name for name in argument.names if name not in argument.negatives]
     notes = [_escaped(argument.parameter.help or "")]
@@ -105,7 +110,8 @@ def _argument_row(argument: Any) -> tuple[str, str]:
     if argument.required:
         notes.append("Required.")
     if choices := argument.get_choices():
-        notes.append(f"One of {_code(choices)}.")
+        takes_number = int in get_args(argument.hint)
+        notes.append(f"A number, or {_code(choices)}." if takes_number else f"One of {_code(choices)}.")
     if isinstance(default, str | int | float) and default:
         notes.append(f"Default: `{default}`.")
     if argument.parameter.env_var:

@@ -16,6 +16,14 @@ def test_references_of_commands_and_settings_are_current() -> None:
     assert outdated == [], "run `make references`"
 
 
+def test_reference_of_commands_shows_arguments_only_as_tables_with_all_their_values() -> None:
+    page = (TOOLS.parent / "docs" / "reference" / "cli.md").read_text(encoding="utf-8")
+
+    assert "Parameters\n" not in page
+    assert "One of `auto`." not in page
+    assert "A number, or `auto`." in page
+
+
 @pytest.mark.linux  # it imports the gRPC transport
 def test_every_public_member_of_a_main_class_is_in_a_group(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(TOOLS / "site")
