@@ -16,11 +16,6 @@ PACKAGE = Path(__file__).parents[1] / "src" / "aegis_replication"
 
 # By file that is written: which classes and functions have a blocking twin, and where they come from.
 FILES = {
-    "sync/operations.py": (
-        ("MembersClient", "_client.admin.members"),
-        ("UsersClient", "_client.admin.users"),
-        ("BackupClient", "_client.admin.backup"),
-    ),
     "sync/coordination.py": (("CoordinationClient", "_client.coordination.calls"),),
     "sync/transactions.py": (
         ("WriteBatch", "_client.batch"),
@@ -28,6 +23,9 @@ FILES = {
         ("Snapshot", "_client.sharding.snapshot"),
     ),
     "sync/client.py": (
+        ("MembersClient", "_client.admin.members"),
+        ("UsersClient", "_client.admin.users"),
+        ("BackupClient", "_client.admin.backup"),
         ("InstancesClient", "_client.instances"),
         ("Client", "_client.client"),
         ("connect", "_client.client"),
@@ -50,7 +48,6 @@ TRANSLATED = {
 STUB = "sync/__init__.pyi"
 SUBJECTS = {
     "sync/coordination.py": "Watches, expiry, leases and locks without `await`: a part of the blocking Client.",
-    "sync/operations.py": "Changes of members and users, and backups, without `await`: parts of the blocking Client.",
     "sync/transactions.py": "Batches, transactions and snapshots without `await`.",
     "sync/client.py": "The client of a cluster without `await`, for any number of threads.",
     "sync/local.py": "A database or a cluster inside a blocking program: open(), restore() and LocalCluster.",
@@ -65,9 +62,9 @@ TWINS = {
     "WriteBatch": "aegis_replication.sync.transactions",
     "Transaction": "aegis_replication.sync.transactions",
     "Snapshot": "aegis_replication.sync.transactions",
-    "MembersClient": "aegis_replication.sync.operations",
-    "UsersClient": "aegis_replication.sync.operations",
-    "BackupClient": "aegis_replication.sync.operations",
+    "MembersClient": "aegis_replication.sync.client",
+    "UsersClient": "aegis_replication.sync.client",
+    "BackupClient": "aegis_replication.sync.client",
     "Client": "aegis_replication.sync.client",
     "InstancesClient": "aegis_replication.sync.client",
     "InstanceProxy": "aegis_replication.sync.machines",
@@ -75,7 +72,7 @@ TWINS = {
     "ObjectHandle": "aegis_replication.sync.objects",
     "Collection": "aegis_replication.sync.collections.collection",
     "Queue": "aegis_replication.sync.queues",
-    "on_loop": "aegis_replication.sync._on_loop",
+    "on_loop": "aegis_replication.sync._twin",
     "Database": "aegis_replication.sync.local",
     "LocalCluster": "aegis_replication.sync.local",
 }

@@ -29,10 +29,9 @@ _is_page_over: Final = ContextVar[bool]("is_page_over")
 class LoopThread:
     """An event loop that runs in a thread of its own until `stop`; a program may end without stopping it."""
 
-    def __init__(self, name: str, *, loop_factory: Callable[[], asyncio.AbstractEventLoop] | None = None) -> None:
+    def __init__(self, name: str) -> None:
         self.loop: asyncio.AbstractEventLoop
         self._name = name
-        self._loop_factory = loop_factory
         self._pid = os.getpid()
         self._ready = threading.Event()
         self._stop: asyncio.Event
@@ -62,11 +61,7 @@ class LoopThread:
     def _run(self) -> None:
         self._running_pid = os.getpid()
         try:
-            with (
-                greenlet_runner()
-                if threads_are_greenlets()
-                else asyncio.Runner(loop_factory=self._loop_factory) as runner
-            ):
+            with greenlet_runner() if threads_are_greenlets() else asyncio.Runner() as runner:
                 runner.run(self._run_until_stopped())
         finally:
             self._running_pid = None

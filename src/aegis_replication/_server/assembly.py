@@ -376,10 +376,16 @@ def make_http_port(
     Raises ConfigError, which names the `setting`, when a package that it needs isn't installed.
     """
     with _requiring_http_extra(setting, listen):
-        from aegis_replication._server.http.metrics import Source, metrics_page
+        from aegis_replication._server.http.metrics import (
+            Source,
+            client_metrics,
+            http_metrics,
+            metrics_page,
+            peer_metrics,
+            tls_metrics,
+        )
         from aegis_replication._server.http.pages import pages
         from aegis_replication._server.http.port import HttpPort
-        from aegis_replication._server.http.port_metrics import client_metrics, http_metrics, peer_metrics, tls_metrics
         from aegis_replication._server.http.status_page.document import document
         from aegis_replication._server.http.status_page.monitor import ClusterMonitor
     made = HttpPort(node.id, listen=listen, setting=setting, credentials=credentials)

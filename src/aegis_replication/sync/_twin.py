@@ -1,4 +1,4 @@
-"""The bases of the blocking classes, and the decorator of their forwarding functions."""
+"""The bases of the blocking classes, and the helpers with which they call their async twins."""
 
 import os
 from collections.abc import Callable, Coroutine
@@ -52,3 +52,18 @@ class Twin(Generic[Inner]):
             self._thread.call_close(work)
         else:
             work.close()
+
+
+def on_loop(owner: Any, target: object) -> Any:
+    """Return a proxy whose methods run those of `target` on the loop of `owner`, a client, transaction or snapshot."""
+    return _Proxy(owner, target)
+
+
+class _Proxy:
+    """Blocks the calling thread until a coroutine method of its target is done."""
+
+    def __init__(self, owner: Any, target: object) -> None:
+        self._owner, self._target = owner, target
+
+    def __getattr__(self, name: str) -> Any:
+        return lambda *args, **options: self._owner._thread.call(getattr(self._target, name)(*args, **options))

@@ -2,7 +2,7 @@
 
 import msgspec
 
-from aegis_replication._core.replica.proposal_counts import ProposalCounts
+from aegis_replication._core.replica.commands import ProposalCounts
 from aegis_replication._server.observability.activity import SLOT_COUNT, ActivityPoint, ClusterActivity, NodeActivity
 
 

@@ -10,7 +10,7 @@ import aegis_replication as aegis
 from aegis_replication._base.typed_decoders import decoder_of
 from aegis_replication._core.protocol import admin
 from aegis_replication._core.replica import administration
-from aegis_replication._server.observability.setting_differences import setting_differences
+from aegis_replication._server.observability.diagnosis import setting_differences
 from aegis_replication.errors import (
     ChangeRefused,
     ConfigError,

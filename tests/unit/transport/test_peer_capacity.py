@@ -5,7 +5,7 @@ from unittest.mock import Mock
 import pytest
 
 from aegis_replication._core.protocol import wire
-from aegis_replication._server.http.connection import HttpLimits
+from aegis_replication._server.http.port import HttpLimits
 from aegis_replication.transport import accepted_client
 from aegis_replication.transport.accepted_client import SMALL_REQUEST_BYTES, AcceptedClient
 from aegis_replication.transport.accepted_peer import UNIDENTIFIED_MAX

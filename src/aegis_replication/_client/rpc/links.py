@@ -1,16 +1,15 @@
 """The connections of a client: one link for each node in use, made at first use."""
 
 import asyncio
-from collections.abc import Callable, Sequence, Sized
-from contextlib import suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence, Sized
+from contextlib import ExitStack, asynccontextmanager, suppress
 from functools import partial
 from math import inf
 from typing import Any, Final, NamedTuple, Protocol
+from weakref import WeakValueDictionary
 
 from aegis_replication._base.ids import GroupId, NodeId
-from aegis_replication._client.rpc.dial_slots import dial_slot
 from aegis_replication._client.rpc.identity import ClusterIdentity
-from aegis_replication._client.rpc.loop_end import AtLoopEnd
 from aegis_replication._core.consensus.cluster_settings import ClusterSettings
 from aegis_replication._core.protocol import wire
 from aegis_replication.errors import Refused, Unavailable
@@ -21,6 +20,10 @@ from aegis_replication.transport.kinds import wait_streams_closed
 DIAL_SECONDS: Final = 20.0  # for one attempt to connect, which continues after its callers have stopped waiting
 REDIAL_SECONDS: Final = 3.0  # until a caller starts a parallel attempt, in case the earlier ones hang
 SETUP_SECONDS_MAX: Final = 4.0  # cap on measured latency; a slower handshake indicates a stalled node
+
+DIAL_SLOTS: Final = 64  # concurrent handshakes with one address
+
+_slots: "WeakValueDictionary[tuple[int, str], asyncio.Semaphore]" = WeakValueDictionary()
 
 
 class Dialer(Protocol):
@@ -297,3 +300,47 @@ def ignore_error(future: "asyncio.Future[Any]") -> None:
     """Keep asyncio from warning about the error of a future that nobody may await."""
     if future.done() and not future.cancelled():
         future.exception()
+
+
+@asynccontextmanager
+async def dial_slot(address: str, seconds_max: float) -> AsyncIterator[None]:
+    """Wait for a free slot for `address`, and hold it until the block ends or `seconds_max` have passed.
+
+    All clients of an event loop share the slots. Hundreds of handshakes that share a processor all finish late, so the
+    node would time all of them out.
+    """
+    loop = asyncio.get_running_loop()
+    slots = _slots.setdefault((id(loop), address), asyncio.Semaphore(DIAL_SLOTS))
+    await slots.acquire()
+    with ExitStack() as held:
+        held.callback(slots.release)
+        held.callback(loop.call_later(seconds_max, held.close).cancel)
+        yield
+
+
+class AtLoopEnd:
+    """Calls `callback` when `asyncio.run` shuts the running loop down, unless `cancel` was called.
+
+    asyncio has no shutdown hook, but it closes suspended asynchronous generators. Unlike a waiting task, a generator
+    isn't listed by `all_tasks` and doesn't keep its owner alive.
+    """
+
+    def __init__(self, callback: Callable[[], None]) -> None:
+        self._callback: Callable[[], None] | None = callback
+        self._generator = self._wait()
+        with suppress(StopIteration):
+            self._generator.__anext__().send(None)
+
+    def cancel(self) -> None:
+        """Remove the callback."""
+        self._callback = None
+        with suppress(StopIteration):
+            self._generator.aclose().send(None)
+
+    async def _wait(self) -> AsyncGenerator[None, None]:
+        """Stay suspended until closed, then run the callback."""
+        try:
+            yield
+        finally:
+            if self._callback is not None:
+                self._callback()

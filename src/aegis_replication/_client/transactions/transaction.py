@@ -19,9 +19,8 @@ from aegis_replication._client.spans import at_most, range_query, scan_pages, sc
 from aegis_replication._client.transactions.decisions import LogKeys
 from aegis_replication._client.transactions.enlistment import Enlistment
 from aegis_replication._client.transactions.ranges import Keyspace, Ranges
-from aegis_replication._client.transactions.read_ahead import ReadAhead
 from aegis_replication._client.transactions.resources import Resource
-from aegis_replication._client.transactions.tickets import Ticket
+from aegis_replication._client.transactions.tickets import ReadAhead, Ticket
 from aegis_replication._core.transactions.atomic_commit import TransactionState
 from aegis_replication.errors import (
     AegisError,

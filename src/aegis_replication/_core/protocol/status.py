@@ -11,7 +11,8 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP, GroupId, LogIndex, NodeId, Term
-from aegis_replication.errors import UNDECODABLE, ProtocolError
+from aegis_replication._base.typed_decoders import Decoder, decoder_of
+from aegis_replication.errors import ProtocolError
 
 
 class StorageStats(msgspec.Struct, frozen=True):
@@ -162,12 +163,8 @@ class StatusReport(msgspec.Struct, frozen=True):
         return self.groups.get(str(group))
 
 
-def decode_status(body: bytes) -> StatusReport:
-    """Return the status in the body of a reply. Raises ProtocolError."""
-    try:
-        return parse_status(msgspec.msgpack.decode(body))
-    except UNDECODABLE as error:
-        raise ProtocolError(f"malformed status: {error}") from None
+decode_status: Decoder[StatusReport] = decoder_of(StatusReport, "malformed status")
+"""Decodes the reply to a STATUS request."""
 
 
 def parse_status(values: object) -> StatusReport:

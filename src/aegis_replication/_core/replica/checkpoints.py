@@ -11,8 +11,7 @@ from aegis_replication._base.ids import GroupId, LogIndex
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.replica.effects import Effects, SaveSnapshot
 from aegis_replication._core.replica.events import SnapshotSaved
-from aegis_replication._core.replica.snapshot_policy import first_to_keep
-from aegis_replication._core.replica.snapshots import Snapshots
+from aegis_replication._core.replica.snapshots import Snapshots, first_to_keep
 from aegis_replication.errors import CorruptRecord
 from aegis_replication.log import RecoveredGroup, SnapshotMeta
 from aegis_replication.state_machine._persistent import PersistentStore

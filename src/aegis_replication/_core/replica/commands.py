@@ -6,6 +6,7 @@ from typing import Any, Final
 
 import msgspec
 
+from aegis_replication._base.histogram import Histogram
 from aegis_replication._base.ids import LogIndex, Term
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.protocol import wire
@@ -13,7 +14,6 @@ from aegis_replication._core.protocol.replies import Caller, Reply, reply_result
 from aegis_replication._core.replica.comparison import StateComparison
 from aegis_replication._core.replica.effects import Effects
 from aegis_replication._core.replica.intake import Intake
-from aegis_replication._core.replica.proposal_counts import ProposalCounts
 from aegis_replication._core.replica.snapshots import Snapshots
 from aegis_replication._core.replica.spec import ReplicaLimits
 from aegis_replication._core.replica.stamps import StampClock
@@ -29,6 +29,21 @@ _ENTRIES_IN_FLIGHT_MAX: Final = 2
 
 _SMOOTHING: Final = 0.1
 """Weight of the newest commit in the running mean of how long commits take."""
+
+
+class ProposalCounts:
+    """The outcomes of a replica's commands since its start, counted per batch or entry rather than per command."""
+
+    def __init__(self) -> None:
+        # Commands that this replica put into entries as leader.
+        self.proposed = 0
+        # Commands among `proposed` that were lost, or whose outcome this replica could not tell.
+        self.failed = 0
+        # Commands rejected before being proposed, because of a full disk or lost leadership. `Intake.refused` counts
+        # those rejected by backpressure.
+        self.refused = 0
+        # Seconds from proposing an entry to applying it, one observation an entry.
+        self.durations = Histogram()
 
 
 class _ProposedEntry(msgspec.Struct, frozen=True):

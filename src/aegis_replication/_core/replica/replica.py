@@ -160,7 +160,8 @@ class Replica:
     @property
     def loading(self) -> str:
         """How much of a snapshot's state is loaded, such as "loading, 43 %"; "" while none is being loaded."""
-        return self.snapshot_flow.loading
+        restoring = self.snapshot_flow.restoring
+        return "" if restoring is None else f"loading, {restoring.percent} %"
 
     @property
     def size_bytes(self) -> int:

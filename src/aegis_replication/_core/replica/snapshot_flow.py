@@ -49,11 +49,6 @@ class SnapshotFlow:
         # Until then, a follower's need causes no new snapshot.
         self._patient_until_ms = 0.0
 
-    @property
-    def loading(self) -> str:
-        """How much of a snapshot's state is loaded, such as "loading, 43 %"; "" while none is being loaded."""
-        return f"loading, {self.restoring.percent} %" if self.restoring is not None else ""
-
     # --- taking snapshots ---
 
     def save(self, effects: Effects) -> None:

@@ -1,16 +1,19 @@
-"""Bookkeeping of a replica's local snapshots and of the entries applied since the last one."""
+"""A replica's local snapshots: when one is due, and how much of the log is kept after it (Raft §7)."""
 
 from collections.abc import Iterator
-from typing import ClassVar
+from typing import ClassVar, Final
 
 from aegis_replication._base.ids import GroupId, LogIndex
+from aegis_replication._core.consensus.leader import Leader
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.replica.effects import Effects, SaveSnapshot
 from aegis_replication._core.replica.events import SnapshotSaved
-from aegis_replication._core.replica.snapshot_policy import first_to_keep, is_due
 from aegis_replication.errors import CorruptRecord
 from aegis_replication.log import Entry, RecoveredGroup, SnapshotMeta
 from aegis_replication.state_machine.base import DurableMachine, Machine
+
+HELD_LOG_FACTOR: Final = 8
+"""The log that is kept for followers that are catching up is at most this many times snapshot_log_bytes."""
 
 
 class Snapshots:
@@ -86,16 +89,19 @@ class Snapshots:
         self.applied_commands += entry.count
 
     def is_due(self, *, is_sending: bool) -> bool:
-        """Whether the next snapshot should be taken. `is_sending`: the last one is on its way to a follower."""
-        if self.needs_checkpoint:
+        """Whether the next snapshot should be taken. `is_sending`: the last one is on its way to a follower.
+
+        To keep snapshots cheaper than the log, none is taken until the log is twice the size of the last one, or four
+        times snapshot_log_bytes. A new snapshot would restart a transfer, so during one the log may grow further.
+        """
+        if self.needs_checkpoint or self.saving is not None:
             return self.saving is None
-        return self.saving is None and is_due(
-            self._raft.config,
-            commands=self.applied_commands,
-            size_bytes=self.applied_bytes,
-            snapshot_bytes=self.size_bytes,
-            is_sending=is_sending,
-        )
+        config, applied_bytes = self._raft.config, self.applied_bytes
+        if self.applied_commands < config.snapshot_threshold and applied_bytes < config.snapshot_log_bytes:
+            return False
+        if is_sending and applied_bytes < HELD_LOG_FACTOR * config.snapshot_log_bytes:
+            return False
+        return applied_bytes >= min(2 * self.size_bytes, 4 * config.snapshot_log_bytes)
 
     def is_planned_at(self, index: LogIndex) -> bool:
         """Whether a snapshot is to be taken right after entry `index`."""
@@ -165,3 +171,23 @@ class Snapshots:
     def _first_to_keep(self, index: LogIndex) -> LogIndex:
         """Return the first entry to keep after a snapshot at `index`."""
         return first_to_keep(self._raft, index)
+
+
+def first_to_keep(raft: Raft, index: LogIndex, exported: LogIndex = 0) -> LogIndex:
+    """Return the first entry to keep in the log after a snapshot at `index`.
+
+    A bounded number of earlier entries is kept for slightly lagging followers. A leader also keeps the entries that a
+    responsive follower needs. Otherwise that follower would need a new snapshot each time it had loaded the previous
+    one. A follower that needs compacted entries continues after the snapshot at `exported`, if there is one.
+    """
+    log, config, role = raft.log, raft.config, raft.current_role
+    first, size = index + 1, 0
+    while first > log.first and index + 1 - first < config.trailing_entries:
+        size += len(log.get(first - 1).frame)
+        if size > config.trailing_bytes:
+            break
+        first -= 1
+    if isinstance(role, Leader) and log.held_bytes <= HELD_LOG_FACTOR * config.snapshot_log_bytes:
+        matches = [match if match + 1 >= log.first else exported for match in role.replication.responsive_matches()]
+        first = min([first, *(match + 1 for match in matches if match + 1 >= log.first)])
+    return first

@@ -1,42 +1,15 @@
 """A node's pages for probes and people. Programs decide by the status code, and the body says why."""
 
 from collections.abc import Mapping
-from typing import Protocol
 
 from aegis_replication._base.ids import NodeId
-from aegis_replication._core.protocol.management import ShardOverview
-from aegis_replication._core.protocol.status import StatusReport
 from aegis_replication._server.http.answer import TEXT_CONTENT_TYPE, HttpResponse, Page, Request, error, json_response
+from aegis_replication._server.node.node import Node
 from aegis_replication._server.observability.rows import single_node_summary
 from aegis_replication._server.observability.versions import versions
 
 
-class ObservedNode(Protocol):
-    """The node interface that pages and the monitor of the status page use. No call blocks."""
-
-    id: NodeId
-
-    @property
-    def has_started(self) -> bool:
-        """Whether the node was ever started."""
-
-    def liveness(self) -> Mapping[str, str]:
-        """Return the failure of each liveness check, or "" if it passes. A failure calls for a restart."""
-
-    def readiness(self) -> Mapping[str, str]:
-        """Return the failure of each readiness check, or "" if it passes."""
-
-    def status_report(self, *, with_activity: bool = False) -> StatusReport:
-        """Return the status of a started node, and optionally its samples."""
-
-    def sample_activity(self) -> None:
-        """Record the throughput and latency since the last call."""
-
-    def shard_overview(self) -> ShardOverview | None:
-        """Return the cluster's shards and moves; None unless the node leads a catalog."""
-
-
-def pages(node: ObservedNode, metrics: Page) -> dict[str, Page]:
+def pages(node: Node, metrics: Page) -> dict[str, Page]:
     """Return the node's pages by path."""
     return {
         "/metrics": metrics,
@@ -58,7 +31,7 @@ def startup_pages(node: NodeId, why: str, metrics: Page) -> dict[str, Page]:
     }
 
 
-def _status(node: ObservedNode) -> HttpResponse:
+def _status(node: Node) -> HttpResponse:
     """Return the node's status, or 503 before the node has started."""
     if not node.has_started:
         return error(503, f"{node.id} has not started yet: try again shortly")

@@ -7,7 +7,7 @@ Reading order:
 
 1. `startup`, `node`: the construction of the engine from the recovered data, and the node's life cycle.
 2. `turn_host`: the I/O of a turn. `_server.runtime` decides when turns run, and does the disk work between them.
-3. `client_ports`, `guard`, `failures`, `audit`: client connections and access control.
+3. `client_ports`, `guard`, `audit`: client connections and access control.
 4. `notifications`, `event_streams`, `probes`, `metrics`: what operators and programs can observe.
 
 Invariants:

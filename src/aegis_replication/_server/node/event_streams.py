@@ -11,6 +11,7 @@ from typing import Final, Self
 from weakref import WeakSet
 
 from aegis_replication._base.ids import DATA_GROUP, FIRST_SHARD, GroupId, NodeId, Term
+from aegis_replication._base.short_paths import running_loop
 from aegis_replication._core.replica.effects import RoleChanged
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.events import (
@@ -111,7 +112,7 @@ class EventStream:
 
     def __next__(self) -> NodeEvent:
         """Wait for the next event, and block the thread meanwhile."""
-        if _is_in_event_loop():
+        if running_loop() is not None:
             raise InvalidArgument("this would block the event loop: use `async for`")
         with self._condition:
             while (event := self._next_event()) is None:
@@ -129,15 +130,6 @@ def _is_routine_shard_event(event: NodeEvent) -> bool:
         isinstance(event, LeadershipGained | LeadershipLost | LeaderChanged | MembersChanged)
         and event.group >= FIRST_SHARD
     )
-
-
-def _is_in_event_loop() -> bool:
-    """Return whether the caller runs in an event loop."""
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return False
-    return True
 
 
 def _wake_waiter(waiter: "asyncio.Future[None]") -> None:

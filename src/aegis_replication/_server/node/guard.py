@@ -1,11 +1,13 @@
 """Access control on a node: authentication of connections and authorisation of requests."""
 
 import asyncio
-from collections.abc import Sequence
+import logging
+from collections import Counter
+from collections.abc import Callable, Sequence
 from math import inf
-from typing import Final
+from typing import Final, Literal
 
-from aegis_replication._base.ids import CATALOG_GROUP, ConnectionNumber, GroupId
+from aegis_replication._base.ids import CATALOG_GROUP, ConnectionNumber, GroupId, NodeId
 from aegis_replication._core.auth.permissions import Permissions
 from aegis_replication._core.auth.rights import NodeRights, Rights
 from aegis_replication._core.auth.rules import CLUSTER_ADMIN, decode_rules, digest_of
@@ -15,10 +17,9 @@ from aegis_replication._core.protocol.replies import Reply, reply_with
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._server.node.audit import AUDITED_KINDS, Audit
 from aegis_replication._server.node.client_ports import origin_of, reply_all
-from aegis_replication._server.node.failures import AuthFailures
 from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES
 from aegis_replication.transport.base import IN_PROGRAM, ClientPort, Origin
-from aegis_replication.transport.reporting import quoted
+from aegis_replication.transport.reporting import Reporter, quoted
 
 WRONG_TOKENS_MAX: Final = 3
 """How many unknown tokens one connection may show. Further ones aren't looked at."""
@@ -33,6 +34,13 @@ NOT_ADMITTED_TEXT: Final = (
 _ANONYMOUS_RIGHTS: Final = Rights("(anybody)", [CLUSTER_ADMIN])
 _IN_PROCESS_RIGHTS: Final = Rights("(program)", [CLUSTER_ADMIN])
 _RESCUE_TOKEN_RIGHTS: Final = Rights("(rescue)", [CLUSTER_ADMIN])
+
+DELAY_FIRST_SECONDS: Final = 0.025
+DELAY_MAX_SECONDS: Final = 0.4  # after half a second, clients consider a node unresponsive and would miss the reason
+DELAY_RESET_SECONDS: Final = 60.0  # without a failure, after which an address begins with the first delay again
+ADDRESSES_MAX: Final = 4096
+
+Reason = Literal["unauthenticated", "denied"]
 
 
 class _ClientState:
@@ -175,3 +183,27 @@ class Guard:
         """Send the refusals that have waited."""
         refusals, client.delayed = client.delayed, []
         reply_all(self._client_ports, refusals)
+
+
+class AuthFailures:
+    """Counts, logs and delays the failed authentications and denied requests of a node. `clock` returns seconds."""
+
+    def __init__(self, node: NodeId, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._report = Reporter(f"node={node}", clock, logging.getLogger("aegis.audit"))
+        self.counts: Counter[Reason] = Counter({"unauthenticated": 0, "denied": 0})
+        # By address, the least recent first: its last delay, and when it failed.
+        self._delays: dict[str, tuple[float, float]] = {}
+
+    def note(self, reason: Reason, address: str, why: str) -> float:
+        """Count and log a failure of the caller at `address`, and return for how many seconds its answer must wait."""
+        self.counts[reason] += 1
+        self._report.log_rate_limited(reason, f"{reason} request from {address}: {why}")
+        now = self._clock()
+        last, failed_at = self._delays.pop(address, (0.0, now))
+        is_repeated = last and now - failed_at < DELAY_RESET_SECONDS
+        delay = min(2 * last, DELAY_MAX_SECONDS) if is_repeated else DELAY_FIRST_SECONDS
+        self._delays[address] = delay, now
+        if len(self._delays) > ADDRESSES_MAX:
+            del self._delays[next(iter(self._delays))]
+        return delay

@@ -36,12 +36,11 @@ from aegis_replication._core.replica.events import (
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding.engine import ShardedEngine
 from aegis_replication._server.conversion import Conversion, Groups
-from aegis_replication._server.node.catalog_notifications import STAYS_UNSHARDED_TEXT, CatalogNotifications
-from aegis_replication._server.node.client_ports import PortHandler, reply_all
+from aegis_replication._server.node.client_ports import reply_all
 from aegis_replication._server.node.drain import Drain
 from aegis_replication._server.node.event_streams import BUFFERED_EVENTS_DEFAULT, EventStream
 from aegis_replication._server.node.guard import Guard
-from aegis_replication._server.node.notifications import Notifications
+from aegis_replication._server.node.notifications import STAYS_UNSHARDED_TEXT, CatalogNotifications, Notifications
 from aegis_replication._server.node.probes import NOT_RUNNING, Checks, Phase, Readiness, liveness_checks, replica_status
 from aegis_replication._server.node.settings import NodeSettings
 from aegis_replication._server.node.startup import (
@@ -613,3 +612,22 @@ class Node:
     doors = Renamed("client_ports")
     peers = Renamed("peer_transport")
     news = Renamed("notifications")
+
+
+class PortHandler:
+    """Forwards one port's events to the node, with node-wide connection ids."""
+
+    def __init__(self, node: Node, position: int, count: int) -> None:
+        self._node, self._port_index, self._port_count = node, position, count
+
+    def on_requests(self, connection: int, requests: Sequence[wire.Request]) -> None:
+        """Hand the requests of one read to the node."""
+        self._node.on_requests(connection * self._port_count + self._port_index, requests)
+
+    def on_client_read(self, connection: int, requests: Sequence[wire.Request]) -> None:
+        """Hand the requests of one read to the node, which may reply within this call."""
+        self._node.on_requests(connection * self._port_count + self._port_index, requests, may_run_turn=True)
+
+    def on_client_gone(self, connection: int) -> None:
+        """Tell the node that a client has gone."""
+        self._node.on_client_gone(connection * self._port_count + self._port_index)

@@ -8,7 +8,7 @@ import msgspec
 
 from aegis_replication._base.histogram import SHORT_BUCKETS_SECONDS
 from aegis_replication._base.ids import NodeId
-from aegis_replication._core.replica.proposal_counts import ProposalCounts
+from aegis_replication._core.replica.commands import ProposalCounts
 
 SLOT_SECONDS: Final = 2
 """The sampling interval. Slots are numbered by the wall clock, so that the samples of all nodes line up."""

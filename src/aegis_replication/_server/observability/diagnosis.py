@@ -1,16 +1,19 @@
 """The diagnosis of a cluster from the statuses of its nodes, for `aegis status` and the status page."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
 
+from aegis_replication._base.ids import FIRST_SHARD, GroupId
+from aegis_replication._core.consensus.cluster_settings import SETTING_NAMES
 from aegis_replication._core.protocol.management import ShardOverview
 from aegis_replication._core.protocol.status import GroupStatus, StatusReport
 from aegis_replication._server.observability.problems import (
     FREE_SPACE,
     LIST_MEMBERS,
     RECOVER,
+    SHOW_SHARDS,
     START_NODES,
     Problem,
     rejoin_remedies,
@@ -23,15 +26,18 @@ from aegis_replication._server.observability.rows import (
     node_row,
     own_problems,
 )
-from aegis_replication._server.observability.setting_differences import setting_differences
-from aegis_replication._server.observability.shard_status import shard_metrics, shard_problems
+from aegis_replication._server.observability.shard_map import named_shards
 from aegis_replication._server.observability.survey import SurveyedNode
+from aegis_replication.log import FORMAT_COORDINATION
 from aegis_replication.state_machine._user.member_programs import MIXED_PYTHON_WARNING, minor_version
 from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES
 
 _NO_CATALOG_LEADER: Final = (
     "the catalog has no leader: shards that have a leader still serve requests, but no replicas move"
 )
+
+_TIMEOUT_SETTINGS = ("election_timeout_min", "election_timeout_max", "heartbeat_interval")
+_HEARTBEATS_PER_TIMEOUT = 3
 
 
 class Diagnosis(msgspec.Struct, frozen=True):
@@ -220,3 +226,108 @@ def _unreachable_message(node: SurveyedNode) -> str:
 
 def _display_name(node: SurveyedNode) -> str:
     return "a node with an unknown name" if node.name == "?" else node.name
+
+
+def shard_metrics(nodes: Sequence[SurveyedNode], overview: ShardOverview | None) -> Iterator[dict[str, Any]]:
+    """Yield for each node its state, how many shards it holds and leads, and how many entries they lag in all."""
+    leaders = _leader_statuses(nodes)
+    rows = overview.nodes if overview else ()
+    states = {row.node: "silent" if row.state == "up" and not row.is_answering else row.state for row in rows}
+    for node in nodes:
+        replicas = _replica_statuses(node)
+        lags = (leaders.get(shard, each).last_index - each.applied_index for shard, each in replicas.items())
+        metrics = {
+            "replicas": len(replicas),
+            "leads": sum(each.is_leader for each in replicas.values()),
+            "shard_lag_entries": sum(max(lag, 0) for lag in lags),
+        }
+        yield {"state": states.get(node.name), **(dict.fromkeys(metrics) if node.error else metrics)}
+
+
+def shard_problems(nodes: Sequence[SurveyedNode], overview: ShardOverview | None) -> Iterator[Problem]:
+    """Yield each kind of shard problem. Without `overview`, only the nodes' reports are used."""
+    leaders, rows = _leader_statuses(nodes), overview.shards if overview else ()
+    known = {row.id for row in rows}.union(*map(_replica_statuses, nodes))
+    # Leadership may be transferred between two requests, so a shard is leaderless only if both sources agree.
+    if leaderless := known - leaders.keys() - {row.id for row in rows if row.leader}:
+        text = f"no leader for {named_shards(leaderless)}: requests for their keys are blocked"
+        yield Problem(f"{text}; start the nodes that are down", (START_NODES,))
+    if overview is None:
+        return
+    short = {row.id: len(row.copies) for row in rows if row.id in overview.under_replicated}
+    for count in sorted(set(short.values())):
+        named = named_shards(shard for shard in short if short[shard] == count)
+        text = f"under-replicated, {count} of {overview.sharding.replication_factor} replicas: {named}"
+        yield Problem(f"{text}; see aegis shard map", (SHOW_SHARDS,))
+    for row in overview.nodes:
+        if row.state == "lost" and not row.replicas:
+            yield Problem(
+                f"{row.node} is lost, and its replicas were rebuilt on other nodes: start it, or run  aegis node "
+                f"decommission {row.node}",
+                silent_member_remedies(row.node, is_sharded=True),
+            )
+    for node in nodes if overview.is_at_rest else ():
+        apart = [
+            shard
+            for shard, replica in _replica_statuses(node).items()
+            if replica.leader is None and shard in leaders and node.name in leaders[shard].voters
+        ]
+        if apart:
+            text = f"{node.name} follows no leader in {named_shards(apart)}: check its log for unreachable peers"
+            yield Problem(text)
+
+
+def _replica_statuses(node: SurveyedNode) -> dict[GroupId, GroupStatus]:
+    """Return a node's status for each of its shards."""
+    return {group: replica for group, replica in node.report.replicas.items() if group >= FIRST_SHARD}
+
+
+def _leader_statuses(nodes: Sequence[SurveyedNode]) -> dict[GroupId, GroupStatus]:
+    """Return each shard's status as reported by its leader with the highest term."""
+    claims = [(shard, each) for node in nodes for shard, each in _replica_statuses(node).items() if each.is_leader]
+    return dict(sorted(claims, key=lambda claim: claim[1].term))
+
+
+def setting_differences(reports: Sequence[StatusReport], leader: str | None) -> Iterator[str]:
+    """Yield a message for each node setting that differs from the cluster's, and for unequal timeouts or stores."""
+    reporting = {report.node: report for report in reports if report.settings}
+    settings = {name: report.settings for name, report in reporting.items()}
+    if any(report.home.format >= FORMAT_COORDINATION for report in reporting.values()):
+        yield from _cluster_differences(reporting, leader)
+    else:  # the cluster has no settings yet, and the nodes must keep theirs
+        yield from _mutual_differences(settings, SETTING_NAMES, "{}")
+    yield from _mutual_differences(settings, _TIMEOUT_SETTINGS, "{:g} ms")
+    yield from _heartbeat_warnings(settings)
+    stores = {report.node: {"store": report.disk.store} for report in reports if report.groups}
+    for text in _mutual_differences(stores, ["store"], "{}"):
+        yield f"{text}. The memory store must fit its data in memory: restart those nodes with --store disk"
+
+
+def _cluster_differences(reporting: Mapping[str, StatusReport], leader: str | None) -> Iterator[str]:
+    """Yield a message for each node setting that differs from the leader's copy of the cluster settings."""
+    for name, report in reporting.items():
+        for key, value in reporting.get(leader or name, report).cluster_settings.items():
+            if (own := report.settings.get(key, value)) != value:
+                advice = "remove the setting from the node, or see aegis cluster settings"
+                if own == report.cluster_settings[key]:
+                    advice = "the node has not received the change yet"
+                yield f"{name} uses {key} = {own}, but the cluster uses {value}: {advice}"
+
+
+def _mutual_differences(settings: Mapping[str, Mapping[str, Any]], keys: Sequence[str], template: str) -> Iterator[str]:
+    """Yield a message for each of `keys` on which the nodes disagree. `template` formats a value."""
+    for key in keys:
+        by_value: dict[str, list[str]] = {}
+        for name, own in settings.items():
+            by_value.setdefault(template.format(own[key]), []).append(name)
+        if len(by_value) > 1:
+            yield f"{key} differs: " + "; ".join(f"{value} on {', '.join(names)}" for value, names in by_value.items())
+
+
+def _heartbeat_warnings(settings: Mapping[str, Mapping[str, float]]) -> Iterator[str]:
+    """Yield a warning for each node whose election timeout is too short for another node's heartbeats."""
+    longest_ms = max((own["heartbeat_interval"] for own in settings.values()), default=0.0)
+    needed_ms = _HEARTBEATS_PER_TIMEOUT * longest_ms
+    for name, own in settings.items():
+        if own["heartbeat_interval"] < longest_ms and own["election_timeout_min"] < needed_ms:
+            yield f"{name} may start needless elections: raise its election_timeout_min to {needed_ms:g} ms or more"

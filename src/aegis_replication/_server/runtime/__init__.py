@@ -1,6 +1,6 @@
 """The work that a node does on its event loop. Real and simulated nodes both run this code.
 
-* `turn_driver` decides when turns run, with `turn_scheduler` and `turn_timer`. Read it first.
+* `turn_driver` decides when turns run, with `turn_scheduler`. Read it first.
 * `log_work` writes, flushes, marks and maintains the log.
 * `snapshot_work` saves, sends and receives snapshots, and runs `store_work` for a disk store.
 * `backup_work` serves snapshots to backup clients.

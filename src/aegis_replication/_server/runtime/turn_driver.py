@@ -9,8 +9,7 @@ from aegis_replication._core.consensus.messages import AppendReply
 from aegis_replication._core.engine.turn import Turn
 from aegis_replication._core.replica.events import Event, Persisted, Received, StoreChanged
 from aegis_replication._server.runtime.log_work import LogWork
-from aegis_replication._server.runtime.turn_scheduler import TurnScheduler
-from aegis_replication._server.runtime.turn_timer import TOLERANCE_SECONDS, TurnTimer
+from aegis_replication._server.runtime.turn_scheduler import TOLERANCE_SECONDS, TurnScheduler, TurnTimer
 from aegis_replication.log import LogWrite
 from aegis_replication.storage.base import Storage
 from aegis_replication.storage.flush import Flusher

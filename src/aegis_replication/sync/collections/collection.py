@@ -24,7 +24,7 @@ from aegis_replication._client.guards import LeaseLike, Ttl
 from aegis_replication._client.outcomes import settled_as
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.state_machine.commands import KeyValue, Page, Swap
-from aegis_replication.sync._on_loop import on_loop
+from aegis_replication.sync._twin import on_loop
 from aegis_replication.sync.collections.streams import CollectionMirror, CollectionWatch
 from aegis_replication.sync.collections.views import CollectionBatch, CollectionReader, CollectionTransaction
 from aegis_replication.sync.transactions import Snapshot, Transaction, WriteBatch

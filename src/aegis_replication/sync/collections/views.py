@@ -17,7 +17,7 @@ from aegis_replication._client.collections.keys import Bound
 from aegis_replication._client.collections.pages import Entry, EntryPage, PageQuery
 from aegis_replication._client.collections.schema import Schema
 from aegis_replication._client.guards import LeaseLike, Ttl
-from aegis_replication.sync._on_loop import on_loop
+from aegis_replication.sync._twin import on_loop
 from aegis_replication.sync.transactions import Snapshot, Transaction, WriteBatch
 
 

@@ -23,7 +23,7 @@ from aegis_replication._core.consensus.changes import (
 from aegis_replication._core.consensus.configuration import Configuration, ConfigurationStack, decode_configuration
 from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.protocol import wire
-from aegis_replication._server.node.failures import ADDRESSES_MAX, AuthFailures
+from aegis_replication._server.node.guard import ADDRESSES_MAX, AuthFailures
 from aegis_replication.errors import AegisError, ChangeRefused, InvalidArgument, Refused
 from aegis_replication.transport.tls import Tls
 

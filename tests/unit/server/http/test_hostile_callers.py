@@ -9,8 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from aegis_replication._server.http.answer import HttpResponse, json_response
-from aegis_replication._server.http.connection import HttpLimits
-from aegis_replication._server.http.port import HttpPort
+from aegis_replication._server.http.port import HttpLimits, HttpPort
 from tests.support import virtual_time
 from tests.support.callers import Caller, get
 

@@ -15,8 +15,13 @@ from aegis_replication._core.protocol.status import parse_status
 from aegis_replication._server.http.answer import Request, json_response
 from aegis_replication._server.http.port import HttpPort
 from aegis_replication._server.http.status_page.document import document
-from aegis_replication._server.http.status_page.monitor import IDLE_TIMEOUT_SECONDS, STATE_CACHE_SECONDS, ClusterMonitor
-from aegis_replication._server.http.status_page.state import SHARDS_MAX, page_state
+from aegis_replication._server.http.status_page.monitor import (
+    IDLE_TIMEOUT_SECONDS,
+    SHARDS_MAX,
+    STATE_CACHE_SECONDS,
+    ClusterMonitor,
+    page_state,
+)
 from aegis_replication._server.observability.diagnosis import Diagnosis
 from aegis_replication.errors import Unavailable
 from aegis_replication.shard.catalog import Sharding

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from aegis_replication._server.runtime.turn_timer import TurnTimer
+from aegis_replication._server.runtime.turn_scheduler import TurnTimer
 
 
 class Loop:

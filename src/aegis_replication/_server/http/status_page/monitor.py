@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from math import inf
 from typing import Any, Final
 
@@ -13,11 +13,11 @@ from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.management import Describe, ShardOverview, encode_management
 from aegis_replication._core.protocol.status import StatusReport, parse_status
 from aegis_replication._server.http.answer import HttpResponse, Request, error
-from aegis_replication._server.http.pages import ObservedNode
 from aegis_replication._server.http.status_page.links import NodeLinks
-from aegis_replication._server.http.status_page.state import page_state
-from aegis_replication._server.observability.activity import SLOT_SECONDS, ClusterActivity
+from aegis_replication._server.node.node import Node
+from aegis_replication._server.observability.activity import SLOT_SECONDS, ActivityPoint, ClusterActivity
 from aegis_replication._server.observability.diagnosis import Diagnosis, catalog_address, diagnose, diagnose_alone
+from aegis_replication._server.observability.shard_map import move_steps, replica_state
 from aegis_replication._server.observability.survey import StatusSurvey
 from aegis_replication.errors import AegisError, Unavailable
 
@@ -27,6 +27,10 @@ STATE_CACHE_SECONDS: Final = 1.0
 IDLE_TIMEOUT_SECONDS: Final = 10.0
 """The connections to other nodes are closed when nobody has asked for this long."""
 
+SHARDS_MAX: Final = 256
+STEPS_MAX: Final = 12
+_KEY_BYTES_MAX: Final = 80
+
 
 class ClusterMonitor:
     """Asks all nodes for their status as `aegis status` does, but only while somebody views the page.
@@ -34,7 +38,7 @@ class ClusterMonitor:
     `needs_token` says whether the other nodes require the viewer's token, because this node has no certificate to show.
     """
 
-    def __init__(self, node: ObservedNode, dialer: Dialer, needs_token: Callable[[], bool]) -> None:
+    def __init__(self, node: Node, dialer: Dialer, needs_token: Callable[[], bool]) -> None:
         self._node, self._needs_token = node, needs_token
         self._links = NodeLinks(dialer)
         self._activity = ClusterActivity()
@@ -114,3 +118,56 @@ class ClusterMonitor:
         if report.activity is not msgspec.UNSET:
             self._activity.add(report.node, report.activity, time.time())
         return report
+
+
+def page_state(own: StatusReport, diagnosis: Diagnosis, points: Sequence[ActivityPoint | None]) -> dict[str, Any]:
+    """Return the JSON for the page of the node whose status is `own`. Its layout may change in any release."""
+    return {
+        "cluster": own.cluster,
+        "node": own.node,
+        "leader": diagnosis.leader,
+        "problems": diagnosis.problems,
+        "notes": diagnosis.notes,
+        "nodes": diagnosis.rows,
+        "is_sharded": diagnosis.is_sharded,
+        "shards": diagnosis.overview and _shard_map(diagnosis.overview),
+        "slot_seconds": SLOT_SECONDS,
+        "activity": points,
+    }
+
+
+def _shard_map(overview: ShardOverview) -> dict[str, Any]:
+    """Return the shard map. Of more than SHARDS_MAX shards, those that are unhealthy or changing are listed first."""
+    moving = {row.shard: row for row in overview.moving}
+    notable = {*moving, *overview.splitting, *overview.merging, *overview.under_replicated}
+    shown = sorted(overview.shards, key=lambda row: row.leader is not None and row.id not in notable)[:SHARDS_MAX]
+    is_range = overview.sharding.strategy == "range"
+    steps = move_steps(overview)
+    return {
+        "strategy": overview.sharding.strategy,
+        "replication_factor": overview.sharding.replication_factor,
+        "count": len(overview.shards),
+        "keys": sum(row.keys for row in overview.shards),
+        "size_bytes": sum(row.size_bytes for row in overview.shards),
+        "nodes": [row.node for row in overview.nodes],
+        "rows": [
+            {
+                "id": row.id,
+                "keys": row.keys,
+                "size_bytes": row.size_bytes,
+                "load": row.load,
+                "why": row.why,
+                "start": row.start[:_KEY_BYTES_MAX].decode(errors="backslashreplace") if is_range else None,
+                "marks": [replica_state(node.node, row, moving.get(row.id)) for node in overview.nodes],
+            }
+            for row in sorted(shown, key=lambda row: row.start if is_range else row.id)
+        ],
+        "steps": steps[:STEPS_MAX],
+        "step_count": len(steps),
+        "remaining_s": overview.remaining_s,
+        "splitting": overview.splitting,
+        "merging": [*overview.merging],
+        "moves": overview.moves,
+        "splits": overview.splits,
+        "merges": overview.merges,
+    }
