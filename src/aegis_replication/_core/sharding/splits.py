@@ -42,7 +42,7 @@ def record_splits(catalog: Catalog, node_reports: NodeReports) -> Catalog:
                         placements[donor] = replace(each, merge=replace(each.merge, into=new))
                 break
             if placement.split is not None and told.failed_order == placement.split.number:
-                placements[shard] = replace(placement, split=None)
+                placements[shard] = replace(placement, split=None, why="didn't split: no key divides it")
     splits = catalog.splits + len(placements) - len(catalog.placements)
     return replace(catalog, placements=placements, splits=splits, pinned=pinned)
 

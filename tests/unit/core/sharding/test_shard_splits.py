@@ -326,3 +326,13 @@ def test_invalid_or_repeated_split_request_changes_nothing(monkeypatch):
 
     assert cluster.manage(SplitShard(SHARD, 1))[0] == wire.OK
     assert cluster.catalog == before
+
+
+def test_last_change_says_that_a_shard_without_a_split_point_did_not_split():
+    cluster = ShardedEngines(3, strategy="range", auto_rebalance=False)
+    cluster.put(b"a", b"the only key")
+
+    assert cluster.manage(SplitShard(SHARD, 1))[0] == wire.OK
+    cluster.rest()
+
+    assert cluster.engines["n1"].catalog.placements[SHARD].why == "didn't split: no key divides it"
