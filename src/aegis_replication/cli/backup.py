@@ -1,5 +1,6 @@
 """The commands that write a backup of a cluster, and bootstrap a new cluster from it."""
 
+import os
 import sys
 import time
 from contextlib import ExitStack, redirect_stdout
@@ -87,9 +88,10 @@ def backup(
         return head, size_bytes, path
 
     with ExitStack() as stack:
-        draft = stack.enter_context(locked_draft(file)) if keep else file
+        draft = locked_draft(file, stack) if keep else file
         if is_piped:  # a backup isn't written in order, and may start over
-            draft = Path(stack.enter_context(TemporaryDirectory(prefix="aegis-backup-")), "backup")
+            private = TemporaryDirectory(prefix="aegis-backup-", dir=os.getenv("TMPDIR") or None)  # no fallback
+            draft = Path(stack.enter_context(private), "backup")
         shown = stack.enter_context(progress())
         head, size_bytes, file = options.call(back_up)
     warn_of_misleading_name(file, "aegis restore")

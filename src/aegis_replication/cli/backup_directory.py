@@ -2,8 +2,7 @@
 
 import re
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
@@ -18,18 +17,14 @@ from aegis_replication.storage.files import RealFiles
 _NAME: Final = re.compile(r".*-(?P<number>\d{6,})-\d{8}T\d{6}Z\.backup")
 
 
-@contextmanager
-def locked_draft(directory: Path) -> Iterator[Path]:
-    """Lock `directory`, and yield the path for a new backup, where a killed run may have left one. Raises Conflict."""
+def locked_draft(directory: Path, stack: ExitStack) -> Path:
+    """Lock `directory` until `stack` closes, and return the path for a new backup. Raises Conflict."""
     files = RealFiles()
     try:
-        lock = files.lock(str(directory / ".aegis-lock"), b"aegis backup")
+        stack.callback(files.close, files.lock(str(directory / ".aegis-lock"), b"aegis backup"))
     except BlockingIOError:
         raise Conflict(f"{directory}: another backup into this directory is running: try again later") from None
-    try:
-        yield directory / ".aegis-new"
-    finally:
-        files.close(lock)
+    return directory / ".aegis-new"  # a killed run may have left one
 
 
 def rotate(draft: Path, head: BackupHead, keep: int) -> Path:

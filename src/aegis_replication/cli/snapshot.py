@@ -1,5 +1,8 @@
 """The commands of `aegis snapshot`: take, list and print snapshots, and verify backups."""
 
+import asyncio
+import time
+from collections import deque
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from itertools import chain
@@ -9,15 +12,20 @@ from typing import Any
 import msgspec
 
 from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP
+from aegis_replication._client.client import Client
 from aegis_replication._core.consensus.configuration import decode_configuration
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.status import parse_status
 from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication._core.transactions.commands import IGNORING_LOCKS
 from aegis_replication._server.offline.backup_contents import CountingStore, count_backup_objects
 from aegis_replication.cli.options import FORMAT, Format, PathOrDash, StoppedDirectory, make_command, subcommand
 from aegis_replication.cli.output import Row, print_record, print_rows, say, shell_quote
+from aegis_replication.cli.progress import progress, progress_callback
 from aegis_replication.cli.streams import piped_backup
+from aegis_replication.cli.target import TARGET, Target
 from aegis_replication.cli.typed_keys import key_value_row
-from aegis_replication.errors import InvalidArgument
+from aegis_replication.errors import InvalidArgument, Unavailable
 from aegis_replication.log import SnapshotMeta
 from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX, Range, encode_query
 from aegis_replication.state_machine.key_value import KeyValueMachine
@@ -31,7 +39,46 @@ from aegis_replication.storage.snapshot_reader import SnapshotReader
 app = make_command("snapshot", "aegis snapshot inspect orders.backup", "aegis snapshot list ./n1")
 app.command("aegis_replication.cli.backup:save_app", name="save", help="An alias of `aegis backup`.")
 app.command("aegis_replication.cli.backup:restore_app", name="restore", help="An alias of `aegis restore`.")
-app.command("aegis_replication.cli.snapshot_all:app", name="take", help="Make every node save a snapshot.")
+
+
+@subcommand(app, "aegis snapshot take")
+def take(*, within: float = 600.0, target: Target = TARGET) -> None:
+    """Make every node save a snapshot of all writes so far, and discard its log up to there.
+
+    Parameters
+    ----------
+    within
+        The timeout for all snapshots, in seconds.
+    """
+
+    async def ask_all(db: Client) -> None:
+        members = {row.node for row in (await db.members()).members}
+        wanted, deadline = dict[int, int](), time.monotonic() + within
+        while True:
+            statuses = await db.status(timeout=target.timeout)
+            if absent := ", ".join(sorted(members - {each.node for each in statuses})):
+                raise Unavailable(f"{absent} didn't respond: start or remove such nodes, and repeat the command")
+            replicas = [(each, *pair) for each in statuses for pair in parse_status(each.report).replicas.items()]
+            # The first poll sets each group's goal: the highest commit index among its replicas.
+            wanted = dict(sorted((group, replica.committed_index) for _, group, replica in replicas)) | wanted
+            behind = [row for row in replicas if row[2].last_index - row[2].log_entries_in_memory < wanted[row[1]]]
+            told(len(replicas) - len(behind), len(replicas))
+            if not behind:
+                return
+            lagging = {group: each.node for each, group, replica in behind if replica.applied_index < wanted[group]}
+            if time.monotonic() >= deadline:
+                slowest = next(iter(lagging.values()), behind[0][0].node)
+                raise Unavailable(f"{slowest} isn't done after {within:g} s: see aegis status, and its log")
+            for status, group, _ in behind:
+                if group not in lagging:  # a lagging replica still needs the log
+                    index = wanted[group].to_bytes(8, "little")
+                    await db._exchange.ask_node(status.address, wire.SNAPSHOT, group, index, "snapshot", target.timeout)
+            await asyncio.sleep(0.2)
+
+    with progress() as shown:
+        told = progress_callback(shown, "saving snapshots")
+        target.call(ask_all)
+    say("aegis: every node has saved a snapshot")
 
 
 @subcommand(app, "aegis snapshot list ./n1", name="list")
@@ -112,11 +159,10 @@ def _open_snapshot(path: Path) -> Iterator[tuple[SnapshotView, Iterator[bytes], 
         return
     refuse_stream(path)
     with path.open("rb") as file:
-        if (first := file.read(len(MAGIC))) != MAGIC:
-            refuse_other_format(str(path), first)
-            raise InvalidArgument(
-                f"{path} is not a backup or snapshot, or its first bytes are damaged: give another file"
-            )
+        first = file.read(len(MAGIC))
+    if first != MAGIC:
+        refuse_other_format(str(path), first)
+        raise InvalidArgument(f"{path} is not a backup or snapshot, or its first bytes are damaged: give another file")
     with closing(SnapshotReader(RealFiles(), str(path.resolve() if path.is_symlink() else path))) as reader:
         found = SnapshotView(reader.group, str(path), reader.meta, reader.size, reader.piece_count)
         yield found, _read_pieces(reader), {}
@@ -160,9 +206,7 @@ def _summary_fields(
         store = CountingStore()
         shard_machine(store=store).restore(chain((first,), pieces))  # which reads unsharded snapshots, too
         keys = store.row_count
-    else:
-        for _ in pieces:
-            pass
+    deque(pieces, maxlen=0)  # verifies the pieces of any other machine
     return {
         "path": str(path),
         "group": group,

@@ -100,9 +100,7 @@ def import_file(
         raise InvalidArgument("--prefix is empty: give at least one character, or omit it to import all keys")
     start, notes = os.fsencode(prefix or ""), list[str]()
     endings = [each.removeprefix(".").lower() for each in reversed(file.suffixes)]  # of people.csv.gz, too
-    chosen: str | None = form or next(
-        (FORMAT_BY_EXTENSION[each] for each in endings if each in FORMAT_BY_EXTENSION), None
-    )
+    chosen: str | None = form or next(filter(None, map(FORMAT_BY_EXTENSION.get, endings)), None)
     if str(file) != "-" and file.is_file() and is_backup(file):
         chosen = None
     with ExitStack() as stack:
@@ -128,8 +126,8 @@ def import_file(
     fate = "kept" if only_missing else "to overwrite" if dry_run else "overwritten"
     detail = f": {found['missing']:,} missing, {found['differing']:,} differing ({fate}), {found['equal']:,} equal"
     say(done + detail * job.compares, *notes)
-    if prefix and not found:
-        raise NotFound(f"{file} has no key to import that begins with {prefix!r}")
+    if not found and (prefix or chosen is None):
+        raise NotFound(f"{file} has no key to import" + (f" that begins with {prefix!r}" if prefix else ""))
 
 
 def _open_backup(file: Path, source: BinaryIO) -> BackupReader:

@@ -288,7 +288,7 @@ class CorruptBackup(CorruptRecord):
 def _spool(name: str, stream: Iterable[bytes]) -> int:
     """Copy `stream` to a temporary file without a name, and return its descriptor. Stops early if it is no backup."""
     try:
-        with tempfile.TemporaryFile() as file:
+        with tempfile.TemporaryFile(dir=os.getenv("TMPDIR") or None) as file:
             for chunk in stream:
                 file.write(chunk)
                 file.flush()

@@ -8,6 +8,7 @@ import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -104,6 +105,16 @@ def test_expiry_is_kept_and_what_is_left_out_is_reported(aegis, served, tmp_path
     assert 0 < served.ttl("day") <= 86_400 - 7_000
 
 
+def test_backup_of_a_single_state_machine_is_refused(aegis, served, tmp_path):
+    with sync.open(state_machine=Account, timeout=60) as db:
+        db.backup(tmp_path / "b")
+
+    ran = aegis("import", str(tmp_path / "b"))
+
+    assert (ran.code, contents(served)) == (exit_codes.NOT_FOUND, {})
+    assert "left out 1 instance; `aegis restore`" in ran.err
+
+
 def test_reading_a_backup_holds_only_a_few_pieces_in_memory(served, tmp_path):
     for number in range(100):
         served.put(str(number), bytes(100_000))
@@ -195,3 +206,13 @@ def test_class_can_be_removed_after_every_node_has_taken_a_snapshot(aegis, tmp_p
             nodes[0].put("k", "v", consistency="all")
         assert {db.get("k", replica="any").value for db in nodes} == {b"v"}
         assert not any(group["repair"] for each in nodes[0].status() for group in each.report["groups"].values())
+
+
+def test_snapshot_that_times_out_names_the_lagging_node(aegis, served, monkeypatch):
+    served.put("k", "v")
+    (leader,) = served.status()
+    groups = {group: {**replica, "applied_index": 0} for group, replica in leader.report["groups"].items()}
+    lagging = SimpleNamespace(node="slow", address=leader.address, report={**leader.report, "groups": groups})
+    monkeypatch.setattr(Client, "status", lambda *_, **__: asyncio.sleep(0, [leader, lagging]))
+
+    assert "slow isn't done" in aegis("snapshot", "take", "--within", "0.001").err

@@ -10,6 +10,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from contextlib import ExitStack
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -22,9 +23,11 @@ from aegis_replication._core.protocol import wire
 from aegis_replication._server.local import LocalCluster
 from aegis_replication._server.node.metrics import node_metrics
 from aegis_replication._server.node.node import Node
+from aegis_replication._tools.harness.processes import free_ports
 from aegis_replication.cli import exit_codes
 from aegis_replication.cli.backup_directory import locked_draft
 from aegis_replication.cli.main import main
+from aegis_replication.cli.target import Target
 from aegis_replication.storage.backup_file import BackupReader
 from aegis_replication.storage.files import RealFiles
 from tests.support.free_ports import NOBODY
@@ -136,6 +139,17 @@ def test_terminal_is_refused(aegis, monkeypatch, words):
     assert "is a terminal" in ran.err
 
 
+@pytest.mark.parametrize("words", [("backup", "-"), RESTORE, INSPECT, ("import", "-")])
+def test_unusable_tmpdir_is_not_replaced_by_another_directory(served, piped, monkeypatch, words):
+    served.backup("b")
+    monkeypatch.setenv("TMPDIR", "unmounted")
+
+    ran = piped(Path("b").read_bytes(), *words)
+
+    assert (ran.code, ran.out, os.listdir()) == (exit_codes.ERROR, "", ["b"])
+    assert "TMPDIR" in ran.err or "unmounted" in ran.err
+
+
 def test_failure_midway_writes_nothing_and_is_not_reported(aegis, served, monkeypatch, reports):
     def fail(*_):
         raise OSError(errno.EIO, "Input/output error")
@@ -200,6 +214,17 @@ def test_rotation_deletes_only_complete_backups_of_its_cluster(aegis, served):
     assert "neither counted nor deleted" in ran.err
 
 
+@pytest.mark.parametrize("shards", [None, 2])
+def test_cluster_that_was_bootstrapped_again_keeps_the_backups_of_its_predecessor(aegis, shards):
+    for data, runs in (("lost", 1), ("empty", 2)):
+        address, peer = (f"127.0.0.1:{port}" for port in free_ports(2))
+        with sync.open(data, cluster="orders", listen=address, peers={"n1": peer}, shards=shards, timeout=60):
+            for _ in range(runs):
+                assert aegis(*ROTATE, "1", "--endpoints", address, "--timeout", "60").code == exit_codes.OK
+
+    assert numbers() == [1, 3]
+
+
 def test_nothing_is_deleted_until_the_new_name_is_durable(aegis, served, monkeypatch, reports):
     def fail_after_naming(_files, _path):
         if len(numbers()) == 2:
@@ -214,7 +239,8 @@ def test_nothing_is_deleted_until_the_new_name_is_durable(aegis, served, monkeyp
 
 
 def test_overlapping_run_is_refused_and_leftovers_of_a_killed_one_are_removed(aegis, served):
-    with locked_draft(Path()) as draft:
+    with ExitStack() as stack:
+        draft = locked_draft(Path(), stack)
         leftovers = [draft, Path(f"{draft}.part")]
         for path in leftovers:
             path.write_bytes(b"unfinished")
@@ -250,3 +276,26 @@ async def test_every_node_reports_the_time_of_a_backup(shards):
         await cluster.client().backup("b")
 
         assert [each >= began for each in times()] == [True] * 3
+
+
+@pytest.mark.parametrize("served", [None, 2], indirect=True)
+def test_only_an_admin_can_back_up_and_report_a_backup(aegis, served, monkeypatch):
+    def reported():
+        return next(each.value for each in node_metrics(nodes[0]) if each.name == "aegis_backup_timestamp_seconds")
+
+    nodes, on_requests = [], Node.on_requests
+    monkeypatch.setattr(
+        Node, "on_requests", lambda *given, **more: (nodes.append(given[0]), on_requests(*given, **more))
+    )
+    admin = aegis("auth", "user", "add", "backup", "--role", "admin").out.strip()
+    monkeypatch.setenv("AEGIS_TOKEN", admin)
+    writer = aegis("auth", "user", "add", "app", "--role", "write").out.strip()
+
+    monkeypatch.setenv("AEGIS_TOKEN", writer)
+    assert aegis(*ROTATE, "1").code == exit_codes.NOT_ALLOWED
+    Target(endpoints=os.environ["AEGIS_ENDPOINTS"]).call(lambda db: db._report_backup())
+    assert (numbers(), reported()) == ([], 0)
+
+    monkeypatch.setenv("AEGIS_TOKEN", admin)
+    assert aegis(*ROTATE, "1").code == exit_codes.OK
+    assert (numbers(), reported() > 0) == ([1], True)

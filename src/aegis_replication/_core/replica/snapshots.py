@@ -77,7 +77,7 @@ class Snapshots:
         """Discard the log up to `index` if the newest snapshot covers it. Otherwise make a snapshot due."""
         if self.newest is not None and self.newest.index >= index:
             self._raft.on_snapshot_saved(self.newest, index + 1)
-        elif index <= self._raft.log.committed and not (self.is_saving or self.request_checkpoint()):
+        elif 0 < index <= self._raft.log.committed and not (self.is_saving or self.request_checkpoint()):
             self.needs_checkpoint = True
 
     def discard_state(self) -> None:

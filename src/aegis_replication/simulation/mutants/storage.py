@@ -12,6 +12,7 @@ from aegis_replication._core.replica.events import ChunkStored
 from aegis_replication._core.replica.restoring import MachineStart
 from aegis_replication._core.replica.snapshot_flow import SnapshotFlow
 from aegis_replication._core.replica.snapshot_sending import SnapshotSending, _Transfer
+from aegis_replication._core.replica.snapshots import Snapshots
 from aegis_replication.errors import CorruptRecord, DiskFull
 from aegis_replication.log import NOTHING, Entry, EntryId, RecoveredGroup, ReplicatedLog, SnapshotMeta
 from aegis_replication.log.damage import Stage
@@ -177,6 +178,12 @@ def snapshot_name_not_flushed(publish: Any, snapshots: FileSnapshots, *arguments
     """The log is cut although the snapshot's name is not flushed."""
     with instead(type(snapshots._files), "sync_directory", lambda files, path: None).applied():
         publish(snapshots, *arguments)
+
+
+@bugs.instead(Snapshots, "discard_log")
+def log_discarded_without_snapshot(snapshots: Snapshots, index: LogIndex) -> None:
+    """A request for a snapshot discards the log before the snapshot is saved."""
+    snapshots._raft.on_snapshot_saved(snapshots._raft.snapshot_meta(), index + 1)
 
 
 @bugs.instead(ReplicatedLog, "_update_durable")
