@@ -309,12 +309,8 @@ class NotEnoughNodes(NotEverywhere):
     def __init__(self, what: str, level: str, missing: tuple[str, ...], why: str, *, is_read: bool) -> None:
         super().__init__(what, missing, why)
         remedy = "read with the level 'one' instead" if is_read else "the update was applied, and replication continues"
-        self.args = (
-            (
-                f"{what}: consistency level {level!r} was not reached without {', '.join(missing) or 'other nodes'} "
-                f"({why}): {remedy}"
-            ),
-        )
+        who = ", ".join(missing) or "other nodes"
+        self.args = (f"{what}: consistency level {level!r} was not reached without {who} ({why}): {remedy}",)
 
 
 class CommitIncomplete(NotEverywhere):

@@ -1,14 +1,19 @@
-"""Check the arguments of the client's calls: keys, values, ranges and timeouts."""
+"""Check the arguments of the client's calls (keys, values, ranges and timeouts), and the results of `transact`."""
 
+import asyncio
+import concurrent.futures
+import gc
 import warnings
-from collections.abc import Awaitable, Callable
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from functools import lru_cache
 from inspect import isawaitable, iscoroutine
+from io import IOBase
 from reprlib import repr as shortened
 from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
 from aegis_replication._base.arguments import as_real_number, as_whole_number
 from aegis_replication._base.short_paths import loop_time
-from aegis_replication._client.lazy_results import lazy_parts
 from aegis_replication._core.transactions.atomic_commit import TransactionState
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX, encoded_text, prefix_end, text_key
@@ -24,6 +29,10 @@ Text: TypeAlias = bytes | str
 """A key or value: bytes, or text that is stored as UTF-8."""
 
 Result = TypeVar("Result")
+
+_COLLECTIONS: Final = (list, tuple, set, frozenset, dict, deque)
+_LAZY_BUILTINS: Final = ("generator", "map", "filter", "callable_iterator", "iterator")
+_FUTURES: Final = (asyncio.Future, concurrent.futures.Future)
 
 
 def key_range(prefix: Text | None, start: Text | None, end: Text | None) -> tuple[bytes, bytes | None]:
@@ -162,3 +171,33 @@ def _refuse_lazy_result(work: Callable[..., Any], result: object, tx: Attempt) -
 def name_of(work: Callable[..., Any]) -> str:
     """Return a function's name, or the shortened repr of any other callable, for errors."""
     return str(getattr(work, "__name__", shortened(work)))
+
+
+def lazy_parts(result: object) -> list[object]:
+    """Return the generators, lazy iterators and unfinished awaitables in `result`, including nested collections."""
+    found: list[object] = []
+    pending, seen = [result], set[int]()
+    while pending:
+        value = pending.pop()
+        kind: type = type(value)
+        if _is_container(kind):
+            if id(value) not in seen:
+                seen.add(id(value))
+                pending += gc.get_referents(value)  # unlike iteration, this consumes nothing
+        elif _is_lazy(kind) and not (isinstance(value, _FUTURES) and value.done()):
+            found.append(value)
+    return found
+
+
+@lru_cache
+def _is_container(kind: type) -> bool:
+    """Return whether `kind` is a collection, or a built-in iterator that only passes values on, such as `zip`."""
+    if issubclass(kind, Iterator):
+        return kind.__module__ == "builtins" and kind.__name__ not in _LAZY_BUILTINS
+    return issubclass(kind, _COLLECTIONS)
+
+
+@lru_cache
+def _is_lazy(kind: type) -> bool:
+    """Return whether values of `kind` may run the program's code later. Files are iterators that don't."""
+    return issubclass(kind, (Iterator, AsyncIterator, Awaitable, *_FUTURES)) and not issubclass(kind, IOBase)

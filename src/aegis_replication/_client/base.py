@@ -7,12 +7,11 @@ from typing import Any
 
 from aegis_replication._base.short_paths import move_to_loop, running_loop
 from aegis_replication._client.arguments import Result, deadline_in, seconds_of, seconds_until
-from aegis_replication._client.rpc.address_book import AddressBook
+from aegis_replication._client.rpc.address_book import AddressBook, ClusterIdentity
 from aegis_replication._client.rpc.calls import ShardSplit
 from aegis_replication._client.rpc.direct import DirectCalls
 from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.groups import Group
-from aegis_replication._client.rpc.identity import ClusterIdentity
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS, ReadOptions, check_write_level
 from aegis_replication._client.rpc.links import Connector, Dialer
 from aegis_replication._client.rpc.locators import UNSHARDED, HomeLocator, ShardLocator, UnshardedLocator

@@ -883,11 +883,9 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         """
         exchange = self._exchange
         try:
-            if not exchange.has_loop:
-                exchange.close()
-            elif exchange.loop is asyncio.get_running_loop():
+            if exchange.has_loop and exchange.loop is asyncio.get_running_loop():
                 await self._close_on_own_loop()
-            elif exchange.loop.is_running():
+            elif exchange.has_loop and exchange.loop.is_running():
                 closing = asyncio.run_coroutine_threadsafe(self._close_on_own_loop(), exchange.loop)
                 await asyncio.shield(asyncio.wrap_future(closing))
             else:

@@ -6,7 +6,7 @@ from functools import partial
 from aegis_replication._base.ids import NodeId, parse_node_id
 from aegis_replication._client.client import Client
 from aegis_replication._core.protocol.management import SetNodeState
-from aegis_replication._server.observability.shard_map import named_shards
+from aegis_replication._server.observability.rows import named_shards
 from aegis_replication.cli.members import print_members
 from aegis_replication.cli.options import NodeName, make_command
 from aegis_replication.cli.output import reporting_result, say

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from aegis_replication._client.client import Client
 from aegis_replication._core.protocol.management import EnableShards, ManagementRequest, ShardOverview
-from aegis_replication._server.observability.shard_map import move_steps
+from aegis_replication._server.observability.rows import move_steps
 from aegis_replication.cli.exit_codes import StillInProgress
 from aegis_replication.cli.options import Flag
 from aegis_replication.cli.output import reporting_result, say

@@ -5,7 +5,7 @@ from typing import Any
 import msgspec
 
 from aegis_replication._core.protocol.management import NodeRow, ShardOverview, ShardRow
-from aegis_replication._server.observability.shard_map import Step, move_steps, named_shards, replica_state
+from aegis_replication._server.observability.rows import Step, move_steps, named_shards, replica_state
 from aegis_replication.cli.output import print_bytes, print_json, print_rows, say, text_or_base64
 from aegis_replication.cli.typed_keys import shown_key
 

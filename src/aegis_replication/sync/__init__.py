@@ -25,8 +25,8 @@ from aegis_replication.sync.locks import Election as Election
 from aegis_replication.sync.locks import Held as Held
 from aegis_replication.sync.locks import Lease as Lease
 from aegis_replication.sync.locks import Lock as Lock
-from aegis_replication.sync.machines import InstanceProxy as InstanceProxy
-from aegis_replication.sync.machines import MachineProxy as MachineProxy
+from aegis_replication.sync.objects import InstanceProxy as InstanceProxy
+from aegis_replication.sync.objects import MachineProxy as MachineProxy
 from aegis_replication.sync.objects import ObjectHandle as ObjectHandle
 from aegis_replication.sync.queues import Job as Job
 from aegis_replication.sync.queues import Queue as Queue

@@ -43,8 +43,7 @@ from aegis_replication.storage.backup_file import BackupHead
 from aegis_replication.sync._twin import GeneratedTwin, implemented_by
 from aegis_replication.sync.collections.collection import Collection
 from aegis_replication.sync.coordination import CoordinationClient
-from aegis_replication.sync.machines import InstanceProxy, MachineProxy
-from aegis_replication.sync.objects import ObjectHandle
+from aegis_replication.sync.objects import InstanceProxy, MachineProxy, ObjectHandle
 from aegis_replication.sync.queues import Queue
 from aegis_replication.sync.transactions import Snapshot, Transaction, WriteBatch
 from aegis_replication.transport.tls import Tls

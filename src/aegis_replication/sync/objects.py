@@ -1,10 +1,11 @@
-"""The objects of a cluster for blocking programs."""
+"""The CRDT objects and the replicated classes of a cluster for blocking programs."""
 
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any, TypeVar, cast, overload  # noqa: TID251  # objects are imported at first use
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast, overload  # noqa: TID251  # objects are imported at first use
 
 from aegis_replication._base.loop_thread import LoopThread
 from aegis_replication._base.options import ObjectLevel
+from aegis_replication._client.machines import M
 from aegis_replication.sync._object_methods import K_co, Kind, ObjectMethods
 from aegis_replication.sync._twin import Twin
 
@@ -77,3 +78,26 @@ class ObjectHandle(ObjectMethods[K_co], Twin["handle.ObjectHandle[Any]"]):
 
     def __repr__(self) -> str:
         return repr(self._inner)
+
+
+class MachineProxy(Twin[Any], Generic[M]):
+    """The commands and queries of a replicated class as blocking methods. `Client.machine` makes one.
+
+    Each takes the arguments of the original and `timeout=`; queries take the options of `Client.get`, too.
+    """
+
+    def __getattr__(self, name: str) -> Callable[..., Any]:
+        method = getattr(self._inner, name)
+
+        def asked(*args: Any, **kwargs: Any) -> Any:
+            return self._thread.call_short(method(*args, **kwargs))
+
+        asked.__name__, asked.__doc__ = name, method.__doc__
+        return asked
+
+    def __dir__(self) -> list[str]:
+        return dir(self._inner)
+
+
+class InstanceProxy(MachineProxy[M]):
+    """The commands and queries of one instance as blocking methods. `Client.instance` makes one."""

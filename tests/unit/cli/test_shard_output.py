@@ -5,8 +5,7 @@ from msgspec.structs import replace
 from aegis_replication._core.protocol.management import MoveRow, NodeRow, ShardOverview, ShardRow
 from aegis_replication._core.protocol.status import parse_status
 from aegis_replication._server.observability.diagnosis import shard_metrics, shard_problems
-from aegis_replication._server.observability.rows import node_row
-from aegis_replication._server.observability.shard_map import move_steps
+from aegis_replication._server.observability.rows import move_steps, node_row
 from aegis_replication._server.observability.survey import SurveyedNode
 from aegis_replication.cli.shard_output import print_map
 from aegis_replication.shard.catalog import Sharding

@@ -66,18 +66,14 @@ class ObjectCalls:
 
     def attach(self, exchange: Exchange) -> None:
         """Send calls through `exchange` from now on, in new sessions."""
-        self._exchange = exchange
+        self.exchange = exchange
         self._node_sessions: dict[NodeId, _NodeSession] = {}
         self._count = 0  # pending calls
-
-    def ask_seconds(self, address: str) -> float:
-        """Return the timeout for a lightweight request to `address`."""
-        return self._exchange.ask_seconds(address)
 
     @property
     def address(self) -> str:
         """The address of the node that serves calls without an explicit `node`."""
-        return self._address or self._exchange.endpoints[0]
+        return self._address or self.exchange.endpoints[0]
 
     def known(self, name: str, kind: str) -> Versions:
         """Return the version vector of the updates to an object that this client has read or made."""
@@ -134,7 +130,7 @@ class ObjectCalls:
         """Repeat `attempt` until a node serves it. At `deadline` a node's refusal is raised, else the last error."""
         if self._count >= CALLS_MAX:
             raise Overloaded(f"{CALLS_MAX:,} calls are already pending in this client: try again later")
-        exchange = self._exchange
+        exchange = self.exchange
         refusal: AegisError | None = None
         last_error: AegisError
         failures = 0
@@ -173,13 +169,13 @@ class ObjectCalls:
 
     def _fail_over(self, address: str) -> None:
         """Switch to the next node, if `address` is still the current one."""
-        known = self._exchange.endpoints
+        known = self.exchange.endpoints
         if address == self.address:
             self._address = known[(known.index(address) + 1) % len(known) if address in known else 0]
 
     async def _link_to(self, node: str, deadline: float) -> Link:
         """Return the connection to the node with the name or address `node`. Raises Unavailable if another answers."""
-        if node in self._exchange.endpoints:
+        if node in self.exchange.endpoints:
             return await self._link(node, deadline)
         link = await self._link(self._address_of(node) or await self._find(node, deadline), deadline)
         link.check_node(node)
@@ -187,11 +183,11 @@ class ObjectCalls:
 
     def _address_of(self, node: NodeId) -> str | None:
         """Return the address of an open connection to `node`, or else its advertised address if that is known."""
-        return self._exchange.links.addresses().get(node) or self._addresses.get(node)
+        return self.exchange.links.addresses().get(node) or self._addresses.get(node)
 
     async def _find(self, node: NodeId, deadline: float) -> str:
         """Ask one node after another for the address of `node`. Raises Refused if all refuse, or else Unavailable."""
-        exchange = self._exchange
+        exchange = self.exchange
         endpoints, refusals = [*exchange.endpoints], []
         for address in endpoints:
             try:
@@ -210,7 +206,7 @@ class ObjectCalls:
 
     async def _link(self, address: str, deadline: float) -> Link:
         """Return the connection to a node. Raises IncompatibleVersion if its program has no objects."""
-        link = await self._exchange.links.get(address, _seconds_left(deadline, ASK_SECONDS))
+        link = await self.exchange.links.get(address, _seconds_left(deadline, ASK_SECONDS))
         if not link.connection.hello.features & wire.SERVES_OBJECTS:
             raise IncompatibleVersion(f"the node at {address} runs a version without CRDT objects: upgrade it")
         return link
@@ -226,7 +222,7 @@ class ObjectCalls:
         attempt_seconds: float = ANSWER_SECONDS,
     ) -> Answer:
         """Send a request once, and return its answer. Raises Declined, Unavailable, or the node's error."""
-        exchange = self._exchange
+        exchange = self.exchange
         kind = wire.OBJECT_UPDATE if isinstance(request, Changing) else wire.OBJECT_QUERY
         seconds = _seconds_left(deadline, attempt_seconds)
         if isinstance(request, Wait):  # the node has to answer well before the deadline
@@ -262,7 +258,7 @@ class ObjectCalls:
 
     async def _wait_for_session(self, what: str, name: str, state: _NodeSession, deadline: float, link: Link) -> None:
         """Wait until the node's session is open and has capacity. Raises Unavailable if the connection is lost."""
-        while self._exchange.links.has(link):
+        while self.exchange.links.has(link):
             if not state.session.is_open:
                 state.session = Session((await self._ask(what, Open(name), deadline, link)).result)
                 state.session.open(WINDOW)
@@ -279,7 +275,7 @@ class ObjectCalls:
         for failures in range(RECONNECT_TRIES + 1):
             try:
                 if failures:
-                    self._exchange.check_usable()
+                    self.exchange.check_usable()
                     again = await self._link(link.address, deadline)
                     link = again if again.node == link.node else await self._link_to(link.node, deadline)
                 return await self._ask(what, update, deadline, link)
@@ -295,7 +291,7 @@ class ObjectCalls:
                 if not failures or isinstance(error, InvalidArgument):
                     raise
                 why = str(error)
-            if not session.is_open or self._exchange.is_closed or not await _pause(failures + 1, deadline):
+            if not session.is_open or self.exchange.is_closed or not await _pause(failures + 1, deadline):
                 break
         self._fail_over(link.address)
         raise OutcomeUnknown(what, why)

@@ -61,9 +61,10 @@ async def hand_over_objects(calls: ObjectCalls, node: NodeId, address: str, othe
     what, now = f"transfer the objects of {node}", asyncio.get_running_loop().time
     for other in cycle(others):
         with suppress(Unavailable, DeadlineExceeded):
-            left = await calls.read(what, Leave(""), address, min(deadline, now() + calls.ask_seconds(address)))
+            due = min(deadline, now() + calls.exchange.ask_seconds(address))
+            left = await calls.read(what, Leave(""), address, due)
             arrived = Wait("", "", "spread", "one", left.marks, WAIT_MS_MAX)
-            due = min(deadline, now() + calls.ask_seconds(other))
+            due = min(deadline, now() + calls.exchange.ask_seconds(other))
             if (await calls.read(what, arrived, other, due)).result is None:
                 return
         if now() >= deadline:

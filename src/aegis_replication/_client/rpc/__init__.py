@@ -7,9 +7,9 @@ Reading order:
 1. `calls`: a pending call, and the error for each refusal or timeout.
 2. `exchange`, `links`: the request multiplexer, with its request numbers, deadlines and connections.
 3. `router`, `leadership`, `locators`, `timeouts`: finding the leader, retries, backoff and failover.
-4. `writer`, `session`, `unknown_writes`: deduplication of retried writes, and settling an unknown outcome.
+4. `writer`, `session`: deduplication of retried writes, and settling an unknown outcome.
 5. `groups`, `levels`, `replicas`, `polls`: consistency levels, reads at followers, and long polls.
-6. `routes`, `address_book`, `endpoints`, `identity`, `tokens`: the shard map, addresses and authentication.
+6. `routes`, `address_book`, `endpoints`, `tokens`: the shard map, addresses and authentication.
 
 Invariants:
 

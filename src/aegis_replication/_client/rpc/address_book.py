@@ -1,10 +1,12 @@
-"""The addresses that a client knows: those that it was given, and those that nodes advertise."""
+"""What a client knows of its cluster: the addresses of the nodes, and the identity that they must have."""
 
 from collections.abc import Container, Iterable, Mapping
 
 from aegis_replication._base.ids import GroupId, NodeId
 from aegis_replication._client.rpc.endpoints import ENDPOINTS_MAX
 from aegis_replication._core.protocol.status import StatusReport
+from aegis_replication._core.protocol.wire import RUNS_INSTANCES, Hello
+from aegis_replication.errors import Refused, Unavailable
 from aegis_replication.transport.addresses import is_unreachable
 
 
@@ -51,3 +53,41 @@ class AddressBook:
 def known_addresses(report: StatusReport) -> dict[NodeId, str]:
     """Return where clients can connect to the other nodes, by a node's status."""
     return {node: address for node, address in report.addresses.items() if not is_unreachable(address)}
+
+
+class ClusterIdentity:
+    """The name, kind and id of a client's cluster, each pinned by the first node that reports it.
+
+    The cluster id distinguishes clusters of the same name. Nodes of earlier versions report none. A cluster that
+    keeps its id may gain shards, but never loses them.
+    """
+
+    def __init__(self) -> None:
+        self._name: str | None = None
+        self.is_sharded: bool | None = None  # None: no node has answered yet
+        self.has_instances = False
+        self.cluster_id = 0  # 0: not known yet
+
+    def check(self, address: str, hello: Hello, cluster_id: int) -> None:
+        """Raise Refused if the node at `address` belongs to another cluster; otherwise pin what the node reports.
+
+        Raises Unavailable if the cluster has gained shards, and that node has not followed yet.
+        """
+        is_same_id = cluster_id == self.cluster_id != 0
+        if is_same_id and self.is_sharded and not hello.is_sharded:
+            raise Unavailable(f"{address} is still enabling shards")
+        if self._name not in (None, hello.cluster):
+            other = f"the cluster {hello.cluster!r}, not to {self._name!r}"
+        elif self.is_sharded not in (None, hello.is_sharded) and not is_same_id:
+            other = f"a cluster {'with' if hello.is_sharded else 'without'} shards"
+        elif cluster_id and self.cluster_id not in (0, cluster_id):
+            other = f"another cluster named {hello.cluster!r} (a new, restored or recovered one)"
+        else:
+            self._name, self.is_sharded = hello.cluster, hello.is_sharded
+            self.cluster_id = self.cluster_id or cluster_id
+            self.has_instances |= hello.is_sharded or bool(hello.features & RUNS_INSTANCES)
+            return
+        raise Refused(
+            f"{address} belongs to {other}, unlike the first node that this client reached: check the addresses, and "
+            "create a new client"
+        )

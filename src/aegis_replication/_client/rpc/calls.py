@@ -234,10 +234,7 @@ def explain_old_node(error: AegisError, hello: wire.Hello) -> AegisError:
 
 
 def backpressure_error(status: int, body: bytes) -> AegisError | None:
-    """Return the error for an OVERLOADED or DISK_FULL reply; None for any other status.
-
-    The call is retried, and raises this error only if the condition lasts until its timeout.
-    """
+    """Return the error of an OVERLOADED or DISK_FULL reply, to raise if that lasts until the timeout; else None."""
     make = _BACKPRESSURE_ERRORS.get(status)
     return make(reply_text(body)) if make is not None else None
 

@@ -108,10 +108,7 @@ class Group:
     async def read(
         self, query: Any, options: ReadOptions | None, seconds: float, name: str = "", *, is_raw: bool = False
     ) -> Any:
-        """Run a query with the options `options` (None: the cluster's default), and return its result.
-
-        With `is_raw`, the result is the undecoded reply body, and the query need not be a Message.
-        """
+        """Run a query with `options` (None: the cluster's default). Return its result, or if `is_raw` its body."""
         if options is None:
             if not (level := self._exchange.consistency_level):
                 deadline = deadline_in(seconds)

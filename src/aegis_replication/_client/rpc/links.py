@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple, Protocol
 from weakref import WeakValueDictionary
 
 from aegis_replication._base.ids import GroupId, NodeId
-from aegis_replication._client.rpc.identity import ClusterIdentity
+from aegis_replication._client.rpc.address_book import ClusterIdentity
 from aegis_replication._core.consensus.cluster_settings import ClusterSettings
 from aegis_replication._core.protocol import wire
 from aegis_replication.errors import Refused, Unavailable
@@ -85,11 +85,7 @@ class Link:
 
 
 class Links:
-    """The links of one client, by address. A lost link is reconnected at its next use.
-
-    `on_replies` receives a link and its incoming packets; `on_lost` receives a lost link and the reason. `calls` holds
-    the owner's pending calls.
-    """
+    """The links of one client, by address. A lost link is reconnected at its next use. `calls` are the pending ones."""
 
     def __init__(
         self,

@@ -30,10 +30,7 @@ _OF_MERGED_SHARD: Final = wire.GENERATION.pack(0)  # the heir returns a write's 
 
 
 class Router(Sender):
-    """The calls of one client to one group.
-
-    Retries are idempotent: sessions deduplicate writes by sequence number, and queries change nothing.
-    """
+    """The calls of one client to one group. Retries are safe, because sessions deduplicate writes."""
 
     def __init__(self, exchange: Exchange, locator: Locator, random: Random) -> None:
         self._exchange = exchange

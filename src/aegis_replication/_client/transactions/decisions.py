@@ -11,8 +11,9 @@ from typing import Any, Final, NamedTuple, Self
 import xxhash
 
 from aegis_replication._client.arguments import Write
-from aegis_replication._client.rpc.identity import ClusterIdentity
+from aegis_replication._client.rpc.address_book import ClusterIdentity
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS, ReadOptions
+from aegis_replication._client.spans import scan_pages
 from aegis_replication._client.transactions.resources import Xid
 from aegis_replication.errors import IncompatibleVersion, Unavailable
 from aegis_replication.state_machine.commands import (
@@ -23,7 +24,6 @@ from aegis_replication.state_machine.commands import (
     Get,
     Item,
     KeyValue,
-    Page,
     Put,
     Range,
     prefix_end,
@@ -121,13 +121,8 @@ class DecisionLog:
 
     async def records(self) -> list[KeyValue]:
         """Return all commit and abort records."""
-        records: list[KeyValue] = []
-        cursor: bytes | None = self._records
-        while cursor is not None:
-            page: Page = await self._keys.read(Range(cursor, prefix_end(self._records), 1_000))
-            records += page.items
-            cursor = page.cursor
-        return records
+        query = Range(self._records, prefix_end(self._records), 1_000)
+        return [record async for record in scan_pages(query, self._keys.read)]
 
     def unconfirmed(self, record: KeyValue) -> dict[Xid, str]:
         """Return the xids that a commit record still waits for, each with its receipt or ""; none for an abort."""

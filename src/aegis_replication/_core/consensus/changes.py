@@ -1,7 +1,4 @@
-"""Membership changes and the configuration that results from each (Raft §6; thesis §4).
-
-All functions here are pure. `membership` decides whether a change may start.
-"""
+"""Membership changes and their resulting configurations (Raft §6; thesis §4). `membership` decides when one starts."""
 
 import re
 from collections.abc import Mapping

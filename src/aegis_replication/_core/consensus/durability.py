@@ -100,10 +100,7 @@ class PersistentState:
         self._send_after(number, target, message)
 
     def _send_after(self, number: int, target: NodeId, message: Message) -> None:
-        """Send `message` once write `number` is durable; 0 means immediately.
-
-        Consecutive duplicates, which occur while the disk is slow, are sent once.
-        """
+        """Send `message` once write `number` is durable (0: now). A slow disk causes duplicates, which are dropped."""
         if not number:
             self.output.messages.append((target, message))
         elif not self._held_messages or self._held_messages[-1] != (number, target, message):

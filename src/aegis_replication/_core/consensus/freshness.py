@@ -28,10 +28,7 @@ class Freshness:
         self._applied_since_ms = NEVER
 
     def add_proof(self, since_ms: float, index: LogIndex) -> None:
-        """Add a proof that every write acknowledged before `since_ms` is in the entries up to `index`.
-
-        A proof that is weaker than an earlier one is ignored.
-        """
+        """Add a proof that the entries up to `index` hold all writes acknowledged before `since_ms`, if it is news."""
         proofs = self._proofs
         if since_ms <= (proofs[-1][0] if proofs else self._applied_since_ms):
             return
@@ -41,10 +38,7 @@ class Freshness:
             proofs.append((since_ms, index))
 
     def until_ms(self, age_ms: float, applied: LogIndex) -> float:
-        """Return the time until which the state at `applied` is at most `age_ms` stale.
-
-        The result allows for a local clock that runs slow.
-        """
+        """Return until when the state at `applied` is at most `age_ms` stale, even if the local clock runs slow."""
         proofs = self._proofs
         while proofs and proofs[0][1] <= applied:
             self._applied_since_ms = proofs.popleft()[0]

@@ -1,8 +1,4 @@
-"""The leader role, which accepts proposals, commits entries, and decides when to step down.
-
-(Raft Figure 2, "Leaders"; §5.3, §5.4.2; thesis §6.2.) It delegates to `replication` (copying the log), `contact`
-(confirming leadership), `membership` and `leadership_transfer`.
-"""
+"""The leader role, which accepts proposals, commits entries, and steps down (Raft §5.3, §5.4.2; thesis §6.2)."""
 
 from collections.abc import Callable, Collection
 from typing import ClassVar
@@ -346,17 +342,21 @@ class Leader(Role):
         state = self.state
         if (why := self._reason_to_step_down()) is not None:
             return to_follower(None, why)
-        if self.leadership_transfer is not None and self._is_transfer_over(self.leadership_transfer):
-            if self.leadership_transfer.is_last:
+        transfer, voters = self.leadership_transfer, state.configuration.voters
+        if transfer is not None and (state.now_ms >= transfer.deadline_ms or transfer.target not in voters):
+            if transfer.is_last:
                 return to_follower(None, "is no longer a voter")
-            self._succession.on_declined(self.leadership_transfer.target)
+            self._succession.on_declined(transfer.target)
             self.leadership_transfer = None
         self._is_membership_step_due = True
         self.deadline_ms = self._next_heartbeat_ms()
         self._heartbeats_ms = self._heartbeats_ms[1], state.now_ms
         self._is_heartbeat_due = True
         self.replication.on_heartbeat()
-        self._begin_transfer_if_better()
+        if self.leadership_transfer is None and not self.membership.change_refusal():
+            target = self._succession.choose()
+            if target is not None:
+                self._begin_transfer(target)
         return None
 
     def _next_heartbeat_ms(self) -> float:
@@ -423,10 +423,7 @@ class Leader(Role):
     # --- leadership transfer (thesis §3.10) ---
 
     def transfer(self, target: NodeId | None, without: Collection[NodeId] = ()) -> None:
-        """Start a leadership transfer to `target`, or to the best candidate that isn't in `without`.
-
-        Does nothing if `target` is this node or the target of the transfer in progress.
-        """
+        """Start a leadership transfer to `target`, or to the best candidate that isn't in `without`."""
         state = self.state
         if target == state.node:
             return
@@ -448,13 +445,6 @@ class Leader(Role):
         deadline_ms = self.state.now_ms + self.state.config.election_timeout_max_ms
         self.leadership_transfer = LeadershipTransfer(target, deadline_ms, is_last=is_last)
 
-    def _begin_transfer_if_better(self) -> None:
-        """Start a leadership transfer if another node is better suited to lead."""
-        if self.leadership_transfer is None and not self.membership.change_refusal():
-            target = self._succession.choose()
-            if target is not None:
-                self._begin_transfer(target)
-
     def _send_timeout_now(self, transfer: LeadershipTransfer) -> None:
         """Send TimeoutNow to the transfer's target as soon as it has the whole log."""
         state = self.state
@@ -462,10 +452,6 @@ class Leader(Role):
             transfer.last_index = state.log.last_index
             self.heartbeat_rounds.lease.give_up()  # from now on another may lead at any time
             state.send(transfer.target, TimeoutNow(state.term))
-
-    def _is_transfer_over(self, transfer: LeadershipTransfer) -> bool:
-        """Whether the transfer has timed out or its target is no longer a voter."""
-        return self.state.now_ms >= transfer.deadline_ms or transfer.target not in self.state.configuration.voters
 
     def on_timeout_now(self, source: NodeId, message: TimeoutNow) -> Transition | None:
         """Abort the leadership transfer, because the target has declined by returning TimeoutNow."""

@@ -1,7 +1,4 @@
-"""Leadership transfer: the target catches up and is then told to start an election (thesis §3.10).
-
-A transfer must complete within an election timeout.
-"""
+"""Leadership transfer: within an election timeout, the target catches up and is told to campaign (thesis §3.10)."""
 
 from collections.abc import Collection, Mapping
 

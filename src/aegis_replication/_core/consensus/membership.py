@@ -91,11 +91,7 @@ class Membership:
                 raise ChangeRefused(f"{node} runs a version that doesn't support users: upgrade it first")
 
     def next_step(self) -> Configuration | None:
-        """Return the next automatic configuration change, or None if none is due or allowed yet.
-
-        In order of priority: leave a committed joint configuration, record the members' peer info, raise the format
-        once all members support it, adopt the voters' settings, and promote a marked learner that has caught up.
-        """
+        """Return the next automatic configuration change, or None if none is due or allowed yet."""
         state = self._state
         now, committed = state.configuration, state.log.committed
         if committed < self._first_own or state.configurations.index > committed or now.sharding is not None:

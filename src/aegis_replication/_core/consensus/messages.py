@@ -39,11 +39,7 @@ class AppendEntries(msgspec.Struct, frozen=True):
 
 
 class AppendReply(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """The reply to AppendEntries.
-
-    The reply always confirms contact with the leader (term, round). It may also contain an acknowledgement (`matched`,
-    which means that the entries are durable) or a rejection with a hint.
-    """
+    """The reply to AppendEntries: it confirms contact, and may acknowledge durable entries or reject the append."""
 
     term: Term
     round: int  # the highest round of this term that the follower has seen
@@ -105,11 +101,6 @@ class Loss(NamedTuple):
     index: LogIndex  # type: ignore[assignment]  # an entry's index, not tuple.index
 
     @classmethod
-    def of_entry(cls, entry: EntryId) -> "Loss":
-        """Return the Loss that refers to `entry` itself."""
-        return cls(entry.term, entry.index)
-
-    @classmethod
     def of_state(cls, entry: EntryId) -> "Loss":
         """Return the Loss of the state after the committed `entry`. Any snapshot at or after that entry repairs it."""
         return cls(-entry.term, entry.index)
@@ -150,10 +141,7 @@ class EntriesLacked(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class StateWanted(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """A leader's request for a digest of the state after entry `index` (0: no digest), and the replicas that differ.
-
-    Like the messages of a repair, it has no term.
-    """
+    """A leader's request for a digest of the state after entry `index` (0: no digest), and the replicas that differ."""
 
     term: ClassVar[Term] = 0
 

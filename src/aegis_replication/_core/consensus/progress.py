@@ -70,10 +70,7 @@ class Progress:
         return self.incarnation not in (0, incarnation)
 
     def check_catching_up(self, last_index: LogIndex, now_ms: float, timeout_ms: float) -> None:
-        """Update `has_caught_up`. Called at each heartbeat.
-
-        When a catch-up round is complete, the next one begins (thesis §4.2.1).
-        """
+        """Update `has_caught_up` at a heartbeat, and begin the next round of catching up if due (thesis §4.2.1)."""
         is_in_time = now_ms - self.catch_up_start_ms <= timeout_ms and now_ms - self.heard_ms <= timeout_ms
         if self.match >= self.catch_up_index:
             self.has_caught_up = is_in_time
@@ -96,10 +93,7 @@ class Progress:
         self.next = last_index + 1
 
     def acknowledge(self, matched: LogIndex, now_ms: float) -> bool:
-        """Record that entries up to `matched` are durable on the follower, and return whether `match` advanced.
-
-        An old acknowledgement changes nothing.
-        """
+        """Record that entries up to `matched` are durable on the follower, and return whether `match` advanced."""
         is_newer = matched > self.match
         if is_newer:
             self.match = matched

@@ -67,7 +67,7 @@ class Repair:
     def _losses(self) -> list[Loss]:
         """Return the damaged items that no peer has sent yet: the state first, then the entries."""
         state = self._state
-        losses = [Loss.of_entry(entry) for entry in state.log.missing()]
+        losses = [Loss(*entry) for entry in state.log.missing()]
         if state.state_damage:
             last_applied = EntryId(state.log.term_at(state.applied_to) or 0, state.applied_to)
             losses.insert(0, Loss.of_state(last_applied))
@@ -102,18 +102,12 @@ class Repair:
         """Handle a repair message, for this node's repair or a peer's, regardless of role and term."""
         if isinstance(message, EntriesWanted):
             return _send_intact_entries(role, source, message)
-        if isinstance(message, EntriesLacked):
-            self._on_lacked(source, message)
+        if isinstance(message, EntriesLacked):  # it is asked again, because it may receive the entries later
+            for loss in set(self._losses()).intersection(message.wanted):
+                self._peers_without_copy.setdefault(loss, set()).add(source)
         elif isinstance(message, EntryFound) and self._state.log.repair(message.entry):
             self._state.on_entry_repaired(message.entry.index, source)
         return None
-
-    def _on_lacked(self, source: NodeId, message: EntriesLacked) -> None:
-        """Record that `source` has no intact copy. It is asked again, because it may receive the entries later."""
-        losses = self._losses()
-        for loss in message.wanted:
-            if loss in losses:
-                self._peers_without_copy.setdefault(loss, set()).add(source)
 
     def describe(self) -> str:
         """Describe the damage and the members that could repair it. Return "" if nothing is damaged."""

@@ -1,7 +1,4 @@
-"""The voting rules that all roles share: when a replica may campaign, and how it answers candidates.
-
-(Raft §5.2, §5.4.1, §6; thesis §6.4.1 and §9.6.)
-"""
+"""The rules of campaigning and voting that all roles share (Raft §5.2, §5.4.1, §6; thesis §6.4.1, §9.6)."""
 
 from typing import Final
 

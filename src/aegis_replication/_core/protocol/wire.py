@@ -483,10 +483,7 @@ MESSAGE_KINDS: Final = frozenset(_DECODERS)
 
 
 def decode_message(kind: int, body: bytes) -> tuple[GroupId, PeerMessage]:
-    """Decode the body of a peer's packet into its group and message.
-
-    Raises only ProtocolError, for any malformed input.
-    """
+    """Decode a peer's packet into its group and message. Raises only ProtocolError, for any malformed input."""
     if kind not in _DECODERS:
         raise ProtocolError(f"packet kind {kind} is not valid between peers")
     try:

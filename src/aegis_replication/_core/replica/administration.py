@@ -155,6 +155,9 @@ class Administration:
         match = role.replication.matches.get(node, 0)
         incarnation = configuration.incarnations.get(node, 0)
         refused_by, refusal = self._refused.get(node, (0, ""))
+        silent_ms = None  # unless it has replied to this leader
+        if progress is not None and (progress.match or progress.round):
+            silent_ms = round(role.state.now_ms - progress.heard_ms, 1)
         return MemberRow(
             node=node,
             role=_role_of(node, configuration),
@@ -162,7 +165,7 @@ class Administration:
             match_index=match,
             lag_entries=max(0, raft.log.last_index - match),
             is_level=is_own or (progress is not None and progress.has_caught_up),
-            silent_ms=0.0 if is_own else _silent_ms(role, node),
+            silent_ms=0.0 if is_own else silent_ms,
             replaces=configuration.promotions.get(node) or None,
             priority=raft.config.priority if is_own else (told.priority if told is not None else 1),
             address=configuration.addresses.get(node) or (told.peer_address if told is not None else ""),
@@ -171,14 +174,6 @@ class Administration:
             format_highest=0 if told is None else told.format_highest,
             refused=refusal if refused_by == raft.configuration_index else "",
         )
-
-
-def _silent_ms(role: Leader, node: NodeId) -> float | None:
-    """Return the time since a follower's last reply, or None if it never replied to this leader."""
-    progress = role.replication.progress.get(node)
-    if progress is None or not (progress.match or progress.round):
-        return None
-    return round(role.state.now_ms - progress.heard_ms, 1)
 
 
 def _role_of(node: NodeId, configuration: Configuration) -> str:

@@ -53,14 +53,12 @@ class Backups:
 
     def on_snapshot_failed(self, replies: list[Reply], full: str) -> None:
         """Fail all requests after a failed snapshot. `full` is the reason if the disk is full, otherwise ""."""
-        for _, caller in self.waiting:
+        for caller in self.fail_pending(replies):
             if full:
                 detail = ("DiskFull", f"the leader can't write a snapshot: {full}")
                 replies.append(reply_with(caller, wire.FAILED, detail))
             else:
-                why = "the leader could not write a snapshot: see its log"
-                replies.append(reply_with(caller, wire.DROPPED, why))
-        self.waiting = []
+                replies.append(reply_with(caller, wire.DROPPED, "the leader could not write a snapshot: see its log"))
 
     def fail_pending(self, replies: list[Reply]) -> list[Caller]:
         """Drop all requests, and return their callers, who can ask the next leader."""

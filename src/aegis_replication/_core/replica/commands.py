@@ -19,8 +19,11 @@ from aegis_replication._core.replica.spec import ReplicaLimits
 from aegis_replication._core.replica.stamps import StampClock
 from aegis_replication._core.transactions.lock_waits import LockWaits
 from aegis_replication.errors import IncompatibleVersion
-from aegis_replication.log import Entry, Kind
-from aegis_replication.state_machine.base import DurableMachine, Machine, Steps, finish, stepwise_apply
+from aegis_replication.log import ENTRY_FORMATS, FORMAT_COORDINATION, Entry, Kind
+from aegis_replication.state_machine._instances.messages import InstanceCommand
+from aegis_replication.state_machine.base import DurableMachine, Failure, Machine, Steps, finish, stepwise_apply
+from aegis_replication.state_machine.coordination import Track
+from aegis_replication.state_machine.message import Message
 
 _QUICK_COMMIT_MS: Final = 3.0
 """If commits take longer than this on average, two entries may be on their way at once."""
@@ -201,10 +204,7 @@ class Commands:
                 break
 
     def _finish_waiting(self, waiting: _ProposedEntry, entry: Entry, now_ms: float, effects: Effects) -> None:
-        """Finish the commands that were proposed at the index of `entry`, which was just applied.
-
-        If a later leader has overwritten their entry, their callers are told that they were not applied.
-        """
+        """Finish the commands that were proposed at the index of `entry`, which was just applied."""
         self.intake.accepted_count -= len(waiting.callers)
         if waiting.term == entry.term:
             took_ms = now_ms - waiting.proposed_ms
@@ -238,3 +238,25 @@ class Commands:
         """Resume applying after `index`, where the machine's newly loaded snapshot ends."""
         self.applied, self.unfinished_entry = index, None
         self.halted = ""  # a command that this program couldn't read lies before the snapshot
+
+
+def format_refusal(raft: Raft, command: Message) -> Failure | None:
+    """Return None if the group has the format that `command` needs, or else a refusal that names who lacks it."""
+    if raft.configuration.format >= (format_lowest := command.format_lowest):
+        return None
+    members, infos = sorted(raft.configuration.members), raft.peer_infos
+    what = f"{_features_of(command)} need entry format {format_lowest} on all members"
+    if old := [node for node in members if node in infos and infos[node].format_highest < format_lowest]:
+        return Failure(wire.INVALID, f"{what}: upgrade {', '.join(old)}, or raise format_highest there")
+    if absent := [node for node in members if node not in infos]:
+        return Failure(wire.REFUSED, f"{what}: start {', '.join(absent)}, or remove it from the members")
+    return Failure(wire.REFUSED, f"{what}, and the group is about to switch to it: try again")
+
+
+def _features_of(command: Message) -> str:
+    """Name the features that `command` uses. Only FORMAT_COORDINATION added several unrelated ones."""
+    if command.format_lowest != FORMAT_COORDINATION:
+        return ENTRY_FORMATS[command.format_lowest]
+    if command.needs_tracking or isinstance(command, Track):
+        return "watches, leases, expiring keys and snapshots"
+    return "instances of classes" if isinstance(command, InstanceCommand) else "ranges in transactions"

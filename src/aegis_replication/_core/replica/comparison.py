@@ -158,7 +158,10 @@ class StateComparison:
         if applied != self._applied:
             self._applied, self._applied_ms = applied, now_ms
         if self.differing:
-            self._forget_non_members(effects)
+            # A node that is added again has a new directory.
+            members = self._raft.configuration.members
+            if not self.differing.keys() <= members:
+                self._set_differing({node: index for node, index in self.differing.items() if node in members}, effects)
         if self._raft.is_leader:
             self._run_comparisons(now_ms, effects)
         elif self._due_ms != inf:
@@ -179,12 +182,6 @@ class StateComparison:
             self._warn_once(f"the state can't be compared with that of other replicas: {error!r}", effects)
         is_active = self.requested_index or self.differing or self._current is not None
         self.advance_ms = -inf if is_active else self._due_ms
-
-    def _forget_non_members(self, effects: Effects) -> None:
-        """Forget nodes that are no longer members: if they are added again, it is with a new directory."""
-        members = self._raft.configuration.members
-        if not self.differing.keys() <= members:
-            self._set_differing({node: index for node, index in self.differing.items() if node in members}, effects)
 
     def _hash_next_pieces(self, now_ms: float, effects: Effects) -> None:
         """Hash the next pieces of the frozen state, up to one turn's limit. After the last piece, send the digest."""
@@ -258,14 +255,10 @@ class StateComparison:
             able = {node for node, told in connected.items() if told.features & COMPARES_STATES}
             asked = able.intersection(self._raft.configuration.members) - {self._raft.node}
             if asked and self._raft.node in able:
-                self._start_comparison(asked, effects)
-
-    def _start_comparison(self, asked: set[NodeId], effects: Effects) -> None:
-        """Request a digest at the last log entry from all replicas. None of them can have applied a later entry."""
-        index = self._raft.log.last_index
-        self._current = Comparison(index, frozenset(asked))
-        self._schedule_digest(index, self._raft.node)
-        self._request_digests(index, asked, effects)
+                index = self._raft.log.last_index  # no replica can have applied a later entry
+                self._current = Comparison(index, frozenset(asked))
+                self._schedule_digest(index, self._raft.node)
+                self._request_digests(index, asked, effects)
 
     def _request_digests(self, index: LogIndex, nodes: Iterable[NodeId], effects: Effects) -> None:
         """Ask `nodes` for digests after entry `index` (0: for none), and tell them which replicas differ."""

@@ -15,10 +15,7 @@ from aegis_replication.log import LogWrite, SnapshotMeta
 
 
 class SaveSnapshot(msgspec.Struct, frozen=True):
-    """Write these pieces, a consistent copy of the state at `meta`, to a snapshot.
-
-    The host answers with SnapshotSaved or SnapshotFailed.
-    """
+    """Write a consistent copy of the state at `meta`. The host answers with SnapshotSaved or SnapshotFailed."""
 
     group: GroupId
     meta: SnapshotMeta
@@ -39,10 +36,7 @@ class ReadChunk(msgspec.Struct, frozen=True, gc=False):
 
 
 class StoreChunk(msgspec.Struct, frozen=True):
-    """Verify and write one chunk of a leader's snapshot.
-
-    The host answers with ChunkStored once it is written, at the disk's pace.
-    """
+    """Verify and write one chunk of a leader's snapshot. The host answers with ChunkStored, at the disk's pace."""
 
     group: GroupId
     source: NodeId

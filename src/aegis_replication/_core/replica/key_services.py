@@ -7,8 +7,8 @@ from typing import Any, Protocol, TypeAlias
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import Caller, Reply, reply_with
 from aegis_replication._core.replica.claims import Claims
+from aegis_replication._core.replica.commands import format_refusal
 from aegis_replication._core.replica.effects import Effects
-from aegis_replication._core.replica.entry_format import format_refusal
 from aegis_replication._core.replica.reads import Reads
 from aegis_replication._core.replica.services import Service
 from aegis_replication._core.replica.ticking import ReplicaView, Ticker

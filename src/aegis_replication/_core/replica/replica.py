@@ -1,5 +1,6 @@
 """One replica: a group's Raft and machine on this node, and the requests of clients that it answers."""
 
+from contextlib import suppress
 from math import inf
 from random import Random
 from typing import Any
@@ -300,16 +301,11 @@ class Replica:
     def hand_over(self, unreachable: frozenset[NodeId] = frozenset()) -> None:
         """Start a leadership transfer if this replica leads and another one is eligible."""
         if self.raft.is_leader:
-            try:
+            with suppress(ChangePending, ChangeRefused):  # no other can lead now; an election will follow
                 self.raft.transfer(without=unreachable)
-            except (ChangePending, ChangeRefused):
-                pass  # no other can lead now; the others elect a leader when this node is gone
 
     def on_room_changed(self, room_bytes: int | None, why: str, effects: Effects) -> None:
-        """Record that the disk is full because of `why`, or has free space again (`room_bytes` is None).
-
-        When the disk fills up, commands not yet proposed are refused, and a snapshot is taken to compact the log.
-        """
+        """Record that the disk has space (`room_bytes` is None), or is full: then refuse commands, and compact."""
         self.raft.on_room_changed(room_bytes)
         was_full, self.full = bool(self.full), "" if room_bytes is None else why
         if was_full or not self.full:
@@ -362,7 +358,9 @@ class Replica:
         raft, commands, reads = self.raft, self.commands, self.reads
         # These come before Raft's output is taken, so that new entries and the question for reads leave with it.
         if self.intake.commands or self.intake.has_cached_capacity:
-            self._propose_commands()
+            self.intake.has_cached_capacity = False  # entries may be committed or applied before the next one
+            if self.intake.commands and self.commands.may_propose():
+                self.commands.propose(self.now_ms, self.wall_ms)
         if reads.is_waiting and commands.unfinished_entry is None:
             for caller in reads.request_confirmation(commands.applied, self.now_ms, effects):
                 effects.replies.append(self.not_leader(caller))
@@ -404,12 +402,6 @@ class Replica:
     def _lift_revision(self, effects: Effects) -> bool:
         """Append the revision lift if this replica can do so now, and return whether it did."""
         return lift_revision(self.raft, self.machine, self.commands, self.now_ms, self.wall_ms, effects)
-
-    def _propose_commands(self) -> None:
-        """Propose the queued commands, if the next entry is due."""
-        self.intake.has_cached_capacity = False  # entries may be committed or applied before the next command
-        if self.intake.commands and self.commands.may_propose():
-            self.commands.propose(self.now_ms, self.wall_ms)
 
     def _compare_states(self, effects: Effects) -> None:
         """Advance the comparison of the replicas' states."""

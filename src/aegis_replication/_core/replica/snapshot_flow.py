@@ -52,11 +52,7 @@ class SnapshotFlow:
     # --- taking snapshots ---
 
     def save(self, effects: Effects) -> None:
-        """Take a snapshot if that is possible now. Otherwise the caller must ask again later.
-
-        The machine must have applied all committed entries or reached a planned snapshot, and no other snapshot may be
-        in progress.
-        """
+        """Take a snapshot if that is possible now. Otherwise the caller must ask again later."""
         commands = self._commands
         is_reached = not commands.unapplied or (
             commands.unfinished_entry is None and self.snapshots.is_planned_at(commands.applied)

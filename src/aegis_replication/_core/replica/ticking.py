@@ -7,8 +7,7 @@ from aegis_replication._base.ids import GroupId, NodeId
 from aegis_replication._core.coordination.server.lease_clock import LeaseClock
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import Reply
-from aegis_replication._core.replica.commands import Commands
-from aegis_replication._core.replica.entry_format import format_refusal
+from aegis_replication._core.replica.commands import Commands, format_refusal
 from aegis_replication._core.replica.intake import Intake
 from aegis_replication._core.transactions.participant import Participant
 from aegis_replication._core.transactions.reservations import Leader

@@ -1,12 +1,10 @@
-"""Event streams, through which a program observes a node.
-
-Each stream has its own buffer, and the node never waits for a reader.
-"""
+"""Event streams, through which a program observes a node. The node never waits for a reader."""
 
 import asyncio
 import threading
 from collections import deque
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Final, Self
 from weakref import WeakSet
 
@@ -70,10 +68,8 @@ class EventStream:
         self._condition.notify_all()
         waiter, self._waiter = self._waiter, None
         if waiter is not None:
-            try:
+            with suppress(RuntimeError):  # the reader's loop is closed: nobody reads any more
                 waiter.get_loop().call_soon_threadsafe(_wake_waiter, waiter)
-            except RuntimeError:
-                pass  # the reader's loop is closed: nobody reads any more
 
     def _next_event(self) -> NodeEvent | None:
         """Remove and return the next event; None if there is none yet."""

@@ -1,6 +1,7 @@
 """The `Node` class: its lifecycle, and the turns that handle events from peers, clients and the disk."""
 
 import asyncio
+import contextlib
 import logging
 import platform
 import threading
@@ -25,6 +26,7 @@ from aegis_replication._core.protocol.status import StatusReport
 from aegis_replication._core.replica.effects import Effects, RoleChanged
 from aegis_replication._core.replica.events import (
     Event,
+    LeavingSoon,
     PeerConnected,
     PeerDisconnected,
     PeerRefused,
@@ -37,7 +39,6 @@ from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding.engine import ShardedEngine
 from aegis_replication._server.conversion import Conversion, Groups
 from aegis_replication._server.node.client_ports import reply_all
-from aegis_replication._server.node.drain import Drain
 from aegis_replication._server.node.event_streams import BUFFERED_EVENTS_DEFAULT, EventStream
 from aegis_replication._server.node.guard import Guard
 from aegis_replication._server.node.notifications import STAYS_UNSHARDED_TEXT, CatalogNotifications, Notifications
@@ -124,7 +125,8 @@ class Node:
         self._machines_loaded: asyncio.Future[None] | None = None  # set while `start` waits for the machines' states
         self._conversion: Conversion | None = None  # from the start until the node has become sharded
         self._stop_task: asyncio.Task[None] | None = None
-        self._drain = Drain(lambda: self.engine.replicas.values(), peers, lambda event: self._driver.queue_event(event))
+        self._is_draining = False
+        self._transfers_ended = asyncio.Event()  # wakes `drain`
         self._readiness = Readiness()
         self._activity = NodeActivity()
         self._catalog_notifications: CatalogNotifications | None = None  # on a node of a sharded cluster
@@ -281,7 +283,7 @@ class Node:
     async def _stop(self) -> None:
         """Close all components, each before those that it depends on."""
         self._driver.timer.cancel()
-        self._drain.end()
+        self._transfers_ended.set()
         for client_port in self.client_ports:
             await client_port.stop()
         await self.peer_transport.stop()
@@ -303,12 +305,26 @@ class Node:
         if self.has_successors:
             log.info("node=%s: draining: transferring leadership to other nodes", self.id)
         longest = 3.0 * self.options.config.election_timeout_max_ms / 1000.0
-        is_done = await self._drain.run(longest if timeout is None else timeout)
+        self._is_draining = True
+        voters = {voter for replica in self.engine.replicas.values() for voter in replica.raft.configuration.voters}
+        # Also if it leads nothing: no shard is handed to it from now on.
+        self._driver.queue_event(LeavingSoon(unreachable=frozenset(voters - self.peer_transport.connected())))
+        if self._leads_any_group:
+            self._transfers_ended.clear()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(longest if timeout is None else timeout):
+                    await self._transfers_ended.wait()
+        is_done = not self._leads_any_group
         if self.has_successors:
             outcome = "drained: it no longer leads any group" if is_done else "leadership transfer did not complete"
             log.info("node=%s: %s", self.id, outcome)
         self.notifications.streams.tell([Drained(is_done)])
         return is_done
+
+    @property
+    def _leads_any_group(self) -> bool:
+        """Whether the node leads any group."""
+        return any(replica.raft.is_leader for replica in self.engine.replicas.values())
 
     @property
     def has_successors(self) -> bool:
@@ -399,11 +415,7 @@ class Node:
         self._driver.queue_peer_event(PeerDisconnected(peer))
 
     def on_requests(self, connection: int, requests: Sequence[wire.Request], *, may_run_turn: bool = False) -> None:
-        """Take all requests that one read from a client's connection brought.
-
-        Requests for the status and for a snapshot's bytes are answered at once. The others wait for the next turn,
-        which may run within this call if `may_run_turn` is true.
-        """
+        """Take the requests of one read from a client. Their turn may run within this call if `may_run_turn`."""
         self.notifications.requests += len(requests)
         is_guarded = bool(self.guard.users)
         for kind, group, number, body in self.guard.admit_requests(connection, requests) if is_guarded else requests:
@@ -467,8 +479,10 @@ class Node:
             if configurations.current is not self._followed:
                 self._apply_settings_and_access()
         driver.finish_turn()
-        if self._drain.has_begun:
-            self._drain.end_if_transferred()
+        if self._is_draining:
+            transfers = filter(None, (replica.raft.leadership_transfer for replica in self.engine.replicas.values()))
+            if self.peer_transport.connected().isdisjoint(each.target for each in transfers):
+                self._transfers_ended.set()
         if self._catalog_notifications is not None:
             self._catalog_notifications.check()
         elif (configurations.current.sharding or self.engine.sharded_peer) and self._conversion is not None:
@@ -494,14 +508,11 @@ class Node:
             self._driver.turn.redirect_pending_requests("the access rules have changed: try again")
 
     def _record_loop_lag(self, late_ms: float) -> None:
-        """Record how late the node's timer fired."""
+        """Record how late the node's timer fired, and warn if the other voters may elect a new leader meanwhile."""
         self.notifications.loop_lag.observe(max(late_ms, 0.0) / 1000.0)
-        if late_ms > self.options.config.heartbeat_interval_ms / 2:
-            self.slow_turns += 1
-            self._warn_of_stalled_loop(late_ms)
-
-    def _warn_of_stalled_loop(self, late_ms: float) -> None:
-        """Warn that the event loop stalled for so long that the other voters may elect a new leader."""
+        if late_ms <= self.options.config.heartbeat_interval_ms / 2:
+            return
+        self.slow_turns += 1
         config, now = self.options.config, now_seconds()
         timeout_ms = config.election_timeout_min_ms - config.heartbeat_interval_ms
         has_others = any(len(replica.raft.configuration.voters) > 1 for replica in self.engine.replicas.values())
@@ -567,7 +578,7 @@ class Node:
         """Return whether clients should be sent to this node."""
         if self._phase is not Phase.RUNNING:
             return {"running": NOT_RUNNING[self._phase]}
-        return self._readiness.check_node(self.engine, is_draining=self._drain.has_begun) | self.liveness()
+        return self._readiness.check_node(self.engine, is_draining=self._is_draining) | self.liveness()
 
     def sample_activity(self) -> None:
         """Record a started node's throughput and latency since the last call, for the status page."""

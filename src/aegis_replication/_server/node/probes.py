@@ -1,7 +1,4 @@
-"""A node's liveness and readiness checks, and the status of its replicas.
-
-They are computed on demand, never during a turn.
-"""
+"""A node's liveness and readiness checks, and the status of its replicas: computed on demand, never during a turn."""
 
 from collections.abc import Sequence
 from enum import Enum, auto
@@ -49,11 +46,7 @@ NOT_RUNNING: Final = {
 
 
 def liveness_checks(*, failure: BaseException | None, overdue_seconds: float, flush_seconds: float) -> Checks:
-    """Return whether a started node still works. If a check fails, its process should be restarted.
-
-    `failure` is why the node stopped by itself, if it did. Its next turn has been overdue for `overdue_seconds`, and
-    the disk has been busy with one flush for `flush_seconds`.
-    """
+    """Return whether a started node still works. If a check fails, its process should be restarted."""
     if failure is not None:
         return {"failed": f"stopped after a failure: {failure}"}
     is_stuck, is_hanging = overdue_seconds > TIMER_OVERDUE_SECONDS_MAX, flush_seconds > FLUSH_SECONDS_MAX

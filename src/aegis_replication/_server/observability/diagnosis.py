@@ -23,10 +23,10 @@ from aegis_replication._server.observability.rows import (
     describe_divergence,
     describe_interventions,
     describe_repairs,
+    named_shards,
     node_row,
     own_problems,
 )
-from aegis_replication._server.observability.shard_map import named_shards
 from aegis_replication._server.observability.survey import SurveyedNode
 from aegis_replication.log import FORMAT_COORDINATION
 from aegis_replication.state_machine._user.member_programs import MIXED_PYTHON_WARNING, minor_version

@@ -1,7 +1,4 @@
-"""Saving, sending and receiving snapshots between a node's turns.
-
-The node's own state is written piece by piece, and a leader's snapshot comes chunk by chunk. Threads wait for the disk.
-"""
+"""Saving, sending and receiving snapshots, piece by piece between a node's turns. Threads wait for the disk."""
 
 import asyncio
 import logging
@@ -120,10 +117,6 @@ class SnapshotWork:
             await asyncio.wait([result])
             raise
 
-    def _begin_to_load_rows(self, request: LoadRows) -> None:
-        """Begin to read rows into the cache of the disk store."""
-        self.start_task(request.group, self._load_rows(request))
-
     async def _load_rows(self, request: LoadRows) -> None:
         """Read rows into the cache of the disk store, and answer."""
         assert self._store_work is not None, "only a disk store has uncached rows"
@@ -182,10 +175,6 @@ class SnapshotWork:
         self._observer.on_snapshot_saved(request, size_bytes, self._now() - began_at)
         return SnapshotSaved(request.group, request.meta, size_bytes, is_export)
 
-    def _begin_to_free_old_state(self, request: FreeMemory) -> None:
-        """Begin to free the state that a leader's snapshot has replaced."""
-        self.start_task(None, _run_between_turns(request.steps))
-
     # --- chunks for followers ---
 
     def sendable_snapshots(self, group: GroupId) -> FileSnapshots:
@@ -230,7 +219,9 @@ class SnapshotWork:
                     await self._store_chunk(request)
                 except (StorageError, DiskFull) as error:
                     # The log isn't affected, so the node continues. The leader sends the chunk again after a while.
-                    self._log_once(group, request, error)
+                    if str(error) != self._last_chunk_error:
+                        self._last_chunk_error, source = str(error), request.source
+                        log.error("node=%s group=%d: %s's snapshot was rejected: %s", self._node, group, source, error)
         finally:
             del self._queued_chunks[group]
 
@@ -266,12 +257,6 @@ class SnapshotWork:
             )
         )
 
-    def _log_once(self, group: GroupId, request: StoreChunk, error: StorageError | DiskFull) -> None:
-        """Log why a chunk can't be stored, unless that was logged last."""
-        if str(error) != self._last_chunk_error:
-            self._last_chunk_error = str(error)
-            log.error("node=%s group=%d: %s's snapshot was rejected: %s", self._node, group, request.source, error)
-
     # --- a group that has left this node ---
 
     def _begin_to_delete(self, request: DropSnapshots) -> None:
@@ -305,8 +290,8 @@ class SnapshotWork:
         ReadChunk: _read_chunk,
         StoreChunk: _queue_chunk,
         DropSnapshots: _begin_to_delete,
-        FreeMemory: _begin_to_free_old_state,
-        LoadRows: _begin_to_load_rows,
+        FreeMemory: lambda self, request: self.start_task(None, _run_between_turns(request.steps)),
+        LoadRows: lambda self, request: self.start_task(request.group, self._load_rows(request)),
     }
 
     async def stop(self) -> None:

@@ -48,9 +48,8 @@ def names_read_by_commands(machine: Machine) -> set[str]:
         names = [name for name, member in members if getattr(member, MARK, None) == COMMAND_KIND]
         for name in names:  # grows while it is read
             functions = (inspect.unwrap(getattr(member, "fget", member)) for each, member in members if each == name)
-            names += {read for each in functions for read in _attributes_read_by(getattr(each, "__code__", None))} - {
-                *names
-            }
+            reads = {read for each in functions for read in _attributes_read_by(getattr(each, "__code__", None))}
+            names += reads - {*names}
         found |= {f"{user.kind}.{name}" for name in names}
     return found
 

@@ -111,7 +111,7 @@ class ClassRunner(UserMachine):
                 normal += [(name, part) for part in self._unless_begun(name, self._attributes[name].freeze(value))]
             elif (
                 encoded != self._initial_encoded_values[name]
-            ):  # the same result for a value in one part, at a third of the cost
+            ):  # the same for a value in one part, at a third of the cost
                 normal.append((name, encoded))
         return normal
 

@@ -45,7 +45,7 @@ class ReadOnly(TypeError):
 class Journal:
     """The changes that the running command has made to one machine."""
 
-    __slots__ = ("_tracked_dicts", "attributes", "mode")
+    __slots__ = ("tracked_dicts", "attributes", "mode")
 
     def __init__(self) -> None:
         self.mode = CallMode.NOTHING
@@ -53,7 +53,7 @@ class Journal:
         # one settles the new value and returns whether it differs.
         self.attributes: dict[str, tuple[Callable[[], Any], Callable[[], bool]]] = {}
         # Dict attributes of which single keys were or may have been changed.
-        self._tracked_dicts: list[TrackedDict] = []
+        self.tracked_dicts: list[TrackedDict] = []
 
     def require_command(self, what: str) -> None:
         """Raise ReadOnly unless a command is running: nothing else may change `what`."""
@@ -61,10 +61,6 @@ class Journal:
             raise ReadOnly(f"a @query must not change {what}: make it a @command")
         if self.mode is CallMode.NOTHING:
             raise ReadOnly(f"{what} is replicated: change it by a @command that is proposed, not on one replica")
-
-    def remember_dict(self, changing: "TrackedDict") -> None:
-        """Remember a dict attribute of which a key may change from now on."""
-        self._tracked_dicts.append(changing)
 
     def commit(self) -> None:
         """Settle all remembered values and forget the old ones. Raises TypeError for a value of the wrong type.
@@ -83,7 +79,7 @@ class Journal:
     def _normalize_values(self) -> bool:
         """Settle all remembered values; returns whether any was changed."""
         is_changed = False
-        for changed in self._tracked_dicts:
+        for changed in self.tracked_dicts:
             is_changed |= changed.settle()
         for _, settle in self.attributes.values():
             is_changed |= settle()
@@ -91,7 +87,7 @@ class Journal:
 
     def rollback(self) -> None:
         """Undo all changes."""
-        for changed in self._tracked_dicts:
+        for changed in self.tracked_dicts:
             changed.undo()
         for undo, _ in self.attributes.values():
             undo()
@@ -99,9 +95,9 @@ class Journal:
 
     def _end(self) -> None:
         """Forget all old values: nothing runs any more."""
-        for changed in self._tracked_dicts:
+        for changed in self.tracked_dicts:
             changed.undo_records, changed.removed_keys = {}, {}
-        self._tracked_dicts, self.attributes = [], {}
+        self.tracked_dicts, self.attributes = [], {}
         self.mode = CallMode.NOTHING
 
 
@@ -137,10 +133,7 @@ class FrozenItems:
 
 
 class TrackedDict(ManagedDict):
-    """A dict attribute of a user's machine. It tells the journal of each key before that changes.
-
-    This class is for values that can't change in place.
-    """
+    """A dict attribute whose values can't change in place. It tells the journal of each key before that changes."""
 
     __slots__ = ("_keys", "_name", "_value_codec", "journal", "removed_keys", "undo_records")
 
@@ -162,7 +155,7 @@ class TrackedDict(ManagedDict):
         """Save the undo record for `key`."""
         saved = self.undo_records
         if not saved:
-            self.journal.remember_dict(self)
+            self.journal.tracked_dicts.append(self)
         if key not in saved:
             saved[key] = self._make_undo_record(dict.__getitem__(self, key)) if key in self else ABSENT
 
@@ -357,9 +350,7 @@ class TrackedDictOfMutables(TrackedDict):
     def _normalize_value(self, key: Any, saved: Any, value: Any) -> bool:
         """Settle one value; returns whether it was changed."""
         encoded = self._value_codec.encode(value)
-        dict.__setitem__(
-            self, key, self._value_codec.decode_stable(encoded)
-        )  # always, as an unequal value may have equal bytes
+        dict.__setitem__(self, key, self._value_codec.decode_stable(encoded))  # unequal values may have equal bytes
         if saved is not ABSENT and value is saved[0] and encoded == saved[1]:
             return False
         warn_of_unpreserved_type(self._name, value, has_parts=self._value_codec.shape.has_parts)

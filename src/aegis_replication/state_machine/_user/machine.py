@@ -546,10 +546,8 @@ def machine_for(machine: Any = None) -> Machine:
         return SessionMachine(KeyValueMachine())
     if isinstance(machine, StateMachine):
         return SessionMachine(UserMachine(machine))
-    if hasattr(machine, "handlers") and hasattr(machine, "commit"):
-        return DurableSessionMachine(machine)
     if hasattr(machine, "handlers"):
-        return SessionMachine(machine)
+        return DurableSessionMachine(machine) if hasattr(machine, "commit") else SessionMachine(machine)
     if hasattr(machine, "apply") and hasattr(machine, "freeze"):
         whole: Machine = machine
         return whole

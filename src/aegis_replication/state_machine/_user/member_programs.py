@@ -48,9 +48,7 @@ MIXED_PYTHON_WARNING: Final = (
 
 _encode = msgspec.msgpack.Encoder(order="deterministic").encode
 _decode_untyped = msgspec.msgpack.Decoder().decode
-_COMMAND_DECODER: msgspec.msgpack.Decoder[tuple[bytes, int, int, msgspec.Raw]] = msgspec.msgpack.Decoder(
-    tuple[bytes, int, int, msgspec.Raw]
-)
+_COMMAND_DECODER: Final = msgspec.msgpack.Decoder(tuple[bytes, int, int, msgspec.Raw])
 _PARTS_DECODER: msgspec.msgpack.Decoder[list[msgspec.Raw]] = msgspec.msgpack.Decoder(list[msgspec.Raw])
 _NIL: Final = b"\xc0"
 _CLASSES_DECODER: Final = msgspec.msgpack.Decoder(dict[str, bytes])
@@ -82,9 +80,7 @@ class Command(msgspec.Struct, frozen=True, array_like=True):
         return [parameter.name for parameter in self.parameters]
 
 
-_DESCRIPTION_DECODER: msgspec.msgpack.Decoder[tuple[str, list[Command]]] = msgspec.msgpack.Decoder(
-    tuple[str, list[Command]]
-)
+_DESCRIPTION_DECODER: Final = msgspec.msgpack.Decoder(tuple[str, list[Command]])
 
 
 def describe_commands(machine: Machine) -> bytes:
@@ -163,14 +159,16 @@ class Program:
             self.kind, commands = _DESCRIPTION_DECODER.decode(stream.decompress(description, _DECOMPRESSED_BYTES_MAX))
             self.classes = (
                 _CLASSES_DECODER.decode(stream.unused_data) if stream.unused_data else {}
-            )  # descriptions by name
+            )  # their descriptions
         except (zlib.error, *UNDECODABLE) as error:
             raise ValueError(f"not a description of commands: {error}") from None
         self.commands = {command.tag: command for command in commands}
         # Decoders for single parameters, by the command's tag and the parameter's position. Made when they are needed.
         self._decoders: dict[tuple[str | int, int], msgspec.msgpack.Decoder[Any]] = {}
 
-    def find_obstacle(self, asked: Command, arguments: Sequence[msgspec.Raw], is_same: ArgumentComparer) -> str:
+    def find_obstacle(
+        self, asked: Command, arguments: Sequence[msgspec.Raw], is_same: ArgumentComparer | None = None
+    ) -> str:
         """Say why this program can't read another program's command `asked` with these arguments; "" if it can.
 
         `is_same(position, argument, read)` tells whether what this program has `read` of an argument is what was meant.
@@ -186,7 +184,7 @@ class Program:
                 return f"{where} has `{own[position]}` in the place of `{name}`"
             if command.parameters[position].form != asked.parameters[position].form:
                 read = self._read(command, position, argument)
-                if read is None or not is_same(position, argument, read):
+                if read is None or (is_same and not is_same(position, argument, read)):
                     return f"{where} can't take this value as `{own[position]}`"
         missing = [each.name for each in command.parameters[len(arguments) :] if each.is_required]
         return f"{where} needs `{missing[0]}`" if missing else ""
@@ -376,7 +374,7 @@ class MemberPrograms:
         return f"{node} replicates {kind}, and {leader} {self.kind}: start all nodes with the same state machine"
 
     def _is_same(self, asked: Command) -> ArgumentComparer:
-        """Return the function that compares what another program has read of the arguments of `asked`. See IsSame."""
+        """Return the function that compares what another program has read of the arguments of `asked`."""
         fields = msgspec.structs.fields(self._command_types_by_tag[asked.tag])
 
         def is_same(position: int, argument: msgspec.Raw, read: bytes) -> bool:
@@ -407,21 +405,11 @@ class MemberPrograms:
             asked = program.commands.get(name)
             if self._own_program is None or asked is None:
                 continue
-            if not program.find_obstacle(asked, arguments, _accept_any_value) and len(arguments) <= len(
-                asked.parameters
-            ):
-                why = self._own_program.find_obstacle(asked, arguments, _accept_any_value)
-                return (
-                    f"{leader}, which leads, runs a version whose {why}: start {leader} with the caller's version first"
-                    if why
-                    else ""
-                )
+            if len(arguments) <= len(asked.parameters) and not program.find_obstacle(asked, arguments):
+                why = self._own_program.find_obstacle(asked, arguments)
+                cure = f"start {leader} with the caller's version first"
+                return why and f"{leader}, which leads, runs a version whose {why}: {cure}"
         return ""
-
-
-def _accept_any_value(position: int, argument: msgspec.Raw, read: bytes) -> bool:
-    """Accept any decodable value. Implements IsSame."""
-    return True
 
 
 def _is_within(found: Any, meant: Any) -> bool:

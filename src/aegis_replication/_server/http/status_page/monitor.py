@@ -17,7 +17,7 @@ from aegis_replication._server.http.status_page.links import NodeLinks
 from aegis_replication._server.node.node import Node
 from aegis_replication._server.observability.activity import SLOT_SECONDS, ActivityPoint, ClusterActivity
 from aegis_replication._server.observability.diagnosis import Diagnosis, catalog_address, diagnose, diagnose_alone
-from aegis_replication._server.observability.shard_map import move_steps, replica_state
+from aegis_replication._server.observability.rows import move_steps, replica_state
 from aegis_replication._server.observability.survey import StatusSurvey
 from aegis_replication.errors import AegisError, Unavailable
 
