@@ -46,6 +46,9 @@ class SimulatedEngine:
         self.uncached.discard(self.verify(key))
         return self._items.get(key)
 
+    def may_read_disk(self) -> bool:
+        return True
+
     def get_cached(self, key: bytes) -> tuple[bool, bytes | None]:
         is_cached = key not in self.uncached and key != self.rotten_key
         return (key in self._items, self._items.get(key) or None) if is_cached else (True, None)

@@ -21,6 +21,9 @@ class PersistentStore(OrderedStore, Protocol):
     def tracked_tables(self) -> Tables:
         """Return an empty history, and indexes by lease and by expiry that the store itself keeps up to date."""
 
+    def may_read_disk(self) -> bool:
+        """Count a client's get, and return whether `uncached_rows` is worth asking."""
+
     def uncached_rows(self, keys: Iterable[bytes]) -> list[bytes]:
         """Return the engine's keys of the rows that `get` would read from the disk for `keys`."""
 

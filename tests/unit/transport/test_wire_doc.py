@@ -68,7 +68,7 @@ def dumps() -> list[bytes]:
 
 
 def test_documented_packet_kinds_match_the_code() -> None:
-    others = numbered_names("## Packets", "The feature bits") | numbered_names("## Between peers", "## Limits")
+    others = numbered_names("## Packets", "The [feature bits]") | numbered_names("## Between peers", "## Limits")
 
     assert table("| Kind | Name |") | others == KINDS
 
@@ -176,7 +176,7 @@ def test_documented_connection_limits_match_port_defaults(claim: str) -> None:
 def test_the_documented_feature_bits_match_the_source() -> None:
     bits = {name: value for name, value in vars(peer_info).items() if type(value) is int and name != "FORMAT_LOWEST"}
 
-    assert {name: 1 << bit for name, bit in numbered_names("The feature bits", "## Requests").items()} == bits
+    assert {name: 1 << bit for name, bit in numbered_names("The [feature bits]", "## Requests").items()} == bits
     assert len(set(bits.values())) == len(bits)
 
 

@@ -30,6 +30,8 @@ class ColdReads:
         if caller in self._has_waited:
             self._has_waited.remove(caller)
             return False
+        if not self._store.may_read_disk():
+            return False
         try:
             query = _GET_DECODER.decode(body.removeprefix(IGNORING_LOCKS))
         except UNDECODABLE:

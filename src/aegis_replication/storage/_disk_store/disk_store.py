@@ -119,6 +119,10 @@ class DiskStore(PersistentStore):
                     break
         return found or ABSENT
 
+    def may_read_disk(self) -> bool:
+        """Count a client's get, and return whether `uncached_rows` is worth asking."""
+        return self._engine.may_read_disk()
+
     def uncached_rows(self, keys: Iterable[bytes]) -> list[bytes]:
         """Return the engine's keys of the rows that `get` would read from the disk for `keys`."""
         uncached, self._prefetched = [], {}

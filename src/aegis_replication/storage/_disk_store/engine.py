@@ -32,6 +32,9 @@ class Engine(Protocol):
     def get_all(self, keys: list[bytes]) -> list[bytes | None]:
         """Return what `get` returns for each of `keys`, and cache it. May be called in another thread."""
 
+    def may_read_disk(self) -> bool:
+        """Count a client's get, and return whether it may have to wait for the disk, as judged by recent ones."""
+
     def get_cached(self, key: bytes) -> tuple[bool, bytes | None]:
         """Return whether `key` may exist, and its value if that is cached and not empty. Never reads the disk."""
 

@@ -25,6 +25,7 @@ from aegis_replication._base.greenlets import threads_are_greenlets
 from aegis_replication.errors import CorruptRecord, DiskFailed, StorageError
 from aegis_replication.storage._disk_store.engine import Write
 from aegis_replication.storage._disk_store.file_pacing import FilePacer
+from aegis_replication.storage._disk_store.page_cache import PageCacheWatch, blocks_read
 from aegis_replication.storage._disk_store.reclaiming import BACKGROUND_ERRORS, TABLE_BYTES, Reclaimer
 from aegis_replication.storage._disk_store.rocks_options import WRITE_BUFFER_BYTES, opening_options, options_for_size
 from aegis_replication.storage._disk_store.rocks_scans import Scanner
@@ -65,6 +66,8 @@ class RocksEngine:
         # Open scans keep the database and its lock alive, so `close` ends them.
         self._scans: WeakSet[Generator[Any, None, None]] = WeakSet()
         self._close_count = 0
+        self._page_cache = PageCacheWatch()
+        self.may_read_disk = self._page_cache.may_miss
         self._compact_after = 0.0  # when compactions may begin; 0 once they have
         self._db: Any = None
         self._scanner = Scanner(None)
@@ -144,10 +147,13 @@ class RocksEngine:
 
     def get_all(self, keys: list[bytes]) -> list[bytes | None]:
         """Return what `get` returns for each of `keys`. Unlike `get`, this releases the GIL while it waits."""
+        blocks = blocks_read()
         try:
             values: list[bytes | None] = self._db.get(keys)
         except Exception as error:
             raise self._failure(error) from None
+        if blocks_read() != blocks:
+            self._page_cache.warm_gets = 0
         return values
 
     def get_cached(self, key: bytes) -> tuple[bool, bytes | None]:
