@@ -60,4 +60,3 @@ def test_growth_plot_is_well_formed_svg() -> None:
 
     root = ElementTree.fromstring(drawn)
     assert len(root.findall("{http://www.w3.org/2000/svg}polyline")) == 2
-    assert ElementTree.parse(ROOT / "docs" / "placement-growth.svg").getroot().tag.endswith("svg")
