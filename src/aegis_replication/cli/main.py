@@ -10,6 +10,7 @@ import sys
 import threading
 import traceback
 from collections.abc import Sequence
+from functools import cache
 from typing import Any
 
 from aegis_replication import __version__
@@ -121,7 +122,7 @@ def _run(words: list[str], debug: bool) -> int:
 
 def make_app() -> Any:
     """Return the tree of commands."""
-    from cyclopts import App, Group
+    from cyclopts import App
 
     from aegis_replication.cli.help_text import HelpText
     from aegis_replication.cli.options import refuse_fractions
@@ -139,13 +140,20 @@ def make_app() -> Any:
         print_error=False,
         suppress_keyboard_interrupt=False,
     )
-    groups = [Group(title, sort_key=position) for position, title in enumerate(_GROUPS)]
-    for group in groups:
+    for group in _help_groups():
         for rank, name in enumerate(_GROUPS[group.name].split()):
             target, text = _COMMANDS[name]
             app.command(f"aegis_replication.cli.{target}", name=name, help=text, group=group, sort_key=rank)
-    app["--help"].group = app["--version"].group = groups[-1]
+    app["--help"].group = app["--version"].group = _help_groups()[-1]
     return app
+
+
+@cache
+def _help_groups() -> list[Any]:
+    """Return the groups of `--help`. All trees share them, because a command that was imported keeps its group."""
+    from cyclopts import Group
+
+    return [Group(title, sort_key=position) for position, title in enumerate(_GROUPS)]
 
 
 def _tune_garbage_collector() -> None:
