@@ -1,6 +1,8 @@
 """The generated references describe today's commands, settings and classes."""
 
 import runpy
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -9,11 +11,15 @@ TOOLS = Path(__file__).parents[2] / "tools"
 
 
 def test_references_of_commands_and_settings_are_current() -> None:
-    pages = runpy.run_path(str(TOOLS / "make_references.py"))["pages"]()
+    """The generator runs in its own process, because commands that other tests ran have changed their help texts."""
+    program = (
+        "from make_references import pages\n"
+        "print([path.name for path, text in pages().items() if path.read_text('utf-8') != text])"
+    )
 
-    outdated = [path.name for path, text in pages.items() if path.read_text(encoding="utf-8") != text]
+    outdated = subprocess.check_output([sys.executable, "-c", program], cwd=TOOLS, text=True)
 
-    assert outdated == [], "run `make references`"
+    assert outdated == "[]\n", "run `make references`"
 
 
 def test_reference_of_commands_shows_arguments_only_as_tables_with_all_their_values() -> None:
