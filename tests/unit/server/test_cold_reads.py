@@ -17,6 +17,7 @@ from aegis_replication._core.transactions.commands import IGNORING_LOCKS
 from aegis_replication._server.runtime.store_work import StoreDelays, StoreWork
 from aegis_replication.errors import CorruptRecord
 from aegis_replication.state_machine.commands import Count, Get, GetMany, encode_query
+from aegis_replication.storage._disk_store import page_cache
 from aegis_replication.storage._disk_store.disk_store import DiskStore
 from aegis_replication.storage._disk_store.rocks import RocksEngine
 
@@ -152,3 +153,15 @@ def test_closed_replica_answers_a_cold_get_once():
 
     assert not reads.can_serve(0)
     assert reads.count == 0
+
+
+async def test_get_needs_no_thread_while_rows_come_from_the_page_cache(tmp_path, monkeypatch):
+    monkeypatch.setattr(page_cache, "WARM_AFTER_GETS", 0)
+    monkeypatch.setattr(DiskStore, "_change", write_through(DiskStore._change))
+    async with aegis.open(tmp_path, store="disk") as db:
+        await db.put("cold", b"1")
+        disk = SlowDisk(monkeypatch)
+        disk.release.set()
+
+        assert (await db.get("cold")).value == b"1"
+        assert not disk.is_reading.is_set()
