@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+import aegis_replication._server.local  # noqa: F401  # imported during a test, it would keep the patched clock
 from tests.support.virtual_time import VirtualLoop
 
 
