@@ -1,4 +1,4 @@
-"""What a coroutine needs in order to begin on the thread of a blocking caller; see `LoopThread.call_short`.
+"""Helpers for coroutines that begin on the thread of a blocking caller; see `LoopThread.call_short`.
 
 Until it awaits `move_to_loop`, such a coroutine has no `running_loop()`, runs beside other threads, and can be
 interrupted at any bytecode. So it must await nothing else that suspends, and change no state that the loop owns.

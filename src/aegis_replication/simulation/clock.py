@@ -6,7 +6,7 @@ from random import Random
 from typing import Any, Final
 
 WALL_EPOCH_MS: Final = 1_700_000_000_000
-"""What wall clocks show when a run begins, in Unix time."""
+"""The Unix time of the wall clocks when a run begins."""
 
 
 class NodeClock:

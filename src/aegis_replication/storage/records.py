@@ -22,7 +22,7 @@ from aegis_replication.errors import UNDECODABLE, IncompatibleVersion
 from aegis_replication.log import FRAME_HEADER_BYTES, Entry, HardState, SnapshotMeta, decode_entry, read_frame_header
 
 Position: TypeAlias = int
-"""Where a record is stored in the log: segment id << 32 | offset in the segment. Positions only rise."""
+"""The position of a record in the log: segment id << 32 | offset in the segment. Positions only rise."""
 
 Place: TypeAlias = tuple[Position, int]
 """The position of a record, and how many bytes it takes there."""

@@ -1,4 +1,4 @@
-"""What a client knows of its cluster: the addresses of the nodes, and the identity that they must have."""
+"""A client's record of the nodes' addresses, and of the cluster identity that they must report."""
 
 from collections.abc import Container, Iterable, Mapping
 

@@ -72,7 +72,7 @@ class LoadRows(msgspec.Struct, frozen=True):
 
 
 SnapshotRequest: TypeAlias = SaveSnapshot | ReadChunk | StoreChunk | DropSnapshots | FreeMemory | LoadRows
-"""What the engine asks of its host about snapshots and the disk store. The answer is an event."""
+"""A request from the engine to its host about snapshots or the disk store. The answer is an event."""
 
 
 class ConfigurationChanged(msgspec.Struct, frozen=True, gc=False):

@@ -196,7 +196,7 @@ def _explain_anomaly(operations: Sequence[Operation], number: int, configuration
 
 
 def check_in_log_order(placed: Iterable[tuple[int, Operation]], reads: Iterable[Operation]) -> Anomaly | None:
-    """As `check`, with the log order as the witness. `placed` are the logged writes, each after its position.
+    """Return an anomaly of the history in log order, or None. `placed` are pairs of a position and a write.
 
     The machine executes commands in log order, so no other order can be right. This one must respect real time, and
     every read must fit between two writes.
