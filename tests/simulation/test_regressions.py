@@ -1,5 +1,8 @@
 """Scripted tests for bugs that simulated runs found. Each bug is also a mutant, which must break its test."""
 
+from collections.abc import Callable
+from functools import partial
+
 import pytest
 
 from aegis_replication._core.consensus.bootstrap import Bootstrap
@@ -13,6 +16,7 @@ from aegis_replication._core.replica.effects import Effects
 from aegis_replication.log import EntryId
 from aegis_replication.simulation import Cluster
 from aegis_replication.simulation.cluster import CALM_CONFIG, GROUP
+from aegis_replication.simulation.faults.wrong_data import MountFaults
 from aegis_replication.simulation.store_engine import SimulatedEngine
 from tests.support.raft_replicas import CONFIGURATION, elected, entry, only, replica, settle, snapshot_meta, time_out
 
@@ -117,3 +121,19 @@ def test_leader_sends_an_exported_snapshot_as_soon_as_it_is_saved() -> None:
     cluster.run(1_000)
 
     assert follower.replica(GROUP).applied >= base
+
+
+@pytest.mark.parametrize("unmount", [MountFaults._unmount_one, MountFaults._unmount], ids=["one node", "a majority"])
+def test_mount_fault_waits_for_a_late_first_election(unmount: Callable[[MountFaults], None]) -> None:
+    """Otherwise the cluster records the empty directory, and refuses the original when it is mounted again."""
+    cluster = Cluster(5, seed=1)
+    originals = {node: host.incarnation for node, host in cluster.hosts.items()}
+    faults = MountFaults(cluster, cluster.clock.random("mounts"))
+    assert cluster.current_leader(GROUP) is None
+
+    faults._inject_after_bootstrap(partial(unmount, faults))
+    cluster.run(6_000)
+    cluster.recover()
+
+    assert cluster.faults["unmounted_alone"] + cluster.faults["majority_unmounted"] == 1
+    assert cluster.hosts[cluster.leader()].replica(GROUP).raft.configuration.incarnations == originals

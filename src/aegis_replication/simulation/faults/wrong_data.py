@@ -25,7 +25,19 @@ class MountFaults(Injector):
         """Schedule the fault for some time after the bootstrap."""
         is_alone = self._cluster.clock.random("unmounted alone").random() < 0.5
         fault = self._unmount_one if is_alone else self._unmount
-        self._cluster.clock.after(self._random.uniform(500.0, 2000.0), fault)
+        self._cluster.clock.after(self._random.uniform(500.0, 2000.0), self._inject_after_bootstrap, fault)
+
+    def _inject_after_bootstrap(self, fault: Callable[[], None]) -> None:
+        """Call `fault` once every node knows the data directories of all nodes.
+
+        Before that, the cluster would accept the empty directory as the node's own, and then refuse the original.
+        """
+        hosts = self._cluster.hosts
+        directories = {node: host.incarnation for node, host in hosts.items()}
+        if all(host.replica(GROUP).raft.configurations.oldest.incarnations == directories for host in hosts.values()):
+            fault()
+        else:
+            self._cluster.clock.after(50.0, self._inject_after_bootstrap, fault)
 
     def _unmount_one(self) -> None:
         """Start an empty node without a peer list, and pause the others for part of its listening period."""

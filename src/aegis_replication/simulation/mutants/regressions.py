@@ -9,6 +9,7 @@ from aegis_replication._core.replica.comparison import Comparison
 from aegis_replication._core.replica.key_services import KeyServices
 from aegis_replication._core.replica.snapshot_flow import SnapshotFlow
 from aegis_replication._server.runtime.log_work import LogWork
+from aegis_replication.simulation.faults.wrong_data import MountFaults
 from aegis_replication.simulation.mutants.mutant import MutantGroup, instead
 
 bugs = MutantGroup()
@@ -57,3 +58,10 @@ def stalled_replica_spins(advance_tracking: Any, services: KeyServices, effects:
     """The deadline for a lease tick stays in the past while a store stalls in the middle of an entry."""
     advance_tracking(services, effects)
     services.due_ms = min(services.due_ms, services.ticker.due_ms)
+
+
+bugs.add(
+    "unmounted_during_bootstrap",
+    "the simulator unmounts a disk before the cluster has recorded its data directory",
+    instead(MountFaults, "_inject_after_bootstrap", lambda faults, fault: fault()),
+)
