@@ -15,7 +15,7 @@ from aegis_replication.cli.options import FORMAT, Flag, Format, make_command, su
 from aegis_replication.cli.output import print_bytes, print_json, print_rows, say, shell_quote
 from aegis_replication.config.loading import load_config
 from aegis_replication.config.paths import path_warnings
-from aegis_replication.config.remembered import load_node_config, with_stored_names
+from aegis_replication.config.remembered import load_node_config, stored_identity, with_stored_names
 from aegis_replication.config.settings import NodeConfig, Peer, Row
 from aegis_replication.errors import ConfigError, IncompatibleVersion, StorageError
 from aegis_replication.storage.directory import holds_data
@@ -31,6 +31,9 @@ File = Annotated[Path | None, Parameter(env_var="AEGIS_CONFIG", help="The path o
 def show(file: File = None, /, *, origin: Flag = False, format: Format = FORMAT) -> None:
     """Print the effective value of every setting, from FILE, the environment and the defaults.
 
+    This command contacts no node. For the settings that a running cluster keeps itself, see `aegis shard policy` and
+    `aegis cluster settings`.
+
     Parameters
     ----------
     origin
@@ -39,6 +42,8 @@ def show(file: File = None, /, *, origin: Flag = False, format: Format = FORMAT)
     settings = load_config(file)
     with suppress(StorageError, IncompatibleVersion):  # `check` reports a directory that can't be read
         settings = with_stored_names(settings)
+        if note := _shard_settings_note(settings):
+            say(f"aegis: {note}")
     rows = [_effective_row(row, settings) for row in settings.rows()]
     if format.output == "json":
         print_json(_nest_by_section(rows, origin=origin))
@@ -99,10 +104,26 @@ def init(file: Path | None = None, /) -> None:
 
 
 def _effective_row(row: Row, settings: NodeConfig) -> Row:
-    """Return `row` with its effective value: an unset node.peer_listen comes from cluster.peers."""
-    if row.key != "node.peer_listen" or row.value == settings.peer_listen:
-        return row
-    return row._replace(value=settings.peer_listen, origin="cluster.peers")
+    """Return `row` with its effective value, if another setting decides it."""
+    if row.key == "node.peer_listen" and row.value != settings.peer_listen:
+        return row._replace(value=settings.peer_listen, origin="cluster.peers")
+    if row.key == "sharding.shard_count" and settings.sharding.strategy == "range" and row.value not in (1, "auto"):
+        return row._replace(value=1, origin="sharding.strategy")
+    return row
+
+
+def _shard_settings_note(settings: NodeConfig) -> str:
+    """Return a note if the node won't create a cluster, whose own shard settings then apply; otherwise ""."""
+    identity = stored_identity(settings.node.data)
+    if identity and identity.is_sharded:
+        reason = f"{settings.node.data} already belongs to a sharded cluster"
+    elif settings.cluster.join and not identity:
+        reason = "this node joins an existing cluster"
+    elif identity and settings.shard_settings().given:
+        reason = f"{settings.node.data} belongs to a cluster without shards"
+    else:
+        return ""
+    return f"{reason}, so replication_factor and [sharding] have no effect: see `aegis shard policy`"
 
 
 _EXAMPLES = {

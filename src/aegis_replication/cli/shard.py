@@ -252,6 +252,9 @@ def policy(
 ) -> None:
     """Show or change the sharding policy of the cluster.
 
+    In the output, shard_count is the minimum number of shards, and current_shards is the present number. With --auto,
+    the minimum is 1, and current_split_bytes rises above split_bytes as shards multiply.
+
     Parameters
     ----------
     auto_rebalance
@@ -261,9 +264,10 @@ def policy(
         How long a node may be unreachable before its replicas are rebuilt elsewhere, such as 90s, 30min or 2h.
     split_bytes
         The total size of keys and values above which a shard splits automatically, such as 64MiB. 0 disables automatic
-        splits.
+        splits and merges.
     auto
-        Whether the cluster chooses its number of shards, as with --shards auto. This implies --adaptive.
+        Whether the cluster chooses its number of shards, as with --shards auto. This implies --adaptive. off returns
+        to the minimum that the cluster was created with.
     adaptive
         Whether small neighbours merge, busy shards split, and balancing follows load and size.
     busy_requests
@@ -288,9 +292,22 @@ def policy(
     if waiting != WAIT_OPTIONS:
         raise InvalidArgument("--dry-run, --no-wait and --within apply only to --replication-factor: omit them")
     overview = checked_policy(request, _with_sharded_client(options, lambda db: db.manage(request)))
-    current = {"shard_count": len(overview.shards), "adaptive": overview.sharding.is_adaptive}
     with nullcontext() if request == SetPolicy() else reporting_result("the policy was changed"):
-        print_record(msgspec.structs.asdict(overview.sharding) | current, options.output)
+        print_record(_policy_in_force(overview), options.output)
+        if len(overview.shards) < (minimum := overview.sharding.shards_min):
+            say(f"aegis: shards are splitting to reach the minimum of {minimum}")
+        print_manager_notes(overview)
+
+
+def _policy_in_force(overview: ShardOverview) -> dict[str, object]:
+    """Return the settings as the cluster applies them, followed by the present number of shards and split size."""
+    sharding, shards = overview.sharding, len(overview.shards)
+    return msgspec.structs.asdict(sharding) | {
+        "shard_count": sharding.shards_min,
+        "adaptive": sharding.is_adaptive,
+        "current_shards": shards,
+        "current_split_bytes": sharding.split_bytes_with(shards),
+    }
 
 
 def _replication_factor_request(factor: int) -> ShardOperation:

@@ -18,7 +18,13 @@ from aegis_replication.config.sharding import (
     ShardSettings,
     site_of,
 )
-from aegis_replication.shard.catalog import BUSY_REQUESTS_MAX, REPLACE_AFTER_MS_MIN, SPLIT_BYTES_MAX, Sharding
+from aegis_replication.shard.catalog import (
+    BUSY_REQUESTS_MAX,
+    REPLACE_AFTER_MS_MIN,
+    SHARDS_MAX,
+    SPLIT_BYTES_MAX,
+    Sharding,
+)
 from aegis_replication.storage.base import StoreKind
 from aegis_replication.transport.addresses import advertised_address, is_loopback, parse_address, with_port
 from aegis_replication.transport.kinds import TransportKind
@@ -203,10 +209,11 @@ class ShardingSection(_Section, frozen=True):
         _meta("how a new cluster assigns keys to shards: by a hash of the key, or by key range"),
     ] = "hash"
     shard_count: Annotated[
-        Annotated[int, Meta(ge=1, le=65_536)] | Literal["auto"],
+        Annotated[int, Meta(ge=1, le=SHARDS_MAX)] | Literal["auto"],
         _unit(
             "shards",
-            "the minimum number of shards of a new cluster, or 'auto'; only a key of [sharding] enables sharding",
+            "the minimum number of shards of a new cluster, or 'auto'; range sharding starts with 1; only a key of "
+            "[sharding] enables sharding",
         ),
     ] = 16
     auto_rebalance: Annotated[
@@ -225,7 +232,7 @@ class ShardingSection(_Section, frozen=True):
         int,
         _unit(
             "bytes",
-            "the size of keys and values above which a shard splits; 0: no automatic splits",
+            "the size of keys and values above which a shard splits, at least 1,024; 0: no automatic splits or merges",
             ge=0,
             le=SPLIT_BYTES_MAX,
         ),

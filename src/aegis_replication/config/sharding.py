@@ -150,4 +150,4 @@ def requested_sharding(
             "range sharding starts with one shard, which splits as it grows: omit the number of shards. To get several "
             "sooner, run `aegis shard split 2 --at KEY` or `Cluster.split` afterwards"
         )
-    return sharding
+    return sharding.for_new_cluster()

@@ -47,8 +47,8 @@ class Sharding(msgspec.Struct, frozen=True, gc=False):
     replace_after_ms: int = 300_000  # for how long a node may be silent before its replicas are made anew elsewhere
     split_bytes: int = 64 * 1024 * 1024  # of keys and values, above which a shard splits by itself; 0: never
     auto: bool = False  # `shards="auto"`: is adaptive, ignores `shard_count`, and raises the split size as shards grow
-    # Whether small neighbours merge, busy shards split, and balancing follows load and size. None: a new cluster does,
-    # but one that a release before entry format 6 bootstrapped doesn't.
+    # Whether small neighbours merge, busy shards split, and balancing follows load and size. None in a catalog, where
+    # earlier releases left it, means False. A new cluster replaces None with True: see `for_new_cluster`.
     adaptive: bool | None = None
     busy_requests: int = 1000  # per second, above which a shard or a node counts as busy
 
@@ -66,6 +66,14 @@ class Sharding(msgspec.Struct, frozen=True, gc=False):
     def large_bytes(self) -> int:
         """The size from which a shard's data matters for balancing."""
         return (self.split_bytes or Sharding().split_bytes) // 4
+
+    def split_bytes_with(self, shards: int) -> int:
+        """Return the size above which one of so many shards splits. With `auto` it doubles every 16 shards."""
+        return self.split_bytes << (shards // 16 if self.auto else 0)
+
+    def for_new_cluster(self) -> "Sharding":
+        """Return the settings for the first catalog of a cluster, which is adaptive unless `adaptive` is False."""
+        return replace(self, adaptive=self.adaptive is not False)
 
     def describe(self) -> str:
         """Return the settings that all initial voters must share. Peers compare this text: never change its form."""
@@ -191,8 +199,8 @@ class Catalog(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def split_bytes(self) -> int:
-        """The size above which a shard splits. With `auto` it doubles every 16 shards, so data can't exhaust them."""
-        return self.sharding.split_bytes << (len(self.placements) // 16 if self.sharding.auto else 0)
+        """The size above which a shard splits. With `auto` it rises, so that data can't exhaust the shards."""
+        return self.sharding.split_bytes_with(len(self.placements))
 
     @property
     def last_shard(self) -> GroupId:

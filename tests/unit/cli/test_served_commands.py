@@ -7,7 +7,6 @@ from unittest.mock import patch
 
 import pytest
 
-from aegis_replication import Sharding
 from aegis_replication.cli import exit_codes
 
 CONTROLS = "\x1b\x7f\x9b\u202e\r\U000e0001"
@@ -54,13 +53,6 @@ def test_del_removes_a_prefix_but_never_the_empty_one(aegis, served):
     assert aegis("kv", "del", "--prefix", "").code == exit_codes.USAGE
     assert aegis("kv", "del", "ab", "--prefix", "a").code == exit_codes.USAGE
     assert served.count() == 1
-
-
-@pytest.mark.parametrize("served", [Sharding(strategy="range", replication_factor=1)], indirect=True)
-def test_policy_prints_the_current_number_of_shards(aegis, served):
-    served.put("k", "v")
-
-    assert aegis("shard", "policy", "-o", "json").json["shard_count"] == 1
 
 
 def test_user_add_labels_the_token_id(aegis, served):

@@ -119,7 +119,7 @@ def test_disk_store_hands_over_its_table_without_reading_a_row(tmp_path, monkeyp
             table = cluster.nodes["n1"].replica().store._table
             with monkeypatch.context() as patch:
                 patch.setattr(DiskStore, "_scan", None)
-                await enable(db)
+                await enable(db, Sharding(shard_count=1, adaptive=False))  # an adaptive shard measures its size
                 await db.put(b"k0", KEYS[b"k0"])
             await assert_sharded(cluster)
             assert cluster.nodes["n1"].replica(2).store._table == table

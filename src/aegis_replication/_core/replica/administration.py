@@ -80,7 +80,7 @@ class Administration:
         elif isinstance(request, EnableShards):
             plan = plan_sharding(self._leader, request.sharding)
             if not request.is_dry_run:
-                entry = raft.propose(Kind.CONFIGURATION, final_configuration(self._leader, request.sharding).encode())
+                entry = raft.propose(Kind.CONFIGURATION, final_configuration(self._leader, plan.sharding).encode())
         elif isinstance(request, Jointly):
             entry = raft.propose_change(request.change, joint=True)
         elif not isinstance(request, Members):

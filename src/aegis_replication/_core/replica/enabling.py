@@ -28,7 +28,7 @@ def plan_sharding(leader: Leader, sharding: Sharding) -> ShardingPlan:
     absent = sorted(members.members - state.peer_infos.keys())
     notes = [f"{node} isn't connected: it copies all data again when it returns" for node in absent]
     notes += [f"{node} is a learner, but will vote in the shards that it receives" for node in members.learners]
-    return ShardingPlan(sharding, members.voters, tuple(notes))
+    return ShardingPlan(sharding.for_new_cluster(), members.voters, tuple(notes))
 
 
 def _check_settings(sharding: Sharding) -> None:

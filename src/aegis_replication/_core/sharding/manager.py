@@ -8,6 +8,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Final
 
+from msgspec.structs import replace
+
 from aegis_replication._base.ids import NodeId
 from aegis_replication._core.consensus.config import DEFAULTS
 from aegis_replication._core.protocol.admin import AdminRequest
@@ -21,7 +23,7 @@ from aegis_replication._core.sharding.catalog_machine import catalog_of, revisio
 from aegis_replication._core.sharding.node_reports import NodeReports
 from aegis_replication._core.sharding.overview import describe
 from aegis_replication.errors import ChangePending, ChangeRefused, InvalidArgument
-from aegis_replication.log import Kind
+from aegis_replication.log import FORMAT_SHARDING, Kind
 from aegis_replication.shard.catalog import Catalog, Sharding
 from aegis_replication.shard.reports import Report
 from aegis_replication.state_machine.commands import NO_SESSION, encode_command
@@ -143,10 +145,11 @@ class Manager:
     def _bootstrap(self, effects: Effects) -> bool:
         """Propose the first catalog. A node without shard settings transfers leadership instead."""
         raft = self._home.raft
-        if self._initial_sharding is not None:
-            return self._revise(
-                decisions.initial_catalog(self._initial_sharding, raft.configuration, self._node_reports), effects
-            )
+        if (sharding := self._initial_sharding) is not None:
+            # A release without this format would drop `adaptive` from its copy of the catalog, and diverge.
+            if all(info.format_highest >= FORMAT_SHARDING for info in raft.peer_infos.values()):
+                sharding = sharding.for_new_cluster()
+            return self._revise(decisions.initial_catalog(sharding, raft.configuration, self._node_reports), effects)
         if self._home.now_ms < self._due_ms:
             return False
         self._due_ms = self._home.now_ms + 100 * self._node_reports.period_ms
@@ -210,7 +213,8 @@ class Manager:
 def _log_lines(old: Catalog, new: Catalog) -> Iterator[tuple[str, bool]]:
     """Yield the log lines for a revision, each with a flag that marks a warning."""
     if not old.revision:
-        yield f"bootstraps a sharded cluster: {new.sharding.describe()}", False
+        in_force = replace(new.sharding, shard_count=new.sharding.shards_min)
+        yield f"bootstraps a sharded cluster: {in_force.describe()}", False
         return
     if (factor := new.sharding.replication_factor) != old.sharding.replication_factor:
         yield f"the replication factor changes from {old.sharding.replication_factor} to {factor}", False
