@@ -5,16 +5,21 @@ without `await` runs outside the loop, so it may be a whole program that ends wi
 as ```` ```text output ```` is compared with the output of the Python block above it. A block that cannot run here gives
 the reason:
 ```` ```python no-run: needs three machines ````.
+
+Code that isn't run is checked for names that the page never defines or imports.
 """
 
 import ast
 import asyncio
+import builtins
 import contextlib
 import inspect
 import io
 import re
+import symtable
 from collections.abc import Iterator
 from pathlib import Path
+from textwrap import indent
 
 import msgspec
 import pytest
@@ -53,6 +58,52 @@ def test_blocks_share_a_namespace_and_support_top_level_await() -> None:
         "```python\nasyncio.run(asyncio.sleep(0, print(3)))\n```\n\n```text output\n3\n```\n"
         "```python no-run: divides by zero\n1 / 0\n```\n",
         "page.md",
+    )
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+def test_code_uses_only_names_that_its_page_defines(page: Path) -> None:
+    assert undefined_names(page.read_text(encoding="utf-8")) == set()
+
+
+@pytest.mark.parametrize(
+    ("page", "names"),
+    [
+        ("Call `await Cluster(db).enable_shards()`.", {"Cluster"}),
+        ("Call `Cluster(db).members()`, or see `Cluster.members`, `Index('a')` and `put()`.", {"Cluster"}),
+        ("```python no-run: waits\nawait asyncio.sleep(9)\n```\n", {"asyncio"}),
+        ("```python\ndef never_called(key):\n    return json.loads(key)\n```\n`await f(key)`", {"json", "f", "key"}),
+        ("```python\nimport aegis_replication as aegis\n```\nCall `await aegis.Cluster(db).members()`.", set()),
+    ],
+)
+def test_undefined_names_are_found_in_blocks_and_in_prose(page: str, names: set[str]) -> None:
+    assert undefined_names(page) == names
+
+
+def undefined_names(page: str) -> set[str]:
+    """Return the global names that the page's code reads but never binds. `db` and `error` need no definition."""
+    pieces = [block.text for block in blocks(page) if block.label.startswith("python")]
+    pieces += filter(is_statement, (span.replace("\n", " ") for span in re.findall(r"`([^`]+)`", FENCE.sub("", page))))
+    read, bound = set[str](), {"db", "error", "__file__", *dir(builtins)}
+    for piece in pieces:  # as a function's body, because symtable may refuse `await` at the top level
+        top = symtable.symtable(f"async def _():\n{indent(piece, ' ')}", "page", "exec").get_children()[-1]
+        bound |= {symbol.get_name() for symbol in top.get_symbols() if symbol.is_local()}
+        tables = [top]
+        for table in tables:
+            read |= {symbol.get_name() for symbol in table.get_symbols() if symbol.is_global()}
+            tables += table.get_children()
+    return read - bound
+
+
+def is_statement(span: str) -> bool:
+    """Return whether inline code is meant to be typed: it awaits, or uses a call's result. Other spans name an API."""
+    try:
+        nodes = list(ast.walk(ast.parse(span)))
+    except SyntaxError:
+        return False
+    return any(
+        isinstance(node, ast.Await) or (isinstance(node, ast.Attribute) and isinstance(node.value, ast.Call))
+        for node in nodes
     )
 
 
