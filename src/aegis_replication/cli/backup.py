@@ -6,8 +6,7 @@ import time
 from contextlib import ExitStack, redirect_stdout
 from pathlib import Path
 from random import SystemRandom
-from tempfile import TemporaryDirectory
-from typing import Literal
+from typing import BinaryIO, Final, Literal
 
 import msgspec
 
@@ -24,7 +23,7 @@ from aegis_replication.cli.streams import CHUNK_BYTES, piped_backup, write_all
 from aegis_replication.cli.target import CLIENT_OPTIONS, ClientOptions
 from aegis_replication.config.sharding import ShardCount
 from aegis_replication.errors import InvalidArgument, StorageError
-from aegis_replication.storage.backup_file import BackupHead, BackupWriter
+from aegis_replication.storage.backup_file import BackupHead, BackupWriter, spool_file
 
 backup_app = make_command(
     "backup", "aegis backup orders.backup", "aegis backup DIR --keep 7", "aegis backup - | gzip > orders.gz"
@@ -39,6 +38,8 @@ restore_app = make_command(
     "aegis restore shards.backup --data ./r1 --name r1 --cluster orders-restored --nodes r1,r2,r3,r4",
     "aegis restore orders.backup --data ./r1 --name r1 --cluster orders-sharded --shards auto",
 )
+
+_SPOOL_NAME: Final = "the temporary file for standard output"
 
 
 @save_app.default
@@ -63,7 +64,8 @@ def backup(
     file
         The output file, a directory with --keep, or - for standard output, which needs space for the backup in TMPDIR.
     keep
-        Add a backup to the directory FILE, then delete all but this many of the cluster's newest backups in it.
+        Add a backup to the directory FILE, then delete all but this many of the cluster's intact backups in it,
+        oldest first.
     force
         Overwrite an existing file.
     within
@@ -77,21 +79,25 @@ def backup(
 
     async def back_up(db: Client) -> tuple[BackupHead, int, Path]:
         """Write and deliver the backup, and only then report it to the nodes. Return its head, size and path."""
-        writer = BackupWriter(str(draft), overwrite=force or bool(keep))
-        head = await db._write_backup(writer, progress_callback(shown, "backing up, bytes"), within)
-        shown.update(size_bytes := draft.stat().st_size)
+        on_progress = progress_callback(shown, "backing up, bytes")
+        if spool is None:
+            head = await db._save_backup(str(draft), force or bool(keep), on_progress, within)
+        else:
+            head = await db._write_backup(BackupWriter(_SPOOL_NAME, spool.fileno()), on_progress, within)
+        shown.update(size_bytes := os.stat(draft if spool is None else spool.fileno()).st_size)
         shown.end()
-        if is_piped:
-            await _send(draft)
+        if spool is not None:
+            await _send(spool)
         path = await in_thread(rotate, draft, head, keep) if keep else file
         await db._report_backup()
         return head, size_bytes, path
 
     with ExitStack() as stack:
         draft = locked_draft(file, stack) if keep else file
-        if is_piped:  # a backup isn't written in order, and may start over
-            private = TemporaryDirectory(prefix="aegis-backup-", dir=os.getenv("TMPDIR") or None)  # no fallback
-            draft = Path(stack.enter_context(private), "backup")
+        try:  # a backup isn't written in order, and may start over
+            spool = stack.enter_context(spool_file()) if is_piped else None
+        except OSError as error:
+            raise StorageError(f"{_SPOOL_NAME} can't be created: {error.strerror}: check TMPDIR") from None
         shown = stack.enter_context(progress())
         head, size_bytes, file = options.call(back_up)
     warn_of_misleading_name(file, "aegis restore")
@@ -107,15 +113,14 @@ def backup(
         say("  The backup contains every write that was acknowledged before it started.")
 
 
-async def _send(draft: Path) -> None:
-    """Write the file `draft` to standard output. It is unlinked first, so that a kill leaves no copy behind."""
-    with draft.open("rb") as source:
-        await in_thread(draft.unlink)
-        try:
-            while chunk := source.read(CHUNK_BYTES):
-                await write_all(sys.stdout.buffer, chunk)
-        except OSError as error:
-            raise StorageError(f"standard output: {error.strerror}: the backup is incomplete, so discard it") from None
+async def _send(spool: BinaryIO) -> None:
+    """Copy the file `spool` to standard output."""
+    try:
+        spool.seek(0)
+        while chunk := spool.read(CHUNK_BYTES):
+            await write_all(sys.stdout.buffer, chunk)
+    except OSError as error:
+        raise StorageError(f"standard output: {error.strerror}: the backup is incomplete, so discard it") from None
 
 
 @restore_app.default

@@ -15,6 +15,7 @@ from aegis_replication.storage.files import RealFiles
 
 # The number orders the backups, because a clock can be set back.
 _NAME: Final = re.compile(r".*-(?P<number>\d{6,})-\d{8}T\d{6}Z\.backup")
+_DRAFT_NAME: Final = ".aegis-new"
 
 
 def locked_draft(directory: Path, stack: ExitStack) -> Path:
@@ -24,11 +25,13 @@ def locked_draft(directory: Path, stack: ExitStack) -> Path:
         stack.callback(files.close, files.lock(str(directory / ".aegis-lock"), b"aegis backup"))
     except BlockingIOError:
         raise Conflict(f"{directory}: another backup into this directory is running: try again later") from None
-    return directory / ".aegis-new"  # a killed run may have left one
+    for leftover in directory.glob(f"{_DRAFT_NAME}*"):  # of a killed run
+        leftover.unlink()
+    return directory / _DRAFT_NAME
 
 
 def rotate(draft: Path, head: BackupHead, keep: int) -> Path:
-    """Name the backup `draft` durably, delete all but the newest `keep` of its cluster, and return its new path."""
+    """Name the backup `draft` durably, keep only the newest `keep` intact ones of its cluster, and return its path."""
     found = [(int(name["number"]), path) for path in draft.parent.iterdir() if (name := _NAME.fullmatch(path.name))]
     number = max((number for number, _ in found), default=0) + 1
     taken = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(head.taken_unix_ms // 1000))
@@ -44,10 +47,13 @@ def rotate(draft: Path, head: BackupHead, keep: int) -> Path:
 
 
 def _cluster_of(path: Path) -> tuple[str, int] | None:
-    """Return the name and id of a backup's cluster. Warn and return None if the file is incomplete or unreadable."""
+    """Return the name and id of a backup's cluster. Warn and return None if any of it is damaged or unreadable."""
     try:
         with BackupReader(str(path)) as backup:
+            backup.verify()
             return backup.head.cluster, decode_configuration(backup.meta.configuration).origin
     except AegisError as error:
         say(f"aegis: neither counted nor deleted: {error}")
-        return None
+    except OSError as error:
+        say(f"aegis: neither counted nor deleted: {path}: {error.strerror}: check the disk")
+    return None

@@ -81,7 +81,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if arguments is None:
         _tune_garbage_collector()
     debug = _pop_debug_flag(words)
-    _end_on_sigterm()
+    _end_on_signals()
     _configure_output_streams()
     process = os.getpid()
     code = _run(words, debug)
@@ -162,13 +162,14 @@ def _tune_garbage_collector() -> None:
     atexit.register(gc.freeze)
 
 
-def _end_on_sigterm() -> None:
-    """Let SIGTERM end a command as Ctrl-C does, so that the nodes that it has started end too."""
-    if threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
-        signal.signal(signal.SIGTERM, _on_sigterm)
+def _end_on_signals() -> None:
+    """Let SIGTERM and SIGHUP end a command as Ctrl-C does, so that it stops its nodes and removes temporary files."""
+    for number in (signal.SIGTERM, *([signal.SIGHUP] if hasattr(signal, "SIGHUP") else [])):
+        if threading.current_thread() is threading.main_thread() and signal.getsignal(number) == signal.SIG_DFL:
+            signal.signal(number, _interrupt)
 
 
-def _on_sigterm(_number: int, _frame: object) -> None:
+def _interrupt(_number: int, _frame: object) -> None:
     if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:  # as in a shell's background
         raise KeyboardInterrupt
     signal.raise_signal(signal.SIGINT)

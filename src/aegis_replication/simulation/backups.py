@@ -23,6 +23,7 @@ from aegis_replication.simulation.operator import OperatorRequest, RawRequest, T
 from aegis_replication.simulation.subject import Workload
 from aegis_replication.state_machine import commands
 from aegis_replication.storage.backup_file import BackupHead, BackupWriter, CorruptBackup
+from aegis_replication.storage.output_file import Draft
 
 FAULT_COUNTERS: Final = ("backup_taken", "backup_restored")
 
@@ -37,7 +38,8 @@ class BackupClient:
         self._cluster, self._random = cluster, random
         self._operator = cluster.add_operator()
         self.disk = SimulatedDisk(random)
-        self._backup_writer = BackupWriter(_BACKUP_PATH, overwrite=True, files=self.disk)
+        self._draft: Draft | None = None
+        self._backup_writer: BackupWriter
         self._backup_header: BackupHead | None = None  # of the backup in progress
         self._offset = 0
         self._since = 0  # the highest index acknowledged before the backup was requested
@@ -97,7 +99,11 @@ class BackupClient:
         head = BackupHead(cluster, node, GROUP, snapshot.term, snapshot.index, 0, total, __version__)
         if not data or self._backup_header not in (None, head):
             return False
-        if self._backup_header is None:
+        if self._backup_header is None or self._draft is None:
+            if self._draft is not None:
+                self._draft.close()
+            self._draft = Draft(_BACKUP_PATH, self.disk)
+            self._backup_writer = BackupWriter(_BACKUP_PATH, self._draft.handle, self.disk)
             self._backup_writer.begin(head)
             self._backup_header, self._offset = head, 0
         self._backup_writer.append(data)
@@ -109,6 +115,7 @@ class BackupClient:
             self._backup_writer.finish()
         except CorruptBackup:  # the leader's snapshot is corrupt; the next backup uses another
             return False
+        self._draft.publish()
         self.newest = snapshot
         self._cluster.faults["backup_taken"] += 1
         return False

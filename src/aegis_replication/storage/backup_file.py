@@ -10,16 +10,16 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from struct import Struct as Layout
-from typing import Final
+from typing import BinaryIO, Final
 from zlib import crc32
 
 import msgspec
 
 from aegis_replication._base.ids import OWN_GROUP, GroupId, NodeId
-from aegis_replication.errors import UNDECODABLE, CorruptRecord, DiskFailed, IncompatibleVersion, StorageError
+from aegis_replication.errors import UNDECODABLE, CorruptRecord, IncompatibleVersion, StorageError
 from aegis_replication.log import SnapshotMeta
 from aegis_replication.storage.files import Files, RealFiles
-from aegis_replication.storage.output_file import resolve_output
+from aegis_replication.storage.output_file import Draft, resolve_output
 from aegis_replication.storage.snapshot_format import CHECKSUM, Framing, is_sealed, pack_head, seal
 from aegis_replication.storage.snapshot_reader import SnapshotReader
 from aegis_replication.storage.snapshot_writing import AppendedFile, writing_snapshot
@@ -54,16 +54,26 @@ class BackupHead(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     objects_missing: tuple[NodeId, ...] = ()  # unreachable members: updates that only they have aren't included
 
 
-class BackupWriter:
-    """Writes a backup to `path` + ".part". It gets its name when it is complete and verified."""
+def backup_draft(path: str, *, overwrite: bool) -> Draft:
+    """Return the Draft of a backup at `path`.
 
-    def __init__(self, path: str, *, overwrite: bool = False, files: Files | None = None) -> None:
-        """Raises StorageError if `path` is not a regular file or a link to one, or exists without `overwrite`."""
-        target = resolve_output(path, StorageError) if files is None else path
-        if os.path.exists(path) and not overwrite:
-            raise StorageError(f"{path} already exists: give another name, or overwrite it (--force, overwrite=True)")
-        self.path, self._temporary_path = target, f"{target}.part"
-        self._files = files or RealFiles()
+    Raises StorageError if `path` can't be written, is not a regular file or a link to one, or exists without
+    `overwrite`.
+    """
+    target = resolve_output(path, StorageError)
+    if os.path.exists(path) and not overwrite:
+        raise StorageError(f"{path} already exists: give another name, or overwrite it (--force, overwrite=True)")
+    try:
+        return Draft(target)
+    except OSError as error:
+        raise StorageError(f"{path}: {error.strerror}: give a writable path") from None
+
+
+class BackupWriter:
+    """Writes a backup to the open file `handle`, which the caller closes. `path` is only the name in messages."""
+
+    def __init__(self, path: str, handle: int, files: Files | None = None) -> None:
+        self.path, self._handle, self._files = path, handle, files or RealFiles()
         self._file: AppendedFile
         self._head: BackupHead
         # Of the group that is being written piece by piece: where its length is stored, and its checksums.
@@ -71,16 +81,15 @@ class BackupWriter:
         self._framing: Framing
 
     def begin(self, head: BackupHead) -> None:
-        """Begin the file, and drop what was written before. Raises StorageError if it can't be written."""
-        self.drop()
+        """Begin the file, and discard what was written before. Raises DiskFailed."""
         is_prefixed = head.has_objects and not head.shards  # the length of the only group is known in advance
         self._head = msgspec.structs.replace(
             head, snapshot_bytes=head.snapshot_bytes + is_prefixed * _LENGTH_LAYOUT.size
         )
-        try:
-            self._file = AppendedFile(self._files, self._temporary_path)
-        except OSError as error:
-            raise StorageError(f"{self._temporary_path}: {error.strerror}: give a writable path") from None
+        with writing_snapshot(self.path, "backup"):
+            if self._files.size(self._handle):
+                os.ftruncate(self._handle, 0)
+        self._file = AppendedFile(self._files, self.path, handle=self._handle)
         self.append(_pack_description(self._head) + (_LENGTH_LAYOUT.pack(head.snapshot_bytes) if is_prefixed else b""))
 
     def begin_part(self, group: GroupId, meta: SnapshotMeta) -> None:
@@ -99,38 +108,22 @@ class BackupWriter:
         size = self._file.size - self._part_offset
         self._head = msgspec.structs.replace(self._head, snapshot_bytes=self._head.snapshot_bytes + size)
         length = _LENGTH_LAYOUT.pack(size - _LENGTH_LAYOUT.size)
-        with writing_snapshot(self._temporary_path, "backup"):
+        with writing_snapshot(self.path, "backup"):
             self._files.pwritev(self._file.handle, (length,), self._part_offset)
             self._files.pwritev(self._file.handle, (_pack_description(self._head),), 0)
 
     def append(self, data: bytes) -> None:
         """Append bytes of the snapshot's file. Raises DiskFailed."""
-        with writing_snapshot(self._temporary_path, "backup"):
+        with writing_snapshot(self.path, "backup"):
             self._file.append([data])
 
     def finish(self) -> BackupHead:
-        """Flush the file, verify it, name it durably, and return its head. Raises CorruptRecord or DiskFailed."""
-        try:
-            self._file.sync()
-            self._file.close()
-            with BackupReader(self._temporary_path, files=self._files) as backup:
+        """Flush the file, verify what the disk holds, and return its head. Raises CorruptRecord or DiskFailed."""
+        with writing_snapshot(self.path, "backup"):
+            self._file.sync(evicts=True)
+            with BackupReader(self.path, files=self._files, handle=self._handle) as backup:
                 backup.verify()
-            self._files.rename(self._temporary_path, self.path)
-            self._files.sync_directory(os.path.dirname(self.path) or ".")
-        except OSError as error:
-            raise DiskFailed(f"{self.path}: the backup can't be written: {error}") from error
         return self._head
-
-    def drop(self) -> None:
-        """Remove the unfinished file, if there is one."""
-        if hasattr(self, "_file"):
-            self._file.close()
-        try:
-            self._files.unlink(self._temporary_path)
-        except FileNotFoundError:
-            pass
-        except OSError as error:
-            raise StorageError(f"{self._temporary_path}: {error.strerror}: give a writable path") from None
 
 
 def _pack_description(head: BackupHead) -> bytes:
@@ -154,20 +147,24 @@ class BackupPart(msgspec.Struct, frozen=True):
 class BackupReader:
     """An open backup, for a `with` block. Its description is verified at once, the rest while `pieces` reads it."""
 
-    def __init__(self, path: str, *, files: Files | None = None, stream: Iterable[bytes] | None = None) -> None:
-        """Open the file at `path`, or a temporary copy of `stream`, for which `path` is only the name in messages.
+    def __init__(
+        self, path: str, *, files: Files | None = None, stream: Iterable[bytes] | None = None, handle: int | None = None
+    ) -> None:
+        """Read the file at `path`, a temporary copy of `stream`, or the open file `handle`, which stays open.
 
+        In the latter cases, `path` is only the name in messages.
         Raises StorageError if there is no such file, CorruptRecord for damage, or IncompatibleVersion.
         """
         self.path = path
         files = files or RealFiles()
-        if stream is None and isinstance(files, RealFiles):  # follow links: people keep one to their latest backup
+        if stream is None and handle is None and isinstance(files, RealFiles):
             refuse_stream(path)
-            path = os.path.realpath(path)
+            path = os.path.realpath(path)  # people keep a link to their latest backup
         with ExitStack() as on_error:
             try:
-                handle = files.open(path, "read") if stream is None else _spool(path, stream)
-                on_error.callback(files.close, handle)
+                if handle is None:
+                    handle = files.open(path, "read") if stream is None else _spool(path, stream)
+                    on_error.callback(files.close, handle)
                 fixed = files.pread(handle, _HEAD_LAYOUT.size, 0)  # fails for a directory, which can be opened
             except OSError as error:
                 raise StorageError(f"{path}: {error.strerror}: give a backup file written by `aegis backup`") from None
@@ -178,7 +175,7 @@ class BackupReader:
                 what = "the end of the file" if size < self.size else "it has trailing data"
                 raise CorruptBackup(path, min(size, self.size), f"{self.size:,} bytes in all", f"{size:,}: {what}")
             self.parts = self._find_parts()
-            on_error.pop_all()
+            self._closing = on_error.pop_all()
 
     def _find_parts(self) -> dict[GroupId, BackupPart]:
         """Return the snapshot of each group, with its head and trailer verified. Raises CorruptRecord."""
@@ -263,9 +260,8 @@ class BackupReader:
 
     def close(self) -> None:
         """Close the file."""
-        if self._handle >= 0:
-            self._files.close(self._handle)
-            self._handle = -1
+        self._closing.close()
+        self._handle = -1
 
     def __enter__(self) -> "BackupReader":
         return self
@@ -285,10 +281,15 @@ class CorruptBackup(CorruptRecord):
         )
 
 
+def spool_file() -> BinaryIO:
+    """Return a file without a name in TMPDIR. Raises OSError instead of choosing another directory."""
+    return tempfile.TemporaryFile(dir=os.getenv("TMPDIR") or None)
+
+
 def _spool(name: str, stream: Iterable[bytes]) -> int:
     """Copy `stream` to a temporary file without a name, and return its descriptor. Stops early if it is no backup."""
     try:
-        with tempfile.TemporaryFile(dir=os.getenv("TMPDIR") or None) as file:
+        with spool_file() as file:
             for chunk in stream:
                 file.write(chunk)
                 file.flush()

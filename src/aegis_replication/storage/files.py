@@ -36,6 +36,7 @@ Mode: TypeAlias = Literal["read", "write", "create"]
 _BUFFERS_MAX = 1000  # below IOV_MAX of every system (1,024)
 _ZEROS_BYTES = 1024 * 1024
 _LOCK_OWNER_BYTES = 20
+_OWN_DESCRIPTORS: Final = "/proc/self/fd"
 # Enough for the next segment, its directory, a snapshot that is saved, and one that is sent, all at once.
 _SPARE_HANDLE_COUNT: Final = 8
 _NO_HANDLE_ERRNOS: Final = (errno.EMFILE, errno.ENFILE)  # this process, or the whole system, may open no more files
@@ -159,6 +160,22 @@ class RealFiles:
         if dsync and not _DSYNC:
             self._sync_after_write.add(handle)
         return handle
+
+    def create_unnamed(self, directory: str) -> int | None:
+        """Return the descriptor of a new file in `directory` that has no name until `link` gives it one.
+
+        Return None if that fails, as it does outside Linux and on some file systems, such as NFS.
+        """
+        if (unnamed := getattr(os, "O_TMPFILE", 0)) and os.path.isdir(_OWN_DESCRIPTORS):
+            with contextlib.suppress(OSError):
+                handle = _open(directory, unnamed | os.O_RDWR | _CLOEXEC, self._spare_handles)
+                close_file_on_fork(handle)
+                return handle
+        return None
+
+    def link(self, handle: int, path: str) -> None:
+        """Give a name to a file of `create_unnamed`. Raises FileExistsError if `path` exists."""
+        os.link(f"{_OWN_DESCRIPTORS}/{handle}", path, src_dir_fd=handle)  # only with a dir_fd is the link followed
 
     def close(self, handle: int) -> None:
         """Close a descriptor. The spare ones are closed with the owner's lock."""

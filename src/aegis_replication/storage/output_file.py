@@ -2,13 +2,12 @@
 
 import os
 import stat
-import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from typing import BinaryIO, Final
 
 from aegis_replication.errors import AegisError, InvalidArgument
-from aegis_replication.storage.files import RealFiles
+from aegis_replication.storage.files import Files, RealFiles
 
 # These may resolve to a regular file, but the owner of the descriptor would never see its replacement.
 _DESCRIPTOR_PATHS: Final = ("/dev/stdin", "/dev/stdout", "/dev/stderr", "/dev/fd/", "/proc/self/fd/")
@@ -32,22 +31,49 @@ def resolve_output(path: str | os.PathLike[str], error: type[AegisError] = Inval
     return os.path.realpath(path)
 
 
+class Draft:
+    """A new file with mode 0600 that becomes `target` at `publish`, or else vanishes at `close`.
+
+    Where the system allows it, the file has no name until then, so that even a killed process leaves nothing behind.
+    Elsewhere it is named TARGET.RANDOM.part. The constructor and all methods raise OSError.
+    """
+
+    def __init__(self, target: str, files: Files | None = None) -> None:
+        """Create the file. On a simulated disk, `files`, its name isn't random."""
+        self._files, self._target = files or RealFiles(), target
+        self._directory, name = os.path.split(target)
+        unique = "" if files else f".{os.urandom(6).hex()}"
+        self._part = os.path.join(self._directory, f"{name[:50]}{unique}.part")
+        unnamed = None if files else RealFiles().create_unnamed(self._directory)
+        self._is_named = unnamed is None
+        self.handle = self._files.open(self._part, "create") if unnamed is None else unnamed
+
+    def publish(self) -> None:
+        """Durably replace `target` with the file."""
+        self._files.sync(self.handle)
+        if not self._is_named:
+            self._is_named = os.path.lexists(self._target)  # a link can't replace a file
+            RealFiles().link(self.handle, self._part if self._is_named else self._target)
+            self._files.sync(self.handle)  # its link count
+        if self._is_named:
+            self._files.rename(self._part, self._target)
+        self._files.sync_directory(self._directory)
+
+    def close(self) -> None:
+        """Close the file, and remove it unless it was published."""
+        self._files.close(self.handle)
+        with suppress(FileNotFoundError):
+            self._files.unlink(self._part)
+
+
 @contextmanager
 def atomic_output(path: str | os.PathLike[str]) -> Iterator[BinaryIO]:
-    """Yield a temporary file with mode 0600. If the block succeeds, the file durably replaces `path`."""
-    target = resolve_output(path)
-    directory, name = os.path.split(target)
+    """Yield a Draft as a file object. If the block succeeds, the file durably replaces `path`."""
     try:
-        handle, temporary = tempfile.mkstemp(".part", f"{name[:50]}.", directory)
+        draft = Draft(resolve_output(path))
     except OSError as error:
         raise OSError(error.errno, error.strerror, os.fspath(path)) from None
-    try:
-        with open(handle, "wb") as sink:
+    with closing(draft):
+        with open(draft.handle, "wb", closefd=False) as sink:
             yield sink
-            sink.flush()
-            os.fsync(handle)
-        os.replace(temporary, target)
-        RealFiles().sync_directory(directory)
-    finally:
-        with suppress(FileNotFoundError):
-            os.unlink(temporary)
+        draft.publish()

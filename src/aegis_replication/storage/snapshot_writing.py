@@ -14,13 +14,16 @@ _SYNC_EVERY_BYTES: Final = 8 * 1024 * 1024  # so that the last flush is short
 class AppendedFile:
     """A file that is written from its beginning to its end."""
 
-    def __init__(self, files: Files, path: str, *, is_there: bool = False) -> None:
-        """Create or replace the file. If `is_there`, open the existing one; `continue_at` says where to continue."""
+    def __init__(self, files: Files, path: str, *, is_there: bool = False, handle: int | None = None) -> None:
+        """Create or replace the file, unless `handle` is an open, empty one.
+
+        If `is_there`, open the existing one; `continue_at` says where to continue.
+        """
         self._files, self.path = files, path
-        if not is_there:
+        if handle is None and not is_there:
             with contextlib.suppress(FileNotFoundError):
                 files.unlink(path)
-        self.handle = files.open(path, "write" if is_there else "create")
+        self.handle = files.open(path, "write" if is_there else "create") if handle is None else handle
         # Bytes written so far, and how many of them are durable.
         self.size = self._synced = 0
 

@@ -105,6 +105,28 @@ def test_export_rejects_a_dev_fd_path(aegis):
     assert "give a regular file" in ran.err
 
 
+@pytest.fixture(params=["unnamed", "named"])
+def each_kind_of_draft(request, monkeypatch):
+    if request.param == "named":
+        monkeypatch.delattr(os, "O_TMPFILE", raising=False)
+
+
+@pytest.mark.usefixtures("each_kind_of_draft")
+def test_output_creates_and_replaces_a_file():
+    for data in (b"first", b"second"):
+        with atomic_output("file") as sink:
+            sink.write(data)
+
+        assert [(path.name, path.read_bytes()) for path in Path().iterdir()] == [("file", data)]
+
+
+@pytest.mark.skipif(not hasattr(os, "O_TMPFILE"), reason="only Linux can name a file later")
+def test_unfinished_output_has_no_name():
+    with atomic_output("file"):
+        assert os.listdir() == []
+
+
+@pytest.mark.usefixtures("each_kind_of_draft")
 def test_failed_write_leaves_only_the_old_file():
     Path("file").write_text("old")
 

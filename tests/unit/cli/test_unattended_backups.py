@@ -25,19 +25,21 @@ from aegis_replication._server.node.metrics import node_metrics
 from aegis_replication._server.node.node import Node
 from aegis_replication._tools.harness.processes import free_ports
 from aegis_replication.cli import exit_codes
-from aegis_replication.cli.backup_directory import locked_draft
+from aegis_replication.cli.backup_directory import locked_draft, rotate
 from aegis_replication.cli.main import main
 from aegis_replication.cli.target import Target
-from aegis_replication.storage.backup_file import BackupReader
+from aegis_replication.storage.backup_file import BackupReader, BackupWriter
 from aegis_replication.storage.files import RealFiles
 from tests.support.free_ports import NOBODY
-from tests.support.waiting import HUNG_SECONDS
+from tests.support.waiting import HUNG_SECONDS, until
 
 pytestmark = pytest.mark.usefixtures("small_segments")
 
 RESTORE = ("restore", "-", "--data", "r1", "--name", "r1", "--cluster", "new")
 INSPECT = ("snapshot", "inspect", "-")
 ROTATE = ("backup", ".", "--keep")
+
+needs_unnamed_files = pytest.mark.skipif(not hasattr(os, "O_TMPFILE"), reason="only Linux can name a file later")
 
 
 @pytest.fixture(autouse=True)
@@ -48,7 +50,7 @@ def in_empty_directory(tmp_path, tmp_path_factory, monkeypatch):
     monkeypatch.setenv("TMPDIR", str(temporary))
     monkeypatch.setattr(tempfile, "tempdir", str(temporary))
     yield
-    assert not list(temporary.rglob("backup*"))
+    assert not list(temporary.rglob("*backup*"))
 
 
 @pytest.fixture
@@ -73,6 +75,12 @@ def reports(monkeypatch):
 
     monkeypatch.setattr(Node, "on_requests", record)
     return received
+
+
+def visible_files():
+    """Return the files in the current directory and in TMPDIR, except the lock of --keep."""
+    found = [*Path().rglob("*"), *Path(os.environ["TMPDIR"]).rglob("*")]
+    return [path for path in found if path.is_file() and path.name != ".aegis-lock"]
 
 
 def numbers():
@@ -154,7 +162,7 @@ def test_failure_midway_writes_nothing_and_is_not_reported(aegis, served, monkey
     def fail(*_):
         raise OSError(errno.EIO, "Input/output error")
 
-    monkeypatch.setattr(RealFiles, "rename", fail)
+    monkeypatch.setattr(BackupReader, "verify", fail)
 
     ran = aegis("backup", "-")
 
@@ -181,6 +189,41 @@ def test_interrupted_stream_fails_and_is_not_reported(served, piped, reports, en
     assert process.returncode != exit_codes.OK
     assert reports == []
     assert piped(data, *INSPECT).code == exit_codes.ERROR
+
+
+@pytest.mark.parametrize("words", [("backup", "-"), ("backup", "b"), (*ROTATE, "1")], ids=" ".join)
+@pytest.mark.parametrize("served", [None, 2], indirect=True)
+@needs_unnamed_files
+def test_unfinished_backup_has_no_name_that_a_kill_could_leave(served, monkeypatch, capfdbinary, words):
+    seen, finish = [], BackupWriter.finish
+    monkeypatch.setattr(BackupWriter, "finish", lambda writer: (seen.append(visible_files()), finish(writer))[1])
+
+    assert main(words) == exit_codes.OK
+    assert seen == [[]]
+
+
+@pytest.mark.parametrize("words", [RESTORE, INSPECT, ("import", "-")], ids=" ".join)
+def test_spooled_input_has_no_name_that_a_kill_could_leave(served, piped, monkeypatch, words):
+    served.put("k", "v")
+    served.backup("b")
+    data, seen, read_head = Path("b").read_bytes(), [], BackupReader._read_head
+    Path("b").unlink()
+    monkeypatch.setattr(BackupReader, "_read_head", lambda *given: (seen.append(visible_files()), read_head(*given))[1])
+
+    assert piped(data, *words).code == exit_codes.OK
+    assert seen == [[]]
+
+
+@pytest.mark.parametrize("command", ["backup", pytest.param("export", marks=pytest.mark.long)])
+def test_hangup_removes_a_draft_that_needs_a_name(command):
+    program = "import os; vars(os).pop('O_TMPFILE', 0); from aegis_replication.cli.main import main; main()"
+    words = [sys.executable, "-c", program, command, "out", "--endpoints", NOBODY, "--timeout", "600"]
+
+    with subprocess.Popen(words, preexec_fn=lambda: signal.signal(signal.SIGHUP, signal.SIG_DFL)) as process:
+        until("the draft", visible_files)
+        process.send_signal(signal.SIGHUP)
+
+    assert visible_files() == []
 
 
 # --- directories ---
@@ -212,6 +255,34 @@ def test_rotation_deletes_only_complete_backups_of_its_cluster(aegis, served):
     assert numbers() == [1, 3, 4, 5, 6]
     assert Path("orders-by-hand.backup").exists()
     assert "neither counted nor deleted" in ran.err
+
+
+@pytest.mark.parametrize("served", [None, pytest.param(2, marks=pytest.mark.long)], indirect=True)
+def test_rotation_does_not_count_a_backup_with_a_flipped_bit_in_any_byte(served, monkeypatch):
+    served.put("k", "v")
+    served.crdt("visits", "PNCounter").increment()
+    head = served.backup(intact := Path("orders-000001-20200101T000000Z.backup"))
+    data, damaged = intact.read_bytes(), Path("orders-000002-20200101T000000Z.backup")
+    monkeypatch.setattr(RealFiles, "sync_directory", lambda *_: None)
+
+    for at, byte in enumerate(data):
+        damaged.write_bytes(data[:at] + bytes([byte ^ 1 << at % 8]) + data[at + 1 :])
+        Path("new").write_bytes(data)
+
+        new = rotate(Path("new"), head, 2)
+
+        assert numbers() == [1, 2, 3], f"byte {at}"
+        new.unlink()
+
+
+def test_rotation_deletes_nothing_if_the_new_backup_is_damaged(served):
+    served.put("k", "a value")
+    head = served.backup(intact := Path("orders-000001-20200101T000000Z.backup"))
+    Path("new").write_bytes(intact.read_bytes().replace(b"a value", b"a valve"))
+
+    rotate(Path("new"), head, 1)
+
+    assert numbers() == [1, 2]
 
 
 @pytest.mark.parametrize("shards", [None, 2])

@@ -4,7 +4,7 @@ import asyncio
 import os
 import time
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, closing, suppress
 from typing import Final, TypeAlias
 
 from aegis_replication import __version__
@@ -17,7 +17,8 @@ from aegis_replication._client.base import ClientBase
 from aegis_replication._core.protocol import wire
 from aegis_replication.errors import DeadlineExceeded, InvalidCommand, StorageError
 from aegis_replication.log import EntryId
-from aegis_replication.storage.backup_file import BackupHead, BackupWriter, CorruptBackup
+from aegis_replication.storage.backup_file import BackupHead, BackupWriter, CorruptBackup, backup_draft
+from aegis_replication.storage.snapshot_writing import writing_snapshot
 
 BACKUP_SECONDS: Final = 3600.0
 """The default timeout of a whole backup."""
@@ -54,8 +55,8 @@ class BackupClient(ClientBase):
         * `on_progress` is called with the bytes copied so far and the total.
         * `timeout` covers the whole backup, and defaults to one hour.
 
-        The file is written as `path`.part and renamed when it is complete and verified. The leader needs disk space for
-        one snapshot. If the leader changes or a chunk is corrupt, the backup restarts automatically.
+        The file gets its name when it is complete and verified. The leader needs disk space for one snapshot. If the
+        leader changes or a chunk is corrupt, the backup restarts automatically.
 
         A backup of a sharded cluster is a consistent snapshot of all shards, with no partial transactions. Writes pause
         for about one commit while the leaders freeze their states. The leaders need no disk space, and the total is an
@@ -65,7 +66,7 @@ class BackupClient(ClientBase):
         replies at the start within the client's default timeout, or if `timeout` expires.
         """
         deadline = asyncio.get_running_loop().time() + seconds_of(timeout)
-        head = await self._write_backup(BackupWriter(os.fspath(path), overwrite=overwrite), on_progress, timeout)
+        head = await self._save_backup(os.fspath(path), overwrite, on_progress, timeout)
         with suppress(DeadlineExceeded):
             async with _until(deadline):
                 await self._report_backup()
@@ -78,23 +79,29 @@ class BackupClient(ClientBase):
         asked = [self._exchange.ask_node(address, *request) for address in self._routes.all_addresses()]
         await asyncio.gather(*asked, return_exceptions=True)
 
+    async def _save_backup(
+        self, path: str, overwrite: bool, on_progress: OnBackup | None, timeout: float
+    ) -> BackupHead:
+        """Write a backup, and name it `path` once it is verified."""
+        with closing(backup_draft(path, overwrite=overwrite)) as draft:
+            head = await self._write_backup(BackupWriter(path, draft.handle), on_progress, timeout)
+            with writing_snapshot(path, "backup"):
+                await in_thread(draft.publish)
+        return head
+
     async def _write_backup(self, file: BackupWriter, on_progress: OnBackup | None, timeout: float) -> BackupHead:
-        """Write a backup to `file`, which is removed if that fails."""
+        """Write a backup to `file`, and verify it."""
         seconds = seconds_of(timeout)
         deadline = asyncio.get_running_loop().time() + seconds
-        try:
-            left = await self._routes.fetch("make a backup", min(self.timeout, seconds))
-            if self._routes.map is None:
-                try:
-                    await self._home.members(left, "make a backup")  # fails early if there is no leader
-                    return await self._back_up_group(file, deadline, on_progress)
-                except InvalidCommand:
-                    if not self._exchange.links.is_sharded:  # else the cluster has gained shards meanwhile
-                        raise
-            return await self._back_up_shards(file, deadline, on_progress)
-        except BaseException:
-            file.drop()
-            raise
+        left = await self._routes.fetch("make a backup", min(self.timeout, seconds))
+        if self._routes.map is None:
+            try:
+                await self._home.members(left, "make a backup")  # fails early if there is no leader
+                return await self._back_up_group(file, deadline, on_progress)
+            except InvalidCommand:
+                if not self._exchange.links.is_sharded:  # else the cluster has gained shards meanwhile
+                    raise
+        return await self._back_up_shards(file, deadline, on_progress)
 
     async def _back_up_group(self, file: BackupWriter, deadline: float, on_progress: OnBackup | None) -> BackupHead:
         """Write the only group of a cluster without shards to `file`."""
