@@ -30,6 +30,11 @@ def say(*lines: str) -> None:
         print_stderr(line)
 
 
+def counted(counts: Mapping[str, int]) -> str:
+    """Return the counts that aren't 0, such as "2 instances, 1 object"."""
+    return ", ".join(f"{number:,} {name}{'s' * (number != 1)}" for name, number in counts.items() if number)
+
+
 def confirm(name: str, *, yes: bool) -> None:
     """Ask the user to type `name`, unless `yes` is given. Raises InvalidArgument if that isn't typed."""
     if yes:

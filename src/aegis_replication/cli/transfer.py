@@ -14,22 +14,21 @@ from typing import Annotated, BinaryIO, Literal
 import msgspec
 from cyclopts import Parameter
 
-from aegis_replication._client.client import Client
 from aegis_replication._client.coordination.lease_requests import scan_unleased
 from aegis_replication._core.protocol.status import parse_status
-from aegis_replication._server.offline.backup_contents import BackupKeys
 from aegis_replication._tools.demo.progress import Progress
-from aegis_replication.cli.backup_lines import backup_lines, counted
-from aegis_replication.cli.exit_codes import NotFound
+from aegis_replication.cli.exit_codes import Conflict, NotFound
+from aegis_replication.cli.importing.backup_source import BackupSource
+from aegis_replication.cli.importing.importer import Importer, ImportOptions
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.new_file import check_export_name, new_file
 from aegis_replication.cli.options import Flag, KeyPrefix, make_command
-from aegis_replication.cli.output import escape_json, say, text_or_base64
+from aegis_replication.cli.output import counted, escape_json, say, text_or_base64
 from aegis_replication.cli.progress import progress, progress_callback
 from aegis_replication.cli.reading import FORMAT_BY_EXTENSION, BadLine, Line, read_lines
 from aegis_replication.cli.streams import ReadAhead, open_input, read_some, read_up_to, write_all
 from aegis_replication.cli.target import TARGET, Target
-from aegis_replication.errors import InvalidArgument
+from aegis_replication.errors import AegisError, InvalidArgument
 from aegis_replication.storage.backup_file import MAGIC, BackupReader, is_backup
 
 import_app = make_command(
@@ -68,8 +67,12 @@ def import_file(
     A value that isn't a string is stored as JSON. Other fields are ignored. In CSV, the first line is a header with the
     same field names, and the delimiter is a comma, semicolon, tab or |.
 
-    A backup is verified first. Its keys keep their expiry times. Leased and expired keys, index entries, instances and
-    objects are left out. Keys that already have the same value aren't written, and no key is ever deleted.
+    A backup is verified first, and keys that already have its value and expiry aren't written. Its leased keys,
+    instances and objects are left out.
+
+    Keys keep their expiry times, and no key is ever deleted. Expired and internal keys, locks, and jobs that are still
+    in their queue are left out. A backup's records are written with their index entries. Other records mark the
+    indexes of their collection as unbuilt, until build_indexes() is called.
 
     If the import stops early, repeat it, or resume from the line that it prints.
 
@@ -82,7 +85,7 @@ def import_file(
     prefix
         Import only keys with this prefix. Default: all keys.
     only_missing
-        Keep the current value of each key that exists. Default: overwrite it.
+        Keep the current value and expiry of each key that exists. Default: overwrite it.
     dry_run
         Write nothing, and count the keys that are missing from the cluster, differ, or are equal.
     encoding
@@ -98,7 +101,7 @@ def import_file(
         raise InvalidArgument(f"--in-flight {in_flight}: give 1 to 1000")
     if prefix == "":  # often an unset shell variable
         raise InvalidArgument("--prefix is empty: give at least one character, or omit it to import all keys")
-    start, notes = os.fsencode(prefix or ""), list[str]()
+    start, backup = os.fsencode(prefix or ""), None
     endings = [each.removeprefix(".").lower() for each in reversed(file.suffixes)]  # of people.csv.gz, too
     chosen: str | None = form or next(filter(None, map(FORMAT_BY_EXTENSION.get, endings)), None)
     if str(file) != "-" and file.is_file() and is_backup(file):
@@ -109,24 +112,31 @@ def import_file(
         if chosen is None:
             if from_line > 1:
                 raise InvalidArgument("--from-line needs JSON Lines or CSV: to resume with a backup, repeat the import")
-            backup = stack.enter_context(_open_backup(file, source))
-            backup.verify()
-            keys, total = BackupKeys(backup, progress_callback(shown, "verifying (bytes)")), backup.size
+            reader = stack.enter_context(_open_backup(file, source))
+            backup, total = BackupSource(reader, progress_callback(shown, "verifying (bytes)")), reader.size
             shown.end()
-            lines = ReadAhead(source, partial(backup_lines, keys, start, notes))
+            shown.say(f"aegis: {file} is {backup}")
+            lines = ReadAhead(source, partial(backup.lines, start))
         else:
             total = 0 if str(file) == "-" else os.fstat(source.fileno()).st_size
             read = partial(read_lines, name=str(file), form=chosen, from_line=from_line, encoding=encoding)
             lines = ReadAhead(source, lambda at: (one for one in read(at, tell=shown.say) if one.key.startswith(start)))
-        job = _Import(lines, str(file), shown, total, chosen is None, only_missing, dry_run)
+        importer = Importer(ImportOptions(start, only_missing, dry_run), backup, shown.say)
+        job = _Import(lines, str(file), shown, total, importer, backup is not None)
         seconds = run(job.run(target, in_flight), "auto")
-    found = job.found
+    found = importer.found
     count = found.total() - found["equal"] - only_missing * found["differing"]
     done = f"would import {count:,} keys" if dry_run else f"imported {count:,} keys in {seconds:.1f} s"
     fate = "kept" if only_missing else "to overwrite" if dry_run else "overwritten"
     detail = f": {found['missing']:,} missing, {found['differing']:,} differing ({fate}), {found['equal']:,} equal"
-    say(done + detail * job.compares, *notes)
-    if not found and (prefix or chosen is None):
+    say(done + detail * importer.compares, *importer.notes())
+    if count := importer.duplicate_count:
+        raise Conflict(
+            f"{counted({'record': count})} would violate a unique index: change or delete the records that hold their "
+            "values, call check_indexes(repair=True), and repeat the import"
+        )
+    has_keys = found or (importer.left_out["existing job"] if backup else importer.left_out)
+    if not has_keys and (prefix or backup):
         raise NotFound(f"{file} has no key to import" + (f" that begins with {prefix!r}" if prefix else ""))
 
 
@@ -142,12 +152,10 @@ class _Import:
     """Writes lines concurrently, and tracks the first line that is not yet acknowledged."""
 
     def __init__(
-        self, lines: ReadAhead[Line], name: str, shown: Progress, size: int, is_backup: bool, keeps: bool, is_dry: bool
+        self, lines: ReadAhead[Line], name: str, shown: Progress, size: int, importer: Importer, is_backup: bool
     ) -> None:
         self._lines, self._file_name, self._progress, self._total_bytes = lines, name, shown, size
-        self._is_backup, self._keeps_existing, self._is_dry = is_backup, keeps, is_dry
-        self.compares = is_backup or keeps or is_dry
-        self.found = Counter[str]()  # the finished lines, by the result of `_put`
+        self._importer, self._is_backup, self._is_dry = importer, is_backup, importer.options.dry_run
         self._unacknowledged_lines: dict[int, None] = {}  # numbers of lines sent and not yet answered, in order
         self._keys: dict[bytes, asyncio.Event] = {}  # keys in these lines, each with what tells that it is there
         self._last_line_number = 0  # number of the last line taken
@@ -161,16 +169,22 @@ class _Import:
         showing = asyncio.create_task(self._progress.follow(lambda: self._read_bytes))
         self._lines.start()
         try:
-            async with target.connect() as database, asyncio.TaskGroup() as putting:
-                for _ in range(in_flight):
-                    putting.create_task(self._put_lines(database))
-            if self._bad_lines:
-                raise self._bad_lines[min(self._bad_lines)]
+            async with target.connect() as database:
+                await self._importer.start(database, self._lines.first)
+                async with asyncio.TaskGroup() as putting:
+                    for _ in range(in_flight):
+                        putting.create_task(self._put_lines())
+                if self._bad_lines:
+                    raise self._bad_lines[min(self._bad_lines)]
+                await self._importer.finish()
         except BaseExceptionGroup as group:
             self._print_resume_hint("before it stopped:")
             raise group.exceptions[0] from None
         except BadLine:
             self._print_resume_hint("before the line below: fix it, then")
+            raise
+        except AegisError:
+            self._print_resume_hint("before it stopped:")
             raise
         except (KeyboardInterrupt, asyncio.CancelledError):
             self._print_resume_hint("before the interruption:")
@@ -182,7 +196,7 @@ class _Import:
         self._progress.end()
         return time.monotonic() - began
 
-    async def _put_lines(self, database: Client) -> None:
+    async def _put_lines(self) -> None:
         """Put lines until there are no more or one is bad. Lines that are under way are still answered."""
         while not self._bad_lines:
             try:
@@ -199,7 +213,7 @@ class _Import:
             try:
                 if earlier is not None:  # of two lines with one key the later one counts
                     await earlier.wait()
-                state = await self._put(database, line)
+                await self._importer.put(line)
             except InvalidArgument as error:
                 where = f"key {line.key[:200]!r}" if self._is_backup else f"line {line.number}"
                 self._bad_lines[line.number] = BadLine(f"{self._file_name}: {where}: {error}")
@@ -210,28 +224,14 @@ class _Import:
                 if self._keys[line.key] is done:
                     del self._keys[line.key]
             del self._unacknowledged_lines[line.number]
-            self.found[state] += 1
-
-    async def _put(self, database: Client, line: Line) -> str:
-        """Write a line if the options ask for it. Return how the cluster's key compared with it before."""
-        state = "not compared"
-        if self.compares:
-            current = await database.get(line.key, consistency="quorum")
-            state = "missing" if current is None else "equal" if current.value == line.value else "differing"
-            if self._is_dry or state == "equal" or (self._keeps_existing and current is not None):
-                return state
-        ttl = max(line.expires_ms / 1000 - time.time(), 0.001) if line.expires_ms else None
-        if self._keeps_existing:  # an application may have created the key since the read
-            return state if await database.cas(line.key, line.value, expect_version=0, ttl=ttl) else "differing"
-        await database.put(line.key, line.value, ttl=ttl)
-        return state
 
     def _print_resume_hint(self, when: str) -> None:
         """Name the first line that may not have been put, if a line before it was."""
-        if self.found and not self._is_dry:
-            line = next(iter(self._unacknowledged_lines), self._last_line_number + 1)
+        if (count := self._importer.found.total()) and not self._is_dry:
+            deferred = [line.number for line in self._importer.deferred.values()]
+            line = min([*self._unacknowledged_lines, *deferred, self._last_line_number + 1])
             advice = "repeat the command" if self._is_backup else f"resume with --from-line {line}"
-            say(f"aegis: {self.found.total():,} keys were {'handled' if self.compares else 'imported'} {when} {advice}")
+            say(f"aegis: {count:,} keys were {'handled' if self._importer.compares else 'imported'} {when} {advice}")
 
 
 # --- writing files --------------------------------------------------------------------------------------------------

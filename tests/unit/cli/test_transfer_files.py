@@ -40,6 +40,9 @@ class Keys(dict):
     async def _topology(self, name):
         return SimpleNamespace(each=AsyncMock(return_value={}))  # no shard tracks expiry
 
+    async def list(self, **_):
+        return SimpleNamespace(items=())  # there are no indexes
+
     async def status(self):
         return ()
 

@@ -9,7 +9,8 @@ from math import inf
 from typing import Final
 
 from aegis_replication._client.arguments import key_range
-from aegis_replication._client.sharding.topology import Topology
+from aegis_replication._client.sharding.topology import ALL_KEYS, Topology
+from aegis_replication._core.coordination.client.cursors import Span
 from aegis_replication.errors import InvalidCommand, PermissionDenied
 from aegis_replication.shard.map import Shard
 from aegis_replication.state_machine._coordination.items import OVERDUE_EXPIRES_MS
@@ -80,6 +81,15 @@ async def time_to_live(topology: Topology, key: bytes) -> float | None:
     return next((left for left in (await topology.each(read, span)).values() if left is not None), None)
 
 
+async def is_tracking(topology: Topology, span: Span = ALL_KEYS) -> bool:
+    """Return whether any shard of `span` tracks expiry. If none does, no key there has a ttl or a lease."""
+    try:
+        reports = await topology.each(lambda shard: topology.ask(shard, TrackingStats()), span)
+    except (InvalidCommand, PermissionDenied):  # older nodes don't know the query
+        return False
+    return any(report.header.history_id for report in reports.values())
+
+
 async def scan_unleased(
     topology: Topology, prefix: bytes | None, plain: AsyncIterator[KeyValue], left_out: Counter[str]
 ) -> AsyncIterator[tuple[KeyValue, int]]:
@@ -88,11 +98,7 @@ async def scan_unleased(
     If no shard tracks expiry, the scan `plain` is used, so that tracking stays off.
     """
     start, end = key_range(prefix, None, None)
-    try:
-        reports = await topology.each(lambda shard: topology.ask(shard, TrackingStats()), (start, end))
-    except (InvalidCommand, PermissionDenied):  # older nodes don't know the query
-        reports = {}
-    if not any(report.header.history_id for report in reports.values()):
+    if not await is_tracking(topology, (start, end)):
         async for each in plain:
             yield each, 0
         return

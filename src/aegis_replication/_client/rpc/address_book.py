@@ -63,7 +63,7 @@ class ClusterIdentity:
     """
 
     def __init__(self) -> None:
-        self._name: str | None = None
+        self.name: str | None = None
         self.is_sharded: bool | None = None  # None: no node has answered yet
         self.has_instances = False
         self.cluster_id = 0  # 0: not known yet
@@ -76,14 +76,14 @@ class ClusterIdentity:
         is_same_id = cluster_id == self.cluster_id != 0
         if is_same_id and self.is_sharded and not hello.is_sharded:
             raise Unavailable(f"{address} is still enabling shards")
-        if self._name not in (None, hello.cluster):
-            other = f"the cluster {hello.cluster!r}, not to {self._name!r}"
+        if self.name not in (None, hello.cluster):
+            other = f"the cluster {hello.cluster!r}, not to {self.name!r}"
         elif self.is_sharded not in (None, hello.is_sharded) and not is_same_id:
             other = f"a cluster {'with' if hello.is_sharded else 'without'} shards"
         elif cluster_id and self.cluster_id not in (0, cluster_id):
             other = f"another cluster named {hello.cluster!r} (a new, restored or recovered one)"
         else:
-            self._name, self.is_sharded = hello.cluster, hello.is_sharded
+            self.name, self.is_sharded = hello.cluster, hello.is_sharded
             self.cluster_id = self.cluster_id or cluster_id
             self.has_instances |= hello.is_sharded or bool(hello.features & RUNS_INSTANCES)
             return

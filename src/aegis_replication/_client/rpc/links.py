@@ -94,7 +94,7 @@ class Links:
         on_replies: Callable[[Link, Sequence[bytes]], None],
         on_lost: Callable[[Link, str], None],
     ) -> None:
-        self._dialer, self._identity, self._log_in = connector
+        self._dialer, self.identity, self._log_in = connector
         self._calls, self._on_replies, self._on_lost = calls, on_replies, on_lost
         # Receives a node's settings, and whether they have just changed there.
         self.on_settings: Callable[[ClusterSettings, bool], None] = lambda settings, has_changed: None
@@ -108,12 +108,12 @@ class Links:
     @property
     def is_sharded(self) -> bool | None:
         """Whether the cluster has shards; None before the first handshake."""
-        return self._identity.is_sharded
+        return self.identity.is_sharded
 
     @property
     def has_instances(self) -> bool:
         """Whether a handshake has shown that classes run as instances beside keys, and not as the only machine."""
-        return self._identity.has_instances
+        return self.identity.has_instances
 
     @property
     def cluster_mismatch(self) -> str:
@@ -197,14 +197,14 @@ class Links:
         """Raise Refused if `link` leads to another cluster, and mark it as unverified if that isn't known yet."""
         hello, was_sharded = link.connection.hello, self.is_sharded
         try:
-            self._identity.check(link.address, hello, link.cluster_id)
+            self.identity.check(link.address, hello, link.cluster_id)
         except Refused as error:
             self._mismatch = str(error)
             raise
         if was_sharded is False and self.is_sharded:
             self.on_sharded()
         link.is_unverified = bool(
-            self._identity.cluster_id and not link.cluster_id and hello.features & wire.REPORTS_ORIGIN
+            self.identity.cluster_id and not link.cluster_id and hello.features & wire.REPORTS_ORIGIN
         )
         if not link.is_unverified:
             self._mismatch = ""

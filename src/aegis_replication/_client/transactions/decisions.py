@@ -58,7 +58,7 @@ class LogKeys(NamedTuple):
 class DecisionLog:
     """One epoch of a cluster's decision log.
 
-    The epoch key sorts before all records. A range deletion or an import that reaches the records therefore changes the
+    The epoch key sorts before all records. A range deletion or a rewrite that reaches the records therefore changes the
     epoch, and a lost commit record is not mistaken for an undecided transaction.
     """
 

@@ -1,0 +1,57 @@
+"""A backup as the input of an import: its origin and its keys."""
+
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+from copy import copy
+from itertools import count
+
+from aegis_replication._client.rpc.address_book import ClusterIdentity
+from aegis_replication._core.consensus.configuration import decode_configuration
+from aegis_replication._server.offline.backup_contents import BackupKeys
+from aegis_replication.cli.reading import Line
+from aegis_replication.cli.streams import ReadAhead
+from aegis_replication.state_machine._coordination.items import expiry_of
+from aegis_replication.storage.backup_file import BackupReader
+
+
+class BackupSource:
+    """A verified backup. `left_out` counts what `lines` has omitted so far."""
+
+    def __init__(self, backup: BackupReader, on_progress: Callable[[int, int], None]) -> None:
+        """Read the whole backup. Raises CorruptRecord or IncompatibleVersion."""
+        backup.verify()
+        self._backup, self._keys = backup, BackupKeys(backup, on_progress)
+        self.left_out = Counter({"instance": self._keys.contents.instances, "object": self._keys.contents.objects})
+
+    def __str__(self) -> str:
+        head = self._backup.head
+        taken = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(head.taken_unix_ms // 1000))
+        return f"a backup of cluster {head.cluster}, taken at {taken}"
+
+    def mismatch(self, target: ClusterIdentity) -> str:
+        """Return a warning if the backup is from another cluster than `target`, or else ""."""
+        name, origin = self._backup.head.cluster, decode_configuration(self._backup.meta.configuration).origin
+        if name != target.name:
+            return f"the backup is from another cluster: it is from {name}, but the target is {target.name}"
+        if origin and target.cluster_id not in (0, origin):  # earlier releases have no cluster id
+            return f"the backup is from another cluster: the target is a new, restored or recovered {name}"
+        return ""
+
+    def lines(self, prefix: bytes, reader: ReadAhead[Line]) -> Iterator[Line]:
+        """Yield the keys with `prefix` that have no lease."""
+        numbers = count(1)
+        for rows in self._keys:
+            for row in rows:
+                if row[0].startswith(prefix):
+                    lease, expires_ms = expiry_of(row[1:])
+                    if lease:
+                        self.left_out["leased key"] += 1
+                    else:
+                        yield Line(next(numbers), row[0], row[1], self._keys.read_bytes, expires_ms)
+            reader.send_batch()
+
+    def items(self, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the keys with `prefix` and their values, in a pass that is independent of `lines`."""
+        for rows in copy(self._keys):  # a copy counts its own bytes
+            yield from ((row[0], row[1]) for row in rows if row[0].startswith(prefix))

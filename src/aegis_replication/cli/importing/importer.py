@@ -1,0 +1,174 @@
+"""Choose how each line of an import is written, and count the results."""
+
+import time
+from collections import Counter, defaultdict
+from collections.abc import Callable, Container
+from typing import Final, NamedTuple
+
+from aegis_replication._client.client import Client
+from aegis_replication._client.collections.indexes.layout import ROOT as INDEX_ROOT
+from aegis_replication.cli.importing.backup_source import BackupSource
+from aegis_replication.cli.importing.indexes import IndexImport
+from aegis_replication.cli.importing.keys import CurrentKeys, State, compare, quoted, ttl_of
+from aegis_replication.cli.importing.locks import DEFAULT_LOCKS, is_lock_key
+from aegis_replication.cli.importing.queues import QueueImport, queue_key
+from aegis_replication.cli.output import counted
+from aegis_replication.cli.reading import Line
+from aegis_replication.errors import Unavailable
+
+INTERNAL_PREFIX: Final = b"__aegis__/"
+ATTEMPTS_MAX: Final = 100  # to write a record that the application keeps changing
+_EXAMPLES_MAX: Final = 10
+
+# The messages about keys that need the operator's attention.
+_OUTLIVED: Final = "expired by now according to the input, but permanent or leased in the cluster, and not deleted"
+_LOCK: Final = "left out as part of a lock or semaphore; if it is your own key, delete it and repeat the import"
+_DUPLICATE: Final = "not imported, because another record has a value that must be unique"
+
+
+class ImportOptions(NamedTuple):
+    """The options of `aegis import` that choose what is written."""
+
+    prefix: bytes
+    only_missing: bool
+    dry_run: bool
+
+
+class Importer:
+    """Imports lines into a cluster. Call `start`, then `put` for each line, then `finish`."""
+
+    def __init__(self, options: ImportOptions, backup: BackupSource | None, tell: Callable[[str], None]) -> None:
+        self.options, self._backup, self._tell = options, backup, tell
+        self.compares = backup is not None or options.only_missing or options.dry_run
+        self.found = Counter[State]()  # how the cluster's keys compared with the lines
+        self.left_out = Counter[str]()
+        self.deferred: dict[bytes, Line] = {}  # the lines whose fate depends on later ones
+        self._noted, self._examples = Counter[str](), defaultdict[str, list[str]](list)
+        self._queues: dict[bytes, QueueImport] = {}
+        self._job_count = 0
+        self._written: tuple[bytes, bytes] | None = None  # the lowest and the highest key, except those of queues
+        self._lacks_an_index = False
+
+    @property
+    def duplicate_count(self) -> int:
+        """The number of records that were refused, because they would violate a unique index."""
+        return self._noted[_DUPLICATE]
+
+    async def start(self, database: Client, first: Line | None) -> None:
+        """Read what the import must know of the cluster, and warn if a backup is from another one."""
+        self._database, self._keys = database, await CurrentKeys.of(database)
+        if self._backup is not None and (mismatch := self._backup.mismatch(database._exchange.links.identity)):
+            self._tell(f"aegis: warning: {mismatch}")
+        self._indexes = IndexImport(database, self.options.dry_run, self._tell)
+        if first is not None:
+            await self._indexes.start(first.key, self.options.prefix, self._backup)
+
+    async def put(self, line: Line) -> None:
+        """Write, defer or leave out one line. Calls for the same key must not overlap."""
+        self.deferred.pop(line.key, None)
+        if line.key.startswith(INTERNAL_PREFIX):  # old index entries and decisions could contradict the current ones
+            self.left_out["internal key"] += 1
+            self._lacks_an_index |= self._indexes.lacks(line.key)
+        elif line.expires_ms and line.expires_ms <= time.time() * 1000:
+            self.left_out["expired key"] += 1
+            if (current := await self._keys.get(line.key)) and not current.expires_ms:
+                self._note(_OUTLIVED, quoted(line.key))
+        elif b"}/" in line.key and await self._put_lock_or_queue_key(line):
+            return
+        elif await self._put_key(line):
+            self.deferred[line.key] = line
+
+    async def finish(self) -> None:
+        """Settle the deferred lines. Records that have exchanged unique values among themselves are written now."""
+        lines = {
+            key: line
+            for key, line in self.deferred.items()
+            if (found := queue_key(line)) is None or found.prefix not in self._queues
+        }
+        replaced = await self._indexes.replaceable(lines)
+        for line in lines.values():
+            if rivals := await self._put_key(line, replaced):
+                self._note(_DUPLICATE, f"{quoted(line.key)} (held by {quoted(rivals[0])})")
+        self.deferred.clear()
+        if self._written:
+            await self._indexes.finish(*self._written)
+
+    def notes(self) -> list[str]:
+        """Return the messages for the operator that follow the counts."""
+        notes, scope = [], self._indexes.scope
+        if text := counted(self.left_out + (Counter() if self._backup is None else self._backup.left_out)):
+            advice = "" if self._backup is None else "; `aegis restore` brings a whole backup into a new cluster"
+            notes.append(f"left out {text}{advice}")
+        for message, count in self._noted.items():
+            notes.append(f"{counted({'key': count})} {message}: {', '.join(self._examples[message])}")
+        if self._lacks_an_index:
+            notes.append("indexes that the cluster lacks aren't imported: call build_indexes() to create them")
+        if self._written and (scope is None or not all(key.startswith(scope) for key in self._written)):
+            notes.append(
+                f"this user can't read the indexes under {INDEX_ROOT.decode()}: if the keys belong to an indexed "
+                "collection, lookups miss them until you call check_indexes(repair=True)"
+            )
+        if self._job_count:
+            jobs = counted({"queued job": self._job_count})
+            notes.append(f"the keys include {jobs}: any that have run since will run again")
+        return [f"aegis: {each}" for each in notes]
+
+    async def _put_lock_or_queue_key(self, line: Line) -> bool:
+        """Handle `line` if it belongs to a lock or a queue, and return whether it does."""
+        if await is_lock_key(line, self._database, self._keys):
+            self.left_out["lock key"] += 1
+            if not line.key.startswith(DEFAULT_LOCKS):
+                self._note(_LOCK, quoted(line.key))
+        elif (key := queue_key(line)) is None:
+            return False
+        elif key.kind == "possible id":  # it is one if the input has jobs of that queue, which follow it
+            self.deferred[line.key] = line
+        elif key.kind != "id":  # an id key is written with its job
+            if key.prefix not in self._queues:
+                self._queues[key.prefix] = QueueImport(self._database, key.prefix, self.options.dry_run)
+            if await self._queues[key.prefix].put(line, key.kind == "dead"):
+                self.found["missing"] += 1
+                self._job_count += key.kind == "job"
+            else:
+                self.left_out["existing job"] += 1
+        return True
+
+    async def _put_key(self, line: Line, replaced: Container[bytes] = ()) -> list[bytes]:
+        """Write an application's key if the options ask for it, and return [].
+
+        If records that aren't in `replaced` have its unique values, write nothing, and return their keys.
+        """
+        is_indexed = bool(self._indexes.of(line.key))
+        for _ in range(ATTEMPTS_MAX):
+            current = await self._keys.get(line.key) if self.compares or is_indexed else None
+            state = compare(line, current) if self.compares else "not compared"
+            if current and is_indexed and compare(line, current) == "equal":
+                self._indexes.note_equal(line.key, current.version)
+                break
+            if state == "equal" or (current and self.options.only_missing):
+                break
+            lowest, highest = self._written or (line.key, line.key)
+            self._written = min(lowest, line.key), max(highest, line.key)
+            if is_indexed:
+                owners, conditions = await self._indexes.rivals(line.key)
+                if rivals := [owner for owner in owners if owner not in replaced]:
+                    return rivals
+                if not await self._indexes.write(line, current.version if current else 0, conditions):
+                    continue
+            elif self.options.dry_run:
+                pass
+            elif not self.options.only_missing:
+                await self._database.put(line.key, line.value, ttl=ttl_of(line))
+            elif not await self._database.cas(line.key, line.value, expect_version=0, ttl=ttl_of(line)):
+                state = "differing"  # an application has created the key since the read
+            break
+        else:
+            raise Unavailable(f"key {quoted(line.key)} changed during {ATTEMPTS_MAX} attempts to import it: try again")
+        self.found[state] += 1
+        return []
+
+    def _note(self, message: str, example: str) -> None:
+        """Count a key that needs the operator's attention, and keep the first few for the message."""
+        self._noted[message] += 1
+        if self._noted[message] <= _EXAMPLES_MAX:
+            self._examples[message].append(example)

@@ -1,0 +1,468 @@
+"""Tests that `aegis import` restores expiry times, and doesn't harm locks, queues and indexes that are in use."""
+
+import os
+import time
+from dataclasses import dataclass
+from math import inf
+from types import SimpleNamespace
+
+import pytest
+
+from aegis_replication import Index, IndexNotReady, IndexReport, Sharding, UniqueViolation, sync
+from aegis_replication._client.collections.indexes.layout import ROOT as INDEX_ROOT
+from aegis_replication._client.coordination.lease_requests import is_tracking
+from aegis_replication._tools.harness.processes import free_ports
+from aegis_replication.cli import exit_codes
+from aegis_replication.cli.importing import importer
+from aegis_replication.cli.importing.indexes import IndexImport
+from aegis_replication.cli.importing.queues import QueueImport
+from aegis_replication.cli.target import Target
+
+pytestmark = pytest.mark.usefixtures("small_segments")
+
+RANGES = Sharding(strategy="range", replication_factor=1)
+CLUSTERS = [
+    pytest.param(("memory", None), id="memory"),
+    pytest.param(("memory", 2), id="memory-hash"),
+    pytest.param(("disk", None), id="disk", marks=pytest.mark.long),
+    pytest.param(("disk", RANGES), id="disk-range", marks=pytest.mark.long),
+]
+on_all_clusters = pytest.mark.parametrize("db", CLUSTERS, indirect=True)
+from_both_sources = pytest.mark.parametrize("save", ["backup", "export"], indirect=True)
+
+
+@dataclass
+class User:
+    email: str | None
+    city: str = "York"
+
+
+@pytest.fixture
+def db(aegis, request, monkeypatch, tmp_path):
+    """A node of the cluster "orders" that commands connect to. The parameter is its store and its `shards`."""
+    (store, shards), address = getattr(request, "param", ("memory", None)), f"127.0.0.1:{free_ports(1)[0]}"
+    monkeypatch.setenv("AEGIS_ENDPOINTS", address)
+    monkeypatch.setenv("AEGIS_TIMEOUT", "60")
+    where = tmp_path / "data" if store == "disk" else None
+    with sync.open(where, listen=address, cluster="orders", store=store, shards=shards, timeout=60) as database:
+        yield database
+
+
+@pytest.fixture
+def save(aegis, db, request, tmp_path):
+    """A function that saves the data with the command in the parameter, and returns a function that imports it."""
+    command = getattr(request, "param", "backup")
+    file = str(tmp_path / ("all.backup" if command == "backup" else "all.jsonl"))
+
+    def undo(*options, code=exit_codes.OK):
+        ran = aegis("import", file, *options)
+        assert ran.code == code, ran.err
+        return ran.err
+
+    def save():
+        assert aegis(command, file).code == exit_codes.OK
+        return undo
+
+    return save
+
+
+def before_first_call(monkeypatch, owner, name, action):
+    """Run the blocking `action` before the first call of an async method, as a concurrent application could."""
+    method, pending = getattr(owner, name), [action]
+
+    async def wrapper(*given, **options):
+        while pending:
+            pending.pop()()
+        return await method(*given, **options)
+
+    monkeypatch.setattr(owner, name, wrapper)
+
+
+# --- the origin ---
+
+
+@pytest.mark.parametrize("db", CLUSTERS[:2], indirect=True)
+def test_import_names_the_cluster_and_time_of_a_backup(aegis, db, tmp_path):
+    db.put("k", "v")
+    head = db.backup(tmp_path / "b")
+
+    told = aegis("import", str(tmp_path / "b")).err
+
+    taken = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(head.taken_unix_ms // 1000))
+    assert f"a backup of cluster orders, taken at {taken}" in told
+    assert "another cluster" not in told
+
+
+@pytest.mark.long
+def test_cluster_is_the_same_after_it_has_enabled_shards(aegis, db, save):
+    db.put("k", "v")
+    undo = save()
+
+    assert aegis("shard", "enable", "--yes").code == exit_codes.OK
+
+    assert "another cluster" not in undo()
+
+
+@pytest.mark.parametrize(("name", "said"), [("staging", "target is orders"), ("orders", "recovered orders")])
+def test_backup_of_another_cluster_is_imported_with_a_warning(aegis, db, tmp_path, name, said):
+    with sync.open(cluster=name, timeout=60) as other:
+        other.put("k", "v")
+        other.backup(tmp_path / "b")
+
+    for ran in (aegis("import", str(tmp_path / "b"), *options) for options in (["--dry-run"], [])):
+        assert (ran.code, "from another cluster" in ran.err, said in ran.err) == (exit_codes.OK, True, True)
+    assert db.get("k").value == b"v"
+
+
+# --- expiry ---
+
+
+@on_all_clusters
+@from_both_sources
+def test_import_undoes_a_wrong_ttl_or_lease(db, save):
+    ttls = {"gained": None, "leased": None, "lost": 9e4, "longer": 9e4, "shorter": 9e4, "same": 9e4, "plain": None}
+    for key, ttl in ttls.items():
+        db.put(key, "v", ttl=ttl)
+    undo = save()
+    for key, ttl in {"gained": 600, "lost": None, "longer": 9e5, "shorter": 600}.items():
+        db.touch(key, ttl)
+
+    with db.lease(600) as lease:
+        db.put("leased", "v", lease=lease)
+        assert "0 missing, 5 differing (to overwrite), 2 equal" in undo("--dry-run")
+        assert "0 missing, 5 differing (kept), 2 equal" in undo("--only-missing")
+        assert db.ttl("gained") <= 600
+        undo()
+
+    assert {key: db.ttl(key) for key in ttls} == pytest.approx({key: ttl or inf for key, ttl in ttls.items()}, rel=0.1)
+
+
+@from_both_sources
+def test_key_that_has_outlived_its_saved_expiry_is_reported_but_not_deleted(db, save, monkeypatch):
+    for key in ("persisted", "renewed", "gone"):
+        db.put(key, "v", ttl=600)
+    db.put("plain", "v")
+    undo = save()
+    db.touch("persisted", None)
+    db.touch("renewed", 9e4)
+    db.delete("gone")
+    before, later = db.get_many(["persisted", "renewed", "gone"]), time.time() + 700
+    monkeypatch.setattr(importer, "time", SimpleNamespace(time=lambda: later))
+
+    told = undo()
+
+    assert "left out 3 expired keys" in told
+    assert "1 key expired by now according to the input" in told
+    assert "not deleted: 'persisted'" in told
+    assert db.get_many(["persisted", "renewed", "gone"]) == before
+
+
+def test_import_does_not_turn_on_tracking(db, save):
+    async def tracks(client):
+        return await is_tracking(await client._topology("test"))
+
+    db.put("k", "v")
+
+    save()()
+
+    assert not Target(endpoints=os.environ["AEGIS_ENDPOINTS"]).call(tracks)
+
+
+# --- locks and internal keys ---
+
+
+@pytest.mark.parametrize("root", ["locks", "shop/mutexes"])
+@pytest.mark.parametrize("slots", [1, 3])
+@from_both_sources
+def test_import_does_not_resize_a_semaphore(db, save, root, slots):
+    with db.semaphore("exports", 2, root=root):
+        db.put("k", "v")
+        undo = save()
+    db.delete(f"{root}/{{exports}}/slots")
+
+    with db.semaphore("exports", slots, root=root):
+        before = list(db.scan(prefix=root))
+        assert "1 lock key" in undo()
+        assert list(db.scan(prefix=root)) == before
+
+
+def test_dumped_holder_key_neither_ends_nor_takes_a_lock(aegis, db, tmp_path):
+    keys = ["locks/{held}/holder/0", "locks/{free}/holder/0", "own/{held}/holder/0"]
+    (tmp_path / "dump.csv").write_text("key,value\n" + "".join(f"{key},\n" for key in keys))
+
+    with db.lock("held", ttl=600), db.lock("held", ttl=600, root="own"):
+        before = list(db.scan())
+        assert "left out 3 lock keys" in aegis("import", str(tmp_path / "dump.csv")).err
+        assert list(db.scan()) == before
+
+
+@from_both_sources
+def test_application_keys_that_resemble_those_of_locks_and_queues_are_imported(db, save):
+    saved = {b"lot/{a}/slots": b"12", b"lot/{a}/holder/1": b"ada", b"lot/{a}/job/1": b"wash", b"lot/{a}/id/1": b""}
+    for key, value in saved.items():
+        db.put(key, value)
+    undo = save()
+    db.delete_range(prefix="lot/")
+    db.put("lot/{a}/job/1", "wrong")
+
+    undo()
+
+    assert {item.key: item.value for item in db.scan()} == saved
+
+
+@from_both_sources
+def test_internal_keys_are_left_out(db, save):
+    db.put("k", "v")
+    db.put(epoch := "__aegis__/{xa}/orders/epoch", "old")
+    undo = save()
+    db.put(epoch, "new")
+
+    assert "left out 1 internal key" in undo()
+    assert db.get(epoch).value == b"new"
+
+
+# --- queues ---
+
+
+def drain(queue):
+    """Acknowledge all available jobs, and return their sorted values."""
+    values = []
+    while job := queue.get(timeout=0):
+        values.append(job.value)
+        job.ack()
+    return sorted(values)
+
+
+@pytest.mark.parametrize(("root", "has_ids"), [("queues", False), ("shop/work", True)])
+@on_all_clusters
+@from_both_sources
+def test_import_leaves_jobs_alone_in_every_state(db, save, root, has_ids):
+    mail, once = (db.queue("mail", str, visibility=600, attempts=attempts, root=root) for attempts in (5, 1))
+    for name in ("revived", "claimed", "retried", "dead", "waiting"):
+        mail.put(name, id=name if has_ids else None)
+    (revived := once.get(timeout=60)).retry()
+    undo = save()
+    claimed = mail.get(timeout=60)
+    mail.get(timeout=60).retry(delay=600)
+    once.get(timeout=60).retry()
+    mail.retry_dead(revived.id)
+    before = list(db.scan())
+
+    for options in ([], ["--only-missing"], ["--dry-run"]):
+        assert "left out 5 existing jobs" in undo("--prefix", root, *options)
+
+    assert list(db.scan()) == before
+    claimed.ack()
+
+
+@pytest.mark.parametrize("purged", ["", "job/", "id/"])
+@pytest.mark.parametrize("root", ["queues", pytest.param("shop/work", marks=pytest.mark.long)])
+@pytest.mark.parametrize("db", [CLUSTERS[1], CLUSTERS[3]], indirect=True)
+@from_both_sources
+def test_purged_jobs_come_back_whole(db, save, root, purged):
+    mail = db.queue("mail", str, visibility=600, attempts=2, root=root)
+    mail.put("dead", id="ada")
+    for _ in range(2):
+        mail.get(timeout=60).retry(delay=0)
+    mail.put("ada", id="ada")
+    mail.put("bob")
+    undo = save()
+    db.delete_range(prefix=f"{root}/{{mail}}/{purged}")
+    before = list(db.scan())
+
+    undo("--dry-run")
+    assert list(db.scan()) == before
+    undo()
+    undo()
+
+    assert mail.put("twice", id="ada") is None
+    assert (drain(mail), [letter.value for letter in mail.dead_letters()]) == (["ada", "bob"], ["dead"])
+    assert mail.put("again", id="ada") == "ada"
+
+
+def test_job_that_was_claimed_in_the_backup_comes_back_available(db, save):
+    mail = db.queue("mail", str, visibility=600)
+    mail.put("ada")
+    mail.get(timeout=60)
+    undo = save()
+    db.delete_range(prefix="queues/")
+
+    assert "1 queued job: any that have run since will run again" in undo()
+    assert mail.get(timeout=0).attempt == 2
+
+
+def test_id_that_a_producer_uses_during_the_import_is_not_queued_twice(db, save, monkeypatch):
+    async def read_then_produce(queue):
+        await read(queue)
+        mail.put("new", id="ada")
+
+    mail, read = db.queue("mail", str), QueueImport._read
+    mail.put("old", id="ada")
+    undo = save()
+    db.delete_range(prefix="queues/")
+    monkeypatch.setattr(QueueImport, "_read", read_then_produce)
+
+    undo()
+
+    assert drain(mail) == ["new"]
+
+
+# --- indexes ---
+
+
+@pytest.fixture
+def users(db):
+    """An indexed collection in which the users a to d have their key as their e-mail address."""
+    collection = db.collection("users/", User, indexes=[Index("email", unique=True), Index("city")])
+    collection.build_indexes()
+    for key in "abcd":
+        collection.put(key, User(key))
+    return collection
+
+
+def owners(users, emails="abcd"):
+    """Return the key of the record that a lookup finds for each address, or "-"."""
+    return "".join(next((entry.key for entry in users.find(email=email).items), "-") for email in emails)
+
+
+@on_all_clusters
+def test_records_of_a_backup_come_back_with_their_index_entries(db, save, users):
+    undo = save()
+    users.delete("a")
+    users.put("b", User("wrong", "Rome"))
+    users.touch("c", 600)
+    before = list(db.scan())
+
+    assert "1 missing, 2 differing" in undo("--prefix", "users/", "--dry-run")
+    assert list(db.scan()) == before
+    undo("--prefix", "users/")
+
+    assert (owners(users), users.count(city="York"), users.check_indexes()) == ("abcd", 4, IndexReport())
+    users.put("e", User("wrong"))
+    with pytest.raises(UniqueViolation):
+        users.put("f", User("a"))
+
+
+@pytest.mark.parametrize("db", CLUSTERS[:2], indirect=True)
+def test_records_that_have_exchanged_unique_values_are_restored(save, users):
+    undo = save()
+    for key, email in [("a", None), ("b", "a"), ("c", "b"), ("a", "c")]:
+        users.put(key, User(email))
+
+    assert "3 differing" in undo("--dry-run")
+    assert "3 differing" in undo()
+
+    assert (owners(users), bool(users.check_indexes())) == ("abcd", True)
+
+
+@pytest.mark.parametrize("options", [(), ("--only-missing",)])
+@pytest.mark.parametrize("db", CLUSTERS[:2], indirect=True)
+def test_record_whose_unique_value_is_taken_is_refused(save, users, options):
+    undo = save()
+    for key in "abd":
+        users.delete(key)
+    users.put("c", User("b"))
+    users.put("new", User("c"))
+
+    for dry in (["--dry-run"], []):
+        assert "'users/b' (held by 'users/c')" in undo(*options, *dry, code=exit_codes.CONFLICT)
+
+    assert (owners(users), bool(users.check_indexes())) == ("acnewd", True)
+
+
+def test_unique_value_that_is_taken_during_the_import_is_not_duplicated(save, users, monkeypatch):
+    undo = save()
+    users.delete("a")
+    before_first_call(monkeypatch, IndexImport, "write", lambda: users.put("new", User("a")))
+
+    undo(code=exit_codes.CONFLICT)
+
+    assert (owners(users, "a"), users.get("a")) == ("new", None)
+
+
+def test_import_gives_up_on_a_record_that_keeps_changing(save, users, monkeypatch):
+    async def conflict(*_):
+        return False
+
+    undo = save()
+    users.delete("a")
+    monkeypatch.setattr(IndexImport, "write", conflict)
+
+    assert "changed during 100 attempts" in undo(code=exit_codes.UNAVAILABLE)
+
+
+@on_all_clusters
+@pytest.mark.parametrize("save", ["export"], indirect=True)
+def test_records_without_entries_mark_the_index_as_unbuilt(save, users):
+    undo = save()
+    assert "unbuilt" not in undo()
+    users.delete("a")
+    assert "would be marked as unbuilt" in undo("--dry-run")
+    assert owners(users) == "-bcd"
+
+    assert "'unique email:str' of 'users/' is now marked as unbuilt" in undo()
+
+    with pytest.raises(IndexNotReady):
+        owners(users)
+    users.build_indexes()
+    assert (owners(users), bool(users.check_indexes())) == ("abcd", True)
+
+
+@pytest.mark.parametrize("built", ["before the import", "during the import"])
+def test_index_that_is_newer_than_the_backup_is_marked_as_unbuilt(db, save, users, monkeypatch, built):
+    undo = save()
+    users.delete("a")
+    newer = db.collection("users/", User, indexes=[Index("city", "email")])
+    if built == "before the import":
+        newer.build_indexes()
+    else:
+        before_first_call(monkeypatch, IndexImport, "write", newer.build_indexes)
+
+    undo()
+
+    assert owners(users) == "abcd"
+    with pytest.raises(IndexNotReady):
+        newer.count(city="York")
+
+
+@pytest.mark.parametrize("save", ["export"], indirect=True)
+def test_index_that_is_built_again_during_the_import_is_marked_as_unbuilt_again(save, users, monkeypatch):
+    async def write_then_build(indexes, line, *given):
+        if (is_written := await write(indexes, line, *given)) and line.key == b"users/a":
+            users.build_indexes()
+        return is_written
+
+    undo, write = save(), IndexImport.write
+    users.delete("a")
+    users.delete("b")
+    monkeypatch.setattr(IndexImport, "write", write_then_build)
+
+    undo("--in-flight", "1")
+
+    users.build_indexes()
+    assert owners(users) == "abcd"
+
+
+@from_both_sources
+def test_dropped_index_does_not_come_back(db, save, users):
+    undo = save()
+    db.collection("users/", User).drop_undeclared_indexes()
+
+    assert "call build_indexes()" in undo()
+    assert db.count(prefix=INDEX_ROOT) == 0
+
+
+@pytest.mark.parametrize("has_index_role", [False, True])
+def test_user_without_a_role_on_the_indexes_is_warned(aegis, save, users, monkeypatch, has_index_role):
+    undo = save()
+    users.delete("a")
+    monkeypatch.setenv("AEGIS_TOKEN", aegis("auth", "user", "add", "root", "--role", "admin").out.strip())
+    token = aegis("auth", "user", "add", "shop", "--role", "write", "--prefix", "users/").out.strip()
+    if has_index_role:
+        aegis("auth", "role", "grant", "shop", "write", "--prefix", "__aegis__/index/users/")
+    monkeypatch.setenv("AEGIS_TOKEN", token)
+
+    told = undo("--prefix", "users/")
+
+    assert ("check_indexes(repair=True)" in told) != has_index_role
+    assert owners(users) == ("abcd" if has_index_role else "-bcd")
