@@ -186,6 +186,18 @@ def test_import_does_not_resize_a_semaphore(db, save, root, slots):
         assert list(db.scan(prefix=root)) == before
 
 
+@pytest.mark.parametrize("root", ["locks", "shop/mutexes"])
+def test_import_does_not_bring_back_the_slots_of_an_idle_semaphore(db, save, root):
+    with db.semaphore("exports", 2, root=root):
+        db.put("k", "v")
+        undo = save()
+    db.delete(f"{root}/{{exports}}/slots")
+
+    undo()
+
+    assert db.count(prefix=root) == 0
+
+
 def test_dumped_holder_key_neither_ends_nor_takes_a_lock(aegis, db, tmp_path):
     keys = ["locks/{held}/holder/0", "locks/{free}/holder/0", "own/{held}/holder/0"]
     (tmp_path / "dump.csv").write_text("key,value\n" + "".join(f"{key},\n" for key in keys))

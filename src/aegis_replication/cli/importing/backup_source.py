@@ -9,6 +9,7 @@ from itertools import count
 from aegis_replication._client.rpc.address_book import ClusterIdentity
 from aegis_replication._core.consensus.configuration import decode_configuration
 from aegis_replication._server.offline.backup_contents import BackupKeys
+from aegis_replication.cli.importing.locks import lock_prefix
 from aegis_replication.cli.reading import Line
 from aegis_replication.cli.streams import ReadAhead
 from aegis_replication.state_machine._coordination.items import expiry_of
@@ -23,6 +24,7 @@ class BackupSource:
         backup.verify()
         self._backup, self._keys = backup, BackupKeys(backup, on_progress)
         self.left_out = Counter({"instance": self._keys.contents.instances, "object": self._keys.contents.objects})
+        self.held_locks: set[bytes] = set()  # their prefixes; a semaphore's holders precede its number of slots
 
     def __str__(self) -> str:
         head = self._backup.head
@@ -47,6 +49,7 @@ class BackupSource:
                     lease, expires_ms = expiry_of(row[1:])
                     if lease:
                         self.left_out["leased key"] += 1
+                        self.held_locks.update(filter(None, [lock_prefix(row[0])]))
                     else:
                         yield Line(next(numbers), row[0], row[1], self._keys.read_bytes, expires_ms)
             reader.send_batch()

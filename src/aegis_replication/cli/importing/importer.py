@@ -115,7 +115,7 @@ class Importer:
 
     async def _put_lock_or_queue_key(self, line: Line) -> bool:
         """Handle `line` if it belongs to a lock or a queue, and return whether it does."""
-        if await is_lock_key(line, self._database, self._keys):
+        if await is_lock_key(line, self._database, self._keys, self._backup.held_locks if self._backup else ()):
             self.left_out["lock key"] += 1
             if not line.key.startswith(DEFAULT_LOCKS):
                 self._note(_LOCK, quoted(line.key))

@@ -1,6 +1,7 @@
 """Recognize the keys of locks, semaphores and elections, which an import leaves out."""
 
 import re
+from collections.abc import Container
 from typing import Final
 
 from aegis_replication._client.client import Client
@@ -13,15 +14,20 @@ DEFAULT_LOCKS: Final = ROOT.encode() + b"/{"
 _KEY: Final = re.compile(rb"(?P<prefix>.*/\{[^}]+\}/)(?:(?P<slots>slots)|holder/\d+|waiting/[0-9a-f]{16})", re.DOTALL)
 
 
-async def is_lock_key(line: Line, database: Client, keys: CurrentKeys) -> bool:
+def lock_prefix(key: bytes) -> bytes | None:
+    """Return the prefix of the lock to which `key` could belong."""
+    return found["prefix"] if (found := _KEY.fullmatch(key)) else None
+
+
+async def is_lock_key(line: Line, database: Client, keys: CurrentKeys, held: Container[bytes]) -> bool:
     """Return whether `line` is a key of a lock, semaphore or election.
 
-    Outside the default root, an application's own key can have the same form. There, the cluster must confirm it: the
-    name is held or awaited, or it has a number of slots that the line would change.
+    Outside the default root, an application's own key can have the same form. There, the prefix must be `held` in the
+    input, or the cluster must show that the name is in use, or has a number of slots that the line would change.
     """
     if not (found := _KEY.fullmatch(line.key)):
         return False
-    if line.key.startswith(DEFAULT_LOCKS):
+    if line.key.startswith(DEFAULT_LOCKS) or found["prefix"] in held:
         return True
     if found["slots"]:
         if not _is_slot_count(line.value) or line.expires_ms:
