@@ -9,6 +9,7 @@ python tests/golden/make_directory.py tests/golden/frames-3 3
 python tests/golden/make_directory.py tests/golden/frames-4 4
 python tests/golden/make_directory.py tests/golden/frames-5 5
 python tests/golden/make_directory.py tests/golden/frames-6 6
+python tests/golden/make_directory.py tests/golden/frames-7 7
 """
 
 import json

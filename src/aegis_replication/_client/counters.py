@@ -24,7 +24,7 @@ from aegis_replication.state_machine.commands import (
     KeyValue,
     Operation,
 )
-from aegis_replication.state_machine.limits import INTEGER_HIGHEST
+from aegis_replication.state_machine.limits import REVISION_HIGHEST
 from aegis_replication.state_machine.message import contains
 
 
@@ -75,7 +75,7 @@ def _plan(
                 if not exists.get(key, key not in absent and not any(_covers(each, key) for each in cleared)):
                     operation = CompareAndStore(key, b"%d" % operation.by, None, 0, 0, ttls_ms[position])
                 elif key not in exists:
-                    planned.append(CheckRange(0, 0, key, key + b"\0", 1, INTEGER_HIGHEST))
+                    planned.append(CheckRange(0, 0, key, key + b"\0", 1, REVISION_HIGHEST))
             exists[key] = type(operation) is not Delete
         positions.append(len(planned))
         planned.append(operation)

@@ -66,7 +66,11 @@ def keep(id: LeaseId, /, *, target: Target = TARGET) -> None:
 def revoke(id: LeaseId, /, *, target: Target = TARGET) -> None:
     """Revoke a lease and delete its keys. If the lease doesn't exist, the exit code is 4."""
     number = parse_lease_id(id)
-    if not any(_in_shards(target, lambda topology, shard: lease_requests.revoke(topology, number, [shard])).values()):
+
+    async def end(db: Client) -> bool:
+        return await lease_requests.revoke_everywhere(await db._topology("revoke lease"), number)
+
+    if not target.call(end):
         raise NotFound(f"there is no lease {id}: see `aegis lease list`")
 
 

@@ -18,6 +18,7 @@ FORMAT_COORDINATION = 3  # also has the revision lift, and a split-off shard inh
 FORMAT_COUNTED_SPLITS = 4
 FORMAT_QUEUES = 5
 FORMAT_SHARDING = 6
+FORMAT_INTERLEAVING = 7
 
 ENTRY_FORMATS = {
     FORMAT_LOWEST: "commands and configurations",
@@ -26,6 +27,7 @@ ENTRY_FORMATS = {
     FORMAT_COUNTED_SPLITS: "splits that carry their totals",
     FORMAT_QUEUES: "queues",
     FORMAT_SHARDING: "changes to shards in a running cluster",
+    FORMAT_INTERLEAVING: "merges that keep versions and histories",
 }
 """The entry formats that this release reads and writes, with what each adds, as error messages name it.
 

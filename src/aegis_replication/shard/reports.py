@@ -27,6 +27,8 @@ class ReplicaReport(msgspec.Struct, frozen=True, gc=False, array_like=True):
     load: int | None = None  # from a leader that has measured it: requests per second
     data_bytes: int | None = None  # from a leader that has measured it: an estimate for its keys and values
     busy_token: bytes | None = None  # from the leader of a busy shard: where a split divides its requests evenly
+    history_bytes: int = 0
+    has_long_history: bool = False  # whether a merge might trim it
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True, tag=1):

@@ -9,7 +9,7 @@ from typing import Any, Final, TypeAlias
 from msgspec.structs import force_setattr
 
 from aegis_replication.errors import InvalidCommand, LimitExceeded
-from aegis_replication.log import FORMAT_COORDINATION
+from aegis_replication.log import FORMAT_COORDINATION, FORMAT_INTERLEAVING
 from aegis_replication.state_machine.commands import (
     KEYS_PER_REPLY_MAX,
     GetMany,
@@ -19,7 +19,13 @@ from aegis_replication.state_machine.commands import (
     Summarize,
     _Result,
 )
-from aegis_replication.state_machine.limits import INTEGER_HIGHEST, LEASE_ID_HIGHEST, KeyValueLimits, check_between
+from aegis_replication.state_machine.limits import (
+    INTEGER_HIGHEST,
+    LEASE_ID_HIGHEST,
+    REVISION_HIGHEST,
+    KeyValueLimits,
+    check_between,
+)
 from aegis_replication.state_machine.message import (
     Footprint,
     Message,
@@ -49,6 +55,15 @@ ANY_OWNER: Final = b""
 PUT, DELETE, EXPIRY = range(3)
 """The causes of a change."""
 
+MERGE_ID_BITS: Final = 24
+"""Each merge changes so many low bits of a history's id. The others are its lineage."""
+
+
+def lineage_of(history_id: int) -> int:
+    """Return the part of a history's id that successive merges keep."""
+    return history_id >> MERGE_ID_BITS
+
+
 # --- results --------------------------------------------------------------------------------------------------------
 
 
@@ -71,7 +86,7 @@ class KeyChange(_Result, frozen=True):
     """One row of the history. An item is None if the key is absent."""
 
     revision: int
-    position: int  # within the revision; a split leaves gaps
+    position: int  # within the revision; a split leaves gaps, and a merge can leave ties
     key: bytes
     before: WholeItem | None
     after: WholeItem | None
@@ -83,7 +98,7 @@ class Header(_Result, frozen=True):
 
     history_id: int  # changes with a merge, restore or recovery, but not with a split; 0 while tracking is off
     revision: int
-    floor: int  # the history is complete above this revision
+    floor: int  # the history is complete above this revision; after a merge, above the floor of each Part
     term: int
     now_ms: int  # Unix time, comparable with `expires_ms`
     lease_clock_ms: int  # comparable with the deadlines of leases
@@ -103,6 +118,16 @@ class Origin(_Result, frozen=True):
     age: int = 0  # in merges
 
 
+class Part(_Result, frozen=True):
+    """A range of tokens in a merged history, which has their changes above `floor` under their original revisions."""
+
+    tokens: Span
+    lineages: tuple[int, ...]  # of the earlier histories of these tokens
+    floor: int
+    last: int  # the revision of their shard at the last merge
+    unchanged_since: int = 0  # in a Selection: from there to the floor, the selected range has no change
+
+
 class Selection(_Result, frozen=True):
     """A page of a range. `cursor` is the `start` of the next page, or None after the last one."""
 
@@ -111,6 +136,7 @@ class Selection(_Result, frozen=True):
     cursor: bytes | None
     origins: tuple[Origin, ...] = ()  # only for a limit of 0
     unchanged_since: tuple[int, ...] = ()  # for each origin: from there to its floor, the range has no change
+    parts: tuple[Part, ...] = ()  # only for a limit of 0
 
 
 class PastResult(_Result, frozen=True):
@@ -123,7 +149,7 @@ class PastResult(_Result, frozen=True):
 class ChangePage(_Result, frozen=True):
     """Changes in the order of applying, and where the next poll starts.
 
-    `next_position` is 0 unless the page ends inside a revision.
+    `next_position` is 0 unless the page ends inside a revision, and negative if it ends between two ties.
     """
 
     header: Header
@@ -136,7 +162,7 @@ class Lease(_Result, frozen=True):
     """A lease. It expires when the group's lease clock reaches `deadline_ms`."""
 
     id: int
-    ttl_ms: int
+    ttl_ms: int  # 0: an Annul has ended the lease, and this record only marks that
     deadline_ms: int
     owner: bytes
 
@@ -213,6 +239,15 @@ class Revoke(Message, frozen=True, tag=22):
         _validate_leases((self.id,), self.owner)
 
 
+class Annul(Revoke, frozen=True, tag=69):
+    """Revoke a lease, and mark it until a Revoke follows or its time is up. Result: whether `owner` had such a lease.
+
+    A merge with a marked shard ends the lease in the other one too, so that its holder notices the loss of the keys.
+    """
+
+    format_lowest = FORMAT_INTERLEAVING
+
+
 class Compact(Message, frozen=True, tag=23):
     """Discard the history up to and including `revision`. Admins only. Result: the floor afterwards."""
 
@@ -224,7 +259,7 @@ class Compact(Message, frozen=True, tag=23):
 
     def validate(self, limits: KeyValueLimits) -> None:
         """Check the revision."""
-        check_between("revision", self.revision, 0, INTEGER_HIGHEST)
+        check_between("revision", self.revision, 0, REVISION_HIGHEST)
 
 
 class LimitHistory(Message, frozen=True, tag=24):
@@ -277,7 +312,7 @@ class Tick(Message, frozen=True, tag=26):
         raise InvalidCommand("only a leader logs a Tick, when a lease or key is due")
 
 
-LeaseCommand: TypeAlias = Grant | Renew | Revoke
+LeaseCommand: TypeAlias = Grant | Renew | Revoke | Annul
 HistoryCommand: TypeAlias = Compact | LimitHistory
 
 
@@ -316,7 +351,7 @@ class Select(Message, frozen=True, tag=41):
 
     def validate(self, limits: KeyValueLimits) -> None:
         """Check the revision and the page size."""
-        check_between("at", self.at, 0, INTEGER_HIGHEST)
+        check_between("at", self.at, 0, REVISION_HIGHEST)
         check_between("limit", self.limit, 0, KEYS_PER_REPLY_MAX)
 
 
@@ -336,7 +371,7 @@ class AsOf(Message, frozen=True, tag=56):
 
     def validate(self, limits: KeyValueLimits) -> None:
         """Check the revision and the query."""
-        check_between("revision", self.revision, 1, INTEGER_HIGHEST)
+        check_between("revision", self.revision, 1, REVISION_HIGHEST)
         self.query.validate(limits)
 
 
@@ -345,7 +380,7 @@ class Changes(Message, frozen=True, tag=42):
 
     If there are none yet, the replica delays its reply for up to `wait_ms`. If the replica may have lost one of these
     changes, or `history_id` is neither 0 nor the group's, the status is COMPACTED. A `revision` at or below the floor
-    isn't refused for that reason alone.
+    isn't refused for that reason alone. A `position` of -n skips the first n rows of the revision.
     """
 
     start: bytes
@@ -361,8 +396,8 @@ class Changes(Message, frozen=True, tag=42):
 
     def validate(self, limits: KeyValueLimits) -> None:
         """Check the starting point and the waiting time."""
-        check_between("revision", self.revision, 1, INTEGER_HIGHEST)
-        check_between("position", self.position, 0, INTEGER_HIGHEST)
+        check_between("revision", self.revision, 1, REVISION_HIGHEST)
+        check_between("position", self.position, -INTEGER_HIGHEST, INTEGER_HIGHEST)
         check_between("wait_ms", self.wait_ms, 0, WAIT_MS_MAX)
 
 

@@ -28,6 +28,7 @@ from aegis_replication.errors import (
 )
 from aegis_replication.log import Entry
 from aegis_replication.state_machine._basic_store import as_ordered_store
+from aegis_replication.state_machine._coordination.ancestry import Ancestry
 from aegis_replication.state_machine._coordination.commands import TrackingCommands
 from aegis_replication.state_machine._coordination.items import OVERDUE_EXPIRES_MS, expiry_of, item_after_write
 from aegis_replication.state_machine._coordination.queries import TrackingQueries
@@ -80,7 +81,7 @@ from aegis_replication.state_machine.commands import (
     Touch,
 )
 from aegis_replication.state_machine.coordination import DELETE, PUT, Track, TrackingQuery
-from aegis_replication.state_machine.limits import KeyValueLimits, incremented
+from aegis_replication.state_machine.limits import REVISION_HIGHEST, KeyValueLimits, incremented
 from aegis_replication.state_machine.memory_store import MemoryStore
 from aegis_replication.state_machine.message import Message
 from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES, misdirected
@@ -90,6 +91,8 @@ from aegis_replication.state_machine.txn import Txn
 
 PIECE_BYTES: Final = 256 * 1024
 """A piece of a snapshot ends with the value that passes this size."""
+
+_LAST_ADMITTED_REVISION: Final = REVISION_HIGHEST - 2**32  # leaves room for the commands in the log, and for expiry
 
 _BYTES_PER_KEY: Final = 4096  # the disk store copies a deleted value, and so many bytes take as long as a key
 _BULK_PUTS_MIN: Final = 128
@@ -206,6 +209,10 @@ class KeyValueMachine:
 
     def check(self, command: Message) -> None:
         """Raise InvalidCommand or LimitExceeded for a command that is malformed or out of bounds."""
+        if self._revision > _LAST_ADMITTED_REVISION:
+            raise InvalidCommand(
+                "this shard has used up its versions: export the keys, and import them into a new cluster"
+            )
         command.validate(self._limits)
 
     def begin(self, entry: Entry) -> None:
@@ -265,7 +272,8 @@ class KeyValueMachine:
         if self.tracked is None:
             return None
         history = self.tracked.history
-        history.id, history.origins = make_history_id(history.id, command.revision), ()
+        history.id, history.ancestry = make_history_id(history.id, command.revision), Ancestry()
+        history.allowance_rows = history.allowance_bytes = 0
         history.trimmed.horizon_revision = self._revision
         return _run_steps_then_return(None, history.compact(self._revision))
 

@@ -15,6 +15,7 @@ TTL_MS_MAX: Final = 100 * 365 * 24 * 60 * 60 * 1000
 
 INTEGER_LOWEST: Final = -(2**63)
 INTEGER_HIGHEST: Final = 2**63 - 1
+REVISION_HIGHEST: Final = 2**64 - 1  # merges in entry format 6 may have raised a revision above INTEGER_HIGHEST
 _INTEGER_PATTERN: Final = re.compile(rb"[+-]?[0-9]{1,19}")
 
 

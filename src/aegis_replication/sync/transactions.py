@@ -268,8 +268,8 @@ class Snapshot(GeneratedTwin):
             total = sum([int(item.value) for item in view.scan()])
 
     All reads show the moment at which the block was entered, in all shards, while writers continue. Once the change
-    history no longer reaches back to that moment, reads raise Compacted. Reads outside the snapshot's range raise
-    InvalidArgument, and omitted bounds default to those of that range.
+    history no longer reaches back to that moment, reads of keys that have changed since raise Compacted. Reads outside
+    the snapshot's range raise InvalidArgument, and omitted bounds default to those of that range.
     """
 
     _inner: snapshot.Snapshot

@@ -175,7 +175,8 @@ class Lease:
                 topology.exchange.spawn(self._last_write()).add_done_callback(ignore_error)
             patient = copy(topology)
             patient.seconds = _REVOKE_RETRY_SECONDS  # an outage stops the lease's clock, so it would outlast the outage
-            self._revoking = topology.exchange.spawn(revoke(patient, self.id, self._asked))
+            shards = self._asked | dict.fromkeys(self._validity.shards)  # a merge spreads the lease to other tokens
+            self._revoking = topology.exchange.spawn(revoke(patient, self.id, shards))
             self._revoking.add_done_callback(ignore_error)
             await asyncio.wait([self._revoking], timeout=min(seconds, topology.seconds))
 

@@ -9,13 +9,15 @@ from math import inf
 from typing import Final
 
 from aegis_replication._client.arguments import key_range
+from aegis_replication._client.rpc.calls import ShardSplit
 from aegis_replication._client.sharding.topology import ALL_KEYS, Topology
 from aegis_replication._core.coordination.client.cursors import Span
-from aegis_replication.errors import InvalidCommand, PermissionDenied
+from aegis_replication.errors import InvalidCommand, PermissionDenied, Unavailable
 from aegis_replication.shard.map import Shard
 from aegis_replication.state_machine._coordination.items import OVERDUE_EXPIRES_MS
 from aegis_replication.state_machine.commands import KeyValue
 from aegis_replication.state_machine.coordination import (
+    Annul,
     Grant,
     LeasePage,
     Leases,
@@ -54,6 +56,27 @@ async def revoke(topology: Topology, id: int, shards: Iterable[Shard] | None = N
 
     await topology.each(send, shards=shards)
     return any(results)
+
+
+async def revoke_everywhere(topology: Topology, id: int) -> bool:
+    """End a lease that another process may hold in all shards, and return whether any of them had it.
+
+    Until all shards have ended it, each keeps a mark. If this call fails, a merge therefore can't revive the lease.
+    """
+    results = []
+
+    async def annul(shard: Shard) -> None:
+        """End the lease in one shard, and mark it."""
+        try:
+            results.append(await topology.as_owner(lambda owner: topology.write(shard, Annul(id, owner))))
+        except ShardSplit:
+            raise
+        except (InvalidCommand, Unavailable):  # the shard may have an earlier entry format, which has no marks
+            results.append(await revoke(topology, id, [shard]))
+
+    if len(topology.layout.map) > 1:
+        await topology.each(annul)
+    return await revoke(topology, id) or any(results)
 
 
 async def lease_page(topology: Topology, shard: Shard, first: int, limit: int = 1_000) -> LeasePage:

@@ -11,6 +11,7 @@ from typing import Any, Final, Self, TypeAlias
 import msgspec
 
 from aegis_replication._base.arguments import several
+from aegis_replication._base.ids import GroupId
 from aegis_replication._client.arguments import Result, Text, Write, deadline_in, key_range, seconds_until
 from aegis_replication._client.rpc.groups import Group
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS, ReadOptions
@@ -50,8 +51,8 @@ class Snapshot:
             total = sum([int(item.value) async for item in view.scan()])
 
     All reads show the moment at which the block was entered, in all shards, while writers continue. Once the change
-    history no longer reaches back to that moment, reads raise Compacted. Reads outside the snapshot's range raise
-    InvalidArgument, and omitted bounds default to those of that range.
+    history no longer reaches back to that moment, reads of keys that have changed since raise Compacted. Reads outside
+    the snapshot's range raise InvalidArgument, and omitted bounds default to those of that range.
     """
 
     def __init__(
@@ -173,7 +174,7 @@ class Snapshot:
             """Read on the past of `layout`."""
             deadline = deadline_in(left)
             if (past := self._pasts.get(layout)) is None:
-                past = await _past(layout, marks, self._span, deadline)
+                past = await _past(layout, marks, self._parts, deadline)
                 self._pasts = {layout: past} if marks is self._marks else {}
             return await read(past, seconds_until(deadline))
 
@@ -232,14 +233,19 @@ class _PastPart(_PastGroup):
         return msgspec.msgpack.encode(result) if is_raw else result
 
 
-async def _past(layout: Layout, marks: _Marks, span: Span, deadline: float) -> Layout:
-    """Return `layout` as of `marks`, for the keys of `span`. Each part of a merged shard appears as a shard."""
+async def _past(layout: Layout, marks: _Marks, spans: Sequence[Span], deadline: float) -> Layout:
+    """Return `layout` as of `marks`, for the keys of `spans`. Each part of a merged shard appears as a shard."""
     groups = [(mark.start, _PastGroup(layout.groups[old.id], mark)) for old, mark in marks.items() if layout.has(old)]
     new = {shard.id for old in marks if not layout.has(old) for shard in layout.map.shards_within(old)}
-    queries = dict.fromkeys(new.intersection(layout.ids_of_range(*span)), Select(b"", b"", limit=0))
-    for shard, found in (await layout.read_each(queries, READ_OPTIONS[QUORUM], deadline, _READ)).items():
-        group, tokens = layout.groups[shard], layout.map[shard].tokens
-        parts = translated(marks.values(), intersection(tokens, layout.tokens_of(span)) or tokens, found)
+    positions: dict[GroupId, list[Position]] = {}
+    for span in spans:  # a range that has lost a change raises Compacted; the others yield the same positions
+        queries = dict.fromkeys(new.intersection(layout.ids_of_range(*span)), Select(*span, limit=0))
+        for shard, found in (await layout.read_each(queries, READ_OPTIONS[QUORUM], deadline, _READ)).items():
+            tokens = layout.map[shard].tokens
+            wanted = tokens if spans[1:] else intersection(tokens, layout.tokens_of(span)) or tokens
+            positions[shard] = translated(marks.values(), wanted, found)
+    for shard, parts in positions.items():
+        group = layout.groups[shard]
         groups += [(at.start, _PastPart(group, at, layout.map) if parts[1:] else _PastGroup(group, at)) for at in parts]
     groups.sort(key=itemgetter(0))
     bounds = pairwise([b"", *[start for start, _ in groups[1:]], None])  # nothing reads the gaps between the marks

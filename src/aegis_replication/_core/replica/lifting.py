@@ -8,6 +8,8 @@ A group issues less than one version a microsecond, so its revision never overta
 group starts, not during the restore, since directories may be restored long before they are used.
 """
 
+from typing import Final
+
 from msgspec.structs import replace
 
 from aegis_replication._core.consensus.raft import Raft
@@ -17,6 +19,10 @@ from aegis_replication.log import Kind
 from aegis_replication.state_machine.base import Machine
 from aegis_replication.state_machine.commands import NO_SESSION, Lift, encode_command
 from aegis_replication.state_machine.key_value import key_value_of
+from aegis_replication.state_machine.limits import REVISION_HIGHEST
+
+_INFLATED_REVISION: Final = 2**53
+"""Only merges in entry format 6 yield a higher revision. The clock can't reach it, so its reading is added instead."""
 
 
 def lift_revision(
@@ -27,6 +33,8 @@ def lift_revision(
         return False
     if (key_value := key_value_of(machine)) is not None:
         revision, lifted = key_value.revision, wall_ms * 1_000
+        if revision > _INFLATED_REVISION:
+            lifted = min(revision + lifted, REVISION_HIGHEST - _INFLATED_REVISION)
         commands.propose_exclusive(encode_command(NO_SESSION, 0, 0, Lift(lifted)), now_ms, wall_ms)
         if lifted < revision:
             why = (

@@ -5,6 +5,7 @@ neither change undoes the other.
 """
 
 from collections.abc import Iterator
+from functools import partial
 from itertools import pairwise
 from typing import Final
 
@@ -14,6 +15,7 @@ from aegis_replication._core.sharding.decisions import concurrent_changes_max
 from aegis_replication._core.sharding.merges import merge_refusal, order_merge
 from aegis_replication._core.sharding.node_reports import NodeReports
 from aegis_replication.shard.catalog import MERGE_BYTES_MAX, SHARDS_MAX, Catalog, Placement
+from aegis_replication.shard.reports import ReplicaReport
 
 _NODE_SHARES: Final = 1.5
 """A busy shard splits if it has this many times the requests of an average node. That gives about a leader per node."""
@@ -24,6 +26,9 @@ _BUSY_SHARDS_MAX: Final = SHARDS_MAX * 3 // 4
 _QUIET_MS: Final = 60_000
 _EMPTY_PERIODS: Final = 5
 """For how long two neighbours must be small and quiet before they merge; and for how long if one of them is empty."""
+
+_LONG_HISTORY_FACTOR: Final = 10
+"""A merge that might trim a history waits so many times as long, so that lagging watches and snapshots can finish."""
 
 
 def busy(catalog: Catalog, node_reports: NodeReports) -> Iterator[tuple[Placement, bytes, str]]:
@@ -52,8 +57,10 @@ def order_due_merges(catalog: Catalog, node_reports: NodeReports) -> Catalog:
     patience_ms = min(_QUIET_MS, catalog.sharding.replace_after_ms)
     for at, donor, receiver in list(_quiet_pairs(catalog, node_reports)):
         quiet_ms = node_reports.age_ms - node_reports.quiet_since_ms.get(at, node_reports.age_ms)
-        is_empty = node_reports.usage[donor].data_bytes == 0
+        is_empty = any(node_reports.usage[shard].data_bytes == 0 for shard in (donor, receiver))
         is_due = quiet_ms >= patience_ms or (is_empty and quiet_ms >= _EMPTY_PERIODS * node_reports.period_ms)
+        if any(_report(catalog, node_reports, shard).has_long_history for shard in (donor, receiver)):
+            is_due = quiet_ms >= _LONG_HISTORY_FACTOR * patience_ms
         if free > 0 and is_due and not merge_refusal(catalog, donor, receiver, node_reports):
             catalog, free = order_merge(catalog, donor, receiver, "both are small and quiet"), free - 1
     return catalog
@@ -68,11 +75,23 @@ def _quiet_pairs(catalog: Catalog, node_reports: NodeReports) -> Iterator[tuple[
         pair = (left.id, right.id)
         if right.start in catalog.pinned or any(each not in usage or catalog.placements[each].merge for each in pair):
             continue
-        donor, receiver = sorted(pair, key=lambda shard: (usage[shard].data_bytes, usage[shard].load))
+        donor, receiver = sorted(pair, key=partial(_cost_as_donor, catalog, node_reports))
         is_small = 4 * (usage[donor].data_bytes + usage[receiver].data_bytes) <= catalog.split_bytes
         is_quiet = 2 * (usage[donor].load + usage[receiver].load) <= limit
         if is_small and is_quiet and 2 * usage[donor].data_bytes <= MERGE_BYTES_MAX:
             yield right.start, donor, receiver
+
+
+def _cost_as_donor(catalog: Catalog, node_reports: NodeReports, shard: GroupId) -> tuple[bool, float, float]:
+    """Return a sort key: whether a shard is too large to merge, how many bytes would be copied, and its load."""
+    usage = node_reports.usage[shard]
+    copied_bytes = usage.data_bytes + _report(catalog, node_reports, shard).history_bytes
+    return 2 * usage.data_bytes > MERGE_BYTES_MAX, copied_bytes, usage.load
+
+
+def _report(catalog: Catalog, node_reports: NodeReports, shard: GroupId) -> ReplicaReport:
+    """Return the current report of a shard's leader, or an empty one."""
+    return node_reports.current(catalog.placements[shard]) or ReplicaReport()
 
 
 def _is_resizing(catalog: Catalog, node_reports: NodeReports) -> bool:

@@ -16,20 +16,26 @@ from aegis_replication._base.ids import GroupId, SessionId
 from aegis_replication._core.sharding.shard_machine import ShardState, Split, shard_state_of
 from aegis_replication._core.transactions.commands import Vote
 from aegis_replication.errors import InvalidCommand
-from aegis_replication.log import FORMAT_SHARDING
+from aegis_replication.log import FORMAT_INTERLEAVING, FORMAT_SHARDING
+from aegis_replication.state_machine._coordination.history import History
+from aegis_replication.state_machine._coordination.merging import Merging, append_shifted, donor_limits, interleave
 from aegis_replication.state_machine._coordination.state import TrackedState
+from aegis_replication.state_machine._coordination.tables import MemoryRowQueue
 from aegis_replication.state_machine._snapshot_formats import SnapshotFormat
 from aegis_replication.state_machine.base import STEP_KEYS, Machine, Steps
-from aegis_replication.state_machine.coordination import Track
+from aegis_replication.state_machine.coordination import Annul, Track
 from aegis_replication.state_machine.key_value import make_history_id
-from aegis_replication.state_machine.limits import KeyValueLimits
+from aegis_replication.state_machine.limits import REVISION_HIGHEST, KeyValueLimits
 from aegis_replication.state_machine.message import Message, no_keys
 from aegis_replication.state_machine.sessions import SessionMachine
 from aegis_replication.state_machine.store import OrderedStore, copy_items
 
-_HISTORY_BYTES_MAX: Final = 4 * 1024 * 1024
+_FORMAT_6_HISTORY_BYTES: Final = 4 * 1024 * 1024
 _TAKEOVERS_KEPT: Final = 16
-"""How much history a donor keeps, and how many takeovers a receiver remembers. Replicated state depends on both."""
+"""How much history a donor keeps in entry format 6, and how many takeovers a receiver remembers.
+
+Replicated state depends on both.
+"""
 
 _LENGTH_BYTES: Final = 4
 
@@ -117,9 +123,10 @@ class MergingState(ShardState):
         self.merges = replace(self.merges, is_frozen=True)
         if self.tracked is not None:
             history = self.tracked.history
-            limit, history.bytes_max = history.bytes_max, min(history.bytes_max, _HISTORY_BYTES_MAX)
-            yield from history.trim()
-            history.bytes_max = limit  # a receiver without a history inherits it
+            is_old = self._entry_format < FORMAT_INTERLEAVING
+            yield from history.shorten(
+                *(history.rows_max, _FORMAT_6_HISTORY_BYTES) if is_old else donor_limits(history)
+            )
 
     def _decline(self, command: Decline) -> None:
         """Record a declined order."""
@@ -147,7 +154,7 @@ class MergingState(ShardState):
             yield STEP_KEYS
         twin = self.partners.get(command.donor)
         if twin is not None and twin.merges.is_frozen and twin.tracked and state.tracked:
-            state.tracked.history.learn_from(twin.tracked.history)
+            state.tracked.history.learn(twin.tracked.history.knowledge())
         yield from self.absorb(donor, command)
 
     def absorb(self, machine: SessionMachine, command: TakeOver) -> Steps:
@@ -158,32 +165,46 @@ class MergingState(ShardState):
             self._enable_tracking(Track(make_history_id(history.id, 0), history.rows_max, history.bytes_max))
         yield from copy_items(donor.store, self.store, None if self.tracked is None else self.tracked.reindex)
         if self.tracked is not None:
-            yield from self._join_leases(self.tracked, donor.tracked, command.lease_clock_ms)
-            yield from self._join_history(self.tracked, donor, command)
+            yield from self._join_history(self.tracked.history, donor, command)
         self._revision = max(self._revision, donor.revision)
+        if self.tracked is not None:
+            yield from self._join_leases(self.tracked, donor.tracked, command.lease_clock_ms)
         yield from self.instances.absorb(donor.instances)
         self._adopt_sessions(machine)
         self.generation, self.staged, self.split_off = command.generation, [], None  # a recovery ignores releases
         self.merges = replace(self.merges, takeovers=(*self.merges.takeovers, command)[-_TAKEOVERS_KEPT:])
 
     def _join_leases(self, own: TrackedState, donor: TrackedState | None, clock_ms: int) -> Steps:
-        """Add the donor's leases with the time that they have left. One that both shards have keeps the longer time."""
+        """Add the donor's leases with the time that they have left. One that both shards have keeps the longer time.
+
+        A lease that either shard has annulled ends.
+        """
         leases = own.leases
         leases.clock_ms = max(leases.clock_ms, clock_ms)
         if donor is not None:
             for lease in donor.leases.snapshot():
                 deadline_ms = leases.clock_ms + lease.deadline_ms - donor.leases.clock_ms
-                known = leases.get(lease.id) or lease
-                if known is lease or known.deadline_ms < deadline_ms:
-                    leases.put(replace(known, deadline_ms=deadline_ms))
+                known = leases.get(lease.id) or leases.get_mark(lease.id) or lease
+                if known is not lease:
+                    deadline_ms = max(deadline_ms, known.deadline_ms)
+                leases.put(replace(known if known.ttl_ms else lease, deadline_ms=deadline_ms))
+                if not (known.ttl_ms and lease.ttl_ms):
+                    yield from self._handlers[Annul](Annul(lease.id))
                 yield 1
 
-    def _join_history(self, own: TrackedState, donor: ShardState, command: TakeOver) -> Steps:
-        """Append the donor's newest changes to the history, which gets an id that no other merge yields."""
-        id, theirs = make_history_id(own.history.id, command.donor), donor.tracked.history if donor.tracked else None
-        self._revision = yield from own.history.take_over(
-            id, self._revision, theirs, donor.revision, command.boundary, is_left=command.is_left
-        )
+    def _join_history(self, own: History, donor: ShardState, command: TakeOver) -> Steps:
+        """Add the donor's changes to the history, and give it an id that no other merge yields."""
+        tokens = (command.boundary, None), (b"", command.boundary)
+        theirs = donor.tracked.history if donor.tracked else History(MemoryRowQueue(), own.id, donor.revision, 0, 0)
+        receiver = Merging(own, tokens[not command.is_left], self._revision)
+        given, id = Merging(theirs, tokens[command.is_left], donor.revision), make_history_id(own.id, command.donor)
+        if self._entry_format < FORMAT_INTERLEAVING and not (own.ancestry.parts or theirs.ancestry.parts):
+            yield from theirs.shorten(own.rows_max // 2, own.bytes_max // 2)  # so that own rows survive
+            # Beyond this bound, every replica of an earlier release stopped before it could answer a write.
+            if shifted_revision(self, donor) <= REVISION_HIGHEST:
+                self._revision = yield from append_shifted(receiver, given if donor.tracked else None, id)
+                return
+        yield from interleave(receiver, given, id)
 
     # --- snapshots ---
 
@@ -209,6 +230,12 @@ class MergingState(ShardState):
             stream = chain([first], stream)
         yield from super().restore_in_steps(stream)
         self.merges, self.staged = merges, staged
+
+
+def shifted_revision(receiver: ShardState, donor: ShardState) -> int:
+    """Return the highest revision that a merge of two shards can yield in entry format 6."""
+    span = donor.revision - donor.tracked.history.floor if donor.tracked else 0
+    return max(receiver.revision + span, donor.revision)
 
 
 def merging_state_of(machine: Machine) -> MergingState:

@@ -6,13 +6,21 @@ from typing import Final
 
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding import reconciliation
-from aegis_replication._core.sharding.merge_machine import Decline, Freeze, Stage, TakeOver, merging_state_of, to_blocks
+from aegis_replication._core.sharding.merge_machine import (
+    Decline,
+    Freeze,
+    Stage,
+    TakeOver,
+    merging_state_of,
+    shifted_revision,
+    to_blocks,
+)
 from aegis_replication._core.sharding.merges import TOO_LARGE
 from aegis_replication._core.sharding.sizing import Sizing
 from aegis_replication._core.sharding.splitter import Splitter
 from aegis_replication._core.transactions.lock_waits import STUCK_MS
 from aegis_replication.errors import CorruptRecord
-from aegis_replication.log import FORMAT_SHARDING
+from aegis_replication.log import FORMAT_INTERLEAVING, FORMAT_SHARDING
 from aegis_replication.shard.catalog import MERGE_BYTES_MAX, Catalog
 from aegis_replication.shard.map import Shard
 from aegis_replication.state_machine.commands import NO_SESSION, encode_command
@@ -76,6 +84,10 @@ class Merger(Splitter):
             return TOO_LARGE
         if _is_stuck(self._replica, with_records=True) or _is_stuck(receiver):
             return "a transaction is unsettled (aegis tx list)"
+        is_shifted = raft.configuration.format < FORMAT_INTERLEAVING
+        revision_max = self._replica.wall_ms * 1_000  # a restore lifts the revision to this, which must be higher
+        if is_shifted and shifted_revision(merging_state_of(receiver.machine), self._state) > revision_max:
+            return f"its versions would grow too large before entry format {FORMAT_INTERLEAVING}; upgrade all nodes"
         programs = {info.commands for node, info in raft.peer_infos.items() if node in raft.configuration.voters}
         if self._state.instances.tables and len(programs - {b""}) > 1:
             return "its nodes run different versions of a class"  # an older one might not read the copy

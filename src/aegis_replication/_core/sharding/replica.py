@@ -24,7 +24,8 @@ from aegis_replication._core.transactions.commands import Commit, Prepare, Resol
 from aegis_replication.log import NOTHING, EntryId
 from aegis_replication.shard.catalog import Placement
 from aegis_replication.shard.reports import ReplicaReport
-from aegis_replication.state_machine._coordination.trimmed import Trimmed
+from aegis_replication.state_machine._coordination.history import Knowledge
+from aegis_replication.state_machine._coordination.merging import is_shortened_by_merge
 from aegis_replication.state_machine.base import SessionCommand
 from aegis_replication.state_machine.commands import encode_command
 
@@ -52,7 +53,7 @@ class ShardReplica(Replica):
         # The keys that the host is writing as this shard's first snapshot.
         self._inherited: SplitOff | None = None
         self.is_new = False  # whether to campaign as soon as the first snapshot is loaded
-        self._trimmed: tuple[int, Trimmed] | None = None  # the parent's `History.split_off`, until the keys are loaded
+        self._trimmed: Knowledge | None = None  # the parent's `History.split_off`, until the keys are loaded
         self._released_at = 0  # the entry of a release that no snapshot was begun for yet; 0: none
         self.has_split = False  # since the engine looked last
 
@@ -70,7 +71,7 @@ class ShardReplica(Replica):
     def report(self) -> ReplicaReport:
         """Return this replica's report for the catalog's leader."""
         raft, splitter, split_off = self.raft, self._splitter, self.state.split_off
-        merges = self.state.merges
+        merges, history = self.state.merges, self.state.tracked.history if self.state.tracked else None
         has_converged = reconciliation.has_converged(raft, self._placement)
         self._meter.end_window(self.now_ms, raft.config.election_timeout_max_ms, self._saved.catalog.sharding)
         return ReplicaReport(
@@ -88,6 +89,8 @@ class ShardReplica(Replica):
             busy_token=self._meter.split_token if splitter else None,
             last_donor=merges.takeovers[-1].donor if merges.takeovers else 0,
             declined_merge=merges.declined,
+            history_bytes=history.size_bytes if history else 0,
+            has_long_history=history is not None and is_shortened_by_merge(history),
         )
 
     # --- requests ---
@@ -194,9 +197,8 @@ class ShardReplica(Replica):
         """Advance the machine, and check for a split before any request is served."""
         super()._advance_machine(effects)
         if self._trimmed is not None and (tracked := self.state.tracked) is not None:
-            (floor, trimmed), self._trimmed = self._trimmed, None
-            if tracked.history.floor == floor:  # otherwise, the keys are from a leader's later snapshot
-                tracked.history.trimmed = trimmed
+            tracked.history.learn(self._trimmed)  # unless the keys are from a leader's later snapshot
+            self._trimmed = None
         self._handle_split(effects)
 
     def _drop_released(self, effects: Effects) -> None:

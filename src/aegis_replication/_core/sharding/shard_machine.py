@@ -183,8 +183,8 @@ class ShardState(Participant):
         """Remove the history of the keys that leave. Return it as snapshot pieces, with a copy of all leases."""
         pieces: list[bytes] = []
         if self.tracked is not None:
-            rows = yield from self.tracked.history.extract_moved_rows(cut.moves)
-            for piece in freeze_tracked(self.tracked, self.now_ms, rows):
+            moved = yield from self.tracked.history.extract_moved_rows(cut.moves)
+            for piece in freeze_tracked(self.tracked, self.now_ms, moved):
                 pieces.append(piece)
                 yield STEP_KEYS
         return pieces

@@ -50,6 +50,9 @@ class MergedCopies:
                 donor_state = merging_state_of(machine := self._replay(donor))
                 absorbed.update(each.donor for each in donor_state.merges.takeovers)
                 if donor_state.revision or donor_state.instances.tables:
+                    for each in (state, donor_state):  # both may have rows of one key, and the lift drops all anyway
+                        if each.tracked is not None:
+                            finish(each.tracked.history.compact(each.revision))
                     finish(state.absorb(machine, TakeOver(donor, state.generation, b"", is_left=False)))
 
     def _drop_foreign_keys(self, shard: GroupId, state: MergingState) -> None:

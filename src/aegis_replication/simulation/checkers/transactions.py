@@ -34,6 +34,7 @@ from aegis_replication.simulation.checkers.model import (
     failure_answer,
 )
 from aegis_replication.state_machine import commands
+from aegis_replication.state_machine._coordination.merging import merged_id
 from aegis_replication.state_machine.base import Machine
 from aegis_replication.state_machine.coordination import Track
 from aegis_replication.state_machine.key_value import make_history_id
@@ -53,8 +54,8 @@ class TransactionLedger:
         self.model = model or ShardModel
         self.shards: list[ShardModel] = []  # without those that were taken over
         self.changes: defaultdict[bytes, list[Any]] = defaultdict(list)  # by key, with the revisions of its shard
-        # Each side of each merge, in order: its tokens, its history's id and floor, and the offset of its revisions.
-        self.joined_histories: list[tuple[Span, int, int, int]] = []
+        # Each side of each merge, in order: its tokens, and its history's id and floor.
+        self.joined_histories: list[tuple[Span, int, int]] = []
         self.committed: set[bytes] = set()
         self.aborted: set[bytes] = set()  # those that a shard or a caller was told have no effect
 
@@ -268,6 +269,7 @@ class RangeModel(ShardModel):
     def __init__(self, ledger: TransactionLedger, sessions_max: int, idle_ms: int) -> None:
         super().__init__(ledger, sessions_max, idle_ms)
         self.history_id = self.floor = self.rows_max = 0
+        self.has_merged = False  # since the history began
         self.seen: dict[commands.CheckRange, Items] = {}  # what a client read before it made each check
 
     def append_serial_state(self, batch: commands.Batch, writes: Writes) -> None:
@@ -320,25 +322,23 @@ class RangeModel(ShardModel):
         new = self.split_off[split.at]
         assert isinstance(new, RangeModel), f"a split made a {type(new).__name__}"
         new.history_id, new.floor, new.rows_max = self.history_id, self.floor, self.rows_max
+        new.has_merged = self.has_merged
         return True
 
     def _take_over(self, donor: Self, step: TakeOver) -> None:
-        """Take a new history id if either shard has a history. The donor's changes follow all own ones."""
+        """Take a new history id if either shard has a history. No change gets another revision."""
         if donor.history_id and not self.history_id:
             self.execute(Track(make_history_id(donor.history_id, 0), donor.rows_max, 0))
         if self.history_id:
-            offset = self._append_history(donor) if donor.history_id else 0
+            floor = donor.floor if donor.history_id else donor.revision
             self._ledger.joined_histories += [
-                (self.tokens, self.history_id, 0, 0),
-                (donor.tokens, donor.history_id, donor.floor, offset),
+                (self.tokens, self.history_id, self.floor),
+                (donor.tokens, donor.history_id, floor),
             ]
-            self.history_id = make_history_id(self.history_id, step.donor)
-            self.revision = max(self.revision, donor.revision + offset)
+            ids = [(self.history_id, self.has_merged), (donor.history_id or self.history_id, donor.has_merged)]
+            self.history_id = merged_id(ids, make_history_id(self.history_id, step.donor))
+            self.floor, self.has_merged = min(self.floor, floor), True
         super()._take_over(donor, step)
-
-    def _append_history(self, donor: Self) -> int:
-        """Add the changes that `donor` has kept, and return by how much their revisions rise."""
-        return max(self.revision - donor.floor, 0)
 
 
 def _items_in_range(items: Items, check: commands.CheckRange) -> Items:

@@ -15,10 +15,11 @@ from aegis_replication.simulation.cluster import Cluster
 from aegis_replication.simulation.coordination.client import COMPACTED, CoordinatingClient
 from aegis_replication.simulation.shards.transaction_clients import Script
 from aegis_replication.state_machine import commands
-from aegis_replication.state_machine.coordination import Grant, LimitHistory, Renew, Revoke, Select
+from aegis_replication.state_machine.coordination import Annul, Grant, LimitHistory, Renew, Revoke, Select
 
 FAULT_COUNTERS: Final = (
     "lock_acquired",
+    "revocation_abandoned",
     "lock_handed_over",
     "lease_abandoned",
     "lease_lost",
@@ -93,6 +94,11 @@ class LockHolder(CoordinatingClient):
             if acquired is not None and acquired.handoff is not None:
                 result = yield from self._commit(acquired.handoff)
                 self._cluster.faults["lock_handed_over"] += isinstance(result, commands.BatchResult) and bool(result)
+            if random.random() < 0.2:  # an operator's revocation, which may fail after its first shard
+                yield from self._ask_each(dict.fromkeys(self._current_shards()[:1], Annul(lease.id)))
+                if random.random() < 0.5:
+                    self._cluster.faults["revocation_abandoned"] += 1
+                    return
             yield from self._ask_each(dict.fromkeys(self._current_shards(), Revoke(lease.id)))
 
     def _flood_history(self) -> Script:

@@ -1,6 +1,7 @@
 """The reference model of a group that keeps a history, leases and expiring keys. It never forgets a change."""
 
 from collections.abc import Iterable
+from math import inf
 from typing import Any, ClassVar, Final, NamedTuple, Self
 
 from aegis_replication._core.protocol.wire import LEASE_NOT_FOUND, REFUSED
@@ -18,12 +19,13 @@ from aegis_replication.simulation.checkers.transactions import (
     _Body,
 )
 from aegis_replication.state_machine import commands
-from aegis_replication.state_machine.coordination import Grant, LimitHistory, Renew, Revoke, Tick, Track
+from aegis_replication.state_machine._coordination.merging import LIMIT_MULTIPLE
+from aegis_replication.state_machine.coordination import Annul, Grant, LimitHistory, Renew, Revoke, Tick, Track
 from aegis_replication.state_machine.key_value import make_history_id
 
 OVERDUE_MS: Final = 1
 
-_TrackingCommand = Grant | Renew | Revoke | Tick | LimitHistory
+_TrackingCommand = Grant | Renew | Revoke | Annul | Tick | LimitHistory
 
 
 class KeyChange(NamedTuple):
@@ -57,8 +59,9 @@ class CoordinationModel(RangeModel):
     def __init__(self, ledger: TransactionLedger, sessions_max: int, idle_ms: int) -> None:
         super().__init__(ledger, sessions_max, idle_ms)
         self.changes: dict[bytes, list[KeyChange]] = ledger.changes
-        self.donor_floor = 0  # the keys of merged shards may lack changes up to this revision
-        self.leases: dict[int, tuple[int, int]] = {}  # ttl and deadline
+        self.merged_floor = 0  # the keys of merged shards may lack changes up to this revision
+        self._allowance = 0  # twice the number of changes that the history keeps beyond its limit after a merge
+        self.leases: dict[int, tuple[int, int]] = {}  # ttl and deadline; the ttl of an annulled lease is 0
         self.expired: set[int] = set()  # the leases that a Tick has ended in this shard
         self.reached: dict[int, int] = {}  # the revision after each entry
         self.clock_ms = self.term = 0
@@ -93,7 +96,7 @@ class CoordinationModel(RangeModel):
         answer = super().execute(body)
         if isinstance(body, commands.Lift) and self.history_id:
             self.history_id = make_history_id(self.history_id, body.revision)
-            self.floor, self._retained_changes = self.revision, []
+            self.floor, self._retained_changes, self._allowance, self.has_merged = self.revision, [], 0, False
         return answer
 
     def _execute_tracking_command(self, body: _TrackingCommand) -> Answer:
@@ -101,16 +104,19 @@ class CoordinationModel(RangeModel):
         leases = self.leases
         match body:
             case Grant(id, ttl_ms):
-                is_new = id not in leases
-                leases.setdefault(id, (ttl_ms, self.clock_ms + ttl_ms))
+                if is_new := not self._has_lease(id):
+                    leases[id] = ttl_ms, self.clock_ms + ttl_ms
                 return is_new
             case Renew(ids):
-                leases |= {id: (leases[id][0], self.clock_ms + leases[id][0]) for id in ids if id in leases}
+                leases |= {id: (leases[id][0], self.clock_ms + leases[id][0]) for id in ids if self._has_lease(id)}
                 return [leases[id][0] if id in leases else 0 for id in ids]
+            case Annul(id):
+                return self._has_lease(id) and self._annul_lease(id)
             case Revoke(id):
-                return id in leases and self._end_lease(id, "delete")
+                existed = self._has_lease(id)
+                return id in leases and self._end_lease(id, "delete") and existed
             case LimitHistory(rows_max):
-                self.rows_max = rows_max
+                self.rows_max, self._allowance = rows_max, 0
                 self._trim_history()
                 return self.floor
             case Tick(term, clock_ms) if term == self.term:
@@ -134,14 +140,14 @@ class CoordinationModel(RangeModel):
             body = commands.Store(body.key, self.items[body.key][0], 0, body.ttl_ms)
         if not self.history_id:
             return failure_answer(REFUSED), False
-        if body.lease and body.lease not in self.leases:
+        if body.lease and not self._has_lease(body.lease):
             return failure_answer(LEASE_NOT_FOUND), False
         self.items[body.key] = self._item_to_store(body, version)
         return version, True
 
     def _item_to_store(self, store: commands.Store, version: int) -> _ExpiringItem:
         """Return the item that `store` writes now. If its lease has ended, the item is overdue."""
-        if store.lease and store.lease not in self.leases:
+        if store.lease and not self._has_lease(store.lease):
             return _ExpiringItem((store.value, version), 0, OVERDUE_MS)
         return _ExpiringItem((store.value, version), store.lease, store.ttl_ms and self._now_ms + store.ttl_ms)
 
@@ -173,33 +179,35 @@ class CoordinationModel(RangeModel):
         super()._split(split)
         new = self.split_off[split.at]
         assert isinstance(new, CoordinationModel), f"a split made a {type(new).__name__}"
-        new.donor_floor, new.leases, new.clock_ms = self.donor_floor, dict(self.leases), self.clock_ms
+        new.merged_floor, new.leases, new.clock_ms = self.merged_floor, dict(self.leases), self.clock_ms
         new._retained_changes = [row for row in self._retained_changes if new.holds(row[1])]
         self._retained_changes = [row for row in self._retained_changes if self.holds(row[1])]
+        for shard in (new, self):
+            shard._allowance = min(self._allowance, 2 * len(shard._retained_changes))
         return True
 
-    def _take_over(self, donor: Self, step: TakeOver) -> None:
-        """Also add the donor's leases. Each keeps the longest time that it has left in either shard."""
-        floor = donor.floor
-        super()._take_over(donor, step)
-        donor.floor = floor  # only the copy of its history is trimmed
-        self._trim_history()
-        self.clock_ms = max(self.clock_ms, step.lease_clock_ms)
-        for id, (ttl_ms, deadline_ms) in donor.leases.items():
-            moved = ttl_ms, self.clock_ms + deadline_ms - donor.clock_ms
-            self.leases[id] = max(moved, self.leases.get(id, moved))
-        self.expired = (self.expired | donor.expired) - self.leases.keys()
+    def _merge(self, step: Any) -> None:
+        """Take a step of a merge. A freeze trims a history that has grown through earlier merges."""
+        super()._merge(step)
+        if self.is_frozen:
+            self._trim_history(LIMIT_MULTIPLE * self.rows_max)
 
-    def _append_history(self, donor: Self) -> int:
-        """Add the donor's newest changes, up to half of the limit, and return by how much their revisions rise."""
-        donor.rows_max = self.rows_max // 2
-        donor._trim_history()
-        offset = super()._append_history(donor)
-        self.donor_floor = max(donor.floor, donor.donor_floor) + offset
-        self._retained_changes += [(revision + offset, key) for revision, key in donor._retained_changes]
-        for key in filter(donor.holds, self.changes):
-            self.changes[key] = [row._replace(revision=row.revision + offset) for row in self.changes[key]]
-        return offset
+    def _take_over(self, donor: Self, step: TakeOver) -> None:
+        """Also add the donor's leases. Each keeps the longest time that it has left, unless a shard has annulled it."""
+        self._trim_history(LIMIT_MULTIPLE * self.rows_max)
+        floors = [each.floor if each.history_id else each.revision for each in (self, donor)]
+        self.merged_floor = max(self.merged_floor, donor.merged_floor, *floors)
+        super()._take_over(donor, step)
+        self._retained_changes = sorted(self._retained_changes + donor._retained_changes)
+        self._allowance = 2 * len(self._retained_changes)
+        self.clock_ms = max(self.clock_ms, step.lease_clock_ms)
+        for id, (ttl_ms, deadline_ms) in sorted(donor.leases.items()):
+            moved = ttl_ms, self.clock_ms + deadline_ms - donor.clock_ms
+            known = self.leases.get(id, moved)
+            self.leases[id] = max(ttl_ms, known[0]), max(moved[1], known[1])
+            if not (ttl_ms and known[0]):
+                self._annul_lease(id)
+        self.expired = (self.expired | donor.expired) - self.leases.keys()
 
     # --- expiry ---
 
@@ -212,6 +220,17 @@ class CoordinationModel(RangeModel):
     def _due_keys_in_batch(self, batch: commands.Batch) -> list[bytes]:
         """Return the due keys that `batch` names."""
         return [key for key in self.due_keys(self._now_ms) if key in commands.keys_of(batch)]
+
+    def _has_lease(self, id: int) -> bool:
+        """Return whether a lease exists, and isn't annulled."""
+        return self.leases.get(id, (0, 0))[0] > 0
+
+    def _annul_lease(self, id: int) -> bool:
+        """End a lease, keep it with a ttl of 0 until its deadline, and return True."""
+        _, deadline_ms = self.leases[id]
+        self._end_lease(id, "delete")
+        self.leases[id] = 0, deadline_ms
+        return True
 
     def _end_lease(self, id: int, kind: str) -> bool:
         """Remove a lease and its unlocked keys, mark its other keys as overdue, and return True."""
@@ -242,8 +261,10 @@ class CoordinationModel(RangeModel):
                     self._retained_changes.append((self.revision, key))
         self._trim_history()
 
-    def _trim_history(self) -> None:
-        """Drop the oldest whole revisions until the history is within its limit."""
-        while len(self._retained_changes) > self.rows_max:
-            self.floor = self._retained_changes[0][0]
-            self._retained_changes = [row for row in self._retained_changes if row[0] > self.floor]
+    def _trim_history(self, rows_max: float = inf) -> None:
+        """Drop the oldest whole revisions until the history is within its limit, and within `rows_max`."""
+        changes = self._retained_changes
+        while changes and (
+            changes[0][0] <= self.floor or len(changes) > min(self.rows_max + self._allowance // 2, rows_max)
+        ):
+            self.floor, self._allowance = changes.pop(0)[0], max(self._allowance - 1, 0)

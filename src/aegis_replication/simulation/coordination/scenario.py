@@ -121,7 +121,7 @@ def _check_trimmed_history(replica: Replica, model: Any, random: Random) -> None
     machine, keys = key_value_of(replica.machine), [*model.items]
     if machine is None or (state := machine.tracked) is None or not keys or model.heir:
         return
-    first = max(state.history.trimmed.horizon_revision + 1, model.donor_floor + 1, model.floor - 30)
+    first = max(state.history.trimmed.horizon_revision + 1, model.merged_floor + 1, model.floor - 30)
     key, revision = random.choice(keys), random.randint(first, max(first, model.floor))
     due = [row.revision for row in model.changes[key] if row.revision >= revision]
     page = machine.query(encode_query(Changes(key, key + b"\0", revision)))

@@ -102,7 +102,7 @@ class Watcher(CoordinatingClient):
                 return False
             self._check_page(shard, feed.position, page, called_ms)
             for change in feed.accept(page, {each.start: other.position for each, other in feeds.items()}):
-                self._check_change(shard, feed.position.history_id, change)
+                self._check_change(shard, change, is_listed=type(page) is not ChangePage)
                 self._cursor = change.cursor
                 if self._random.random() < 0.02:  # the rest of the page is dropped
                     return False
@@ -122,13 +122,11 @@ class Watcher(CoordinatingClient):
         """Return a revision of `shard` that was acknowledged to some client before `time_ms`."""
         return self._model(shard.id).reached.get(self._cluster.watch.acknowledged[shard.id].before(time_ms), 0)
 
-    def _follow_merges(self, token: bytes, history_id: int, revision: int) -> tuple[int, int, bool]:
-        """Return the history id and the revision after all merges of `token`, and whether a merge dropped it."""
+    def _follow_merges(self, token: bytes, history_id: int) -> tuple[int, int]:
+        """Return the history id after all merges of `token`, and the highest floor of its shard at any of them."""
         joined = [each for each in self._ledger.joined_histories if contains(each[0], token)]
-        later, is_dropped = [*dropwhile(lambda each: each[1] != history_id, joined)], False
-        for _, _, floor, offset in later:
-            revision, is_dropped = revision + offset, is_dropped or revision <= floor
-        return self._model_of(token).history_id if later else history_id, revision, is_dropped
+        floors = [floor for _, _, floor in dropwhile(lambda each: each[1] != history_id, joined)]
+        return self._model_of(token).history_id if floors else history_id, max(floors, default=0)
 
     def _model_of(self, token: bytes) -> Any:
         """Return the model that holds `token` now. The models of the catalog and of a former group have no history."""
@@ -136,10 +134,10 @@ class Watcher(CoordinatingClient):
         return max((each for each in models if contains(each.tokens, token)), key=lambda each: each.history_id)
 
     def _revision_at(self, positions: list[Position], key: bytes) -> int:
-        """Return the revision of `positions` for `key`, as the shard that holds the key now counts."""
+        """Return the revision of `positions` for `key`."""
         token = self._ranges.token(key)
         (part,) = translated(positions, (token, token + b"\0"))
-        return self._follow_merges(token, part.history_id, part.revision)[1]
+        return int(part.revision)
 
     def _expected_changes(self, shard: Shard, key: bytes) -> list[KeyChange]:
         """Return all changes of `key` that the watch must deliver so far, beginning with the initial one."""
@@ -151,15 +149,16 @@ class Watcher(CoordinatingClient):
 
     def _check_page(self, shard: Shard, position: Position, page: Any, called_ms: float) -> None:
         """Check that a page comes from the watch's history, and from a replica that is fresh."""
-        if self._follow_merges(shard.start, position.history_id, 0)[0] != self._model_of(shard.start).history_id:
+        if self._follow_merges(shard.start, position.history_id)[0] != self._model_of(shard.start).history_id:
             raise InvariantBroken(_EXACT, f"{self.name} continues at {position} after a restore")
         if page.header.revision < (least := self._revision_before(shard, called_ms - _STALENESS_MS_MAX)):
             raise InvariantBroken("a watcher catches up", f"{self.name} is answered by {page.header}, after {least}")
 
-    def _check_change(self, shard: Shard, history_id: int, change: Change) -> None:
+    def _check_change(self, shard: Shard, change: Change, *, is_listed: bool) -> None:
         """Check that `change` is the next one of its key."""
-        key, revision = change.key, self._follow_merges(self._ranges.token(change.key), history_id, change.revision)[1]
-        row = KeyChange(revision, change.kind, change.value, change.previous, change.version)
+        key, row = change.key, KeyChange(change.revision, change.kind, change.value, change.previous, change.version)
+        if is_listed:  # after a merge, initial keys are read at a later revision if they are the same there
+            row = row._replace(revision=min(row.revision, self._revision_at(self._starts, key) - 1))
         if [row] != (due := self._expected_changes(shard, key)[self._delivered[key] :][:1]):
             raise InvariantBroken(_EXACT, f"{self.name} gets {row!r:.300} for {key!r}, expected {due!r:.300}")
         self._delivered[key] += 1
@@ -178,8 +177,8 @@ class Watcher(CoordinatingClient):
         spans = [*(each.tokens for each in self._ledger.shards), *(each[0] for each in self._ledger.joined_histories)]
         for part in translated([position], self._tokens):
             for token, _ in filter(None, (intersection((part.start, part.end), span) for span in (ALL_TOKENS, *spans))):
-                history_id, revision, is_dropped = self._follow_merges(token, part.history_id, part.revision)
-                if is_dropped or history_id != (model := self._model_of(token)).history_id or revision <= model.floor:
+                (history_id, floor), model = self._follow_merges(token, part.history_id), self._model_of(token)
+                if history_id != model.history_id or part.revision <= max(floor, model.floor):
                     self._cluster.faults["watch_compacted"] += 1
                     self._cursor = ""
                     return

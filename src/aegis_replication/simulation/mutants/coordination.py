@@ -53,7 +53,7 @@ def trial_leaves_rows(roll_back: Any, machine: KeyValueMachine, changes: list[An
 def split_drops_history(extract: Any, history: History, is_moved: Callable[[bytes], bool]) -> Steps:
     """A shard that is split off has no history."""
     yield from extract(history, is_moved)
-    return []
+    return [], (0, 0)
 
 
 bugs.add(

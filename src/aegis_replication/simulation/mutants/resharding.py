@@ -4,6 +4,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from aegis_replication._core.coordination.client.cursors import Position
 from aegis_replication._core.protocol.replies import Caller, reply_with
 from aegis_replication._core.protocol.wire import GENERATION
 from aegis_replication._core.replica.effects import Effects
@@ -14,10 +15,13 @@ from aegis_replication._core.sharding.merger import Merger
 from aegis_replication._core.sharding.replica import ShardReplica
 from aegis_replication._core.sharding.saved_catalog import SavedCatalog
 from aegis_replication._core.sharding.shard_machine import WAS_SPLIT, ShardState, Split
+from aegis_replication.log import FORMAT_SHARDING
 from aegis_replication.shard.catalog import Catalog
 from aegis_replication.simulation.mutants.mutant import MutantGroup, around, instead, replaced
 from aegis_replication.simulation.mutants.shards import catalog_not_saved
 from aegis_replication.state_machine._coordination.history import History
+from aegis_replication.state_machine._coordination.merging import Merging
+from aegis_replication.state_machine._coordination.state import LeaseTable
 from aegis_replication.state_machine.base import Steps
 from aegis_replication.state_machine.sessions import SessionMachine
 
@@ -46,8 +50,30 @@ bugs.add(
 bugs.add(
     "donor_floor_ignored",
     "a cursor continues after a merge that has dropped its changes",
-    around(History, "_as_origins", lambda call, history, tokens, _, *rest: call(history, tokens, 0, *rest)),
+    around(Merging, "as_side", lambda call, merging: call(merging)._replace(floor=0)),
 )
+bugs.add(
+    "merge_trims_history",
+    "a merged history is cut to the limits of one shard at the next write",
+    instead(History, "keep_beyond_limits", lambda history, revision: None),
+)
+bugs.add(
+    "cursor_skips_tie",
+    "a cursor between two changes with the same revision and position points behind both",
+    instead(Position, "between_ties", lambda position, revision, row, token: position.advanced(revision, row + 1)),
+)
+bugs.add(
+    "merge_revives_lease",
+    "a merge overlooks that the receiver has annulled a lease",
+    instead(LeaseTable, "get_mark", lambda leases, id, owner=b"": None),
+)
+
+
+@bugs.around(MergingState, "_join_history", scenario="coordination-shards", shards=0)
+def merge_shifts_revisions(join: Any, state: MergingState, *arguments: Any) -> Steps:
+    """A merge raises the donor's revisions above the receiver's, as in entry format 6."""
+    state._entry_format = FORMAT_SHARDING
+    yield from join(state, *arguments)
 
 
 @bugs.instead(ShardReplica, "_refuse_outdated")

@@ -12,6 +12,7 @@ from aegis_replication.state_machine.base import INVALID, Failure, Steps
 from aegis_replication.state_machine.coordination import (
     DELETE,
     EXPIRY,
+    Annul,
     Compact,
     Grant,
     Lease,
@@ -38,6 +39,7 @@ class TrackingCommands:
             Grant: self._grant_lease,
             Renew: self._renew_leases,
             Revoke: self._revoke_lease,
+            Annul: self._annul_lease,
             Tick: self._tick,
             Compact: self._compact,
             LimitHistory: self._limit_history,
@@ -70,10 +72,20 @@ class TrackingCommands:
         return ttls
 
     def _revoke_lease(self, state: TrackedState, command: Revoke) -> Steps:
-        """End a lease, and return whether it existed."""
+        """End a lease or remove its mark, and return whether the lease existed."""
+        if state.leases.get_mark(command.id, command.owner):
+            state.leases.remove(command.id)
         if state.leases.get(command.id, command.owner) is None:
             return False
         yield from self._end_lease(state, command.id, DELETE)
+        return True
+
+    def _annul_lease(self, state: TrackedState, command: Annul) -> Steps:
+        """End a lease and leave its mark, and return whether the lease existed."""
+        if (lease := state.leases.get(command.id, command.owner)) is None:
+            return False
+        yield from self._end_lease(state, command.id, DELETE)
+        state.leases.put(replace(lease, ttl_ms=0))
         return True
 
     def _tick(self, state: TrackedState, command: Tick) -> Steps:
@@ -127,4 +139,5 @@ class TrackingCommands:
         history = state.history
         history.rows_max = command.rows_max or history.rows_max
         history.bytes_max = command.bytes_max or history.bytes_max
+        history.allowance_rows = history.allowance_bytes = 0
         return history.compact()

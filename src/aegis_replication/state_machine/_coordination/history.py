@@ -6,17 +6,14 @@ from collections.abc import Callable, Iterator
 from math import inf
 from typing import Any, Final, NamedTuple
 
+from aegis_replication.state_machine._coordination.ancestry import Ancestry
 from aegis_replication.state_machine._coordination.tables import HistoryRow, RowQueue, row_bytes
 from aegis_replication.state_machine._coordination.trimmed import Trimmed
 from aegis_replication.state_machine.base import STEP_KEYS, Steps
-from aegis_replication.state_machine.coordination import Origin
-from aegis_replication.state_machine.message import Span, intersection
 from aegis_replication.state_machine.sorted_keys import SortedKeys
 
 _TUPLE_ROWS_MAX: Final = 16
 """A key with more rows keeps them in a deque. Tuples are smaller, and the garbage collector stops tracking them."""
-ORIGINS_MAX: Final = 64
-"""How many earlier histories a cursor may be from. Replicated state depends on it: never change it."""
 
 _SMALL_PUT_BYTES: Final = 4_096
 """A row that a put up to this size displaces has reached the history's normal age, and isn't kept."""
@@ -82,12 +79,13 @@ class KeyChanges:
         return keys
 
 
-class _Gap(NamedTuple):
-    """The rows that a merge has dropped from a donor's history, which continued an origin."""
+class Knowledge(NamedTuple):
+    """What a replica knows about the rows that have left a history with this id and floor. It isn't replicated."""
 
+    id: int
+    floor: int
     trimmed: Trimmed
-    offset: int = 0  # of the origin in that history
-    floor: int = 0  # of the origin, before the merge
+    ancestry: Ancestry
 
 
 class History:
@@ -95,26 +93,39 @@ class History:
 
     def __init__(self, rows: RowQueue, id: int, floor: int, rows_max: int, bytes_max: int) -> None:
         self.rows, self.id, self.floor = rows, id, floor
-        self.origins: tuple[Origin, ...] = ()  # the newest first
-        self._gaps: dict[Origin, tuple[_Gap, ...]] = {}  # not replicated
+        self.ancestry = Ancestry()
         self.by_key = KeyChanges()  # Invariant: it has exactly the rows of `rows`.
         self.rows_max, self.bytes_max = rows_max, bytes_max
+        # After a merge, half of these rows and bytes are added to the limits. Each trimmed row is subtracted, so the
+        # history shrinks back by one row for each new one.
+        self.allowance_rows = self.allowance_bytes = 0
         self.count = self.size_bytes = 0
         self.appended_bytes = 0  # a running total that is not replicated
         self.trimmed = Trimmed(floor)  # not replicated either
-        self.split_off: tuple[int, Trimmed] | None = None  # the floor at the last split, and the new shard's part
+        self.split_off: Knowledge | None = None  # for the new shard of the last split
         self._last_multi_row_revision = 0  # each later revision has only one row
+        self._last_indexed_revision = 0
 
     def append(self, row: HistoryRow) -> None:
         """Add a row. The caller trims when the revision is complete."""
-        size = row_bytes(row)
         self.rows.append(row)
+        self.index(row)
+
+    def index(self, row: HistoryRow) -> None:
+        """Account for a row that was added to `rows`, and is the newest of its key."""
+        size = row_bytes(row)
         self.by_key.add(row)
         self.count += 1
         self.size_bytes += size
         self.appended_bytes += size
-        if row[1]:
+        if row[1] or row[0] == self._last_indexed_revision:
             self._last_multi_row_revision = row[0]
+        self._last_indexed_revision = row[0]
+
+    def keep_beyond_limits(self, revision: int) -> None:
+        """Trim none of the current rows, which end at `revision`, until later ones exceed the limits by themselves."""
+        self.allowance_rows, self.allowance_bytes = 2 * self.count, 2 * self.size_bytes
+        self._last_multi_row_revision = revision
 
     def append_revision(self, row: HistoryRow, size: int) -> bool:
         """Add a revision of one row of `size` bytes. This is a faster equivalent of `append` and `trim_step`."""
@@ -125,6 +136,9 @@ class History:
         if self.count < self.rows_max and size_bytes <= self.bytes_max:
             self.count, self.size_bytes = self.count + 1, size_bytes
             return False
+        if self.allowance_rows or self.allowance_bytes:
+            self.count, self.size_bytes = self.count + 1, size_bytes
+            return self.trim_step()
         oldest = self.rows.pop_oldest(inf)
         assert oldest is not None, "the history is empty after an append"
         self.by_key.drop(oldest)
@@ -139,14 +153,20 @@ class History:
     def trim_step(self) -> bool:
         """Remove up to STEP_KEYS rows that exceed a limit or aren't above the floor. Return whether more may remain."""
         for _ in range(STEP_KEYS):
-            is_full = self.count > self.rows_max or self.size_bytes > self.bytes_max
+            is_full = (
+                self.count > self.rows_max + self.allowance_rows // 2
+                or self.size_bytes > self.bytes_max + self.allowance_bytes // 2
+            )
             row = self.rows.pop_oldest(inf if is_full else self.floor)
             if row is None:
                 return False
             self.by_key.drop(row)
             self.trimmed.keep(row, self.rows_max, self.bytes_max)
             self.count -= 1
-            self.size_bytes -= row_bytes(row)
+            self.size_bytes -= (size := row_bytes(row))
+            if self.allowance_rows or self.allowance_bytes:
+                self.allowance_rows = max(self.allowance_rows - 1, 0)
+                self.allowance_bytes = max(self.allowance_bytes - size, 0)
             if row[0] > self.floor:
                 self.floor = row[0]
         return True
@@ -156,6 +176,16 @@ class History:
         while self.trim_step():
             yield STEP_KEYS
 
+    def shorten(self, rows_max: int, bytes_max: int) -> Steps:
+        """Trim the oldest revisions until at most so many rows and bytes are left, in steps."""
+        count, size_bytes = self.count, self.size_bytes
+        for row in self.rows.since(0):
+            if count <= rows_max and size_bytes <= bytes_max:
+                break
+            count, size_bytes, self.floor = count - 1, size_bytes - row_bytes(row), row[0]
+            yield 1
+        yield from self.trim()
+
     def compact(self, floor: int = 0) -> Steps:
         """Raise the floor to at least `floor`, trim, and keep no trimmed value. Return the floor afterwards."""
         self.floor = max(self.floor, floor)
@@ -164,64 +194,31 @@ class History:
         return self.floor
 
     def extract_moved_rows(self, is_moved: Callable[[bytes], bool]) -> Steps:
-        """Remove and return the rows of the keys that a split moves, in steps."""
-        self.split_off = self.floor, self.trimmed.split_off(is_moved)
+        """Remove the rows of the keys that a split moves, in steps. Return them, and their share of the allowance."""
+        self.split_off = Knowledge(self.id, self.floor, self.trimmed.split_off(is_moved), self.ancestry)
         moved: list[HistoryRow] = []
         kept: list[HistoryRow] = []
         while row := self.rows.pop_oldest(inf):
             self.by_key.drop(row)
             (moved if is_moved(row[2]) else kept).append(row)
             yield 1
-        self.count = self.size_bytes = 0
+        moved_bytes, self.count, self.size_bytes = self.size_bytes, 0, 0
         for row in kept:
             self.append(row)
             yield 1
-        return moved
+        moved_bytes -= self.size_bytes
+        # Each shard keeps at most the allowance that a merge would give its rows.
+        allowance = min(self.allowance_rows, 2 * len(moved)), min(self.allowance_bytes, 2 * moved_bytes)
+        self.allowance_rows = min(self.allowance_rows, 2 * self.count)
+        self.allowance_bytes = min(self.allowance_bytes, 2 * self.size_bytes)
+        return moved, allowance
 
-    def take_over(
-        self, id: int, revision: int, donor: "History | None", donor_revision: int, boundary: bytes, *, is_left: bool
-    ) -> Steps:
-        """Append the newest rows of a merged neighbour in steps, and take a new `id`. Return the new revision.
+    def knowledge(self) -> Knowledge:
+        """Return a copy of what this replica knows about the rows that have left the history, without the rows."""
+        self.trimmed.discard_all_rows()
+        return Knowledge(self.id, self.floor, self.trimmed.split_off(lambda key: False), self.ancestry)
 
-        `donor` is consumed; None if it wasn't tracked. With `is_left`, its tokens are those below `boundary`.
-        """
-        left, right = (b"", boundary), (boundary, None)
-        origins, offset = self._as_origins(right if is_left else left, 0, revision, 0), 0
-        if donor is not None:
-            donor.rows_max, donor.bytes_max = self.rows_max // 2, self.bytes_max // 2  # so that own rows survive
-            yield from donor.trim()
-            offset = max(revision - donor.floor, 0)
-            donor.trimmed.discard_all_rows()
-            origins |= donor._as_origins(left if is_left else right, donor.floor, donor_revision, offset)
-            for row in donor.rows.since(0):
-                self.append((row[0] + offset, *row[1:]))
-                yield 1
-        self.id, self.origins = id, tuple(sorted(origins, key=lambda each: each.age)[:ORIGINS_MAX])
-        self._gaps = {origin: origins[origin] for origin in self.origins}
-        yield from self.trim()
-        return max(revision, donor_revision + offset)
-
-    def unchanged_since(self, origin: Origin, start: bytes, end: bytes | None) -> int:
-        """Return a revision of `origin` after which [start, end) has no change up to the origin's floor."""
-        lost = [(gap.trimmed.last_lost(start, end) - gap.offset, gap.floor) for gap in self._gaps_of(origin)]
-        return max((revision for revision, floor in lost if revision > floor), default=0)
-
-    def _gaps_of(self, origin: Origin) -> tuple[_Gap, ...]:
-        """Return the gaps below the floor of `origin`. A replica that hasn't applied the merge knows only the floor."""
-        return self._gaps.get(origin, (_Gap(Trimmed(origin.floor)),))
-
-    def _as_origins(self, tokens: Span, floor: int, last: int, offset: int) -> dict[Origin, tuple[_Gap, ...]]:
-        """Return this history and its origins, for a merge that keeps the revisions of `tokens` from `floor` on."""
-        return {
-            Origin(span, old.id, max(old.floor, floor - old.offset), old.last, old.offset + offset, old.age + 1): (
-                self._gaps_of(old) + ((_Gap(self.trimmed, old.offset, old.floor),) if floor else ())
-            )
-            for old in (Origin(tokens, self.id, 0, last), *self.origins)
-            if (span := intersection(tokens, old.tokens))
-        }
-
-    def learn_from(self, twin: "History") -> None:
-        """Copy what another replica of this history knows about the rows that have left it."""
-        if (twin.id, twin.floor, twin.count) == (self.id, self.floor, self.count):
-            twin.trimmed.discard_all_rows()
-            self.trimmed, self._gaps = twin.trimmed.split_off(lambda key: False), twin._gaps
+    def learn(self, known: Knowledge) -> None:
+        """Adopt another replica's knowledge, unless this history has changed since."""
+        if (known.id, known.floor) == (self.id, self.floor):
+            self.trimmed, self.ancestry = known.trimmed, known.ancestry

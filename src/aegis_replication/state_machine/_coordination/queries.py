@@ -5,21 +5,22 @@ Results hold items and rows as stored tuples, which clients decode as WholeItem 
 
 from collections.abc import Callable, Iterator
 from heapq import merge
-from itertools import chain, islice
+from itertools import chain, islice, takewhile
 from typing import Any, Final
 
+from aegis_replication.state_machine._coordination.history import History
 from aegis_replication.state_machine._coordination.state import (
     NOT_TRACKED,
     HistoricalStoreView,
     TrackedState,
     TrackingMachine,
 )
-from aegis_replication.state_machine._coordination.tables import row_bytes
+from aegis_replication.state_machine._coordination.tables import HistoryRow, row_bytes
+from aegis_replication.state_machine._coordination.trimmed import Trimmed, has_key_in
 from aegis_replication.state_machine._reading import READ_HANDLERS
 from aegis_replication.state_machine.base import BEHIND, COMPACTED, Failure
 from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX, REPLY_BYTES_MAX, KeyPage
 from aegis_replication.state_machine.coordination import (
-    ANY_OWNER,
     AsOf,
     ChangePage,
     Changes,
@@ -76,15 +77,18 @@ class TrackingQueries:
         if at > current:
             return Failure(BEHIND, f"revision {at} is ahead of this replica, which is at {current}")
         items: list[Any] = []
-        size, origins = 0, () if query.limit else state.history.origins
-        unchanged = tuple(state.history.unchanged_since(origin, query.start, query.end) for origin in origins)
+        size, cursor = 0, None
         for key, item in self._items_at(state, query.start, query.end, at):
             if len(items) >= query.limit or size >= REPLY_BYTES_MAX:
                 cursor = items[-1][0] + b"\0" if items else query.start
-                return Selection(self._header(), items, cursor, origins, unchanged)
+                break
             items.append((key, item))
             size += len(key) + len(item[0])
-        return Selection(self._header(), items, None, origins, unchanged)
+        ancestry, span = state.history.ancestry, (query.start, query.end)
+        if query.limit or not ancestry.origins:
+            return Selection(self._header(), items, cursor)
+        unchanged = tuple(ancestry.unchanged_since(origin, *span) for origin in ancestry.origins)
+        return Selection(self._header(), items, cursor, ancestry.origins, unchanged, ancestry.parts_for(*span))
 
     def _items_at(
         self, state: TrackedState, start: bytes, end: bytes | None, revision: int
@@ -103,7 +107,7 @@ class TrackingQueries:
         state, current = self._machine.tracked, self._machine.revision
         if state is None:
             return NOT_TRACKED
-        if failure := _check_retained(state, query.history_id, query.revision):
+        if failure := _check_retained(state, query.history_id, query.revision, query):
             return failure
         if query.revision > current:
             return Failure(BEHIND, f"revision {query.revision} is ahead of this replica, which is at {current}")
@@ -119,18 +123,16 @@ class TrackingQueries:
         history.trimmed.watch(start, end)
         if failure := _check_retained(state, query.history_id, query.revision - 1, query):
             return failure
-        rows = history.rows.since(query.revision, query.position)
-        if query.revision <= history.floor:
-            rows = chain(history.trimmed.since(query.revision, query.position), rows)
         following = max((self._machine.revision + 1, 0), (query.revision, query.position))
         changes: list[Any] = []
-        size = scanned = last_revision = 0
-        for row in rows:
+        size = scanned = 0
+        last: Any = None
+        for row in _rows_since(history, query.revision, query.position):
             if size >= REPLY_BYTES_MAX or scanned >= SCANNED_ROWS_MAX:
-                following = (row[0], row[1] if row[0] == last_revision else 0)
+                following = (row[0], _position_of(history, row, last))
                 break
             scanned += 1
-            last_revision = row[0]
+            last = row
             if start <= row[2] and (end is None or row[2] < end):
                 changes.append(row)
                 size += row_bytes(row)
@@ -144,7 +146,7 @@ class TrackingQueries:
         leases = list(islice(state.leases.since(query.first), query.limit + 1))
         state.scanned_rows += len(leases)
         cursor = leases.pop().id if len(leases) > query.limit else None
-        return LeasePage(self._header(), [each for each in leases if query.owner in (ANY_OWNER, each.owner)], cursor)
+        return LeasePage(self._header(), [each for each in leases if state.leases.get(each.id, query.owner)], cursor)
 
     def _lease_keys(self, query: LeaseKeys) -> KeyPage:
         """Return a page of the keys of a lease."""
@@ -166,18 +168,42 @@ class TrackingQueries:
         return TrackingReport(self._header(), *sizes, len(state.leases), state.next_expiry_ms())
 
 
-def _check_retained(
-    state: TrackedState, history_id: int, revision: int, only: Select | Changes | None = None
-) -> Failure | None:
-    """Return a Failure unless the history has the given id, and all changes after `revision` are known.
+def _rows_since(history: History, revision: int, position: int) -> Iterator[HistoryRow]:
+    """Iterate over the rows from a position of Changes on, beginning with those that were kept below the floor."""
+    rows = history.rows.since(revision, position)
+    if revision <= history.floor:
+        rows = chain(history.trimmed.since(revision, position), rows)
+    return islice(rows, -position, None) if position < 0 else rows
 
-    With `only`, changes outside the range of that query don't count.
-    """
+
+def _position_of(history: History, row: HistoryRow, previous: HistoryRow) -> int:
+    """Return the position of Changes that begins with `row`, within its revision."""
+    if row[0] != previous[0]:
+        return 0
+    if row[1] != previous[1]:
+        return row[1]
+    return -sum(1 for _ in takewhile(lambda each: each is not row, _rows_since(history, row[0], 0)))
+
+
+def _check_retained(
+    state: TrackedState, history_id: int, revision: int, query: Select | Changes | AsOf
+) -> Failure | None:
+    """Return a Failure unless the history has the given id, and knows the changes of the query after `revision`."""
     history = state.history
     if history_id not in (0, history.id):
         why = "the revision is from another cluster, or from before a restore or recovery"
-    elif revision < history.floor and (only is None or history.trimmed.has_lost(only.start, only.end, revision)):
+    elif revision < history.floor and _has_lost(history.trimmed, revision, query):
         why = f"the history reaches back to revision {history.floor}, not {revision}"
     else:
         return None
     return Failure(COMPACTED, (f"{why}: read the current keys, and continue from there", history.floor))
+
+
+def _has_lost(trimmed: Trimmed, revision: int, query: Select | Changes | AsOf) -> bool:
+    """Return whether `query` may lack a trimmed change of its keys after `revision`."""
+    if not isinstance(query, AsOf):
+        return trimmed.has_lost(query.start, query.end, revision)
+    read = query.footprint()
+    spans = [*read.scanned, *((key, key + b"\0") for key in read.read)]
+    kept = sorted(row[2] for row in trimmed.since(revision + 1))  # views of the past don't read these rows
+    return any(trimmed.has_lost(*span, revision) or has_key_in(kept, *span) for span in spans)

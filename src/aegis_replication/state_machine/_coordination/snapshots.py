@@ -11,10 +11,11 @@ import msgspec
 from msgspec.structs import astuple
 
 from aegis_replication.errors import ProtocolError
+from aegis_replication.state_machine._coordination.ancestry import Ancestry
 from aegis_replication.state_machine._coordination.items import make_item
 from aegis_replication.state_machine._coordination.state import TrackedState
 from aegis_replication.state_machine._coordination.tables import HistoryRow, Tables, row_bytes
-from aegis_replication.state_machine.coordination import KeyChange, Lease, Origin, WholeItem
+from aegis_replication.state_machine.coordination import KeyChange, Lease, Origin, Part, WholeItem
 from aegis_replication.state_machine.store import Row, Stored
 
 _PIECE_BYTES: Final = 128 * 1024
@@ -33,7 +34,9 @@ class _Head(msgspec.Struct, frozen=True, array_like=True):
     now_ms: int
     leases: int
     rows: int
-    origins: tuple[Origin, ...] = ()
+    origins: tuple[Origin, ...] = ()  # from entry format 6 on
+    parts: tuple[Part, ...] = ()  # this and the following from entry format 7 on
+    allowance: tuple[int, int] = (0, 0)  # rows and bytes
 
 
 class _ItemRow(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -55,14 +58,20 @@ _CHANGES_DECODER: Final = msgspec.msgpack.Decoder(list[KeyChange])
 _ITEMS_DECODER: Final = msgspec.msgpack.Decoder(list[_ItemRow])
 
 
-def freeze_tracked(state: TrackedState, now_ms: int, only: list[HistoryRow] | None = None) -> Iterator[bytes]:
-    """Return the pieces of the state as of this call. For a shard that is split off, `only` replaces the history."""
+def freeze_tracked(
+    state: TrackedState, now_ms: int, only: tuple[list[HistoryRow], tuple[int, int]] | None = None
+) -> Iterator[bytes]:
+    """Return the pieces of the state as of this call.
+
+    For a shard that is split off, `only` replaces the rows of the history and its allowance.
+    """
     history, leases = state.history, state.leases
-    rows, count = (history.rows.snapshot(), history.count) if only is None else (only, len(only))
-    limits = (history.rows_max, history.bytes_max)
-    head = _Head(history.id, history.floor, *limits, leases.clock_ms, now_ms, len(leases), count, history.origins)
-    # Without origins, the bytes must equal those of earlier releases, whose replicas compare their states with ours.
-    first = _encode(head if head.origins else msgspec.structs.astuple(head)[:-1])
+    rows, allowance = only or (history.rows.snapshot(), (history.allowance_rows, history.allowance_bytes))
+    count, limits = len(only[0]) if only else history.count, (history.rows_max, history.bytes_max)
+    head = (history.id, history.floor, *limits, leases.clock_ms, now_ms, len(leases), count)
+    # Unused fields are omitted: the bytes must equal those of earlier releases, which compare their states with ours.
+    origins, parts = history.ancestry.origins, history.ancestry.parts
+    first = _encode((*head, origins, parts, allowance) if parts else (*head, origins) if origins else head)
     return chain(
         [first], _encode_pieces(leases.snapshot(), lambda lease: _LEASE_BYTES), _encode_pieces(rows, row_bytes)
     )
@@ -72,7 +81,9 @@ def restore_tracked(stream: Iterator[bytes], tables: Tables) -> Generator[None, 
     """Read the pieces of `freeze_tracked` into empty tables, one a step. Return the state and its `now_ms`."""
     head = _HEAD_DECODER.decode(next(stream, b""))
     state = TrackedState(tables, head.history_id, head.floor, head.rows_max, head.bytes_max)
-    state.leases.clock_ms, state.history.origins = head.lease_clock_ms, head.origins
+    state.leases.clock_ms = head.lease_clock_ms
+    state.history.ancestry = Ancestry(head.origins, head.parts)
+    state.history.allowance_rows, state.history.allowance_bytes = head.allowance
     while len(state.leases) < head.leases:
         for lease in _LEASES_DECODER.decode(next(stream, b"")):
             state.leases.put(lease)
@@ -80,9 +91,10 @@ def restore_tracked(stream: Iterator[bytes], tables: Tables) -> Generator[None, 
     last = (head.floor + 1, -1)
     while state.history.count < head.rows:
         for change in _CHANGES_DECODER.decode(next(stream, b"")):
-            if (change.revision, change.position) <= last:
+            at = (change.revision, change.position)
+            if at < last or (at == last and not head.parts):  # only a merge leaves ties
                 raise ProtocolError(f"not a key-value snapshot: its history is out of order at {change.revision}")
-            last = (change.revision, change.position)
+            last = at
             state.history.append(
                 (*last, change.key, _to_stored_item(change.before), _to_stored_item(change.after), change.cause)
             )

@@ -31,9 +31,14 @@ class LeaseTable:
         return len(self._leases)
 
     def get(self, id: int, owner: bytes = ANY_OWNER) -> Lease | None:
-        """Return a lease, or None if `owner` has no lease with this id."""
+        """Return a lease, or None if `owner` has no lease with this id. The mark of an Annul is no lease."""
         lease = self._leases.get(id)
-        return lease if lease is not None and owner in (ANY_OWNER, lease.owner) else None
+        return lease if lease is not None and lease.ttl_ms and owner in (ANY_OWNER, lease.owner) else None
+
+    def get_mark(self, id: int, owner: bytes = ANY_OWNER) -> Lease | None:
+        """Return the mark that an Annul has left of a lease of `owner`, or None."""
+        lease = self._leases.get(id)
+        return lease if lease is not None and not lease.ttl_ms and owner in (ANY_OWNER, lease.owner) else None
 
     def next_to_expire(self) -> Lease | None:
         """Return the lease with the earliest deadline, or None if there are no leases."""

@@ -5,7 +5,7 @@ None of this is replicated or stored. It affects only the answers to queries, ne
 
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from operator import itemgetter
 from typing import Final, TypeAlias
 
@@ -34,7 +34,7 @@ class Trimmed:
     lost, but never understates it.
     """
 
-    def __init__(self, horizon: int) -> None:
+    def __init__(self, horizon: int, watched_by: Iterable["Trimmed"] = ()) -> None:
         self.horizon_revision = self._newest = horizon  # `_newest` is the highest summarized revision
         self.rows: list[HistoryRow] = []  # in the order of the history
         self._size_bytes = 0
@@ -42,6 +42,9 @@ class Trimmed:
         self._keys: dict[bytes, int] = {}  # not summarized yet, each with its newest lost revision
         self._ranges: list[_Range] = []  # they may overlap; the newest comes first
         self._watched: dict[_Span, int] = {}  # no later revision was summarized in the range; least recently used first
+        for other in watched_by:
+            for span in other._watched:
+                self.watch(*span)
 
     def has_lost(self, start: bytes, end: bytes | None, revision: int) -> bool:
         """Return whether a row of [start, end) above `revision` may be lost."""
@@ -110,6 +113,19 @@ class Trimmed:
         self._size_bytes -= other._size_bytes
         return other
 
+    def union(self, other: "Trimmed", *, above: int = 0) -> "Trimmed":
+        """Return a summary of what either has lost. Up to the revision `above`, `other` has lost nothing more."""
+        self._summarize()
+        other._summarize()
+        horizon = other.horizon_revision if other.horizon_revision > above else 0
+        both = Trimmed(max(self.horizon_revision, horizon), watched_by=(self, other))
+        both._newest = max(self._newest, other._newest)
+        for span in both._watched:
+            theirs = other._watched.get(span, other._newest)
+            both._watched[span] = max(self._watched.get(span, self._newest), theirs if theirs > above else 0)
+        both._set_ranges([*dict.fromkeys(self._ranges + other._ranges)])
+        return both
+
     def _shrink_to_limits(self, rows_max: float, bytes_max: float) -> None:
         """Lose whole revisions until the kept rows are within the limits: large ones first, then the oldest."""
         counts, sizes = Counter(map(itemgetter(0), self.rows)), Counter[int]()
@@ -139,10 +155,19 @@ class Trimmed:
             if first < (after := len(keys) if end is None else bisect_left(keys, end)):
                 is_few = after - first <= _EXAMINED_KEYS_MAX
                 self._watched[start, end] = max(known, *revisions[first:after]) if is_few else self._newest
-        ranges = [*self._ranges, *zip(keys, keys, revisions, strict=True)]
+        self._set_ranges([*self._ranges, *zip(keys, keys, revisions, strict=True)])
+
+    def _set_ranges(self, ranges: list[_Range]) -> None:
+        """Replace the summary, coarsened to its limit."""
         while len(ranges) > SUMMARY_RANGES_MAX:
             ranges = _merge_closest_ranges(ranges)
         self._ranges = sorted(ranges, key=itemgetter(2), reverse=True)
+
+
+def has_key_in(keys: list[bytes], start: bytes, end: bytes | None) -> bool:
+    """Return whether any of the sorted `keys` is in [start, end)."""
+    first = bisect_left(keys, start)
+    return first < len(keys) and (end is None or keys[first] < end)
 
 
 def _merge_closest_ranges(ranges: list[_Range]) -> list[_Range]:

@@ -73,6 +73,16 @@ def test_revision_is_lifted_exactly_once_across_restarts(cluster, monkeypatch):
     assert LIFTED < versions[0] == versions[1] - 1
 
 
+def test_revision_that_the_clock_cannot_reach_is_raised_by_the_clock(cluster, monkeypatch):
+    leader = cluster.engines["n1"].replicas[SHARD]
+    leader.commands.propose_exclusive(encode_command(NO_SESSION, 0, 0, Lift(2**60)), leader.now_ms, leader.wall_ms)
+    cluster.pass_time(100)
+
+    monkeypatch.undo()
+
+    assert cluster.put(b"k", b"") > 2**60 + LIFTED
+
+
 @pytest.mark.parametrize("machine", [SessionMachine(KeyValueMachine()), shard_machine()])
 def test_revision_lift_command_from_client_is_rejected(machine):
     with pytest.raises(InvalidCommand, match="leader"):

@@ -49,6 +49,7 @@ class Model:
     def __init__(self, nodes, sharding=AUTO, *, seed=1, zones=1, entry_format=6):
         print(f"seed {seed}")
         self.random, self.load, self.data = Random(seed), [], []
+        self.history = []  # in bytes, like `data`
         self.sites = {f"n{number}": Site(f"h{number}", f"z{number % zones}") for number in range(nodes)}
         self.reports = NodeReports(PERIOD_MS, 0)
         self.reports.entry_format = entry_format
@@ -65,6 +66,8 @@ class Model:
             size = int(amount(self.data, low, high))
             told = ReplicaReport(led_term=1, settled_version=placement.version, generation=generation)
             told = replace(told, load=round(load), data_bytes=size, is_oversized=0 < catalog.split_bytes < size)
+            history = int(amount(self.history, low, high))
+            told = replace(told, history_bytes=history, has_long_history=history > 64 * MIB)
             if load > catalog.sharding.busy_requests:
                 told = replace(told, busy_token=middle(self.load, low, high))
             if placement.split:
@@ -233,3 +236,28 @@ def test_cluster_ignores_load_until_it_opts_in_and_all_nodes_support_that(shardi
 def test_invalid_policy_is_refused(request_, entry_format, error, message):
     with pytest.raises(error, match=message):
         Model(3, entry_format=entry_format).ask(request_)
+
+
+def test_merge_that_might_trim_a_history_waits_ten_minutes():
+    model = Model(3)
+    model.data = [(0, 1, 200 * MIB)]
+    model.run(30)
+    model.data, model.history = [], [(0, 1, 200 * MIB)]
+
+    model.run(9 * 60_000 // PERIOD_MS)
+    assert model.count == 2
+
+    model.run(2 * 60_000 // PERIOD_MS)
+    assert model.count == 1
+
+
+def test_shard_with_less_to_copy_is_the_donor():
+    model = Model(3)
+    model.data = [(0, 1, 100 * MIB)]
+    model.run(30)
+    left, _ = sorted(model.catalog.shards, key=lambda shard: shard.start)
+    model.data, model.history = [(0.6, 1, MIB)], [(0, 0.4, 10 * MIB)]
+
+    model.run(30)
+
+    assert [*model.catalog.placements] == [left.id]

@@ -9,16 +9,17 @@ from random import Random
 import pytest
 
 from aegis_replication._base import clock
+from aegis_replication._client.coordination.lease_requests import grant, revoke_everywhere
 from aegis_replication._core.coordination.client import feed
 from aegis_replication._core.coordination.client.cursors import decode_cursor
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.management import MergeShard
 from aegis_replication._core.transactions.commands import Commit
 from aegis_replication.errors import Compacted, Conflict, LeaseLost, OutcomeUnknown, Settled
-from aegis_replication.log import FORMAT_SHARDING
+from aegis_replication.log import FORMAT_HIGHEST
 from aegis_replication.shard.map import ShardMap
 from aegis_replication.state_machine.commands import DeleteRange, Increment
-from aegis_replication.state_machine.coordination import LimitHistory, Revoke
+from aegis_replication.state_machine.coordination import Annul, LimitHistory, Revoke
 from aegis_replication.transaction import Read, TransactionCoordinator
 from tests.support import engine_clients
 
@@ -45,7 +46,7 @@ def story(test):
 
     @pytest.mark.parametrize("strategy", ["hash", pytest.param("range", marks=pytest.mark.long)])
     def run(strategy):
-        engine_clients.story(prepared, strategy=strategy, auto_rebalance=False, format_highest=FORMAT_SHARDING)()
+        engine_clients.story(prepared, strategy=strategy, auto_rebalance=False, format_highest=FORMAT_HIGHEST)()
 
     return run
 
@@ -95,6 +96,16 @@ async def drain(changes):
     while change := await changes.get(timeout=1.0):
         found.append(change)
     return found
+
+
+async def limit_history(db, rows_max):
+    topology = await db._topology("limit")
+    await topology.each(lambda shard: topology.write(shard, LimitHistory(rows_max)))
+
+
+def neighbour_of(cluster, key):
+    """Return another key of the same shard."""
+    return next(other for n in range(999) if cluster.shard_of(other := key + b"/%d" % n) == cluster.shard_of(key))
 
 
 def by_key(changes):
@@ -270,6 +281,42 @@ async def test_snapshot_survives_merges_and_splits(cluster, db):
             assert await view.count() == len(KEYS)
 
 
+@story
+async def test_snapshot_of_unchanged_keys_survives_merges_that_follow_trimming(cluster, db):
+    await fill(db)
+    await limit_history(db, 5)
+    key, busy = cluster.right, neighbour_of(cluster, cluster.right)
+
+    async with db.snapshot(start=key, end=key + b"\0") as quiet, db.snapshot() as everything:
+        for _ in range(12):
+            await db.increment(busy)
+        merge(cluster, cluster.right, cluster.left)
+        await db.put(key, "new")
+
+        assert [item.value async for item in quiet.scan()] == [b"0"]
+        with pytest.raises(Compacted, match="older than the change history"):
+            await everything.get(busy)
+
+
+@story
+async def test_lagging_watch_and_snapshot_survive_a_merge_of_two_full_histories(cluster, db):
+    await db.batch().put(cluster.left, "0").put(cluster.right, "0").commit()
+    await limit_history(db, 6)
+
+    async with db.snapshot() as view:
+        async with db.watch() as changes:
+            cursor = changes.cursor
+        for _ in range(6):
+            await asyncio.gather(db.increment(cluster.left), db.increment(cluster.right))
+        merge(cluster, cluster.right, cluster.left)
+        for _ in range(6):
+            await db.increment(cluster.left)
+
+        assert [item.value async for item in view.scan()] == [b"0", b"0"]
+    async with db.watch(since=cursor) as changes:
+        assert by_key(await drain(changes)) == {cluster.left: [*range(1, 13)], cluster.right: [*range(1, 7)]}
+
+
 # --- watches ---
 
 
@@ -324,12 +371,11 @@ async def test_watch_is_synced_with_the_last_initial_key_of_merged_shards(cluste
 
 
 @story
-async def test_cursor_beyond_the_copied_history_raises_compacted(cluster, db):
+async def test_cursor_below_the_floor_of_the_donor_raises_compacted(cluster, db):
     async with db.watch() as everything, db.watch(cluster.left) as unaffected:
-        topology = await db._topology("limit")
-        await topology.each(lambda shard: topology.write(shard, LimitHistory(rows_max=10)))
+        await limit_history(db, 10)
     await db.put(cluster.left, "1")
-    for _ in range(8):
+    for _ in range(11):
         await db.increment(cluster.right)
 
     merge(cluster, cluster.right, cluster.left)
@@ -343,11 +389,9 @@ async def test_cursor_beyond_the_copied_history_raises_compacted(cluster, db):
 @story
 async def test_watch_outlasts_merges_that_drop_only_changes_of_other_keys(cluster, db):
     cluster.split(KEYS[20])  # leaves room for a second merge
-    donor = cluster.shard_of(cluster.right)
-    busy = next(key for n in range(999) if cluster.shard_of(key := cluster.right + b"/%d" % n) == donor)
+    busy = neighbour_of(cluster, cluster.right)
     async with db.watch(cluster.right) as quiet, db.watch(busy) as behind:
-        topology = await db._topology("limit")
-        await topology.each(lambda shard: topology.write(shard, LimitHistory(rows_max=10)))
+        await limit_history(db, 10)
 
     for _ in range(2):
         for _ in range(20):
@@ -397,6 +441,50 @@ async def test_grant_in_a_merged_shard_does_not_hide_a_revocation(cluster, db):
 
     with pytest.raises(LeaseLost, match="revoked"):
         await run()
+
+
+@story
+async def test_lease_ends_with_its_block_in_the_shards_that_inherited_it(cluster, db):
+    async with db.lease(ttl=9) as lease:
+        await db.put(cluster.left, "1", lease=lease)
+        merge(cluster, cluster.right, cluster.left)
+        await asyncio.sleep(4)
+        await db.put(cluster.right, "1", lease=lease)
+        cluster.split(cluster.right)
+        await asyncio.sleep(4)
+
+    assert await db.count() == 0
+
+
+@story
+async def test_merge_completes_a_revocation_that_reached_one_shard(cluster, db):
+    keys_after_merge = []
+
+    async def hold():
+        async with db.lease(ttl=30) as lease:
+            await db.batch().put(cluster.left, "1", lease=lease).put(cluster.right, "1", lease=lease).commit()
+            topology = await db._topology("revoke")
+            await topology.write(topology.layout.map.shard_for_key(cluster.left), Annul(lease.id))
+            merge(cluster, cluster.right, cluster.left)
+            keys_after_merge.append(await cluster.client().count())
+            await asyncio.sleep(30)
+
+    with pytest.raises(LeaseLost, match="revoked"):
+        await hold()
+    assert keys_after_merge == [0]
+
+
+@story
+async def test_revocation_ends_a_lease_in_all_shards_and_leaves_no_mark(cluster, db):
+    topology = await db._topology("revoke")
+    await topology.each(lambda shard: grant(topology, shard, 7, 60_000))
+    await asyncio.gather(*[db.put(key, "1", lease=7) for key in KEYS])
+
+    assert [await revoke_everywhere(topology, 7) for _ in range(2)] == [True, False]
+
+    assert await db.count() == 0
+    assert sum(type(command) is Annul for command in cluster.commands) == 2 * len(shards_of(cluster))
+    assert not any(len(cluster.replica(shard.id).state.tracked.leases) for shard in shards_of(cluster))
 
 
 @pytest.mark.long

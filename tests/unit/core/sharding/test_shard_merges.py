@@ -13,9 +13,18 @@ from aegis_replication._core.sharding.merge_machine import Freeze, Stage, TakeOv
 from aegis_replication._core.sharding.shard_machine import Split
 from aegis_replication._core.transactions.commands import Commit, Prepare, transaction_id
 from aegis_replication.errors import Unavailable
-from aegis_replication.log import Kind
+from aegis_replication.log import FORMAT_HIGHEST, FORMAT_SHARDING, Kind
 from aegis_replication.shard.backups import Part, check_coverage
-from aegis_replication.state_machine.commands import Batch, Get, Increment, Put, Store, encode_command, encode_query
+from aegis_replication.state_machine.commands import (
+    Batch,
+    Get,
+    Increment,
+    Lift,
+    Put,
+    Store,
+    encode_command,
+    encode_query,
+)
 from aegis_replication.state_machine.coordination import Grant
 from tests.support.sharded_engines import SHARD, ShardedEngines
 
@@ -28,7 +37,7 @@ def small_blocks(monkeypatch):
     monkeypatch.setattr(merger, "to_blocks", lambda pieces, _: merge_machine.to_blocks(pieces, 32))
 
 
-def halves(nodes=3, format_highest=6, **settings):
+def halves(nodes=3, format_highest=FORMAT_HIGHEST, **settings):
     """Return a cluster whose shard 2 holds the key a, and whose shard 3 holds z."""
     cluster = ShardedEngines(
         nodes, strategy="range", auto_rebalance=False, adaptive=False, format_highest=format_highest, **settings
@@ -383,6 +392,22 @@ def test_a_donor_that_cannot_move_to_a_full_disk_gives_up_the_order(monkeypatch)
 
     assert "look for a full disk" in cluster.catalog.placements[RIGHT].why
     assert cluster.get(b"z") == b"right"
+
+
+@pytest.mark.parametrize("format", [FORMAT_SHARDING, FORMAT_HIGHEST])
+def test_shards_with_inflated_versions_merge_only_in_a_format_that_keeps_versions(format):
+    cluster = halves(format_highest=format)
+    leader = cluster.engines[cluster.leader(RIGHT)].replicas[RIGHT]
+    leader.commands.propose_exclusive(encode_command(b"", 0, 0, Lift(2**63)), leader.now_ms, leader.wall_ms)
+    cluster.rest()
+
+    order(cluster)
+    cluster.until(lambda: not any(each.merge for each in cluster.catalog.placements.values()))
+
+    if format == FORMAT_SHARDING:
+        assert "its versions would grow too large" in cluster.catalog.placements[RIGHT].why
+    else:
+        assert cluster.put(b"a", b"") == 2**63 + 1
 
 
 def test_a_donor_with_a_stuck_lock_declines():

@@ -2,7 +2,7 @@
 
 import base64
 import zlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from itertools import groupby
 from typing import Annotated, Any, Final, TypeAlias
 
@@ -11,7 +11,7 @@ from msgspec.structs import astuple, replace
 
 from aegis_replication.errors import UNDECODABLE, Compacted, InvalidArgument
 from aegis_replication.shard.map import Shard
-from aegis_replication.state_machine.coordination import Header, Selection
+from aegis_replication.state_machine.coordination import Header, Origin, Part, Selection, lineage_of
 from aegis_replication.state_machine.message import intersection
 
 Span: TypeAlias = tuple[bytes, bytes | None]
@@ -43,6 +43,11 @@ class Position(msgspec.Struct, frozen=True, gc=False, array_like=True):
     def advanced(self, revision: int, row: int) -> "Position":
         """Return the position after all rows before this one."""
         return Position(self.start, self.end, self.history_id, revision, row)
+
+    def between_ties(self, revision: int, row: int, token: bytes) -> "Position":
+        """Return the position after the rows with this revision and position whose tokens are below `token`."""
+        before, after = self.advanced(revision, row), self.advanced(revision, row + 1)
+        return joined([*translated([after], (b"", token)), *translated([before], (token, None))])
 
     def check(self, header: Header) -> None:
         """Raise Compacted unless this position belongs to the history that the linearizable `header` describes."""
@@ -94,30 +99,16 @@ def position_in(
     Only the `tokens` that can have watched keys count. `found` is that of `translated`.
     """
     wanted = intersection(shard.tokens, tokens) or shard.tokens
-    parts = translated(positions, wanted)
-    if found is not None:
-        parts = translated([new for part in parts for new in _past_floors(part, found)], wanted, found)
-    parts = _covering(wanted, parts)
+    parts = _covering(wanted, translated(positions, wanted, found))
     parts[0] = replace(parts[0], start=shard.start)
     return joined([*parts[:-1], replace(parts[-1], end=shard.end)])
-
-
-def _past_floors(old: Position, found: Selection) -> list[Position]:
-    """Return the parts of `old`, each after the revisions that merges have dropped if the selected keys have none."""
-    parts = [
-        part if part.revision > origin.floor else replace(part, revision=origin.floor + 1, row=0)
-        for origin, unchanged_since in zip(found.origins, found.unchanged_since, strict=True)
-        if origin.id == old.history_id and unchanged_since < old.revision <= origin.last + 1
-        for part in translated([old], origin.tokens)
-    ]
-    return parts if parts and old.listing is None else [old]
 
 
 def translated(positions: Iterable[Position], tokens: Span, found: Selection | None = None) -> list[Position]:
     """Return the parts of `positions` within `tokens`, in their order.
 
     With `found`, the result of a Select with a limit of 0, they are positions in the history of its shard. Raises
-    Compacted if that history doesn't continue one of them.
+    Compacted if that history lacks a change of the selected range after one of them.
     """
     parts = [
         replace(part, start=span[0], end=span[1])
@@ -131,16 +122,34 @@ def translated(positions: Iterable[Position], tokens: Span, found: Selection | N
 
 
 def _continued(old: Position, found: Selection) -> list[Position]:
-    """Return the positions that correspond to `old` in the history of `found`. Raises Compacted."""
+    """Return the positions that correspond to `old` in the history of `found`. Raises Compacted.
+
+    Each skips the revisions that a merge has dropped, if the selected range has no change among them.
+    """
     if old.history_id == (current := found.header.history_id):
         return [old]
-    parts = [
-        replace(part, history_id=current, revision=old.revision + origin.offset)
-        for origin in sorted(found.origins, key=lambda origin: origin.tokens[0])
-        if origin.id == old.history_id and origin.floor < old.revision <= max(origin.last, origin.floor) + 1
-        for part in translated([old], origin.tokens)
-    ]
+    merged_revision = max((each.last for each in found.parts), default=0)
+    parts = []
+    for origin, unchanged_since in sorted(_origins_of(old, found), key=lambda each: each[0].tokens[0]):
+        if min(unchanged_since, origin.floor) < old.revision <= max(origin.last, origin.floor) + 1:
+            revision, row = max((old.revision, old.row), (origin.floor + 1, 0))
+            if not origin.age and revision > origin.last:  # all later rows up to the merge are those of other tokens
+                revision = merged_revision + 1
+            new = replace(old, history_id=current, revision=revision + origin.offset, row=row)
+            parts += translated([new], origin.tokens)
     return _covering((old.start, old.end), parts)
+
+
+def _origins_of(old: Position, found: Selection) -> Iterator[tuple[Origin, int]]:
+    """Yield the origins that `old` can be from, each with its `unchanged_since`. A part counts as one of age 0."""
+    exact = [each for each in zip(found.origins, found.unchanged_since, strict=True) if each[0].id == old.history_id]
+    for part in found.parts or [Part(ALL_TOKENS, (), 0, 0)]:
+        if lineage_of(old.history_id) in part.lineages:
+            yield Origin(part.tokens, old.history_id, part.floor, part.last), part.unchanged_since
+        else:
+            for origin, unchanged_since in exact:
+                if tokens := intersection(origin.tokens, part.tokens):
+                    yield replace(origin, tokens=tokens), unchanged_since
 
 
 def _covering(tokens: Span, parts: list[Position]) -> list[Position]:

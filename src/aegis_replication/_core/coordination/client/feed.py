@@ -101,15 +101,21 @@ class Feed:
                 row for row in rows if (row.revision, row.position) >= ((to := self._part_of(row.key)).revision, to.row)
             ]
         self._next = page.next_revision, page.next_position
-        self._held = [rows.pop()] if rows and rows[-1].revision == page.next_revision else []
-        next_row = self._held[0].position if self._held else page.next_position
-        self.position = at.advanced(page.next_revision, next_row)
+        self._held = rows[-1:] if rows and rows[-1].revision == page.next_revision else []
         changes = []
-        for row, following in zip(rows, [each.revision for each in rows[1:]] + [page.next_revision], strict=False):
-            is_last = following != row.revision
-            after = at.advanced(row.revision + 1, 0) if is_last else at.advanced(row.revision, row.position + 1)
+        for row, following in zip(rows, rows[1:] if self._held else [*rows[1:], None], strict=False):
+            if following is None or following.revision != row.revision:
+                is_last, after = True, at.advanced(row.revision + 1, 0)
+            elif following.position != row.position:
+                is_last, after = False, at.advanced(row.revision, row.position + 1)
+            else:
+                is_last, after = False, at.between_ties(row.revision, row.position, self._token(following.key))
             value, version, lease = (row.after.value, row.after.version, row.after.lease) if row.after else (None, 0, 0)
             previous = row.before.value if row.before else None
             kind = _KINDS[row.cause]
             changes.append(Change(kind, row.key, value, previous, version, row.revision, is_last, after, watch, lease))
+        if not self._held and page.next_position >= 0:
+            self.position = at.advanced(page.next_revision, page.next_position)
+        elif changes:
+            self.position = changes[-1]._after
         return changes

@@ -27,6 +27,11 @@ class Validity:
         self._sent_ms: dict[Shard, float] = {}
 
     @property
+    def shards(self) -> list[Shard]:
+        """The shards in which the lease is renewed."""
+        return [*self._sent_ms]
+
+    @property
     def until_ms(self) -> float:
         """The time at which trust ends without further renewals; infinite before the first grant."""
         return min(self._sent_ms.values(), default=inf) + self.ttl_ms * SAFE_LEASE_FRACTION

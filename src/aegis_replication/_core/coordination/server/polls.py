@@ -1,6 +1,5 @@
 """The long polls that wait in one replica for a change in their range."""
 
-from bisect import bisect_left
 from collections.abc import Iterable
 from itertools import islice
 from math import inf
@@ -12,6 +11,7 @@ from sortedcontainers import SortedList  # type: ignore[import-untyped]
 
 from aegis_replication._core.protocol.replies import Caller
 from aegis_replication.state_machine._coordination.history import History
+from aegis_replication.state_machine._coordination.trimmed import has_key_in
 from aegis_replication.state_machine.commands import encode_query, prefix_end
 from aegis_replication.state_machine.coordination import Changes
 
@@ -97,7 +97,7 @@ class Polls:
             for length, numbers in self._by_prefix.items()
             for prefix in numbers.keys() & {key[:length] for key in keys}
             for number in numbers[prefix]
-            if _covers_any_key(self.parked[number].query, keys)
+            if has_key_in(keys, (query := self.parked[number].query).start, query.end)
         ]
 
     def _take(self, numbers: Iterable[int]) -> list[tuple[Caller, bytes]]:
@@ -131,9 +131,3 @@ def common_prefix(start: bytes, end: bytes | None) -> bytes:
     while (after := prefix_end(prefix)) is not None and (end is None or after < end):
         prefix = prefix[:-1]
     return prefix
-
-
-def _covers_any_key(query: Changes, keys: list[bytes]) -> bool:
-    """Return whether the range of `query` holds any of the sorted `keys`."""
-    first = bisect_left(keys, query.start)
-    return first < len(keys) and (query.end is None or keys[first] < query.end)
