@@ -270,8 +270,8 @@ class BackupClient(GeneratedTwin):
         * `on_progress` is called with the bytes copied so far and the total.
         * `timeout` covers the whole backup, and defaults to one hour.
 
-        The file is written as `path`.part and renamed when it is complete and verified. The leader needs disk space for
-        one snapshot. If the leader changes or a chunk is corrupt, the backup restarts automatically.
+        The file gets its name when it is complete and verified. The leader needs disk space for one snapshot. If the
+        leader changes or a chunk is corrupt, the backup restarts automatically.
 
         A backup of a sharded cluster is a consistent snapshot of all shards, with no partial transactions. Writes pause
         for about one commit while the leaders freeze their states. The leaders need no disk space, and the total is an
