@@ -34,6 +34,8 @@ LOCK := UV_NO_CONFIG=1 $(LOCK_VENV)/bin/uv pip compile --universal --python-vers
 EXAMPLES ?= 10000
 SEED ?= 7
 SEEDS ?= 5000
+# How many seeds `make application` runs, from SEED on.
+RUNS ?= 1
 # How long `make soak` may take.
 SOAK_MINUTES ?= 60
 # How many inputs `make fuzz` gives each decoder, and which decoders; all unless named.
@@ -43,7 +45,7 @@ TESTS ?= tests
 # pytest's processes. Two of them mostly wait for the nodes that their tests start.
 WORKERS ?= 4
 
-.PHONY: help install install-extras demo test test-long test-postgres test-manual test-grpc test-browser test-deploy check-deploy test-etcdctl test-interop bench-gateway test-lowest test-newest check format cost bench bench-python bench-peers sim sim-many soak mutants scenarios laws fuzz sync references lock docs site clean
+.PHONY: help install install-extras demo test test-long test-postgres test-manual test-grpc test-browser test-deploy check-deploy test-etcdctl test-interop bench-gateway test-lowest test-newest check format cost bench bench-python bench-peers sim sim-many application soak mutants scenarios laws fuzz sync references lock docs site clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-13s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -166,6 +168,9 @@ sim: install ## one simulated run, e.g. make sim SEED=7
 
 sim-many: install ## many simulated runs, e.g. make sim-many SEEDS=500
 	$(BIN)/aegis simulate --seeds $(SEEDS)
+
+application: install ## all features at once under faults, in virtual time, e.g. make application SEED=1000 RUNS=300
+	$(BIN)/python -m tests.application.run_seeds --seed $(SEED) --runs $(RUNS)
 
 soak: install ## histories, kill and pause loops, steady and queue loads on real processes, at most SOAK_MINUTES=60
 	$(BIN)/python tools/soak.py --minutes $(SOAK_MINUTES)

@@ -1,0 +1,58 @@
+"""Tests of one application that uses all features under faults, and of the checks of its history."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.application.bugs import BUGS
+from tests.application.scenario import Outcome, run_seed
+from tests.support.variants import long
+
+SEARCHED_SEEDS = range(20)  # any change of the product changes the runs, so no single seed is known to detect a bug
+
+
+@pytest.mark.long
+def test_seed_determines_the_run_in_any_process() -> None:
+    program = "from tests.application.scenario import run_seed; print(run_seed(5).checksum)"
+    environment = {**os.environ, "PYTHONHASHSEED": "58", "PYTHONPATH": str(Path(__file__).parents[2])}
+
+    printed = subprocess.check_output([sys.executable, "-c", program], env=environment)
+
+    assert int(printed) == run_seed(5).checksum
+
+
+def test_seed_determines_the_run() -> None:
+    assert run_seed(2) == run_seed(2)
+
+
+def test_failure_names_its_seed_and_command() -> None:
+    outcome = Outcome(17, ["a problem"], {}, [], 0)
+
+    assert outcome.report() == "a problem\nSeed 17 has failed. Repeat it: make application SEED=17"
+
+
+@pytest.mark.parametrize(
+    ("bug", "check"),
+    [
+        ("snapshot_reads_the_present", "views_are_consistent"),
+        *long(
+            ("fence_ignored", "writes_are_applied_once"),
+            ("unknown_counts_as_aborted", "writes_are_applied_once"),
+            ("follower_reads_its_own_state", "calls_are_linearizable"),
+            ("old_index_entries_stay", "lookups_find_the_matching_records"),
+            ("lost_claim_still_writes", "jobs_take_effect_once"),
+            ("job_claimed_twice", "claims_are_exclusive"),
+            ("lease_revoked_in_one_shard", "keys_end_with_their_lease_or_ttl"),
+            ("watch_resumes_at_the_present", "watches_deliver_each_change_once"),
+            ("behind_node_answers", "object_reads_include_earlier_calls"),
+        ),
+    ],
+)
+def test_check_detects_bug(bug: str, check: str) -> None:
+    with BUGS[bug].applied():
+        problems = (problem for seed in SEARCHED_SEEDS for problem in run_seed(seed).problems)
+
+        assert any(problem.startswith(f"{check}:") for problem in problems)
