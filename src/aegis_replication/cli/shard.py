@@ -252,8 +252,8 @@ def policy(
 ) -> None:
     """Show or change the sharding policy of the cluster.
 
-    In the output, shard_count is the minimum number of shards, and current_shards is the present number. With --auto,
-    the minimum is 1, and current_split_bytes rises above split_bytes as shards multiply.
+    In the output, shard_count is the number of shards, including those that are due to reach shard_count_min. With
+    --auto, that minimum is 1, and current_split_bytes rises above split_bytes as shards multiply.
 
     Parameters
     ----------
@@ -300,12 +300,12 @@ def policy(
 
 
 def _policy_in_force(overview: ShardOverview) -> dict[str, object]:
-    """Return the settings as the cluster applies them, followed by the present number of shards and split size."""
+    """Return the settings as the cluster applies them, followed by the minimum of shards and the present split size."""
     sharding, shards = overview.sharding, len(overview.shards)
     return msgspec.structs.asdict(sharding) | {
-        "shard_count": sharding.shards_min,
+        "shard_count": max(shards, sharding.shards_min),
         "adaptive": sharding.is_adaptive,
-        "current_shards": shards,
+        "shard_count_min": sharding.shards_min,
         "current_split_bytes": sharding.split_bytes_with(shards),
     }
 

@@ -455,6 +455,18 @@ def test_index_that_is_built_again_during_the_import_is_marked_as_unbuilt_again(
     assert owners(users) == "abcd"
 
 
+@pytest.mark.parametrize("save", ["export"], indirect=True)
+def test_export_is_copied_into_an_empty_cluster_with_its_indexes(db, save, users):
+    undo, before = save(), [item.key for item in db.scan()]
+    db.delete_range(start="\0")
+
+    told = undo()
+
+    assert [item.key for item in db.scan()] == before
+    assert "build_indexes" not in told
+    assert owners(users) == "abcd"
+
+
 @from_both_sources
 def test_dropped_index_does_not_come_back(db, save, users):
     undo = save()

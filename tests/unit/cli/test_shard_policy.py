@@ -17,17 +17,17 @@ def test_policy_tells_the_minimum_from_the_current_number_of_shards(aegis, serve
 
     shown = policy(aegis)
 
-    assert (shown["shard_count"], shown["current_shards"], shown["adaptive"]) == (1, 2, True)
+    assert (shown["shard_count"], shown["shard_count_min"], shown["adaptive"]) == (2, 1, True)
 
 
 @pytest.mark.parametrize("served", [Sharding(shard_count=2, replication_factor=1, split_bytes=0)], indirect=True)
 def test_turning_auto_off_prints_the_minimum_that_applies_again(aegis, served):
-    assert policy(aegis, "--auto", "on")["shard_count"] == 1
+    assert policy(aegis, "--auto", "on")["shard_count_min"] == 1
     assert aegis("shard", "merge", "3").code == 0
 
     ran = aegis("shard", "policy", "--auto", "off", "-o", "json")
 
-    assert (ran.json["shard_count"], ran.json["current_shards"], ran.json["adaptive"]) == (2, 1, True)
+    assert (ran.json["shard_count"], ran.json["shard_count_min"], ran.json["adaptive"]) == (2, 2, True)
     assert "splitting to reach the minimum of 2" in ran.err
 
 

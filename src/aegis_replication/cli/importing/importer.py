@@ -3,18 +3,19 @@
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Container
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 from aegis_replication._client.client import Client
 from aegis_replication._client.collections.indexes.layout import ROOT as INDEX_ROOT
 from aegis_replication.cli.importing.backup_source import BackupSource
-from aegis_replication.cli.importing.indexes import IndexImport
+from aegis_replication.cli.importing.indexes import Index, IndexImport
 from aegis_replication.cli.importing.keys import CurrentKeys, State, compare, quoted, ttl_of
 from aegis_replication.cli.importing.locks import DEFAULT_LOCKS, is_lock_key
 from aegis_replication.cli.importing.queues import QueueImport, queue_key
 from aegis_replication.cli.output import counted
 from aegis_replication.cli.reading import Line
-from aegis_replication.errors import Unavailable
+from aegis_replication.errors import PermissionDenied, Unavailable
 
 INTERNAL_PREFIX: Final = b"__aegis__/"
 ATTEMPTS_MAX: Final = 100  # to write a record that the application keeps changing
@@ -48,6 +49,7 @@ class Importer:
         self._job_count = 0
         self._written: tuple[bytes, bytes] | None = None  # the lowest and the highest key, except those of queues
         self._lacks_an_index = False
+        self._is_copy = False  # whether an export goes into an empty cluster, which then also takes its indexes
 
     @property
     def duplicate_count(self) -> int:
@@ -59,6 +61,9 @@ class Importer:
         self._database, self._keys = database, await CurrentKeys.of(database)
         if self._backup is not None and (mismatch := self._backup.mismatch(database._exchange.links.identity)):
             self._tell(f"aegis: warning: {mismatch}")
+        if self._backup is None and not self.options.prefix:
+            with suppress(PermissionDenied):
+                self._is_copy = not (await database.list(limit=1, consistency="quorum")).items
         self._indexes = IndexImport(database, self.options.dry_run, self._tell)
         if first is not None:
             await self._indexes.start(first.key, self.options.prefix, self._backup)
@@ -66,8 +71,10 @@ class Importer:
     async def put(self, line: Line) -> None:
         """Write, defer or leave out one line. Calls for the same key must not overlap."""
         self.deferred.pop(line.key, None)
-        if line.key.startswith(INTERNAL_PREFIX):  # old index entries and decisions could contradict the current ones
-            self.left_out["internal key"] += 1
+        if self._is_copy and (index := Index.of(line.key)) and line.key in index.state_keys:
+            self.deferred[line.key] = line  # so that an interrupted copy leaves no index that seems complete
+        elif line.key.startswith(INTERNAL_PREFIX) and not self._is_copy:
+            self.left_out["internal key"] += 1  # old index entries and decisions could contradict the current ones
             self._lacks_an_index |= self._indexes.lacks(line.key)
         elif line.expires_ms and line.expires_ms <= time.time() * 1000:
             self.left_out["expired key"] += 1
@@ -90,7 +97,7 @@ class Importer:
             if rivals := await self._put_key(line, replaced):
                 self._note(_DUPLICATE, f"{quoted(line.key)} (held by {quoted(rivals[0])})")
         self.deferred.clear()
-        if self._written:
+        if self._written and not self._is_copy:
             await self._indexes.finish(*self._written)
 
     def notes(self) -> list[str]:
