@@ -10,13 +10,13 @@ merge in entry format 6, which raised the donor's revisions.
 """
 
 from collections.abc import Iterable
-from functools import partial, reduce
-from itertools import groupby
+from functools import partial
 from typing import Final, NamedTuple, TypeAlias
 
 from msgspec.structs import replace
 
 from aegis_replication.state_machine._coordination.trimmed import Trimmed
+from aegis_replication.state_machine.base import STEP_KEYS, Steps
 from aegis_replication.state_machine.coordination import Origin, Part, lineage_of
 from aegis_replication.state_machine.message import Span, intersection
 
@@ -74,9 +74,11 @@ class Ancestry:
         joined._gaps = {origin: gaps[origin] for origin in joined.origins}
         return joined
 
-    def with_parts(self, sides: list[Side]) -> "Ancestry":
+    def with_parts(self, sides: list[Side]) -> Steps:
         """Return an ancestry with these origins, and the parts of `sides`, which are in the order of tokens."""
-        lost = [each for side in sides for each in _parts_of(side)]
+        lost: list[_LostPart] = []
+        for side in sides:
+            lost += yield from _parts_of(side)
         while len(lost) > PARTS_MAX:
             at = min(range(1, len(lost)), key=partial(_coalescing_cost, lost))
             lost[at - 1 : at + 1] = [_coalesced(lost[at - 1], lost[at])]
@@ -96,15 +98,18 @@ def _origins_of(side: Side, offset: int) -> dict[Origin, tuple[_Gap, ...]]:
     return origins
 
 
-def _parts_of(side: Side) -> list[_LostPart]:
+def _parts_of(side: Side) -> Steps:
     """Return the parts of a side, each with what it has lost. Equal neighbours become one part."""
-    parts = []
+    parts: list[_LostPart] = []
     for old, lost in (side.ancestry._lost or {Part(side.tokens, (), 0, 0): Trimmed(0)}).items():
         if tokens := intersection(side.tokens, old.tokens):
             lineages = tuple(sorted({*old.lineages, lineage_of(side.id)}))
             part = Part(tokens, lineages, max(old.floor, side.floor), side.revision)
             parts.append((part, lost.union(side.trimmed, above=old.floor) if side.floor > old.floor else lost))
-    return [reduce(_coalesced, run) for _, run in groupby(parts, key=lambda each: (each[0].lineages, each[0].floor))]
+            if len(parts) > 1 and (parts[-2][0].lineages, parts[-2][0].floor) == (lineages, part.floor):
+                parts[-2:] = [_coalesced(*parts[-2:])]
+            yield STEP_KEYS  # a union copies all watched ranges
+    return parts
 
 
 def _coalescing_cost(parts: list[_LostPart], at: int) -> tuple[bool, bool, int]:

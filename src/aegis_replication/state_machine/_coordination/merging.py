@@ -58,7 +58,8 @@ def interleave(receiver: Merging, donor: Merging, new_id: int) -> Steps:
     sides, rows = [each.as_side() for each in pair], [[*each.history.rows.since(0)] for each in pair]
     origins = yield from _origins_without_ties(sides, rows)
     own.id = merged_id([(side.id, bool(side.ancestry.parts)) for side in sides], new_id)
-    own.ancestry, own.floor = origins.with_parts(sides), min(side.floor for side in sides)
+    own.ancestry = yield from origins.with_parts(sides)
+    own.floor = min(side.floor for side in sides)
     own.trimmed = Trimmed(own.floor, watched_by=[side.trimmed for side in sides])
     while own.rows.pop_oldest(inf):
         yield 1
