@@ -48,7 +48,7 @@ async def main() -> None:
     parser.add_argument("--seconds", type=int, default=40, help="for each store (40)")
     parser.add_argument("--no-merges", action="store_true", help="turn the adaptive policy off, for comparison")
     options = parser.parse_args()
-    sharding = Sharding("range", split_bytes=SPLIT_BYTES, adaptive=not options.no_merges)
+    sharding = Sharding("range", split_bytes=SPLIT_BYTES, adaptive=False if options.no_merges else None)
     print("| Store | Seconds | Keys written | Shards | Empty shards | Splits | Merges |")
     print("| --- | ---: | ---: | ---: | ---: | ---: | ---: |")
     for store in options.store:
