@@ -5,7 +5,9 @@ import contextlib
 import logging
 import threading
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
+from functools import partial
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -187,13 +189,17 @@ class EmbeddedNode:
     # --- stopping ---
 
     async def stop(self, *, transfers_leadership: bool = True) -> None:
-        """Transfer the node's leaderships, as `Node.drain` does, and stop it.
+        """Transfer the node's leaderships as `Node.drain` does, finish its overdue work, and stop it.
 
         A start that is in progress finishes first. A cancellation takes effect after the node has stopped.
         """
+        await self._end(partial(self._drain_and_stop, transfers_leadership))
+
+    async def _end(self, stop: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Cancel a late join, and run `stop` under the lifecycle lock."""
         if self._late_join is not None and not self._has_loop_ended:
             self._late_join.cancel()
-        await self._lifecycle_lock.finish(self._drain_and_stop if transfers_leadership else self._stop)
+        await self._lifecycle_lock.finish(stop)
 
     async def kill(self) -> None:
         """End the node as if its process were killed: nothing more is written, not even what a stop would write."""
@@ -201,16 +207,18 @@ class EmbeddedNode:
             self.node.storage.fail("killed")
         try:
             if self._is_draining:
-                await self.node.stop()  # ends the transfer, which holds the lifecycle lock
+                await self.node.stop()  # ends the wait of `stop`, which holds the lifecycle lock
         finally:
-            await self.stop(transfers_leadership=False)
+            await self._end(self._stop)
 
-    async def _drain_and_stop(self) -> None:
-        """Transfer leadership if another voter could take it, then stop. The caller holds the lifecycle lock."""
+    async def _drain_and_stop(self, transfers_leadership: bool) -> None:
+        """Transfer leadership if possible, finish overdue work, then stop. The caller holds the lifecycle lock."""
         try:
-            if self.is_running and not self._has_loop_ended and self.node.has_successors:
+            if self.is_running and not self._has_loop_ended:
                 self._is_draining = True
-                self.has_kept_leadership = not await self.node.drain()
+                if transfers_leadership and self.node.has_successors:
+                    self.has_kept_leadership = not await self.node.drain()
+                await self.node.finish_overdue_work()
         finally:  # an event loop that ends cancels all tasks, including this one
             self._is_draining = False
             await self._stop()

@@ -90,6 +90,9 @@ class SimulatedEngine:
     def reclaim(self) -> None:
         pass
 
+    def expedite_compactions(self) -> bool:
+        return False
+
     def flush(self) -> None:
         if self.damage is not None:
             raise DiskFailed(self.damage.what)

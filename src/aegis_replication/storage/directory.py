@@ -219,6 +219,10 @@ class DirectoryStorage:
         )
         return self._recycler.step()
 
+    def has_surplus_segments(self) -> bool:
+        """Return whether the log has more files than its records justify, until `maintain` frees them."""
+        return self._recycler.has_too_many_segments()
+
     def stats(self) -> StorageStats:
         """Return the metrics of log, flushes and file system that `status` shows."""
         wal, flushes = self._wal, self.flushes

@@ -75,7 +75,7 @@ class Recycler:
                 if self._jobs.is_running():
                     return True
                 has_worked = self._do_next_job()
-                if has_worked and self._has_too_many_segments():
+                if has_worked and self.has_too_many_segments():
                     self._catch_up(self._last_end or end, end)
             except DiskFull:
                 has_worked = False
@@ -89,7 +89,7 @@ class Recycler:
         full disk, the job is to check for free space.
         """
         wal = self._wal
-        if self._jobs.is_in_background and self._has_too_many_segments() and self._free_oldest():
+        if self._jobs.is_in_background and self.has_too_many_segments() and self._free_oldest():
             return True
         has_prepared = not wal.preallocation.full and wal.preallocation.prepare_ahead(wal.current.id, wal.used_bytes)
         # Under heavy load, filling the next segment is due at every step, and must not starve the other jobs.
@@ -121,7 +121,7 @@ class Recycler:
             if not wal.preallocation.full:
                 wal.segments.remove_surplus_free_file(_FREE_SEGMENTS_KEPT)
 
-    def _has_too_many_segments(self) -> bool:
+    def has_too_many_segments(self) -> bool:
         """Return whether the log has more files than its needed records justify."""
         return self._wal.segment_count > self._permitted_segments(_SPARE_SEGMENTS)
 

@@ -284,6 +284,12 @@ class ReplicationEngine:
         """Whether another turn has work to do without a new event."""
         return bool(self._dirty) or (self.objects is not None and self.objects.has_more)
 
+    def is_saving_overdue(self) -> bool:
+        """Whether any group is on its way to the first snapshot of this process, and its log justifies one."""
+        if self.objects is not None and self.objects.log.is_saving_overdue:
+            return True
+        return any(replica.snapshot_flow.is_saving_overdue() for replica in self.replicas.values())
+
     def peer_refusal(self, node: NodeId, introduction: PeerInfo) -> PeerRefusal | None:
         """Return why this node refuses a connection from `node`, or None if it accepts it.
 

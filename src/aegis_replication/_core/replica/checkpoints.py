@@ -107,12 +107,16 @@ class Checkpoints(Snapshots):
         """Whether an export was requested, or a checkpoint should be taken."""
         if self._is_export_wanted or self.saving is not None:
             return self._is_export_wanted
-        config, store = self._raft.config, self._store
-        is_worthwhile = self.applied_bytes >= config.snapshot_log_bytes // _CHECKPOINTS_PER_SNAPSHOT or (
-            self.applied_commands >= config.snapshot_threshold and self.applied_bytes >= 2 * store.total_bytes
+        return self.needs_checkpoint or self._is_worthwhile(self.applied_commands, self.applied_bytes, self.size_bytes)
+
+    def _is_worthwhile(self, commands: int, log_bytes: int, snapshot_bytes: int) -> bool:
+        """Whether so much log after a checkpoint of `snapshot_bytes` justifies another checkpoint."""
+        config = self._raft.config
+        is_long = log_bytes >= config.snapshot_log_bytes // _CHECKPOINTS_PER_SNAPSHOT or (
+            commands >= config.snapshot_threshold and log_bytes >= 2 * self._store.total_bytes
         )
-        least_bytes = min(self.size_bytes, config.snapshot_log_bytes)  # sessions and history can make it large
-        return store.needs_checkpoint or (is_worthwhile and self.applied_bytes >= least_bytes)
+        # Sessions and history can make a checkpoint large.
+        return is_long and log_bytes >= min(snapshot_bytes, config.snapshot_log_bytes)
 
     def save(self, machine: Machine, applied: LogIndex, effects: Effects) -> None:
         """Ask the host to write the requested export, or else a checkpoint, of the state after entry `applied`."""

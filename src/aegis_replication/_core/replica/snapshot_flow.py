@@ -85,6 +85,12 @@ class SnapshotFlow:
                 snapshots.planned = self._raft.snapshot_meta()
             self.save(effects)
 
+    def is_saving_overdue(self) -> bool:
+        """Whether an overdue snapshot is being saved, or will be once the committed entries are applied."""
+        commands, snapshots = self._commands, self.snapshots
+        is_applying = bool(commands.unapplied) and not (commands.halted or snapshots.is_stalled)
+        return (snapshots.is_saving or is_applying) and snapshots.is_overdue()
+
     def on_saved(self, event: SnapshotSaved, now_ms: float, effects: Effects) -> None:
         """Use this node's own snapshot, which is on disk now, and send it to the followers that wait for one."""
         if self.snapshots.on_saved(event):

@@ -39,6 +39,8 @@ class Snapshots:
         # Commands, and bytes of their entries, that were applied since the last snapshot was begun.
         self.applied_commands = sum(entry.count for entry in recovered.entries)
         self.applied_bytes = sum(len(entry.frame) for entry in recovered.entries)
+        self._has_tried = False  # whether this process has saved or received a snapshot, or has failed to save one
+        self._was_overdue = False  # spares `is_overdue` another pass over the log
 
     @property
     def state_bytes(self) -> int:
@@ -96,12 +98,28 @@ class Snapshots:
         """
         if self.needs_checkpoint or self.saving is not None:
             return self.saving is None
-        config, applied_bytes = self._raft.config, self.applied_bytes
-        if self.applied_commands < config.snapshot_threshold and applied_bytes < config.snapshot_log_bytes:
+        if is_sending and self.applied_bytes < HELD_LOG_FACTOR * self._raft.config.snapshot_log_bytes:
             return False
-        if is_sending and applied_bytes < HELD_LOG_FACTOR * config.snapshot_log_bytes:
+        return self._is_worthwhile(self.applied_commands, self.applied_bytes, self.size_bytes)
+
+    def _is_worthwhile(self, commands: int, log_bytes: int, snapshot_bytes: int) -> bool:
+        """Whether so much log after a snapshot of `snapshot_bytes` justifies another snapshot."""
+        config = self._raft.config
+        if commands < config.snapshot_threshold and log_bytes < config.snapshot_log_bytes:
             return False
-        return applied_bytes >= min(2 * self.size_bytes, 4 * config.snapshot_log_bytes)
+        return log_bytes >= min(2 * snapshot_bytes, 4 * config.snapshot_log_bytes)
+
+    def is_overdue(self) -> bool:
+        """Whether the committed log justifies a snapshot, and this process has finished none.
+
+        The counts of `is_due` can't tell: they are reset when a snapshot begins, and too high after a start.
+        """
+        if not (self._has_tried or self._was_overdue):
+            log = self._raft.log
+            entries = log.slice(max(log.base.index, self.newest.index if self.newest else 0) + 1, log.committed + 1)
+            commands, log_bytes = sum(entry.count for entry in entries), sum(len(entry.frame) for entry in entries)
+            self._was_overdue = self._is_worthwhile(commands, log_bytes, self._initial_bytes)
+        return self._was_overdue and not self._has_tried
 
     def is_planned_at(self, index: LogIndex) -> bool:
         """Whether a snapshot is to be taken right after entry `index`."""
@@ -146,12 +164,12 @@ class Snapshots:
 
     def on_failed(self, *, is_export: bool = False) -> None:
         """Drop a snapshot that the host could not write. The next one is due after another full interval."""
-        self.saving = None
+        self.saving, self._has_tried = None, True
         self.applied_commands = self.applied_bytes = 0
 
     def on_installed(self, meta: SnapshotMeta, size_bytes: int) -> None:
         """Note a leader's snapshot that has replaced this replica's state and log."""
-        self.newest, self.size_bytes, self.planned = meta, size_bytes, None
+        self.newest, self.size_bytes, self.planned, self._has_tried = meta, size_bytes, None, True
         self.applied_commands = self.applied_bytes = 0
 
     def on_stored(self, meta: SnapshotMeta, size_bytes: int) -> None:
@@ -165,7 +183,7 @@ class Snapshots:
 
     def _adopt(self, meta: SnapshotMeta, size_bytes: int) -> None:
         """Make `meta` the newest snapshot, and let Raft compact the log before it."""
-        self.newest, self.size_bytes, self.planned = meta, size_bytes, None
+        self.newest, self.size_bytes, self.planned, self._has_tried = meta, size_bytes, None, True
         self._raft.on_snapshot_saved(meta, self._first_to_keep(meta.index))
 
     def _first_to_keep(self, index: LogIndex) -> LogIndex:

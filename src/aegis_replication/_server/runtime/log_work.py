@@ -173,6 +173,11 @@ class LogWork:
             else:
                 self._loop.call_soon(self._maintain)
 
+    def is_recycling_overdue(self) -> bool:
+        """Whether the log has too many segments, and its maintenance is still making progress."""
+        is_busy = self._is_maintenance_scheduled or self._writes_being_flushed is not None
+        return is_busy and isinstance(self._storage, DirectoryStorage) and self._storage.has_surplus_segments()
+
     def _schedule_after_write(self) -> None:
         """Schedule maintenance after a write or a flush. With background flushes, only idle maintenance is delayed."""
         is_delayed = self._gather_seconds == _MAINTENANCE_DELAY_SECONDS_MAX or self._flusher.is_inline

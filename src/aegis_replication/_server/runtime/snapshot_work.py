@@ -96,6 +96,10 @@ class SnapshotWork:
         work = self._store_work = StoreWork(self._node, state, self._in_thread, wake, delays, self._now)
         self.start_task(None, work.run(on_failed))
 
+    def expedite_compactions(self) -> bool:
+        """Start the disk store's overdue compactions, if there is a disk store. Return whether any is unfinished."""
+        return self._store_work is not None and self._store_work.state.engine.expedite_compactions()
+
     def begin(self, request: SnapshotRequest) -> None:
         """Begin to execute a request. Its answer may come before this returns, or later."""
         self._by_type[type(request)](self, request)

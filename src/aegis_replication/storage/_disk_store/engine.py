@@ -58,6 +58,9 @@ class Engine(Protocol):
     def reclaim(self) -> None:
         """Begin to free the space of deleted rows in the background, if that is worthwhile."""
 
+    def expedite_compactions(self) -> bool:
+        """Start the compactions that were already overdue at opening, and return whether any is unfinished."""
+
     @property
     def is_behind(self) -> bool:
         """Whether large deletions should pause until `reclaim` has caught up."""

@@ -55,6 +55,7 @@ class Reclaimer:
         with suppress(OSError, msgspec.DecodeError):
             self._garbage = msgspec.msgpack.decode(self._file.read_bytes(), type=list[GarbageRange])
         self._has_more = bool(self._garbage)
+        self._is_overdue = self._has_more  # until a round has dealt with the samples of an earlier process
 
     def note(self, first: bytes, last: bytes, size_bytes: int) -> None:
         """Count deleted bytes. The range becomes a sample with a probability that grows with its size."""
@@ -86,6 +87,12 @@ class Reclaimer:
             thread.start()
             self._thread = thread
 
+    def expedite(self) -> bool:
+        """Begin a round if the samples of an earlier process still wait for one. Return whether it is running."""
+        if self._is_overdue and self._thread is None:
+            self.start()
+        return self._is_overdue and self._thread is not None and self._thread.is_alive()
+
     def _merge_new_samples(self) -> None:
         """Add the new samples to the others, and merge neighbours if there are too many."""
         garbage = sorted(self._garbage + self._new_samples)
@@ -109,7 +116,7 @@ class Reclaimer:
         if ranges and not (has_failed or self._is_closing):
             self._garbage = rest
             self._save_samples()
-        self._has_more, now = bool(ranges), time.monotonic()
+        self._has_more, self._is_overdue, now = bool(ranges), False, time.monotonic()
         pause = _RETRY_SECONDS if has_failed else _PAUSE_SECONDS
         self._next_round_at = now + max(pause, _PAUSE_FACTOR * (now - began_at))
 

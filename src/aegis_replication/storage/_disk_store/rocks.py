@@ -27,13 +27,21 @@ from aegis_replication.storage._disk_store.engine import Write
 from aegis_replication.storage._disk_store.file_pacing import FilePacer
 from aegis_replication.storage._disk_store.page_cache import PageCacheWatch, blocks_read
 from aegis_replication.storage._disk_store.reclaiming import BACKGROUND_ERRORS, TABLE_BYTES, Reclaimer
-from aegis_replication.storage._disk_store.rocks_options import WRITE_BUFFER_BYTES, opening_options, options_for_size
+from aegis_replication.storage._disk_store.rocks_options import (
+    COMPACTION_TRIGGER,
+    WRITE_BUFFER_BYTES,
+    opening_options,
+    options_for_size,
+)
 from aegis_replication.storage._disk_store.rocks_scans import Scanner
 from aegis_replication.storage.files import RealFiles
 
 _BYTES_PER_TUNING: Final = 16 * 1024 * 1024  # written between two checks of the size
 _RETRY_SECONDS: Final = 3.0  # RocksDB retries a failed compaction every second
 _STARTING_SECONDS: Final = 5.0  # after opening a database with data, for which compactions wait
+# At opening, the compaction of level 0 is overdue if it has so many files, or one part in so many of all bytes.
+_OVERDUE_FILES: Final = 16
+_OVERDUE_RATIO_DIVISOR: Final = 4
 _DESCRIPTORS: Final = 512  # half for RocksDB, half for the FilePacer
 _SPARE_DESCRIPTORS: Final = 8  # for a flush and the compaction that it may cause
 _NICENESS: Final = 10  # not the lowest priority, because the event loop may wait for a lock that such a thread holds
@@ -69,6 +77,7 @@ class RocksEngine:
         self._page_cache = PageCacheWatch()
         self.may_read_disk = self._page_cache.may_miss
         self._compact_after = 0.0  # when compactions may begin; 0 once they have
+        self._overdue_files: set[str] = set()  # of level 0, at opening
         self._db: Any = None
         self._scanner = Scanner(None)
         self._pacer: FilePacer | None = None
@@ -111,6 +120,9 @@ class RocksEngine:
             self._tuning: dict[str, str] = {}
             self._compact_after = time.monotonic() + _STARTING_SECONDS if self.size_bytes else 0.0
             self._tune_options()
+            sizes = self._level_0_sizes()
+            is_overdue = len(sizes) >= _OVERDUE_FILES or sum(sizes.values()) * _OVERDUE_RATIO_DIVISOR >= self.size_bytes
+            self._overdue_files = set(sizes) if is_overdue else set()
             self._reclaimer = Reclaimer(self._db, self.path)
             if os.name == "posix":  # elsewhere, an open file can't be deleted
                 self._pacer = FilePacer(self.path, open_files_max)
@@ -129,8 +141,14 @@ class RocksEngine:
         if tuning != self._tuning:
             self._tuning = tuning
             # This fails if the database can't save the options. No data depends on them.
-            with contextlib.suppress(Exception):
+            try:
                 self._db.set_options(tuning)
+            except Exception:
+                self._overdue_files = set()  # compactions may still be disabled
+
+    def _level_0_sizes(self) -> dict[str, int]:
+        """Return the sizes of the files in level 0, by name."""
+        return {file["name"]: file["size"] for file in self._db.live_files() if file["level"] == 0}
 
     @property
     def size_bytes(self) -> int:
@@ -247,11 +265,29 @@ class RocksEngine:
 
     def reclaim(self) -> None:
         """Begin to free the space of deleted rows in the background, if that is worthwhile."""
-        if 0 < self._compact_after <= time.monotonic():
-            self._compact_after = 0.0
-            self._tune_options()
+        if self._compact_after <= time.monotonic():
+            self._allow_compactions()
         if self._reclaimer is not None and self._reclaimer.is_due and not _lacks_descriptors():
             self._reclaimer.start()
+
+    def _allow_compactions(self) -> None:
+        """End the pause of compactions that follows opening."""
+        if self._compact_after:
+            self._compact_after = 0.0
+            self._tune_options()
+
+    def expedite_compactions(self) -> bool:
+        """Start the compactions that were already overdue at opening, and return whether any is unfinished.
+
+        Each process adds a file to level 0, and closing aborts compactions, so short runs would never finish one.
+        """
+        if self._reclaimer is None or self.damage or self.full or self._is_compaction_failing() or _lacks_descriptors():
+            return False
+        files = self._level_0_sizes().keys()
+        if len(files) >= int(self._tuning[COMPACTION_TRIGGER]) and files & self._overdue_files:
+            self._allow_compactions()
+            return True
+        return self._reclaimer.expedite()
 
     @property
     def is_behind(self) -> bool:

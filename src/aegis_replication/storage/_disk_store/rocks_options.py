@@ -16,6 +16,9 @@ _SCALE_MAX: Final = 4
 _LEVEL_0_FILES: Final = 4  # per step
 _BASE_LEVEL_BYTES: Final = 256 * _MEBIBYTE  # per step
 
+COMPACTION_TRIGGER: Final = "level0_file_num_compaction_trigger"
+"""The option that says how many files in level 0 start a compaction."""
+
 
 def opening_options() -> rocksdict.Options:
     """Return options under which neither memory use nor the time to open grows with the data."""
@@ -65,7 +68,7 @@ def options_for_size(keys: int, size_bytes: int, *, is_stuck: bool, is_starting:
     is_partitioned = keys > _WHOLE_FILTER_KEYS
     return {
         "disable_auto_compactions": str(is_starting).lower(),
-        "level0_file_num_compaction_trigger": str(files),
+        COMPACTION_TRIGGER: str(files),
         "level0_slowdown_writes_trigger": str(files + backlog_files),
         "level0_stop_writes_trigger": str(files + 2 * backlog_files),
         "max_bytes_for_level_base": str(scale * _BASE_LEVEL_BYTES),

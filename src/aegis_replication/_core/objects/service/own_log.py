@@ -51,6 +51,7 @@ class ObjectLog:
         self._logged_bytes = 0  # since the last snapshot was begun
         self._snapshot_bytes = 0
         self._is_saving = False
+        self._has_tried = False  # whether this process has saved a snapshot, or has failed to
         self._saved_snapshot: SnapshotMeta | None = None  # on the disk, and not named in the log yet
         self.sent_bytes = 0  # of the messages to all peers
         self.damage: CorruptRecord | None = None  # what `load` had to leave out
@@ -144,6 +145,11 @@ class ObjectLog:
         least_bytes = max(self._store.limits.snapshot_log_bytes, self._snapshot_bytes)
         return self._logged_bytes >= least_bytes and not self._is_saving
 
+    @property
+    def is_saving_overdue(self) -> bool:
+        """Whether this process's first snapshot is being saved, or a saved one has yet to truncate the log."""
+        return (self._is_saving and not self._has_tried) or self._saved_snapshot is not None
+
     def save(self) -> None:
         """Take a snapshot that ends with the next entry. The store must not change before the next `write`."""
         self._is_saving, self._logged_bytes = True, 0
@@ -153,7 +159,7 @@ class ObjectLog:
 
     def on_saved(self, meta: SnapshotMeta | None, size_bytes: int = 0) -> None:
         """Record that the snapshot is durable or, given None, that it failed."""
-        self._is_saving, self._saved_snapshot = False, meta
+        self._is_saving, self._has_tried, self._saved_snapshot = False, True, meta
         self._snapshot_bytes = size_bytes or self._snapshot_bytes
 
     # --- loading ---
