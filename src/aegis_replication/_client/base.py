@@ -4,6 +4,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from random import Random
 from typing import Any
+from weakref import WeakValueDictionary
 
 from aegis_replication._base.short_paths import move_to_loop, running_loop
 from aegis_replication._client.arguments import Result, deadline_in, seconds_of, seconds_until
@@ -51,7 +52,8 @@ class ClientBase:
         open_channel = getattr(self._connector.dialer, "open_channel", None)  # only some dialers have channels
         self._direct = DirectCalls(self._exchange, open_channel and partial(open_channel, self._login))
         self._key_router: ShardedRouter | None = None  # None: no node has reported yet whether there are shards
-        self._queue_state: dict[object, Any] = {}  # the clocks and claimers of queues
+        self._queue_clocks: dict[bytes, Any] = {}  # by prefix, the least recently used first
+        self._claimers = WeakValueDictionary[tuple[bytes, int], Any]()  # kept alive by their callers and tasks
 
     def _seconds(self, timeout: float | None) -> float:
         """Return the validated `timeout` of a call, or the client's default for None."""

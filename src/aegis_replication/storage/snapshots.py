@@ -283,7 +283,7 @@ class FileSnapshots:
 
     def forget(self, group: GroupId) -> None:
         """Stop using a group's snapshots, none of which may be being written, and end the transfer of one."""
-        for table in (self._newest, self._sizes, self._damaged_snapshots, self._outgoing_snapshots):
+        for table in (self._newest, self._sizes, self._checkpoints, self._damaged_snapshots, self._outgoing_snapshots):
             table.pop(group, None)
         self.receiver.forget(group)
 

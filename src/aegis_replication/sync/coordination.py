@@ -105,8 +105,8 @@ class CoordinationClient(GeneratedTwin):
     ) -> Lock:
         """Return a lock that admits `slots` holders at a time. The other arguments are those of `lock`.
 
-        The first use stores `slots`, and a different number then raises InvalidArgument. Fencing tokens increase
-        separately for each slot.
+        While the semaphore has holders or waiters, a different number of `slots` raises InvalidArgument. Fencing tokens
+        increase separately for each slot.
         """
         return Lock.around(self._inner.semaphore(name, slots, ttl=ttl, timeout=timeout, root=root), self._thread)
 

@@ -1,6 +1,7 @@
 """Tests of the client's work queues, with real nodes in virtual time."""
 
 import asyncio
+import gc
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -498,11 +499,24 @@ async def test_queue_keeps_its_order_ids_and_waiting_workers_through_splits(clus
 
 @story()
 async def test_client_keeps_the_state_of_a_limited_number_of_queues(cluster, db):
-    with patch.object(settings, "SHARED_MAX", 2):
+    with patch.object(settings, "CLOCKS_MAX", 2):
         for name in "abca":
             await db.queue(name, str).put(name)
 
-        assert (await drain(db.queue("a", str)), len(db._queue_state)) == (["a", "a"], 2)
+        assert (await drain(db.queue("a", str)), len(db._queue_clocks)) == (["a", "a"], 2)
+
+
+@story()
+async def test_client_forgets_idle_queues(cluster, db):
+    for name in "abc":
+        await db.queue(name, str).put(name)
+        await drain(db.queue(name, str))
+    await asyncio.sleep(settings.REFRESH_SECONDS)
+
+    await db.queue("d", str).put("d")
+    gc.collect()
+
+    assert (len(db._queue_clocks), len(db._claimers)) == (1, 0)
 
 
 @story()

@@ -145,8 +145,8 @@ class CoordinationClient(ClientBase):
     ) -> Lock:
         """Return a lock that admits `slots` holders at a time. The other arguments are those of `lock`.
 
-        The first use stores `slots`, and a different number then raises InvalidArgument. Fencing tokens increase
-        separately for each slot.
+        While the semaphore has holders or waiters, a different number of `slots` raises InvalidArgument. Fencing tokens
+        increase separately for each slot.
         """
         return self._lock(Recipe(text_key(root), text_key(name), whole("slots", slots)), name, b"", ttl, timeout)
 

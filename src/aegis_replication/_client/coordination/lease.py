@@ -44,9 +44,10 @@ class Lease:
         self._why_ended = ""
         self._on_lost: Callable[[], object] = lambda: None
         self._last_write: Callable[[], Coroutine[Any, Any, object]] | None = None  # sent just before the revocation
+        self._cleanup: Callable[[], Coroutine[Any, Any, object]] | None = None  # sent after the revocation
         self._body: tuple[asyncio.Task[object], int] | None = None  # with its earlier cancellation requests
         self._interrupted = InterruptedWrites()
-        self._revoking: asyncio.Task[bool] | None = None
+        self._revoking: asyncio.Task[None] | None = None
 
     @property
     def is_valid(self) -> bool:
@@ -175,10 +176,16 @@ class Lease:
                 topology.exchange.spawn(self._last_write()).add_done_callback(ignore_error)
             patient = copy(topology)
             patient.seconds = _REVOKE_RETRY_SECONDS  # an outage stops the lease's clock, so it would outlast the outage
-            shards = self._asked | dict.fromkeys(self._validity.shards)  # a merge spreads the lease to other tokens
-            self._revoking = topology.exchange.spawn(revoke(patient, self.id, shards))
+            self._revoking = topology.exchange.spawn(self._revoke(patient))
             self._revoking.add_done_callback(ignore_error)
             await asyncio.wait([self._revoking], timeout=min(seconds, topology.seconds))
+
+    async def _revoke(self, topology: Topology) -> None:
+        """Revoke the lease, and then clean up after its keys, if it may have had any."""
+        shards = self._asked | dict.fromkeys(self._validity.shards)  # a merge spreads the lease to other tokens
+        await revoke(topology, self.id, shards)
+        if self._cleanup is not None and shards:
+            await self._cleanup()
 
     def _error(self) -> LeaseLost:
         """Return the error that explains why the lease is not valid."""

@@ -236,6 +236,8 @@ class Lock:
     async def _run_recipe(self, lease: Lease, deadline: float | None, entry: Entry) -> Acquired | None:
         """Start `lease`, and execute the steps of an acquisition. Return None if others hold the lock for too long."""
         topology, recipe = await lease._start(is_lazy=True), self._recipe
+        if cleanup := recipe.cleanup():
+            lease._cleanup = partial(self._write, cleanup)
         read, tried = read_pages, None
         if recipe.slots > 1:
             contenders = Contenders.of(topology.exchange, recipe.prefix)

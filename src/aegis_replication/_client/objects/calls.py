@@ -37,6 +37,7 @@ from aegis_replication.errors import (
 
 ANSWER_SECONDS: Final = 3.0  # timeout of one node, before calls fail over
 RECONNECT_TRIES: Final = 8  # attempts to reconnect to a node that hasn't answered an update
+KNOWN_OBJECTS_MAX: Final = 1_024  # that have a version vector of their own in a client
 _REPLY_SECONDS: Final = 0.1  # reserved for the reply that names the missing members
 
 _ERRORS: Final = {wire.BEHIND: NodeBehind, wire.DISK_FULL: DiskFull, wire.OVERLOADED: Overloaded}
@@ -61,7 +62,9 @@ class ObjectCalls:
         self.last_node: NodeId = ""  # that served the call which returned last
         self._address = ""  # of the node in use; "": the first that the client was given
         self._addresses: dict[NodeId, str] = {}  # as the nodes advertise them
-        self._known: dict[tuple[str, str], Versions] = {}  # by name and type: the changes that were seen or made
+        # By name and type, the least recently used first: the changes that were seen or made.
+        self._known: dict[tuple[str, str], Versions] = {}
+        self._known_of_others: Versions = {}  # the same for all objects that were dropped from `_known`
         self.attach(exchange)
 
     def attach(self, exchange: Exchange) -> None:
@@ -76,13 +79,18 @@ class ObjectCalls:
         return self._address or self.exchange.endpoints[0]
 
     def known(self, name: str, kind: str) -> Versions:
-        """Return the version vector of the updates to an object that this client has read or made."""
-        return dict(self._known.get((name, kind), ()))
+        """Return a version vector that covers the updates to an object that this client has read or made."""
+        known = dict(self._known_of_others)
+        advance(known, self._known.get((name, kind), {}))
+        return known
 
     def note(self, name: str, kind: str, answer: Answer) -> None:
         """Merge the version vector of `answer` into the client's vector for the object."""
         if answer.marks:
-            advance(self._known.setdefault((name, kind), {}), answer.marks)
+            known = self._known[name, kind] = self._known.pop((name, kind), {})
+            advance(known, answer.marks)
+            if len(self._known) > KNOWN_OBJECTS_MAX:
+                advance(self._known_of_others, self._known.pop(next(iter(self._known))))
 
     async def read(self, what: str, request: Changing | Reading, node: str | None, deadline: float) -> Answer:
         """Send an idempotent request, retrying on other nodes if allowed, and return the answer."""

@@ -1,12 +1,11 @@
 """The settings of a queue, and the state that all its handles in one client share, such as the cluster's time."""
 
 import asyncio
-from collections.abc import Callable
 from itertools import count
 from math import inf
 from typing import Final
 
-from aegis_replication._client.arguments import Result, seconds_until, whole
+from aegis_replication._client.arguments import seconds_until, whole
 from aegis_replication._client.base import ClientBase
 from aegis_replication._client.guards import Ttl, ttl_ms_of
 from aegis_replication._client.queues.claimer import Claimer
@@ -16,7 +15,7 @@ from aegis_replication.state_machine.queues import Claim, job_key
 
 REFRESH_SECONDS: Final = 10.0
 _MS_PER_LOOP_SECOND: Final = 999  # deliberately slow, so that a job without a delay is due at once
-SHARED_MAX: Final = 1_024  # clocks and claimers per client; beyond that, the oldest is no longer shared
+CLOCKS_MAX: Final = 1_024  # per client; beyond that, the least recently used one is dropped
 VISIBILITY_MS_MIN: Final = 100
 RELEASE_SECONDS: Final = 1.0  # how long a worker or client that is stopping tries to return its jobs
 
@@ -31,6 +30,11 @@ class QueueClock:
         self._asked_at = -inf  # the loop's time at which the last reading was requested
         self._offset_ms = 0.0  # the cluster's time minus the loop's
         self._latest_ms = 0  # the highest result so far
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether the next call needs a new reading, so that a new clock would serve as well."""
+        return not self._reading.locked() and self._asked_at <= asyncio.get_running_loop().time() - REFRESH_SECONDS
 
     async def now_ms(self, deadline: float, max_age: float = REFRESH_SECONDS) -> int:
         """Return the cluster's time from a reading of at most `max_age` seconds before the call. It never decreases."""
@@ -67,25 +71,24 @@ class QueueSettings:
 
     @property
     def clock(self) -> QueueClock:
-        """The client's clock for this queue."""
-        return self._shared(0, lambda: QueueClock(self.client, self.keys))
+        """The client's clock for this queue. Clocks that other queues no longer need are dropped."""
+        clocks: dict[bytes, QueueClock] = self.client._queue_clocks
+        clock = clocks.pop(self.keys.prefix, None) or QueueClock(self.client, self.keys)
+        while clocks and (len(clocks) >= CLOCKS_MAX or next(iter(clocks.values())).is_outdated):
+            del clocks[next(iter(clocks))]
+        clocks[self.keys.prefix] = clock
+        return clock
 
     @property
     def claimer(self) -> Claimer:
         """The client's claimer for this queue and visibility."""
-        return self._shared(self.visibility_ms, lambda: Claimer(self.client, self.keys, self.visibility_ms))
-
-    def _shared(self, variant: int, create: Callable[[], Result]) -> Result:
-        """Return an object of the client's current process, and create it at first use."""
-        shared: dict[object, Result] = self.client._queue_state
-        if (key := (self.keys.prefix, variant)) not in shared:
-            if len(shared) >= SHARED_MAX:
-                del shared[next(iter(shared))]
-            shared[key] = create()
-        return shared[key]
+        claimers, key = self.client._claimers, (self.keys.prefix, self.visibility_ms)
+        if (claimer := claimers.get(key)) is None:
+            claimer = claimers[key] = Claimer(self.client, self.keys, self.visibility_ms)
+        return claimer
 
 
 async def finish_claims(client: ClientBase) -> None:
     """Before `client` closes, try briefly to release the jobs that it has claimed for no caller."""
-    if claimers := [each for each in client._queue_state.values() if isinstance(each, Claimer)]:
+    if claimers := [*client._claimers.values()]:
         await asyncio.wait([client._exchange.spawn(each.finish()) for each in claimers], timeout=RELEASE_SECONDS)

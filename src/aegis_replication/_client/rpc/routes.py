@@ -143,7 +143,8 @@ class RouteTable(Sender):
         if is_newer and (not is_older or routes.revision >= self._revision):
             self.map, self._revision, self._heirs = found, routes.revision, routes.heirs
         reachable = {node: each for node, each in routes.addresses.items() if not is_unreachable(each)}
-        self._addresses |= reachable
+        current = {*routes.addresses, *(node for shard in self.map or () for node in shard.voters)}
+        self._addresses = {node: each for node, each in self._addresses.items() if node in current} | reachable
         self._exchange.addresses.add(reachable)
 
     # --- as a Sender ---

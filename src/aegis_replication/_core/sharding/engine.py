@@ -348,7 +348,10 @@ class ShardedEngine(ReplicationEngine):
         self.freeing.on_dropped(event.group, self.now_ms)
 
     def _on_peer_connected(self, event: PeerConnected) -> None:
-        """Store the peer's info and pass it to all replicas."""
+        """Store the peer's info and pass it to all replicas. Forget the peers that have left the cluster."""
+        for peer in self._peer_infos.keys() - self.home.raft.peer_infos.keys() - self.peer_addresses.keys():
+            if peer not in self.catalog.nodes:
+                del self._peer_infos[peer]
         self._peer_infos[event.peer] = shard_peer_info(event.peer_info)
         if event.peer == self.home.raft.leader:
             self._reported_term = 0  # the last report may have been lost with the connection

@@ -223,6 +223,39 @@ async def test_semaphore_enforces_its_stored_slot_count(cluster: LocalCluster, d
             await db.semaphore("s", 3).__aenter__()
 
 
+@story(shards=2)
+async def test_semaphore_keeps_its_slot_count_only_while_it_is_in_use(cluster: LocalCluster, db: Client) -> None:
+    async with cluster.client().semaphore("s", 2):
+        async with db.semaphore("s", 2):
+            with pytest.raises(aegis.NotAcquired):
+                await db.semaphore("s", 2, timeout=1).__aenter__()
+        assert (await db.get("locks/{s}/slots")).value == b"2"
+
+    assert await db.count() == 0
+    with pytest.raises(ZeroDivisionError):
+        async with db.semaphore("s", 3):
+            raise ZeroDivisionError
+    assert await db.count() == 0
+
+
+@story()
+async def test_semaphore_counts_the_holders_of_an_earlier_release(cluster: LocalCluster, db: Client) -> None:
+    size = await db.put("locks/{s}/slots", "2")  # such a client stores this first, and never deletes it
+    with pytest.raises(aegis.InvalidArgument, match="has 2 slots, not 3"):
+        await db.semaphore("s", 3).__aenter__()
+    async with db.lease() as lease:
+        await db.put("locks/{s}/holder/0", "", lease=lease)
+
+        async with db.semaphore("s", 2):
+            with pytest.raises(aegis.NotAcquired):
+                await db.semaphore("s", 2, timeout=0).__aenter__()
+        assert (await db.get("locks/{s}/slots")).version == size
+
+    async with db.semaphore("s", 2):
+        pass
+    assert await db.count() == 0
+
+
 @story()
 async def test_closing_a_client_ends_its_leadership_and_watches(cluster: LocalCluster, db: Client) -> None:
     leaders = cluster.client().election("e").observe()

@@ -127,6 +127,19 @@ async def test_updates_beyond_the_session_limits_are_all_applied(lab, db):
 
 
 @story()
+async def test_client_reads_its_writes_to_objects_beyond_its_limit_of_vectors(lab, db):
+    lab.isolate("a")
+    with patch("aegis_replication._client.objects.calls.KNOWN_OBJECTS_MAX", 1):
+        for name in ("first", "second"):
+            await db.crdt(name, ORSet).add("written")
+    lab.crash("a")
+
+    assert len(db._object_calls._known) == 1
+    with pytest.raises(errors.NodeBehind):
+        await db.crdt("first", ORSet).value(timeout=0.5)
+
+
+@story()
 async def test_client_reads_stay_monotonic_after_switching_nodes(lab, db):
     lab.isolate("a")
     await db.crdt(*SET_ID).add("written")

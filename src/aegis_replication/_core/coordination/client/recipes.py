@@ -3,6 +3,9 @@
 Safety rests on one key: the holder creates `holder/N` under its lease, and that key's version is its fencing token.
 The keys under `waiting/` only provide fairness. Revoking the lease releases the slot or leaves the queue.
 
+A semaphore's first holder also stores the number of slots, and whoever leaves last deletes it. Clients of earlier
+releases store it beforehand and never delete it. Every acquisition checks the version of that key.
+
 If the holder of a lock knows its successor, it hands the lock over before it revokes its lease: under its own fence, it
 writes `holder/0` with the successor's lease. The successor sees that in its watch, and writes nothing itself.
 """
@@ -11,8 +14,9 @@ from collections.abc import Generator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from aegis_replication.errors import InvalidArgument
-from aegis_replication.state_machine.commands import Batch, Condition, Delete, Put, Store, prefix_end
+from aegis_replication.state_machine.commands import Batch, CheckRange, Condition, Delete, Put, Store, prefix_end
 from aegis_replication.state_machine.coordination import Selection, WholeItem
+from aegis_replication.state_machine.limits import INTEGER_HIGHEST
 
 SLOTS_MAX: Final = 10_000
 
@@ -63,6 +67,13 @@ class Recipe:
         """Return the key that exists while `slot` is held."""
         return b"%b%d" % (self._holders, slot)
 
+    def cleanup(self) -> Batch | None:
+        """Return the batch that deletes a semaphore's number of slots if it is the only key left; None for a lock."""
+        if self.slots == 1:
+            return None
+        is_unused = CheckRange(0, 0, self.prefix, prefix_end(self.prefix), 1, INTEGER_HIGHEST)
+        return Batch((is_unused, Delete(self._size)), (Condition(self._size, b"%d" % self.slots),))
+
     def acquire(
         self, lease: int, value: bytes, *, waits: bool, is_contended: bool = False, tried: set[bytes] | None = None
     ) -> Generator[Read | Wait | Batch, Any, Acquired | None]:
@@ -89,11 +100,6 @@ class Recipe:
             same_size = Condition(self._size, expect_version=size.version if size else 0)
             free = self._free_slot(items, lease % self.slots, tried)
             ahead = self._waiter_before(own, items)
-            if self.slots > 1 and size is None:
-                yield Batch(
-                    (Put(self._size, b"%d" % self.slots),), (same_size, Condition(first_slot, expect_version=0))
-                )
-                continue
             if ahead or not free:
                 if not waits:
                     return None
@@ -111,8 +117,11 @@ class Recipe:
                     return self._acquired(first_slot, change.version, own, pages)
             slot = free or first_slot  # the first waiter of a lock needs no Read to know which key is free
             tried.add(slot)
-            is_free = Condition(slot, expect_version=0)
-            if result := (yield Batch((Store(slot, value, lease), Delete(own)), (is_free, same_size))):
+            take = Batch((Store(slot, value, lease), Delete(own)), (Condition(slot, expect_version=0), same_size))
+            if self.slots > 1 and size is None:
+                is_no_lock = Condition(first_slot, expect_version=0)
+                take = Batch((*take.operations, Put(self._size, b"%d" % self.slots)), (*take.conditions, is_no_lock))
+            if result := (yield take):
                 return self._acquired(slot, result.results[0], own, pages)
 
     def _free_slot(self, items: Mapping[bytes, WholeItem], first: int, tried: set[bytes]) -> bytes | None:
