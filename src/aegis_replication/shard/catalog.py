@@ -14,6 +14,9 @@ CATALOG_VOTERS = 5
 SHARDS_MAX = 256
 """The most shards that a cluster may have. Each costs heartbeats on the nodes that hold it."""
 
+SHARD_ID_MAX = 2**30
+"""The highest id of a shard. Each split takes a new one. The limit also keeps generations within their 32 bits."""
+
 HEIRS_MAX = 4 * SHARDS_MAX
 """How many merges the catalog remembers. This exceeds SHARDS_MAX, so the highest shard id is never forgotten."""
 

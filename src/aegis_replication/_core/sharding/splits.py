@@ -16,7 +16,7 @@ from aegis_replication._core.sharding.decisions import concurrent_changes_max
 from aegis_replication._core.sharding.node_reports import NodeReports
 from aegis_replication.errors import ChangePending, ChangeRefused, InvalidArgument
 from aegis_replication.partition.ranges import even_ranges
-from aegis_replication.shard.catalog import SHARDS_MAX, Catalog, Placement, SplitOrder
+from aegis_replication.shard.catalog import SHARD_ID_MAX, SHARDS_MAX, Catalog, Placement, SplitOrder
 from aegis_replication.shard.map import SPLIT_KEY_BYTES_MAX, ShardMap, split_token
 from aegis_replication.shard.reports import Report
 
@@ -62,7 +62,7 @@ def order_due_splits(catalog: Catalog, node_reports: NodeReports) -> Catalog:
         2 * len(node_reports.copies(each)) > len(each.settled_voters) for each in _splits_in_progress(catalog)
     )
     for placement, at, why in initial or _due_splits(catalog, node_reports):
-        if free > 0 and _has_capacity(catalog) and not _split_refusal(placement, catalog, node_reports):
+        if free > 0 and not _reached_limit(catalog) and not _split_refusal(placement, catalog, node_reports):
             catalog, free = _with_split_order(catalog, placement, at, why), free - 1
     return catalog
 
@@ -109,7 +109,7 @@ def splitting(catalog: Catalog, node_reports: NodeReports) -> set[GroupId]:
     due = [
         each
         for each, _, _ in _due_splits(catalog, node_reports)
-        if _has_capacity(catalog) and not _split_refusal(each, catalog, node_reports)
+        if not _reached_limit(catalog) and not _split_refusal(each, catalog, node_reports)
     ]
     due += [placement for placement, _, _ in _initial_splits(catalog)]
     return {each.parent or each.shard.id for each in (*due, *_splits_in_progress(catalog))}
@@ -128,8 +128,8 @@ def order_split(request: SplitShard, placement: Placement, catalog: Catalog, nod
     at = None if request.at is None else _token_within(request.at, placement, catalog)
     if placement.split is not None and placement.split.at == at:
         return catalog
-    if not _has_capacity(catalog):
-        raise ChangeRefused(f"shard {shard.id} can't split: a cluster has at most {SHARDS_MAX} shards")
+    if limit := _reached_limit(catalog):
+        raise ChangeRefused(f"shard {shard.id} can't split: {limit}")
     if obstacle := _split_refusal(placement, catalog, node_reports):
         raise ChangePending(f"shard {shard.id} can't split now: {obstacle}; try again later")
     return _with_split_order(catalog, placement, at, "splits: an operator asked for it", is_pinned=True)
@@ -150,9 +150,14 @@ def _token_within(key: bytes, placement: Placement, catalog: Catalog) -> bytes:
     return token
 
 
-def _has_capacity(catalog: Catalog) -> bool:
-    """Return whether the shard limit allows one more split, counting those that are already ordered."""
-    return sum(2 if placement.split else 1 for placement in catalog.placements.values()) < SHARDS_MAX
+def _reached_limit(catalog: Catalog) -> str:
+    """Return the limit that forbids one more split, counting those that are already ordered; "" if none does."""
+    ordered = sum(placement.split is not None for placement in catalog.placements.values())
+    if len(catalog.placements) + ordered >= SHARDS_MAX:
+        return f"a cluster has at most {SHARDS_MAX} shards"
+    if catalog.last_shard + ordered >= SHARD_ID_MAX:
+        return f"the cluster has used all shard ids up to {SHARD_ID_MAX:,}: import its data into a new cluster"
+    return ""
 
 
 def _split_refusal(placement: Placement, catalog: Catalog, node_reports: NodeReports) -> str:

@@ -304,6 +304,21 @@ def test_oversized_shard_without_split_point_stays_unsplit(strategy, keys):
     assert (cluster.catalog, before.splits, before.placements[SHARD].split) == (before, 0, None)
 
 
+def test_shards_no_longer_split_once_their_ids_are_used_up(monkeypatch):
+    monkeypatch.setattr(splits, "SHARD_ID_MAX", NEW)
+    cluster = filled(1, replication_factor=1)
+    cluster.split(b"m")
+
+    refusal = str(cluster.manage(SplitShard(SHARD, 2, b"b"))[1])
+    cluster.manage(SetPolicy(split_bytes=1024))
+    for key in (b"a", b"b", b"c"):
+        cluster.put(key, bytes(5000))
+    cluster.pass_time(3000)
+
+    assert "has used all shard ids up to 3: import its data into a new cluster" in refusal
+    assert [*cluster.catalog.placements] == [SHARD, NEW]
+
+
 def test_invalid_or_repeated_split_request_changes_nothing(monkeypatch):
     cluster = filled(1, replication_factor=1)
     cluster.split(b"m")
