@@ -7,6 +7,7 @@
 - aside: flushes run in the helper process from the start.
 - failing-disk: every write fails once a file "fail-n1" exists beside the data directory n1.
 - full-disk: the disk is full while a file "full-n1" exists beside the data directory n1.
+- slow-snapshots: each snapshot begins a second late.
 - reply-before-flush: a deliberate bug, which reports writes as flushed although they aren't.
 """
 
@@ -19,7 +20,9 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from aegis_replication._core.consensus.replica_state import ReplicaState
+from aegis_replication._core.replica.effects import SaveSnapshot
 from aegis_replication._server.node import Node
+from aegis_replication._server.runtime.snapshot_work import SnapshotWork
 from aegis_replication.cli.main import main
 from aegis_replication.storage import directory, flush, flush_policy
 from aegis_replication.storage.files import Mode, RealFiles
@@ -192,6 +195,16 @@ def fill_on_demand() -> None:
     directory.RealFiles = FullFiles
 
 
+def delay_snapshots() -> None:
+    save = SnapshotWork.save
+
+    async def save_later(work: SnapshotWork, request: SaveSnapshot) -> object:
+        await asyncio.sleep(1)
+        return await save(work, request)
+
+    SnapshotWork.save = save_later
+
+
 def reply_before_flush() -> None:
     write = directory.DirectoryStorage.write
 
@@ -210,6 +223,7 @@ CHANGES = {
     "aside": flush_aside,
     "failing-disk": fail_on_demand,
     "full-disk": fill_on_demand,
+    "slow-snapshots": delay_snapshots,
     "reply-before-flush": reply_before_flush,
 }
 

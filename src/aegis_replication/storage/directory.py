@@ -61,6 +61,7 @@ class DirectoryStorage:
         self._wal = Wal(files, f"{path}/{LOG_NAME}", identity, segment_bytes)
         self._recycler = Recycler(files, self._wal)
         self._is_recovered = False
+        self.recovered_raft_records = 0  # how many records `recover` has read, without the needed entries of objects
         self.state: DiskState | None = None  # the disk store, once `open_store` has opened it
         # Set by a node: starts a background flush unless one is running. With it, `maintain` waits for no slow disk.
         self.start_flush: Callable[[], None] | None = None
@@ -134,6 +135,8 @@ class DirectoryStorage:
                 groups[CATALOG_GROUP].damaged_snapshot = self.snapshots.damaged_index(CATALOG_GROUP)
             self.snapshots.remove_leftovers()
         self._is_recovered = True
+        own_entries = len(groups[OWN_GROUP].entries) if OWN_GROUP in groups else 0
+        self.recovered_raft_records = found.chain.record_count - own_entries
         return groups
 
     def open_store(self, store: StoreKind) -> DiskState | None:
@@ -219,8 +222,17 @@ class DirectoryStorage:
         )
         return self._recycler.step()
 
+    @property
+    def log_bytes(self) -> int:
+        """The size of the log's needed records."""
+        return self._wal.live.total_bytes
+
+    def retire_segments(self) -> None:
+        """Begin a new segment, and let `maintain` free all earlier ones. Raises DiskFailed."""
+        self._recycler.retire_segments()
+
     def has_surplus_segments(self) -> bool:
-        """Return whether the log has more files than its records justify, until `maintain` frees them."""
+        """Return whether the log has files that `maintain` has yet to free."""
         return self._recycler.has_too_many_segments()
 
     def stats(self) -> StorageStats:

@@ -84,6 +84,7 @@ class Chain:
         # Checksum and type of the last record; None and 0 if there is none.
         self.previous: int | None = None
         self.last_type = 0
+        self.record_count = 0
         # What was expected at `end`, and what was found there.
         self.fault = ("", "")
         # Headers after `end` that were written for the place where they stand.
@@ -110,6 +111,7 @@ class Chain:
                     return
                 header = record.header
                 yield record
+                self.record_count += 1
                 self.previous, self.last_type, offset = header.checksum, header.type, header.end
                 self._flushed_position = header.flushed_before
         # A segment's end is written only after the next one has its name.

@@ -5,6 +5,7 @@ log. These are each group's newest term and vote, the base of its log, and the e
 """
 
 from collections import deque
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 from aegis_replication._base.ids import GroupId, LogIndex
@@ -60,6 +61,8 @@ class Recycler:
         self._first_segment_record = _FirstSegmentRecord(0, 0)
         # The end of the log after the last step; 0 before the first step.
         self._last_end: Position = 0
+        # The segments below this id are freed even if the log is within its bound.
+        self._retired_below = 0
 
     def step(self) -> bool:
         """Do one step, and return whether another can follow at once. A write or a finished flush may bring more work.
@@ -81,6 +84,14 @@ class Recycler:
                 has_worked = False
         self._last_end = wal.end
         return has_worked
+
+    def retire_segments(self) -> None:
+        """Begin a new segment, and let the next steps free all earlier ones. Does nothing on a full disk."""
+        wal = self._wal
+        wal.check_alive()
+        with wal.disk_error_guard("begin the log's next segment"), suppress(DiskFull):
+            wal.end_segment()
+            self._retired_below = wal.current.id
 
     def _do_next_job(self) -> bool:
         """Do one step of the most urgent job, and return whether there was any. Raises DiskFull.
@@ -122,8 +133,9 @@ class Recycler:
                 wal.segments.remove_surplus_free_file(_FREE_SEGMENTS_KEPT)
 
     def has_too_many_segments(self) -> bool:
-        """Return whether the log has more files than its needed records justify."""
-        return self._wal.segment_count > self._permitted_segments(_SPARE_SEGMENTS)
+        """Return whether the log has retired segments, or more files than its needed records justify."""
+        wal = self._wal
+        return wal.segment_ids[0] < self._retired_below or wal.segment_count > self._permitted_segments(_SPARE_SEGMENTS)
 
     def _permitted_segments(self, spare: int) -> int:
         """Return how many segments fit into twice the needed bytes, plus `spare`."""
@@ -204,12 +216,13 @@ class Recycler:
         return True
 
     def _begin_carry_forward(self) -> bool:
-        """If most of the log is obsolete, open the oldest needed segment. Returns whether it was opened."""
+        """Open the oldest needed segment if it is retired or the log is sparse. Returns whether it was opened."""
         wal = self._wal
         oldest = self._first_needed_segment()
         is_sparse = wal.current.id - oldest + 1 > self._permitted_segments(_IDLE_SEGMENTS_MAX)
+        is_due = is_sparse or oldest < self._retired_below
         # On a full disk, the last records of a segment may not be written yet, and can't be read.
-        if not is_sparse or segment_of(wal.written_position) <= oldest or wal.live.has_damage_in(oldest):
+        if not is_due or segment_of(wal.written_position) <= oldest or wal.live.has_damage_in(oldest):
             return False
         handle = self._files.open(wal.segments.path_of(oldest), "read")
         self._carry_forward_job = _CarryForwardJob(handle, oldest, deque(wal.live.needed_in_segment(oldest)))

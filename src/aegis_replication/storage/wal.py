@@ -222,6 +222,11 @@ class Wal:
         self._offset += size
         return position, size
 
+    def end_segment(self) -> None:
+        """Continue in the next segment, although the current one has space. Raises DiskFull."""
+        self._enter_next_segment()
+        self.write_buffered(durable=False)
+
     def _enter_next_segment(self) -> None:
         """End the current segment with a record that says so, and continue in the next. A record never lies in two.
 

@@ -79,7 +79,8 @@ class Database(Client):
     def close(self) -> None:
         """Close the client and stop the node. Leaving the `with` block calls this method.
 
-        A node that leads first transfers leadership to another voter, for at most three election timeouts.
+        A node that leads first transfers leadership to another voter, for at most three election timeouts. It then
+        finishes an overdue snapshot or compaction, so that short runs don't grow its directory.
 
         All acknowledged writes are on the node's disk.
         """

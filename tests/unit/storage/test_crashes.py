@@ -174,6 +174,11 @@ class Life:
     def maintain(self) -> None:
         self.lab.storage.maintain()
 
+    def retire_segments(self) -> None:
+        self.lab.storage.retire_segments()
+        for _ in range(self.random.randrange(8)):
+            self.maintain()
+
     def snapshot(self) -> None:
         group = self.random.choice([1, 2, 3])
         of = self.model.states[0].get(group)  # only of what is durable
@@ -228,6 +233,7 @@ class Life:
         fill_disk,
         maintain,
         maintain,
+        retire_segments,
         snapshot,
         install,
         restart,

@@ -17,6 +17,7 @@ from aegis_replication.storage._disk_store.disk_store import DiskStore
 from aegis_replication.storage._disk_store.node_state import DiskState
 from aegis_replication.storage._disk_store.reclaiming import plan
 from aegis_replication.storage._disk_store.rocks import RocksEngine
+from tests.support.waiting import until
 
 KIB, MIB = 1024, 1024 * 1024
 JOBS = [b"jobs/%05d" % number for number in range(3000)]
@@ -269,6 +270,20 @@ def test_space_reclamation_resumes_after_restart(node):
         node.state.space.keep(1, reference.tables)
         finish(node.store.attach(reference))
         node.idle()
+
+        assert node.file_bytes < before / 20
+
+
+def test_short_run_reclaims_the_space_that_an_earlier_run_has_left(node):
+    node.put(JOBS[:200], 10 * KIB)
+    node.checkpoint()
+    before = node.file_bytes
+    node.delete(JOBS[:200])
+    node.checkpoint()
+    node.close()
+
+    with closing(Node(node.engine.path)) as node:
+        until("the overdue compactions have ended", lambda: not node.engine.expedite_compactions())
 
         assert node.file_bytes < before / 20
 

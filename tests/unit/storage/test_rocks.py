@@ -16,6 +16,7 @@ from aegis_replication.storage._disk_store.disk_store import DiskStore
 from aegis_replication.storage._disk_store.rocks import RocksEngine
 from aegis_replication.storage._disk_store.rocks_options import CACHE_BYTES
 from aegis_replication.storage._disk_store.table_space import TableSpace
+from tests.support.waiting import until
 
 ROWS = [(b"%04d" % number, Random(number).randbytes(500)) for number in range(200)]
 
@@ -259,6 +260,23 @@ def test_compactions_begin_a_while_after_a_store_with_data_is_opened(path, monke
         clock.seconds += rocks._STARTING_SECONDS
         engine.reclaim()
         assert is_compacting()
+
+
+@pytest.mark.parametrize(("base_rows", "files_max"), [(0, 3), (200, 15)], ids=["small store", "large store"])
+def test_short_runs_leave_a_bounded_number_of_files_in_level_0(tmp_path, base_rows, files_max):
+    path, counts = str(tmp_path / "store"), []
+    with closing(RocksEngine(path)) as engine:
+        engine.write([(key, value * 50) for key, value in ROWS[:base_rows]])
+        engine.flush()
+        engine._db.compact_range(None, None)
+
+    for _ in range(24):
+        with closing(RocksEngine(path)) as engine:
+            engine.write(ROWS[:1])
+            until("the overdue compactions have ended", lambda engine=engine: not engine.expedite_compactions())
+            counts.append(sum(file["level"] == 0 for file in engine._db.live_files()))
+
+    assert max(counts) == files_max
 
 
 def test_new_store_compacts_at_once(tmp_path):

@@ -85,11 +85,20 @@ class SnapshotFlow:
                 snapshots.planned = self._raft.snapshot_meta()
             self.save(effects)
 
+    @property
+    def _is_blocked(self) -> bool:
+        """Whether the machine can neither apply entries nor be saved until something else changes."""
+        return bool(self._commands.halted) or self.snapshots.is_stalled or self.is_state_lost
+
+    @property
+    def is_saving_or_requested(self) -> bool:
+        """Whether a snapshot is being saved, or one was requested and will be."""
+        return self.snapshots.is_saving or (self.snapshots.needs_checkpoint and not self._is_blocked)
+
     def is_saving_overdue(self) -> bool:
         """Whether an overdue snapshot is being saved, or will be once the committed entries are applied."""
-        commands, snapshots = self._commands, self.snapshots
-        is_applying = bool(commands.unapplied) and not (commands.halted or snapshots.is_stalled)
-        return (snapshots.is_saving or is_applying) and snapshots.is_overdue()
+        is_applying = bool(self._commands.unapplied) and not self._is_blocked
+        return (self.snapshots.is_saving or is_applying) and self.snapshots.is_overdue()
 
     def on_saved(self, event: SnapshotSaved, now_ms: float, effects: Effects) -> None:
         """Use this node's own snapshot, which is on disk now, and send it to the followers that wait for one."""

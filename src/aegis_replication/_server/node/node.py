@@ -42,6 +42,7 @@ from aegis_replication._server.node.client_ports import reply_all
 from aegis_replication._server.node.event_streams import BUFFERED_EVENTS_DEFAULT, EventStream
 from aegis_replication._server.node.guard import Guard
 from aegis_replication._server.node.notifications import STAYS_UNSHARDED_TEXT, CatalogNotifications, Notifications
+from aegis_replication._server.node.overdue_work import OverdueWork
 from aegis_replication._server.node.probes import NOT_RUNNING, Checks, Phase, Readiness, liveness_checks, replica_status
 from aegis_replication._server.node.settings import NodeSettings
 from aegis_replication._server.node.startup import (
@@ -73,7 +74,6 @@ _QUERY_WAIT_SECONDS: Final = 0.02  # bounded, because a signal handler may suspe
 _ABOUT_ACCESS: Final = frozenset((wire.LOGIN, wire.ACCESS))  # the guard sees these also while there are no users
 _PROGRESS_LOG_INTERVAL_SECONDS: Final = 2.0  # between two log lines about a state that is being loaded
 _STALL_WARNING_GAP_SECONDS: Final = 60.0  # minimum interval between warnings of a stalled event loop
-_OVERDUE_POLL_SECONDS: Final = 0.005  # between two checks whether the overdue work has ended
 _REFUSAL_CHARACTERS_MAX: Final = 512  # kept of what a peer gives as its reason
 
 EXPECTED_FAILURES: Final = (ConfigError, CorruptRecord, DiskFailed, IncompatibleVersion, MemoryError)
@@ -296,26 +296,8 @@ class Node:
         self.notifications.streams.close()
 
     async def finish_overdue_work(self) -> None:
-        """Before a stop, wait for the snapshots, log recycling and compactions that keep the directory bounded.
-
-        A stop cancels them, so a series of short runs would never finish them. Only each group's first snapshot and the
-        compactions that earlier runs have left are awaited. A long run thus doesn't wait, and no load prolongs the wait.
-        """
-        if not self._has_overdue_work():
-            return
-        log.info("node=%s: finishing an overdue snapshot or compaction before it stops", self.id)
-        while self._has_overdue_work():  # noqa: ASYNC110  # RocksDB can only be polled
-            await asyncio.sleep(_OVERDUE_POLL_SECONDS)
-
-    def _has_overdue_work(self) -> bool:
-        """Whether `finish_overdue_work` must wait. A node that has failed, or whose disk is full, makes no progress."""
-        if not self._driver.scheduler.is_open or self.storage.room_bytes is not None:
-            return False
-        return (
-            self._snapshot_work.expedite_compactions()
-            or self._driver.log_work.is_recycling_overdue()
-            or self.engine.is_saving_overdue()
-        )
+        """Before a stop, wait for the overdue snapshots and compactions that it would cancel."""
+        await OverdueWork(self.storage, self._driver, self._snapshot_work, self.abort).finish()
 
     async def drain(self, *, timeout: float | None = None) -> bool:
         """Transfer all leaderships to other nodes before a stop. Return whether this node now leads no group.

@@ -1,0 +1,98 @@
+"""The work that a node finishes before it stops, so that short runs grow neither its directory nor its start time."""
+
+import asyncio
+import logging
+from collections.abc import Callable
+from typing import Final
+
+from aegis_replication._core.engine.engine import ReplicationEngine
+from aegis_replication._server.runtime.snapshot_work import SnapshotWork
+from aegis_replication._server.runtime.turn_driver import TurnDriver
+from aegis_replication.errors import DiskFailed
+from aegis_replication.storage.base import Storage
+from aegis_replication.storage.directory import DirectoryStorage
+
+log = logging.getLogger("aegis.node")
+
+RECORDS_MIN: Final = 1_000
+"""A sole node discards its log if its start has read at least this many records of Raft groups."""
+
+# The cost of snapshots, in the time that it takes to read a record: their bytes, and the flushes of each file.
+_BYTES_PER_RECORD: Final = 1_024
+_RECORDS_PER_FILE: Final = 64
+_POLL_SECONDS: Final = 0.005  # RocksDB reports the end of a compaction in no other way
+
+
+class OverdueWork:
+    """Waits for the snapshots, log recycling and compactions that a stop would cancel in each of many short runs.
+
+    Only each group's first snapshot and the compactions that earlier runs have left are awaited. So a long run rarely
+    waits, and no load prolongs the wait. `on_failed` is called if the disk fails.
+    """
+
+    def __init__(
+        self, storage: Storage, driver: TurnDriver, snapshots: SnapshotWork, on_failed: Callable[[Exception], None]
+    ) -> None:
+        self._storage, self._driver, self._snapshots, self._on_failed = storage, driver, snapshots, on_failed
+
+    async def finish(self) -> None:
+        """Return when nothing is overdue, or the node can't make progress."""
+        if self._can_progress and self._is_overdue():
+            log.info("node=%s: finishing an overdue snapshot or compaction before it stops", self._engine.node)
+            await self._wait_while(self._is_overdue)
+        if self._can_progress and isinstance(self._storage, DirectoryStorage) and self._is_log_slow(self._storage):
+            await self._discard_log(self._storage)
+
+    @property
+    def _engine(self) -> ReplicationEngine:
+        """The node's engine, which is replaced when shards are enabled."""
+        return self._driver.turn.engine
+
+    @property
+    def _can_progress(self) -> bool:
+        """Whether the node still runs, and its disk has space."""
+        return self._driver.scheduler.is_open and self._storage.room_bytes is None
+
+    async def _wait_while(self, is_busy: Callable[[], bool]) -> None:
+        """Let the node work until `is_busy` returns False."""
+        await asyncio.sleep(_POLL_SECONDS)
+        while self._can_progress and is_busy():  # noqa: ASYNC110
+            await asyncio.sleep(_POLL_SECONDS)
+
+    def _is_overdue(self) -> bool:
+        """Start the overdue compactions, and return whether any overdue work is unfinished."""
+        return (
+            self._snapshots.expedite_compactions()
+            or self._driver.log_work.is_recycling_overdue()
+            or self._engine.is_saving_overdue()
+        )
+
+    def _is_log_slow(self, storage: DirectoryStorage) -> bool:
+        """Whether reading the log has cost this start more than snapshots would, and no peer can need the log."""
+        engine = self._engine
+        if engine.home.raft.configuration.members != {engine.node}:
+            return False
+        in_memory = [each.snapshots for each in engine.replicas.values() if not each.snapshots.is_state_on_disk]
+        size_bytes = storage.log_bytes + sum(each.state_bytes for each in in_memory)
+        cost = size_bytes // _BYTES_PER_RECORD + len(engine.replicas) * _RECORDS_PER_FILE
+        return storage.recovered_raft_records >= max(RECORDS_MIN, cost)
+
+    async def _discard_log(self, storage: DirectoryStorage) -> None:
+        """Replace the log by snapshots, and free its segments, which a start would otherwise still have to read."""
+        ends = {replica: replica.raft.log.committed for replica in self._engine.replicas.values()}
+        for _ in range(2):  # the first request takes a snapshot, and the second discards the entries before it
+            for replica, index in ends.items():
+                replica.snapshots.discard_log(index)
+            self._driver.on_store_changed()
+            await self._wait_while(self._is_saving)
+        if self._can_progress:
+            try:
+                storage.retire_segments()
+            except DiskFailed as error:
+                self._on_failed(error)
+            self._driver.log_work.schedule_maintenance()
+            await self._wait_while(self._driver.log_work.is_recycling_overdue)
+
+    def _is_saving(self) -> bool:
+        """Whether any replica is saving a snapshot, or is about to."""
+        return any(replica.snapshot_flow.is_saving_or_requested for replica in self._engine.replicas.values())
