@@ -41,11 +41,13 @@ SOAK_MINUTES ?= 60
 # How many inputs `make fuzz` gives each decoder, and which decoders; all unless named.
 INPUTS ?= 10000000
 DECODERS ?=
+# How often `make aging` repeats each operation.
+REPETITIONS ?= 1000
 TESTS ?= tests
 # pytest's processes. Two of them mostly wait for the nodes that their tests start.
 WORKERS ?= 4
 
-.PHONY: help install install-extras demo test test-long test-postgres test-manual test-grpc test-browser test-deploy check-deploy test-etcdctl test-interop bench-gateway test-lowest test-newest check format cost bench bench-python bench-peers sim sim-many application soak mutants scenarios laws fuzz sync references lock docs site clean
+.PHONY: help install install-extras demo test test-long test-postgres test-manual test-grpc test-browser test-deploy check-deploy test-etcdctl test-interop bench-gateway test-lowest test-newest check format cost bench bench-python bench-peers sim sim-many application soak aging mutants scenarios laws fuzz sync references lock docs site clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-13s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -174,6 +176,9 @@ application: install ## all features at once under faults, in virtual time, e.g.
 
 soak: install ## histories, kill and pause loops, steady and queue loads on real processes, at most SOAK_MINUTES=60
 	$(BIN)/python tools/soak.py --minutes $(SOAK_MINUTES)
+
+aging: install ## repeat each operation REPETITIONS=1000 times in virtual time, and print what has grown
+	REPETITIONS=$(REPETITIONS) $(BIN)/pytest tests/aging --timeout 0 -n $(WORKERS) --dist worksteal
 
 mutants: install ## replace the seeds that no longer find their mutants; MUTANTS="half_wins" for some
 	$(BIN)/python tools/find_mutants.py $(MUTANTS)

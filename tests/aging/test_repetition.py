@@ -1,0 +1,122 @@
+"""Repeating an operation grows nothing but counters, and those only in proportion. `make aging` prints the table."""
+
+import asyncio
+import logging
+import os
+from collections import Counter
+from functools import partial
+from itertools import count, product
+from types import SimpleNamespace
+
+import pytest
+
+from aegis_replication._core.objects.store import ObjectLimits
+from aegis_replication.storage import directory
+from tests.aging.deployments import RUN_INTERVAL_SECONDS, Deployment, Servers
+from tests.aging.measuring import PACKAGE, count_calls, uncounted
+from tests.aging.operations import OPERATIONS, Operation, back_up_and_restore
+from tests.support import variants, virtual_time
+from tests.support.stored_shards import _quick_disks  # noqa: F401
+from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
+
+REPETITIONS = int(os.environ.get("REPETITIONS", "16"))
+WARM_UP = 10
+COUNTED = 4  # the repetitions before each measurement, of which the cheapest counts
+
+# Records of the past that have a limit. It is lowered, so that the warm-up reaches it.
+LOWERED_LIMITS = {
+    "_client.objects.calls.KNOWN_OBJECTS_MAX": 4,
+    "_client.queues.settings.REFRESH_SECONDS": 0.0,
+    "_client.rpc.address_book.ENDPOINTS_MAX": 5,
+    "_core.auth.rules._CHANGES_KEPT": 4,
+    "_core.consensus.changes.REMOVED_MAX": 4,
+    "_core.consensus.freshness._PROOFS_MAX": 4,
+    "_core.objects.service.service.ObjectLimits": partial(ObjectLimits, history_bytes=256, snapshot_log_bytes=1024),
+    "_core.sharding.merge_machine._TAKEOVERS_KEPT": 2,
+    "_server.node.overdue_work.RECORDS_MIN": 20,
+    "_server.node.overdue_work._RECORDS_PER_FILE": 12,
+    "shard.catalog.HEIRS_MAX": 4,
+    "state_machine._coordination.ancestry.ORIGINS_MAX": 4,
+    "state_machine._coordination.trimmed.SUMMARY_RANGES_MAX": 2,
+    "state_machine._coordination.trimmed.UNSUMMARIZED_KEYS_MAX": 2,
+    "state_machine._coordination.trimmed.WATCHED_RANGES_MAX": 2,
+    "storage.flush_policy._WINDOW_FLUSHES": 4,
+}
+
+# By how much each quantity may grow: once, and with each repetition. Sizes vary with the encoded length of counters.
+GROWTH_MAX = {
+    "version": (100, 10),
+    "term": (4, 1),
+    "group id": (0, 1),
+    "generation": (0, 2),
+    "keys": (0, 0),
+    "catalog": (64, 0),
+    "snapshots": (400, 0),
+    "files": (10, 0),
+    "directory": (4 * 256 * 1024, 0),  # the spare segments of the log
+}
+TYPE_REFERENCES_MAX = 80  # by which those of any one type may grow, which covers the requests that are under way
+CALLS_FACTOR_MAX = 1.5
+
+CASES = [*product(OPERATIONS, ("memory", "disk"))]
+QUICK_CASES = [
+    (name, store)
+    for name, store in CASES
+    if name == "open and close" or (store == "memory" and name not in ("node with shards", "restore with shards"))
+]
+
+
+@pytest.fixture(autouse=True)
+def _aging_quickly(monkeypatch):
+    """Lower the limits, let the wall clock follow virtual time, and keep pytest from collecting log records."""
+    for name, value in LOWERED_LIMITS.items():
+        monkeypatch.setattr(f"{PACKAGE}.{name}", value)
+
+    def wall_seconds() -> float:
+        return 1.8e9 + asyncio.get_running_loop().time()
+
+    clock = SimpleNamespace(time=wall_seconds, time_ns=lambda: int(wall_seconds() * 1e9))
+    for module in ("_server.node.node", "_server.local", "_client.admin.backup", "_client.admin.shard_backup"):
+        monkeypatch.setattr(f"{PACKAGE}.{module}.time", clock)
+    logging.disable()
+    yield
+    logging.disable(logging.NOTSET)
+
+
+async def age(operation: Operation, deployment: Deployment, repetitions: int):
+    """Return the measurements before and after `repetitions`, and the references that these have added, by type."""
+    names = (f"tenant-{number:06}" for number in count())
+
+    async def repeat_and_measure(times: int) -> tuple[dict[str, int], Counter[str]]:
+        for _ in range(times - COUNTED):
+            await operation.repeat(deployment, next(names))
+        calls = [await count_calls(operation.repeat(deployment, next(names))) for _ in range(COUNTED)]
+        state, references = await deployment.measure(), deployment.references()
+        return state | {"memory": references.total(), "calls": min(calls)}, references
+
+    await deployment.start(operation.nodes)
+    try:
+        await deployment.fill()
+        before, references = await repeat_and_measure(WARM_UP)
+        after, later_references = await repeat_and_measure(repetitions)
+    finally:
+        await deployment.close()
+    return before, after, later_references - references
+
+
+@pytest.mark.parametrize(("name", "store"), [*QUICK_CASES, *variants.long(*sorted({*CASES} - {*QUICK_CASES}))])
+def test_repetition_grows_only_counters(name, store, tmp_path, monkeypatch, record_property):
+    operation, growth_max = OPERATIONS[name], dict(GROWTH_MAX)
+    if operation.deployment is Servers:  # a node with peers keeps its log, whose size is bounded by "directory"
+        monkeypatch.setattr(directory, "find_log", uncounted(directory.find_log))
+    if operation.repeat is back_up_and_restore:  # versions are lifted to the time, in microseconds
+        growth_max["version"] = (3_700 * 10**6, (RUN_INTERVAL_SECONDS + 2) * 10**6)
+    deployment = operation.deployment(tmp_path, store, operation.shards)
+
+    before, after, added = virtual_time.run(age(operation, deployment, REPETITIONS))
+
+    record_property("aging", (name, store, REPETITIONS, before, after))
+    limits = {key: before[key] + once + each * REPETITIONS for key, (once, each) in growth_max.items()}
+    assert {key: (before[key], after[key]) for key in limits if after[key] > limits[key]} == {}
+    assert {kind: number for kind, number in added.items() if number > TYPE_REFERENCES_MAX} == {}
+    assert after["calls"] <= before["calls"] * CALLS_FACTOR_MAX
