@@ -131,6 +131,9 @@ class ShardReplica(Replica):
             effects.replies.append(self.not_leader(caller))
             return
         session, sequence, floor, body = self.machine.check(command)
+        if body is None and self.state.merges.is_frozen:  # the receiver wouldn't get this session, and call it expired
+            effects.replies.append(reply_with(caller, *WAS_SPLIT))
+            return
         if body is not None and not isinstance(body, Resolution):  # these name no keys
             command = encode_command(session, sequence, floor, Outdated())
         self.admit(command, caller, effects.replies)

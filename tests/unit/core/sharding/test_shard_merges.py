@@ -301,6 +301,14 @@ def test_a_retry_gets_its_first_result_from_the_frozen_donor_and_from_the_heir()
     assert (inherited[0], inherited[1][0], cluster.get(b"n")) == ((wire.OK, 5), wire.OUTDATED, b"5")
 
 
+def test_a_frozen_donor_opens_no_session():
+    """The receiver has copied the sessions, and would report a later one as expired, so that no retry is settled."""
+    cluster = halves()
+    stop_at(cluster, Stage)
+
+    assert command(cluster, RIGHT, None, SESSION, 0)[0] == wire.OUTDATED
+
+
 def test_a_lease_keeps_its_time_while_frozen_and_expires_in_the_receiver():
     cluster = halves()
     command(cluster, SHARD, Grant(1, 1000))
