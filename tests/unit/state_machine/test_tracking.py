@@ -12,7 +12,7 @@ from aegis_replication._core.sharding.shard_machine import Split
 from aegis_replication._core.transactions.commands import Prepare, Resolve, transaction_id
 from aegis_replication._core.transactions.participant import is_locked
 from aegis_replication.errors import InvalidArgument, ProtocolError
-from aegis_replication.log import Kind, make_entry
+from aegis_replication.log import FORMAT_INTERLEAVING, Kind, make_entry
 from aegis_replication.state_machine import commands as kv
 from aegis_replication.state_machine import coordination as co
 from aegis_replication.state_machine._coordination.txn_plan import answer_txn
@@ -33,9 +33,9 @@ class Group:
         else:
             self.machine.restore(pieces)
 
-    def do(self, *commands):
+    def do(self, *commands, format=3):
         payload = encode([(b"", 0, 0, command) for command in commands])
-        entry = make_entry(2, 1, 1, Kind.COMMANDS, payload, count=len(commands), stamp=self.now_ms << 16, format=3)
+        entry = make_entry(2, 1, 1, Kind.COMMANDS, payload, count=len(commands), stamp=self.now_ms << 16, format=format)
         return self.machine.apply(entry)[-1]
 
     def ask(self, query):
@@ -239,6 +239,39 @@ def test_prepared_transaction_delays_expiry_of_its_fencing_key():
     assert group.do(Prepare(SECOND, fenced)).status == REFUSED
     group.do(Resolve(((FIRST, True),)))
     assert group.keys() == []
+
+
+SHARED_LOCKS = [kv.batch([], [kv.Condition(b"b", expect=b"up")]), kv.batch([kv.MarkRevision(2, 1, b"", None)])]
+
+
+@pytest.mark.parametrize("locking", SHARED_LOCKS, ids=["key", "range"])
+@pytest.mark.parametrize("ending", [co.Revoke(5), co.Tick(1, 1000)], ids=["revoked", "expired"])
+@pytest.mark.parametrize("read", [kv.Get(b"b"), kv.GetMany((b"a", b"b")), kv.Range(b"a", b"c"), co.Select()], ids=repr)
+def test_no_read_finds_a_locked_key_of_an_ended_lease(locking, ending, read):
+    group = Group()
+    group.do(co.Grant(5, 1000), kv.Put(b"a", b""), kv.Store(b"b", b"up", 5), kv.Store(b"c", b"", 0, 9000))
+    group.do(Prepare(FIRST, locking))
+    assert type(group.ask(read)) is not Failure
+
+    group.do(ending)
+
+    assert group.ask(read).status == REFUSED
+    assert Failure not in [type(group.ask(other)) for other in (kv.Get(b"a"), kv.Range(b"", b"b"), kv.Range(b"c"))]
+    group.do(Resolve(((FIRST, True),)))
+    assert (group.keys(), type(group.ask(read)) is Failure) == ([b"a", b"c"], False)
+
+
+@pytest.mark.parametrize(("format", "left"), [(FORMAT_INTERLEAVING - 1, 150), (FORMAT_INTERLEAVING, 0)])
+def test_end_of_a_range_lock_deletes_all_keys_of_an_ended_lease(format, left):
+    group = Group()
+    group.do(co.Grant(5, 1000), *[kv.Store(b"%d" % number, b"", 5) for number in range(250)])
+    group.do(Prepare(FIRST, SHARED_LOCKS[1]), Prepare(SECOND, SHARED_LOCKS[1]), co.Revoke(5))
+
+    group.do(Resolve(((FIRST, True),)), format=format)
+    assert len(group.keys()) == 250
+    group.do(Resolve(((SECOND, True),)), format=format)
+
+    assert len(group.keys()) == left
 
 
 def test_prepared_transaction_commits_atomically_after_lease_revocation():

@@ -14,7 +14,7 @@ from aegis_replication._base.ids import SessionId
 from aegis_replication._core.transactions.commands import Vote
 from aegis_replication._core.transactions.participant import Participant
 from aegis_replication.errors import InvalidCommand
-from aegis_replication.log import FORMAT_COORDINATION, FORMAT_COUNTED_SPLITS, FORMAT_LOWEST, Entry
+from aegis_replication.log import FORMAT_COORDINATION, FORMAT_COUNTED_SPLITS, FORMAT_LOWEST
 from aegis_replication.shard.map import Strategy, token_of
 from aegis_replication.state_machine._coordination.snapshots import freeze_tracked
 from aegis_replication.state_machine._instances.state import is_head
@@ -130,16 +130,10 @@ class ShardState(Participant):
 
     def __init__(self, close: Callable[[SessionId, int, Vote], None], store: OrderedStore | None = None) -> None:
         super().__init__(None, close, store)
-        self._entry_format = FORMAT_LOWEST  # of the entry that is being applied
         self.generation = 1
         self.split_off: SplitOff | None = None
         self._handlers.update(dict.fromkeys((Split, CountedSplit), self._split))
         self._handlers.update({Release: self._release, Outdated: lambda command: WAS_SPLIT})
-
-    def begin(self, entry: Entry) -> None:
-        """Note the time and the format of the entry whose commands come next."""
-        super().begin(entry)
-        self._entry_format = entry.format
 
     def measure_key_runs(self) -> Iterator[tuple[bytes, int, int]]:
         """Yield runs of keys: the first key, how many there are, and their bytes with values. Writes may go on."""

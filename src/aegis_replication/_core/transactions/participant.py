@@ -28,14 +28,16 @@ from aegis_replication._core.transactions.commands import (
 from aegis_replication._core.transactions.intents import Intent, Intents, Record
 from aegis_replication._core.transactions.message_sets import AnyQuery
 from aegis_replication.errors import UNDECODABLE
-from aegis_replication.state_machine._coordination.items import expiry_of
+from aegis_replication.log import FORMAT_INTERLEAVING, FORMAT_LOWEST, Entry
+from aegis_replication.state_machine._coordination.items import OVERDUE_EXPIRES_MS, expiry_of
+from aegis_replication.state_machine._coordination.state import TrackedState
 from aegis_replication.state_machine._snapshot_formats import SnapshotFormat
 from aegis_replication.state_machine.base import INVALID, REFUSED, Failure, Steps
 from aegis_replication.state_machine.coordination import EXPIRY
 from aegis_replication.state_machine.footprints import LockSet
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.limits import KeyValueLimits
-from aegis_replication.state_machine.message import Footprint, Message
+from aegis_replication.state_machine.message import Footprint, Message, Span
 from aegis_replication.state_machine.store import OrderedStore
 from aegis_replication.state_machine.txn import Txn
 
@@ -71,6 +73,7 @@ class Participant(KeyValueMachine):
     ) -> None:
         super().__init__(limits, store)
         self._close = close
+        self._entry_format = FORMAT_LOWEST  # of the entry that is being applied
         self.intents = Intents()
         self._lock_checking_handlers = dict.fromkeys(self._handlers_by_write_type, self._write_unless_locked)
         self._handlers |= {
@@ -84,6 +87,11 @@ class Participant(KeyValueMachine):
         self._queries[Unsettled] = self._unsettled
         del self._handlers[Txn]
         self._queries[Txn] = lambda _: Failure(INVALID, "a Txn needs a cluster without shards: use a transaction")
+
+    def begin(self, entry: Entry) -> None:
+        """Note the time and the format of the entry whose commands come next."""
+        super().begin(entry)
+        self._entry_format = entry.format
 
     def is_key_locked(self, key: bytes) -> bool:
         """Return whether a prepared transaction holds a lock on `key`, shared or exclusive."""
@@ -106,9 +114,24 @@ class Participant(KeyValueMachine):
             asked = _QUERY_DECODER.decode(query)
         except UNDECODABLE:
             return super().query(query.removeprefix(IGNORING_LOCKS))
-        if self.intents.prepared and asked.obeys_locks and (refusal := self._refusal_of(asked)):
+        if (
+            self.intents.prepared
+            and asked.obeys_locks
+            and (refusal := self._refusal_of(asked) or self._overdue_in(asked))
+        ):
             return refusal
         return self._answer_query(asked)
+
+    def _overdue_in(self, asked: Message) -> Failure | None:
+        """Return the refusal of a query that would find a key of an ended lease, which a shared lock keeps alive."""
+        if self.tracked is None or self.tracked.next_expiry_ms() != OVERDUE_EXPIRES_MS:
+            return None
+        footprint = asked.footprint()
+        for span in chain(footprint.scanned, ((key, key + b"\0") for key in footprint.read)):
+            for key in self.tracked.overdue_keys(*span):
+                shown = key[:_KEY_BYTES_SHOWN]
+                return Failure(REFUSED, f"the lease of key {shown!r} has ended, but a transaction still locks the key")
+        return None
 
     def _refusal_of(self, asked: Message) -> Failure | None:
         """Return the refusal of a command or query that conflicts with a lock, or None."""
@@ -178,9 +201,22 @@ class Participant(KeyValueMachine):
                 yield from self._transact(intent.prepare.part.operations, intent.version, is_decided=True)
             if self.tracked is not None and (due := self._expired_keys_in(locks)):
                 yield from self.remove_keys([key for key in due if not self.is_key_locked(key)], EXPIRY)
+            if self.tracked is not None and locks.read_ranges and self._entry_format >= FORMAT_INTERLEAVING:
+                yield from self._remove_overdue(self.tracked, locks.read_ranges)
             yield len(intent.prepare.part.operations)
         self._update_handlers_in_place()
         return before - len(self.intents.prepared)
+
+    def _remove_overdue(self, tracked: TrackedState, spans: Iterable[Span]) -> Steps:
+        """Delete all unlocked keys of ended leases in `spans`, however many, so that no read finds them."""
+        for span in spans:
+            unlocked = []
+            for key in tracked.overdue_keys(*span):
+                if not self.is_key_locked(key):
+                    unlocked.append(key)
+                yield 1
+            if unlocked:
+                yield from self.remove_keys(unlocked, EXPIRY)
 
     def _expired_keys_in(self, locks: LockSet) -> list[bytes]:
         """Return the keys under `locks` whose expiry has been reached, in key order."""

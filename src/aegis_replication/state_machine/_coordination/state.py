@@ -110,6 +110,13 @@ class TrackedState:
         """Iterate over the keys whose `expires_ms` has been reached, the earliest first."""
         return (key for _, key in takewhile(lambda pair: pair[0] <= now_ms, self._by_expiry.irange((0, b""))))
 
+    def overdue_keys(self, start: bytes, end: bytes | None) -> Iterator[bytes]:
+        """Iterate over the keys of a range that have outlived their lease because they were locked."""
+        for expires_ms, key in self._by_expiry.irange((OVERDUE_EXPIRES_MS, start)):
+            if expires_ms != OVERDUE_EXPIRES_MS or (end is not None and key >= end):
+                return
+            yield key
+
     def next_expiry_ms(self) -> int:
         """Return the earliest `expires_ms` of any key, or 0 if there is none."""
         return next(self._by_expiry.irange((0, b"")), (0, b""))[0]
