@@ -14,6 +14,14 @@ from tests.support.variants import long
 SEARCHED_SEEDS = range(20)  # any change of the product changes the runs, so no single seed is known to detect a bug
 
 
+@pytest.mark.parametrize("seed", [0, 1, *long(*range(3, 9))])
+def test_application_keeps_its_guarantees(seed: int) -> None:
+    outcome = run_seed(seed)
+
+    assert not outcome.problems, outcome.report()
+    assert all(outcome.counts[name] for name in ("transfers", "jobs", "changes watched")), outcome.counts
+
+
 @pytest.mark.long
 def test_seed_determines_the_run_in_any_process() -> None:
     program = "from tests.application.scenario import run_seed; print(run_seed(5).checksum)"
@@ -25,7 +33,10 @@ def test_seed_determines_the_run_in_any_process() -> None:
 
 
 def test_seed_determines_the_run() -> None:
-    assert run_seed(2) == run_seed(2)
+    first, second = run_seed(2), run_seed(2)
+
+    assert not first.problems, first.report()
+    assert first == second
 
 
 def test_failure_names_its_seed_and_command() -> None:
