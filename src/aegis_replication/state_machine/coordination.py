@@ -137,6 +137,7 @@ class Selection(_Result, frozen=True):
     origins: tuple[Origin, ...] = ()  # only for a limit of 0
     unchanged_since: tuple[int, ...] = ()  # for each origin: from there to its floor, the range has no change
     parts: tuple[Part, ...] = ()  # only for a limit of 0
+    quiet_since: tuple[int, ...] = ()  # for each origin: from there to the last merge, the range has no change
 
 
 class PastResult(_Result, frozen=True):
@@ -240,7 +241,7 @@ class Revoke(Message, frozen=True, tag=22):
 
 
 class Annul(Revoke, frozen=True, tag=69):
-    """Revoke a lease, and mark it until a Revoke follows or its time is up. Result: whether `owner` had such a lease.
+    """Revoke a lease, and mark it until its time is up or a Revoke follows. Result: whether `owner` had such a lease.
 
     A merge with a marked shard ends the lease in the other one too, so that its holder notices the loss of the keys.
     """

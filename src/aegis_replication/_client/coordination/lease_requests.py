@@ -10,6 +10,7 @@ from typing import Final
 
 from aegis_replication._client.arguments import key_range
 from aegis_replication._client.rpc.calls import ShardSplit
+from aegis_replication._client.rpc.locators import UNSHARDED
 from aegis_replication._client.sharding.topology import ALL_KEYS, Topology
 from aegis_replication._core.coordination.client.cursors import Span
 from aegis_replication.errors import InvalidCommand, PermissionDenied, Unavailable
@@ -61,9 +62,10 @@ async def revoke(topology: Topology, id: int, shards: Iterable[Shard] | None = N
 async def revoke_everywhere(topology: Topology, id: int) -> bool:
     """End a lease that another process may hold in all shards, and return whether any of them had it.
 
-    Until all shards have ended it, each keeps a mark. If this call fails, a merge therefore can't revive the lease.
+    Each shard keeps a mark until the lease would have expired. A merge therefore can't hide the loss from the holder,
+    even if this call fails, or the holder uses the lease in yet another shard.
     """
-    results = []
+    results = []  # also of the shards that merge meanwhile
 
     async def annul(shard: Shard) -> None:
         """End the lease in one shard, and mark it."""
@@ -74,9 +76,10 @@ async def revoke_everywhere(topology: Topology, id: int) -> bool:
         except (InvalidCommand, Unavailable):  # the shard may have an earlier entry format, which has no marks
             results.append(await revoke(topology, id, [shard]))
 
-    if len(topology.layout.map) > 1:
-        await topology.each(annul)
-    return await revoke(topology, id) or any(results)
+    if topology.shards() == [UNSHARDED]:
+        return await revoke(topology, id)
+    await topology.each(annul)
+    return any(results)
 
 
 async def lease_page(topology: Topology, shard: Shard, first: int, limit: int = 1_000) -> LeasePage:

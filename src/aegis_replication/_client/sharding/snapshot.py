@@ -1,6 +1,7 @@
 """Read-only views of all shards at one point of the serial order."""
 
 import asyncio
+from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -16,11 +17,11 @@ from aegis_replication._client.arguments import Result, Text, Write, deadline_in
 from aegis_replication._client.rpc.groups import Group
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS, ReadOptions
 from aegis_replication._client.sharding.keyspace import OnLayout, count_keys, read_page
-from aegis_replication._client.sharding.layouts import Layout
+from aegis_replication._client.sharding.layouts import Layout, gather_by_shard
 from aegis_replication._client.sharding.shards import read_keys
 from aegis_replication._client.spans import at_most, range_query, scan_pages, scan_query
 from aegis_replication._client.transactions.transaction import Found
-from aegis_replication._core.coordination.client.cursors import Position, translated
+from aegis_replication._core.coordination.client.cursors import Position, combined, translated
 from aegis_replication.errors import Compacted, Conflict, DeadlineExceeded, InvalidArgument, OutcomeUnknown
 from aegis_replication.shard.map import Shard, ShardMap
 from aegis_replication.state_machine.commands import (
@@ -81,7 +82,9 @@ class Snapshot:
         for name in names:
             if not contains(self._span, name):
                 raise _outside(f"key {name[:60]!r}")
-        return await self._read(partial(read_keys, names, READ_OPTIONS[QUORUM], _READ))
+        return await self._read(
+            partial(read_keys, names, READ_OPTIONS[QUORUM], _READ), [(name, name + b"\0") for name in names]
+        )
 
     async def list(
         self,
@@ -117,7 +120,7 @@ class Snapshot:
         span = self._range(prefix, start, end)
         if not self._has_keys(span):
             return 0
-        return sum(part.count for part in await self._read(partial(count_keys, span, _READ)))
+        return sum(part.count for part in await self._read(partial(count_keys, span, _READ), [span]))
 
     async def __aenter__(self) -> Self:
         if self._marks:
@@ -161,11 +164,11 @@ class Snapshot:
         """Return the first page of `query`."""
         if not self._has_keys((query.start, query.end)):
             return Page((), None)
-        page, _ = await self._read(partial(read_page, query, _READ))
+        page, _ = await self._read(partial(read_page, query, _READ), [(query.start, query.end)])
         return page
 
-    async def _read(self, read: Callable[[Layout, float], Awaitable[Result]]) -> Result:
-        """Run `read` on a layout whose shards answer as of the snapshot."""
+    async def _read(self, read: Callable[[Layout, float], Awaitable[Result]], spans: Sequence[Span]) -> Result:
+        """Run `read`, which reads only `spans`, on a layout whose shards answer as of the snapshot."""
         if not (marks := self._marks):
             raise InvalidArgument("this snapshot is not open: read it inside its `with` block")
         seconds = self._timeout if self._deadline is None else seconds_until(self._deadline)
@@ -173,10 +176,15 @@ class Snapshot:
         async def attempt(layout: Layout, left: float) -> Result:
             """Read on the past of `layout`."""
             deadline = deadline_in(left)
-            if (past := self._pasts.get(layout)) is None:
-                past = await _past(layout, marks, self._parts, deadline)
-                self._pasts = {layout: past} if marks is self._marks else {}
-            return await read(past, seconds_until(deadline))
+            try:
+                if (past := self._pasts.get(layout)) is None:
+                    past = await _past(layout, marks, self._parts, deadline)
+                    self._pasts = {layout: past} if marks is self._marks else {}
+                return await read(past, seconds_until(deadline))
+            except Compacted:  # after a merge, the lost changes may be those of the snapshot's other keys
+                if all(map(layout.has, marks)):
+                    raise
+                return await read(await _past(layout, marks, spans, deadline), seconds_until(deadline))
 
         try:
             return await self._on_layout(attempt, seconds, _READ)
@@ -237,14 +245,20 @@ async def _past(layout: Layout, marks: _Marks, spans: Sequence[Span], deadline: 
     """Return `layout` as of `marks`, for the keys of `spans`. Each part of a merged shard appears as a shard."""
     groups = [(mark.start, _PastGroup(layout.groups[old.id], mark)) for old, mark in marks.items() if layout.has(old)]
     new = {shard.id for old in marks if not layout.has(old) for shard in layout.map.shards_within(old)}
-    positions: dict[GroupId, list[Position]] = {}
-    for span in spans:  # a range that has lost a change raises Compacted; the others yield the same positions
-        queries = dict.fromkeys(new.intersection(layout.ids_of_range(*span)), Select(*span, limit=0))
-        for shard, found in (await layout.read_each(queries, READ_OPTIONS[QUORUM], deadline, _READ)).items():
-            tokens = layout.map[shard].tokens
-            wanted = tokens if spans[1:] else intersection(tokens, layout.tokens_of(span)) or tokens
-            positions[shard] = translated(marks.values(), wanted, found)
-    for shard, parts in positions.items():
+    spans_by_shard = defaultdict[GroupId, list[Span]](list)
+    for span in spans:
+        for shard in new.intersection(layout.ids_of_range(*span)):
+            spans_by_shard[shard].append(span)
+
+    async def positions_in(shard: GroupId) -> list[Position]:
+        """Return the marks as positions in a new shard. Raises Compacted if one of its spans has lost a change."""
+        group, tokens, own = layout.groups[shard], layout.map[shard].tokens, spans_by_shard[shard]
+        ask = partial(group.read, options=READ_OPTIONS[QUORUM], seconds=seconds_until(deadline), name=_READ)
+        found = await asyncio.gather(*[ask(Select(*span, limit=0)) for span in own])
+        wanted = tokens if own[1:] else intersection(tokens, layout.tokens_of(own[0])) or tokens
+        return translated(marks.values(), wanted, combined(found))
+
+    for shard, parts in (await gather_by_shard({shard: positions_in(shard) for shard in spans_by_shard})).items():
         group = layout.groups[shard]
         groups += [(at.start, _PastPart(group, at, layout.map) if parts[1:] else _PastGroup(group, at)) for at in parts]
     groups.sort(key=itemgetter(0))

@@ -118,7 +118,7 @@ def _coordination_metrics(watches: Watches, wall_ms: int, labels: tuple[str, ...
     yield MetricSample("aegis_watch_polls", len(watches.polls.parked), labels)
     yield MetricSample("aegis_history_rows", state.history.count if state else 0, labels)
     yield MetricSample("aegis_history_size_bytes", state.history.size_bytes if state else 0, labels)
-    yield MetricSample("aegis_leases", len(state.leases) if state else 0, labels)
+    yield MetricSample("aegis_leases", state.leases.count_live() if state else 0, labels)
     yield MetricSample("aegis_expiry_lag_seconds", state.expiry_lag_ms(wall_ms) / 1000.0 if state else 0, labels)
 
 

@@ -78,7 +78,7 @@ class BackupKeys:
             self._committed.update(state.intents.records)
             keys, instances = keys + len(state), instances + sum(state.instances.counts().values())
             if state.tracked is not None:
-                leases.update(lease.id for lease in state.tracked.leases.snapshot())
+                leases.update(lease.id for lease in state.tracked.leases.snapshot() if lease.ttl_ms)
         users = list_users(decode_configuration(backup.meta.configuration).access)
         self.contents = BackupContents(keys, instances, count_backup_objects(backup), len(leases), len(users))
         self.read_bytes = 0

@@ -19,7 +19,7 @@ from aegis_replication.simulation.checkers.transactions import (
     _Body,
 )
 from aegis_replication.state_machine import commands
-from aegis_replication.state_machine._coordination.merging import LIMIT_MULTIPLE
+from aegis_replication.state_machine._coordination.merging import ROWS_MULTIPLE
 from aegis_replication.state_machine.coordination import Annul, Grant, LimitHistory, Renew, Revoke, Tick, Track
 from aegis_replication.state_machine.key_value import make_history_id
 
@@ -116,7 +116,7 @@ class CoordinationModel(RangeModel):
                 existed = self._has_lease(id)
                 return id in leases and self._end_lease(id, "delete") and existed
             case LimitHistory(rows_max):
-                self.rows_max, self._allowance = rows_max, 0
+                self.rows_max, self._allowance = rows_max, self._allowance if rows_max >= self.rows_max else 0
                 self._trim_history()
                 return self.floor
             case Tick(term, clock_ms) if term == self.term:
@@ -190,11 +190,11 @@ class CoordinationModel(RangeModel):
         """Take a step of a merge. A freeze trims a history that has grown through earlier merges."""
         super()._merge(step)
         if self.is_frozen:
-            self._trim_history(LIMIT_MULTIPLE * self.rows_max)
+            self._trim_history(ROWS_MULTIPLE * self.rows_max)
 
     def _take_over(self, donor: Self, step: TakeOver) -> None:
         """Also add the donor's leases. Each keeps the longest time that it has left, unless a shard has annulled it."""
-        self._trim_history(LIMIT_MULTIPLE * self.rows_max)
+        self._trim_history(ROWS_MULTIPLE * self.rows_max)
         floors = [each.floor if each.history_id else each.revision for each in (self, donor)]
         self.merged_floor = max(self.merged_floor, donor.merged_floor, *floors)
         super()._take_over(donor, step)

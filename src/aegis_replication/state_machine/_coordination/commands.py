@@ -135,9 +135,10 @@ class TrackingCommands:
         return state.history.compact(command.revision)
 
     def _limit_history(self, state: TrackedState, command: LimitHistory) -> Steps:
-        """Change the limits of the history, and trim it."""
+        """Change the limits of the history, and trim it. A lower limit also applies to what a merge has added."""
         history = state.history
+        if 0 < command.rows_max < history.rows_max or 0 < command.bytes_max < history.bytes_max:
+            history.allowance_rows = history.allowance_bytes = 0
         history.rows_max = command.rows_max or history.rows_max
         history.bytes_max = command.bytes_max or history.bytes_max
-        history.allowance_rows = history.allowance_bytes = 0
         return history.compact()

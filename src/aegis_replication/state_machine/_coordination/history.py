@@ -3,11 +3,13 @@
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Iterator
+from itertools import islice
 from math import inf
+from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 from aegis_replication.state_machine._coordination.ancestry import Ancestry
-from aegis_replication.state_machine._coordination.tables import HistoryRow, RowQueue, row_bytes
+from aegis_replication.state_machine._coordination.tables import HistoryRow, MemoryRowQueue, RowQueue, row_bytes
 from aegis_replication.state_machine._coordination.trimmed import Trimmed
 from aegis_replication.state_machine.base import STEP_KEYS, Steps
 from aegis_replication.state_machine.sorted_keys import SortedKeys
@@ -60,6 +62,18 @@ class KeyChanges:
             del self._last_removals[key]
             self._removed.remove(key)
 
+    def absorb(self, other: "KeyChanges") -> Steps:
+        """Add the rows of other keys, in steps."""
+        self._rows |= other._rows
+        for key, row in other._last_removals.items():
+            self._removed.add(key)
+            self._last_removals[key] = row
+            yield 1
+
+    def newest_rows(self) -> Iterator[HistoryRow]:
+        """Iterate over the newest row of each key."""
+        return map(itemgetter(-1), self._rows.values())
+
     def first_after(self, key: bytes, revision: int) -> HistoryRow | None:
         """Return the first row of `key` above `revision`, or None if the key hasn't changed since."""
         rows = self._rows.get(key)
@@ -104,23 +118,28 @@ class History:
         self.trimmed = Trimmed(floor)  # not replicated either
         self.split_off: Knowledge | None = None  # for the new shard of the last split
         self._last_multi_row_revision = 0  # each later revision has only one row
-        self._last_indexed_revision = 0
+        self._last_appended_revision = 0
 
     def append(self, row: HistoryRow) -> None:
         """Add a row. The caller trims when the revision is complete."""
-        self.rows.append(row)
-        self.index(row)
-
-    def index(self, row: HistoryRow) -> None:
-        """Account for a row that was added to `rows`, and is the newest of its key."""
         size = row_bytes(row)
+        self.rows.append(row)
         self.by_key.add(row)
         self.count += 1
         self.size_bytes += size
         self.appended_bytes += size
-        if row[1] or row[0] == self._last_indexed_revision:
+        if row[1] or row[0] == self._last_appended_revision:
             self._last_multi_row_revision = row[0]
-        self._last_indexed_revision = row[0]
+        self._last_appended_revision = row[0]
+
+    def absorb(self, other: "History", rows: Iterator[HistoryRow]) -> Steps:
+        """Add the rows of a history of other keys, in steps. `rows` has those of both, in their new order."""
+        self.rows = queue = MemoryRowQueue()
+        while step := [*islice(rows, STEP_KEYS)]:
+            queue.extend(step)
+            yield STEP_KEYS
+        yield from self.by_key.absorb(other.by_key)
+        self.count, self.size_bytes = self.count + other.count, self.size_bytes + other.size_bytes
 
     def keep_beyond_limits(self, revision: int) -> None:
         """Trim none of the current rows, which end at `revision`, until later ones exceed the limits by themselves."""
@@ -177,14 +196,13 @@ class History:
             yield STEP_KEYS
 
     def shorten(self, rows_max: int, bytes_max: int) -> Steps:
-        """Trim the oldest revisions until at most so many rows and bytes are left, in steps."""
-        count, size_bytes = self.count, self.size_bytes
-        for row in self.rows.since(0):
-            if count <= rows_max and size_bytes <= bytes_max:
-                break
-            count, size_bytes, self.floor = count - 1, size_bytes - row_bytes(row), row[0]
-            yield 1
-        yield from self.trim()
+        """Lose the oldest revisions until at most so many rows and bytes are left, in steps. Only a merge does that."""
+        while row := self.rows.pop_oldest(inf if self.count > rows_max or self.size_bytes > bytes_max else self.floor):
+            self.by_key.drop(row)
+            self.trimmed.lose(row)
+            self.count, self.size_bytes, self.floor = self.count - 1, self.size_bytes - row_bytes(row), row[0]
+            if not self.count % STEP_KEYS:
+                yield STEP_KEYS
 
     def compact(self, floor: int = 0) -> Steps:
         """Raise the floor to at least `floor`, trim, and keep no trimmed value. Return the floor afterwards."""

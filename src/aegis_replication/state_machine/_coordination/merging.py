@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 from heapq import merge
-from math import inf
+from itertools import islice
 from operator import itemgetter
 from typing import Final, NamedTuple
 
@@ -10,16 +10,16 @@ import xxhash
 
 from aegis_replication.state_machine._coordination.ancestry import Ancestry, Side
 from aegis_replication.state_machine._coordination.history import History
-from aegis_replication.state_machine._coordination.tables import HistoryRow
 from aegis_replication.state_machine._coordination.trimmed import Trimmed
-from aegis_replication.state_machine.base import Steps
+from aegis_replication.state_machine.base import STEP_KEYS, Steps
 from aegis_replication.state_machine.coordination import MERGE_ID_BITS, lineage_of
 from aegis_replication.state_machine.message import Span
 
-LIMIT_MULTIPLE: Final = 4
+ROWS_MULTIPLE: Final = 2
+BYTES_MULTIPLE: Final = 4
 COPIED_BYTES_MAX: Final = 64 * 1024 * 1024
-"""Each side of a merge keeps this multiple of its limits, and the donor at most so many bytes, because its calls wait
-while they are copied. Replicated state depends on both numbers: never change them."""
+"""Each side of a merge keeps these multiples of its limits, and the donor at most so many bytes. The pause of a merge,
+and of the next split, grows above all with the rows. Replicated state depends on these numbers: never change them."""
 
 
 class Merging(NamedTuple):
@@ -30,15 +30,15 @@ class Merging(NamedTuple):
     revision: int
 
     def as_side(self) -> Side:
-        """Return what the merged history must remember of this one. Rows below the floor aren't carried over."""
-        history = self.history
+        """Return what the merged history remembers of this one. Rows below the floor aren't carried over."""
+        history, unknown = self.history, Trimmed(self.revision + 1)
         history.trimmed.discard_all_rows()
-        return Side(history.ancestry, history.id, self.tokens, history.floor, self.revision, history.trimmed)
+        return Side(history.ancestry, history.id, self.tokens, history.floor, self.revision, history.trimmed, unknown)
 
 
 def donor_limits(history: History) -> tuple[int, int]:
     """Return how many rows and bytes `history` keeps if its shard is the donor of a merge."""
-    return LIMIT_MULTIPLE * history.rows_max, min(LIMIT_MULTIPLE * history.bytes_max, COPIED_BYTES_MAX)
+    return ROWS_MULTIPLE * history.rows_max, min(BYTES_MULTIPLE * history.bytes_max, COPIED_BYTES_MAX)
 
 
 def is_shortened_by_merge(history: History) -> bool:
@@ -53,23 +53,29 @@ def interleave(receiver: Merging, donor: Merging, new_id: int) -> Steps:
     Rows of the two shards may then have the same revision and position. Such *ties* are in the order of their tokens.
     """
     own = receiver.history
-    yield from own.shorten(LIMIT_MULTIPLE * own.rows_max, LIMIT_MULTIPLE * own.bytes_max)
-    pair = sorted((receiver, donor), key=lambda each: each.tokens[0])
-    sides, rows = [each.as_side() for each in pair], [[*each.history.rows.since(0)] for each in pair]
-    origins = yield from _origins_without_ties(sides, rows)
+    yield from own.shorten(ROWS_MULTIPLE * own.rows_max, BYTES_MULTIPLE * own.bytes_max)
+    pair, sides = sorted((receiver, donor), key=lambda each: each.tokens[0]), []
+    for each in pair:
+        sides.append((yield from _summarized(each)))
+    rows = [[*each.history.rows.since(0)] for each in pair]
+    origins = _origins_without_ties(sides, [each[-1][0] if each else 0 for each in rows])
     own.id = merged_id([(side.id, bool(side.ancestry.parts)) for side in sides], new_id)
     own.ancestry = yield from origins.with_parts(sides)
     own.floor = min(side.floor for side in sides)
-    own.trimmed = Trimmed(own.floor, watched_by=[side.trimmed for side in sides])
-    while own.rows.pop_oldest(inf):
-        yield 1
-    for row in merge(*rows, key=itemgetter(0, 1)):
-        own.rows.append(row)
-        yield 1
-    for row in donor.history.rows.since(0):
-        own.index(row)
-        yield 1
+    own.trimmed = Trimmed(own.floor, watched_by=[side.lost for side in sides])
+    yield from own.absorb(donor.history, merge(*rows, key=itemgetter(0, 1)))
     own.keep_beyond_limits(max(receiver.revision, donor.revision))
+
+
+def _summarized(merging: Merging) -> Steps:
+    """Return a Side that knows when its keys last changed."""
+    side = merging.as_side()
+    written, rows = Trimmed(0).union(side.lost), merging.history.by_key.newest_rows()
+    while step := [*islice(rows, STEP_KEYS)]:
+        for row in step:
+            written.lose(row)
+        yield STEP_KEYS
+    return side._replace(written=written)
 
 
 def merged_id(ids: Iterable[tuple[int, bool]], new_id: int) -> int:
@@ -82,21 +88,14 @@ def merged_id(ids: Iterable[tuple[int, bool]], new_id: int) -> int:
     return lineage_of(lowest) << MERGE_ID_BITS | new_id % 2**MERGE_ID_BITS or 1
 
 
-def _origins_without_ties(sides: list[Side], rows: list[list[HistoryRow]]) -> Steps:
-    """Return an Ancestry whose origins let only one side continue at revisions that both have rows for.
+def _origins_without_ties(sides: list[Side], newest: list[int]) -> Ancestry:
+    """Return origins that let only one side continue at revisions that both have rows for, up to their `newest` ones.
 
     A client that knows only origins can't express a position between two ties, and would skip the second.
     """
-    newest = [each[-1][0] if each else 0 for each in rows]
     ahead, floor = newest.index(max(newest)), min(newest)
     if floor > (side := sides[ahead]).floor:
-        hidden = Trimmed(0).union(side.trimmed)
-        for row in rows[ahead]:
-            if row[0] > floor:
-                break
-            hidden.lose(row)
-            yield 1
-        sides = [sides[1 - ahead], side._replace(floor=floor, trimmed=hidden)]
+        sides = [sides[1 - ahead], side._replace(floor=floor, lost=side.written)]
     return Ancestry.with_origins((side, 0) for side in sides)
 
 
@@ -106,7 +105,10 @@ def append_shifted(receiver: Merging, donor: Merging | None, new_id: int) -> Ste
     `donor` is None if it has no history. Each such merge can double the revision, so only old entries ask for it.
     """
     own = receiver.history
-    sides, revision = [(Side(own.ancestry, own.id, receiver.tokens, 0, receiver.revision, own.trimmed), 0)], 0
+    kept = Side(
+        own.ancestry, own.id, receiver.tokens, 0, receiver.revision, own.trimmed, Trimmed(receiver.revision + 1)
+    )
+    sides, revision = [(kept, 0)], 0
     if donor is not None:
         offset = max(receiver.revision - donor.history.floor, 0)
         sides, revision = [*sides, (donor.as_side(), offset)], donor.revision + offset

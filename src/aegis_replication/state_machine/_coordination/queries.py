@@ -87,8 +87,8 @@ class TrackingQueries:
         ancestry, span = state.history.ancestry, (query.start, query.end)
         if query.limit or not ancestry.origins:
             return Selection(self._header(), items, cursor)
-        unchanged = tuple(ancestry.unchanged_since(origin, *span) for origin in ancestry.origins)
-        return Selection(self._header(), items, cursor, ancestry.origins, unchanged, ancestry.parts_for(*span))
+        unchanged, quiet = ancestry.last_changes(*span)
+        return Selection(self._header(), items, cursor, ancestry.origins, unchanged, ancestry.parts_for(*span), quiet)
 
     def _items_at(
         self, state: TrackedState, start: bytes, end: bytes | None, revision: int
@@ -165,7 +165,7 @@ class TrackingQueries:
             return TrackingReport(self._header())
         history = state.history
         sizes = (history.count, history.size_bytes, history.rows_max, history.bytes_max)
-        return TrackingReport(self._header(), *sizes, len(state.leases), state.next_expiry_ms())
+        return TrackingReport(self._header(), *sizes, state.leases.count_live(), state.next_expiry_ms())
 
 
 def _rows_since(history: History, revision: int, position: int) -> Iterator[HistoryRow]:

@@ -8,15 +8,14 @@ from itertools import chain
 from typing import Any, Final
 
 import msgspec
-from msgspec.structs import astuple
 
 from aegis_replication.errors import ProtocolError
 from aegis_replication.state_machine._coordination.ancestry import Ancestry
 from aegis_replication.state_machine._coordination.items import make_item
 from aegis_replication.state_machine._coordination.state import TrackedState
 from aegis_replication.state_machine._coordination.tables import HistoryRow, Tables, row_bytes
-from aegis_replication.state_machine.coordination import KeyChange, Lease, Origin, Part, WholeItem
-from aegis_replication.state_machine.store import Row, Stored
+from aegis_replication.state_machine.coordination import KeyChange, Lease, Origin, Part
+from aegis_replication.state_machine.store import Row
 
 _PIECE_BYTES: Final = 128 * 1024
 _LEASE_BYTES: Final = 128
@@ -55,6 +54,8 @@ _encode = msgspec.msgpack.Encoder().encode
 _HEAD_DECODER: Final = msgspec.msgpack.Decoder(_Head)
 _LEASES_DECODER: Final = msgspec.msgpack.Decoder(list[Lease])
 _CHANGES_DECODER: Final = msgspec.msgpack.Decoder(list[KeyChange])
+_RawItem = tuple[Any, ...] | None
+_ROWS_DECODER: Final[Any] = msgspec.msgpack.Decoder(list[tuple[int, int, bytes, _RawItem, _RawItem, int]])
 _ITEMS_DECODER: Final = msgspec.msgpack.Decoder(list[_ItemRow])
 
 
@@ -90,14 +91,13 @@ def restore_tracked(stream: Iterator[bytes], tables: Tables) -> Generator[None, 
         yield
     last = (head.floor + 1, -1)
     while state.history.count < head.rows:
-        for change in _CHANGES_DECODER.decode(next(stream, b"")):
-            at = (change.revision, change.position)
+        _CHANGES_DECODER.decode(piece := next(stream, b""))  # only validates: converting its structs is slower
+        for row in _ROWS_DECODER.decode(piece):
+            at = row[:2]
             if at < last or (at == last and not head.parts):  # only a merge leaves ties
-                raise ProtocolError(f"not a key-value snapshot: its history is out of order at {change.revision}")
+                raise ProtocolError(f"not a key-value snapshot: its history is out of order at {row[0]}")
             last = at
-            state.history.append(
-                (*last, change.key, _to_stored_item(change.before), _to_stored_item(change.after), change.cause)
-            )
+            state.history.append(row)
         yield
     if (len(state.leases), state.history.count) != (head.leases, head.rows):
         raise ProtocolError(f"a key-value snapshot has more than its {head.leases} leases and {head.rows} changes")
@@ -113,11 +113,6 @@ def restore_items(state: TrackedState, piece: bytes) -> list[Row]:
             state.reindex(row.key, None, item)
         rows.append((row.key, *item))
     return rows
-
-
-def _to_stored_item(item: WholeItem | None) -> Stored | None:
-    """Return a decoded item as it is stored."""
-    return None if item is None else make_item(*astuple(item))
 
 
 def _encode_pieces(rows: Iterable[Any], size_of: Callable[[Any], int]) -> Iterator[bytes]:

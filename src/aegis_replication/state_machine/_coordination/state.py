@@ -26,9 +26,14 @@ class LeaseTable:
         self._leases: dict[int, Lease] = {}
         self._ids: Any = SortedList()
         self._deadlines: Any = SortedList()
+        self._mark_count = 0
 
     def __len__(self) -> int:
         return len(self._leases)
+
+    def count_live(self) -> int:
+        """Return the number of leases, without the marks of annulled ones."""
+        return len(self._leases) - self._mark_count
 
     def get(self, id: int, owner: bytes = ANY_OWNER) -> Lease | None:
         """Return a lease, or None if `owner` has no lease with this id. The mark of an Annul is no lease."""
@@ -54,12 +59,16 @@ class LeaseTable:
             self._ids.add(lease.id)
         else:
             self._deadlines.remove((previous.deadline_ms, lease.id))
+            self._mark_count -= not previous.ttl_ms
+        self._mark_count += not lease.ttl_ms
         self._leases[lease.id] = lease
         self._deadlines.add((lease.deadline_ms, lease.id))
 
     def remove(self, id: int) -> None:
         """Remove a lease that exists."""
-        self._deadlines.remove((self._leases.pop(id).deadline_ms, id))
+        lease = self._leases.pop(id)
+        self._mark_count -= not lease.ttl_ms
+        self._deadlines.remove((lease.deadline_ms, id))
         self._ids.remove(id)
 
     def snapshot(self) -> Iterator[Lease]:

@@ -54,12 +54,12 @@ class KeyIndex(Protocol):
 class MemoryRowQueue:
     """A RowQueue in a list. The slots of removed rows are reclaimed once they are half of the list."""
 
-    __slots__ = ("_oldest_position", "_rows", "append")
+    __slots__ = ("_oldest_position", "_rows", "append", "extend")
 
     def __init__(self) -> None:
         self._rows: list[Any] = []
         self._oldest_position = 0
-        self.append = self._rows.append
+        self.append, self.extend = self._rows.append, self._rows.extend
 
     def pop_oldest(self, revision_max: float) -> HistoryRow | None:
         """Remove and return the oldest row. Return None if there is no row up to `revision_max`."""

@@ -19,7 +19,7 @@ from aegis_replication.errors import Compacted, Conflict, LeaseLost, OutcomeUnkn
 from aegis_replication.log import FORMAT_HIGHEST
 from aegis_replication.shard.map import ShardMap
 from aegis_replication.state_machine.commands import DeleteRange, Increment
-from aegis_replication.state_machine.coordination import Annul, LimitHistory, Revoke
+from aegis_replication.state_machine.coordination import Annul, LimitHistory, Revoke, TrackingStats
 from aegis_replication.transaction import Read, TransactionCoordinator
 from tests.support import engine_clients
 
@@ -46,7 +46,9 @@ def story(test):
 
     @pytest.mark.parametrize("strategy", ["hash", pytest.param("range", marks=pytest.mark.long)])
     def run(strategy):
-        engine_clients.story(prepared, strategy=strategy, auto_rebalance=False, format_highest=FORMAT_HIGHEST)()
+        engine_clients.story(
+            prepared, strategy=strategy, auto_rebalance=False, adaptive=False, format_highest=FORMAT_HIGHEST
+        )()
 
     return run
 
@@ -294,6 +296,8 @@ async def test_snapshot_of_unchanged_keys_survives_merges_that_follow_trimming(c
         await db.put(key, "new")
 
         assert [item.value async for item in quiet.scan()] == [b"0"]
+        assert {item.value for item in await everything.get_many(KEYS)} == {b"0"}
+        assert await everything.count(end=key + b"\0") == KEYS.index(key) + 1
         with pytest.raises(Compacted, match="older than the change history"):
             await everything.get(busy)
 
@@ -475,7 +479,7 @@ async def test_merge_completes_a_revocation_that_reached_one_shard(cluster, db):
 
 
 @story
-async def test_revocation_ends_a_lease_in_all_shards_and_leaves_no_mark(cluster, db):
+async def test_revocation_ends_a_lease_in_all_shards(cluster, db):
     topology = await db._topology("revoke")
     await topology.each(lambda shard: grant(topology, shard, 7, 60_000))
     await asyncio.gather(*[db.put(key, "1", lease=7) for key in KEYS])
@@ -483,8 +487,22 @@ async def test_revocation_ends_a_lease_in_all_shards_and_leaves_no_mark(cluster,
     assert [await revoke_everywhere(topology, 7) for _ in range(2)] == [True, False]
 
     assert await db.count() == 0
-    assert sum(type(command) is Annul for command in cluster.commands) == 2 * len(shards_of(cluster))
-    assert not any(len(cluster.replica(shard.id).state.tracked.leases) for shard in shards_of(cluster))
+    reports = await topology.each(lambda shard: topology.ask(shard, TrackingStats()))
+    assert {report.leases for report in reports.values()} == {0}
+
+
+@story
+async def test_merge_does_not_hide_a_revocation_from_a_holder_that_has_since_used_another_shard(cluster, db):
+    async def hold():
+        async with db.lease(ttl=30) as lease:
+            await db.put(cluster.left, "1", lease=lease)
+            await revoke_everywhere(await db._topology("revoke"), lease.id)
+            await db.put(cluster.right, "1", lease=lease)
+            merge(cluster, cluster.right, cluster.left)
+            await asyncio.sleep(30)
+
+    with pytest.raises(LeaseLost, match="revoked"):
+        await hold()
 
 
 @pytest.mark.long

@@ -1,6 +1,7 @@
 """Versions, histories and cursors through many splits and merges of shard machines, without a cluster."""
 
 from collections import defaultdict
+from contextlib import suppress
 from itertools import count
 from random import Random
 
@@ -19,7 +20,7 @@ from aegis_replication.shard.map import Shard, token_of
 from aegis_replication.state_machine._coordination import ancestry, merging, queries
 from aegis_replication.state_machine.base import COMPACTED, Failure
 from aegis_replication.state_machine.commands import Batch, GetMany, Lift, Put, encode_command, encode_query
-from aegis_replication.state_machine.coordination import AsOf, Select, Track
+from aegis_replication.state_machine.coordination import AsOf, LimitHistory, Select, Track
 from aegis_replication.state_machine.limits import REVISION_HIGHEST
 from aegis_replication.state_machine.message import contains
 from tests.support.merged_shards import apply, split, take_over
@@ -101,7 +102,7 @@ class Shards:
         feeds, changes = {}, []
         for shard in self.machines:
             found = self.ask(shard, Select(*span, limit=0))
-            found = found if knows_parts else replace(found, parts=())
+            found = found if knows_parts else replace(found, parts=(), quiet_since=())
             feeds[shard] = Feed(span, position_in(shard, positions, ALL, found), self.token)
         for shard, feed in feeds.items():
             while feed.position.revision <= self.machines[shard].inner.revision:
@@ -168,6 +169,40 @@ def test_unchanged_key_keeps_its_cursor_and_snapshot_while_merged_histories_are_
 
 
 @both_strategies
+@pytest.mark.parametrize("merges", [1, 3])
+def test_cursor_of_a_quiet_range_outlasts_the_trimming_of_its_earlier_changes_on_the_other_side(strategy, merges):
+    shards, span = Shards(strategy, rows_max=20), (b"b", b"w")
+    other = b"a"
+    watched = next(key for key in KEYS[1:20] if (key in shards.keys[:12]) != (other in shards.keys[:12]))
+    shards.split(shards.keys[12])
+    for _ in range(15):
+        shards.write(watched)
+    start = shards.positions()
+    shards.write(other)
+
+    for _ in range(merges):
+        shards.split(shards.keys[12])
+        shards.merge(shards.keys[12])
+        for _ in range(100):
+            shards.write(other)
+
+    assert shards.changes_since(start, span) == []
+
+
+@pytest.mark.parametrize(("rows_max", "kept"), [(11, 20), (8, 8)])
+def test_only_a_lower_limit_trims_a_merged_history(rows_max, kept):
+    shards = Shards("range", rows_max=10)
+    shards.split(b"m")
+    for key in (b"a",) * 10 + (b"x",) * 10:
+        shards.write(key)
+    shards.merge(b"m")
+
+    apply(shards.machines[shards.shard_of(b"a")], LimitHistory(rows_max))
+
+    assert shards.state_of(b"a").tracked.history.count == kept
+
+
+@both_strategies
 def test_every_cursor_between_ties_resumes_exactly(strategy, monkeypatch):
     monkeypatch.setattr(queries, "SCANNED_ROWS_MAX", 2)
     shards = Shards(strategy)
@@ -211,6 +246,12 @@ def test_cursors_are_exact_or_refused_through_an_upgrade_and_random_changes(stra
             )
         cursors.append((shards.positions(), {key: len(shards.values[key]) for key in KEYS}, shards.format))
         positions, seen, format = random.choice(cursors[-random.choice((3, 150)) :])
+        due = {key: rest for key in KEYS if (rest := shards.values[key][seen[key] :])}
+        with suppress(Compacted):
+            span = tuple(sorted(random.sample(KEYS, 2)))
+            assert by_key(shards.changes_since(positions, span)) == {
+                key: due[key] for key in due if contains(span, key)
+            }
         try:
             changes = shards.changes_since(positions)
             if not any(each.row for each in positions):  # a snapshot has whole revisions
@@ -218,7 +259,7 @@ def test_cursors_are_exact_or_refused_through_an_upgrade_and_random_changes(stra
         except Compacted:
             assert rows_max == 8 or format == FORMAT_SHARDING, f"seed {seed}, step {step}"
             continue
-        assert by_key(changes) == {key: rest for key in KEYS if (rest := shards.values[key][seen[key] :])}
+        assert by_key(changes) == due
         if changes:
             delivered = changes[: random.randrange(len(changes)) + 1]
             counts = {key: seen[key] + len(by_key(delivered)[key]) for key in KEYS}
@@ -267,7 +308,7 @@ def test_history_stays_bounded_while_merges_keep_renewing_its_allowance():
 
     shards.cycle(200)
 
-    assert shards.state_of(b"a").tracked.history.count <= 2 * merging.LIMIT_MULTIPLE * 10
+    assert shards.state_of(b"a").tracked.history.count <= 2 * merging.ROWS_MULTIPLE * 10
 
 
 def test_parts_beyond_the_limit_end_cursors_instead_of_skipping_changes(monkeypatch):

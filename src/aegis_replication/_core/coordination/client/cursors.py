@@ -2,7 +2,7 @@
 
 import base64
 import zlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
 from typing import Annotated, Any, Final, TypeAlias
 
@@ -121,14 +121,34 @@ def translated(positions: Iterable[Position], tokens: Span, found: Selection | N
     return sorted(parts, key=lambda part: part.start)
 
 
+def combined(selections: Sequence[Selection]) -> Selection:
+    """Return the Selection with which `translated` accounts for the ranges of all `selections`, from one shard."""
+    return replace(
+        selections[0],
+        unchanged_since=tuple(map(max, zip(*[each.unchanged_since for each in selections], strict=True))),
+        quiet_since=tuple(map(max, zip(*[each.quiet_since for each in selections], strict=True))),
+        parts=tuple(
+            max(same, key=lambda part: part.unchanged_since)
+            for same in zip(*[each.parts for each in selections], strict=True)
+        ),
+    )
+
+
 def _continued(old: Position, found: Selection) -> list[Position]:
     """Return the positions that correspond to `old` in the history of `found`. Raises Compacted.
 
-    Each skips the revisions that a merge has dropped, if the selected range has no change among them.
+    Each skips the revisions that a merge has dropped, or all up to the last merge, if the selected range has no change
+    among them.
     """
     if old.history_id == (current := found.header.history_id):
         return [old]
     merged_revision = max((each.last for each in found.parts), default=0)
+    for origin, quiet_since in zip(found.origins, found.quiet_since, strict=False):  # older nodes send none
+        is_quiet = origin.id == old.history_id and quiet_since < old.revision <= origin.last + 1
+        if is_quiet and found.parts and (tokens := intersection(origin.tokens, (old.start, old.end))):
+            skipped = Position(*tokens, current, merged_revision + 1, 0, old.listing)
+            after = [] if tokens[1] is None else translated([old], (tokens[1], None), found)
+            return [*translated([old], (b"", tokens[0]), found), skipped, *after]
     parts = []
     for origin, unchanged_since in sorted(_origins_of(old, found), key=lambda each: each[0].tokens[0]):
         if min(unchanged_since, origin.floor) < old.revision <= max(origin.last, origin.floor) + 1:
