@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.state_machine.commands import Batch, CheckRange, Condition, Delete, Put, Store, prefix_end
 from aegis_replication.state_machine.coordination import Selection, WholeItem
-from aegis_replication.state_machine.limits import INTEGER_HIGHEST
+from aegis_replication.state_machine.limits import REVISION_HIGHEST
 
 SLOTS_MAX: Final = 10_000
 
@@ -71,7 +71,7 @@ class Recipe:
         """Return the batch that deletes a semaphore's number of slots if it is the only key left; None for a lock."""
         if self.slots == 1:
             return None
-        is_unused = CheckRange(0, 0, self.prefix, prefix_end(self.prefix), 1, INTEGER_HIGHEST)
+        is_unused = CheckRange(0, 0, self.prefix, prefix_end(self.prefix), 1, REVISION_HIGHEST)
         return Batch((is_unused, Delete(self._size)), (Condition(self._size, b"%d" % self.slots),))
 
     def acquire(
