@@ -16,7 +16,7 @@ from tests.aging.measuring import count_references
 KEYS = [b"key/%02d" % number for number in range(20)]
 HISTORY_ROWS = 2
 RUN_INTERVAL_SECONDS = 900  # between the runs of an embedded database, each of which leaves a session for an hour
-SHORT_LOG: dict[str, Any] = {"snapshot_threshold": 20, "trailing_entries": 4}
+SHORT_LOG: dict[str, Any] = {"snapshot_threshold": 20, "snapshot_log_bytes": 64 * 1024, "trailing_entries": 4}
 
 
 class Account(aegis.StateMachine):
@@ -47,21 +47,32 @@ class Deployment:
         topology = await self.db._topology("history")
         await topology.each(lambda shard: topology.write(shard, LimitHistory(HISTORY_ROWS, 2**20)))
 
-    async def settle(self) -> None:
-        """Let an idle hour pass, which ends unused sessions, and discard the logs."""
+    async def end_unused_sessions(self) -> None:
+        """Let an idle hour pass. Until then, each client leaves a session in each shard that it has written to."""
         await asyncio.sleep(0.5)
         asyncio.get_running_loop().now += IDLE_MS / 1000 + 1
         await asyncio.sleep(2.5)
+
+    async def settle(self) -> None:
+        """Bring the sessions, the history and the logs into the same state for each measurement."""
+        await self.end_unused_sessions()
         await self.db.batch().put(KEYS[0], "0").put(KEYS[1], "0").put(KEYS[-1], "0").commit()
         for key in KEYS * 2:  # these replace the history, also one that merges have enlarged
             await self.db.put(key, "0", ttl=10**9)
         for _ in range(2):  # the first request takes a snapshot, and the second discards the log
-            await asyncio.sleep(0.2)
+            await self._wait_for_snapshots()
             for node in self.nodes:
                 for replica in node.engine.replicas.values():
                     replica.snapshots.discard_log(replica.raft.log.committed)
                 node._driver.on_store_changed()
+        await self._wait_for_snapshots()
+
+    async def _wait_for_snapshots(self) -> None:
+        """Let the followers catch up, and wait until no replica saves a snapshot."""
+        flows = [replica.snapshot_flow for node in self.nodes for replica in node.engine.replicas.values()]
         await asyncio.sleep(0.2)
+        while any(flow.is_saving_or_requested for flow in flows):  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
 
     async def measure(self) -> dict[str, int]:
         """Return the counters and sizes of the state, after checking that the data is intact."""
