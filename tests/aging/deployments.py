@@ -100,9 +100,7 @@ class Deployment:
 
     def references(self) -> Counter[str]:
         """Count the references that the nodes, the client and the event loop hold."""
-        counts = count_references([self, asyncio.get_running_loop()])
-        del counts["LocalCluster"]  # it numbers its nodes by the names of all that it has ever had
-        return counts
+        return count_references([self, asyncio.get_running_loop()])
 
 
 def _size_of(file: Path) -> int:
@@ -113,11 +111,13 @@ def _size_of(file: Path) -> int:
         return 0
 
 
-class _DiscardedMember:
-    is_running = False
+class _Members(dict):
+    """The nodes of a LocalCluster. The length includes the discarded ones, so that each new node gets a new name."""
 
-    async def stop(self, **options: object) -> None:
-        pass
+    discarded = 0
+
+    def __len__(self) -> int:
+        return super().__len__() + self.discarded
 
 
 class Servers(Deployment):
@@ -133,6 +133,7 @@ class Servers(Deployment):
             seed=1,
             **SHORT_LOG,
         )
+        self.cluster._members = _Members(self.cluster._members)
         await self.cluster.__aenter__()
         self.db = self.cluster.client(timeout=60)
         self.operator = aegis.Cluster(self.db)
@@ -145,11 +146,11 @@ class Servers(Deployment):
         return [*self.cluster.nodes.values()]
 
     async def discard(self, node: str) -> None:
-        """Stop a node for good, and drop what a LocalCluster keeps to restart it, apart from its name."""
+        """Stop a node for good, and drop what a LocalCluster keeps to restart it."""
         await self.cluster.stop(node)
         shutil.rmtree(self.directory / node)
-        del self.cluster._local_ports[node]
-        self.cluster._members[node] = _DiscardedMember()
+        del self.cluster._local_ports[node], self.cluster._members[node]
+        self.cluster._members.discarded += 1
 
 
 class Embedded(Deployment):
