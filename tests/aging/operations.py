@@ -32,11 +32,11 @@ class User:
 
 
 async def split_and_merge(servers: Servers, name: str) -> None:
-    (shard,) = (await servers.db.shard_map()).shards
+    (shard,) = (await servers.operator.shards()).shards
     await servers.operator.split(shard.id, at=KEYS[10])
     await servers.db.put(KEYS[0], name)
     await servers.db.put(KEYS[-1], name)
-    halves = [each.id for each in (await servers.db.shard_map()).shards]
+    halves = [each.id for each in (await servers.operator.shards()).shards]
     donor, receiver = halves if int(name[-1]) % 2 else reversed(halves)
     await servers.operator.merge(donor, into=receiver)
 
