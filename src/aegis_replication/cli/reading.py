@@ -50,6 +50,7 @@ class Line(msgspec.Struct, frozen=True, gc=False):
     value: bytes
     read_bytes: int  # of the file so far
     expires_ms: int = 0  # Unix time; 0: never
+    is_leased: bool = False  # only in a backup
 
 
 def read_lines(

@@ -82,7 +82,7 @@ async def write_all(sink: BinaryIO, data: bytes) -> None:
 class ReadAhead(Generic[Item]):
     """Parses a file in a thread, at most BATCHES_MAX batches ahead of the tasks that take the items.
 
-    `parse` gets an object with a `read1` method, and yields the items. The constructor parses the `first` item, so it
+    `parse` gets an object with a `read1` method, and yields the items. The constructor parses the first item, so it
     raises the error of a file in the wrong format.
     """
 
@@ -96,8 +96,8 @@ class ReadAhead(Generic[Item]):
         self._has_ended = False
         self._error: Exception | None = None
         self._items = parse(self)
-        self.first = next(self._items, None)
-        self._batch.extend(() if self.first is None else (self.first,))
+        first = next(self._items, None)
+        self._batch.extend(() if first is None else (first,))
 
     def start(self) -> None:
         """Start the thread that feeds the running loop."""

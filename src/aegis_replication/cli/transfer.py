@@ -71,8 +71,8 @@ def import_file(
     instances and objects are left out.
 
     Keys keep their expiry times, and no key is ever deleted. Expired and internal keys, locks, and jobs that are still
-    in their queue are left out. A backup's records are written with their index entries. Other records mark the
-    indexes of their collection as unbuilt, until build_indexes() is called.
+    in their queue are left out. A backup's records are written with their index entries. A record from another
+    format that is new or has another value marks its collection's indexes as unbuilt, until build_indexes() is called.
 
     If the import stops early, repeat it, or resume from the line that it prints.
 
@@ -170,7 +170,7 @@ class _Import:
         self._lines.start()
         try:
             async with target.connect() as database:
-                await self._importer.start(database, self._lines.first)
+                await self._importer.start(database)
                 async with asyncio.TaskGroup() as putting:
                     for _ in range(in_flight):
                         putting.create_task(self._put_lines())

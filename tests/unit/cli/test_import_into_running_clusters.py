@@ -1,9 +1,13 @@
 """Tests that `aegis import` restores expiry times, and doesn't harm locks, queues and indexes that are in use."""
 
+import json
 import os
+import subprocess
+import sys
 import time
 from dataclasses import dataclass
 from math import inf
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -11,11 +15,13 @@ import pytest
 from aegis_replication import Index, IndexNotReady, IndexReport, Sharding, UniqueViolation, sync
 from aegis_replication._client.collections.indexes.layout import ROOT as INDEX_ROOT
 from aegis_replication._client.coordination.lease_requests import is_tracking
+from aegis_replication._tools.demo.progress import Progress
 from aegis_replication._tools.harness.processes import free_ports
 from aegis_replication.cli import exit_codes
-from aegis_replication.cli.importing import importer
+from aegis_replication.cli.importing import importer, index_search
 from aegis_replication.cli.importing.indexes import IndexImport
 from aegis_replication.cli.importing.queues import QueueImport
+from aegis_replication.cli.importing.records import is_same_record
 from aegis_replication.cli.target import Target
 
 pytestmark = pytest.mark.usefixtures("small_segments")
@@ -139,7 +145,7 @@ def test_import_undoes_a_wrong_ttl_or_lease(db, save):
 
 @from_both_sources
 def test_key_that_has_outlived_its_saved_expiry_is_reported_but_not_deleted(db, save, monkeypatch):
-    for key in ("persisted", "renewed", "gone"):
+    for key in ("persisted", "renewed", "gone", "same"):
         db.put(key, "v", ttl=600)
     db.put("plain", "v")
     undo = save()
@@ -151,10 +157,31 @@ def test_key_that_has_outlived_its_saved_expiry_is_reported_but_not_deleted(db, 
 
     told = undo()
 
-    assert "left out 3 expired keys" in told
-    assert "1 key expired by now according to the input" in told
-    assert "not deleted: 'persisted'" in told
+    assert "left out 4 expired keys" in told
+    assert "2 keys expired by now according to the input" in told
+    assert ("'persisted'" in told, "'renewed'" in told) == (True, True)
     assert db.get_many(["persisted", "renewed", "gone"]) == before
+
+
+@pytest.mark.parametrize("db", CLUSTERS[:2], indirect=True)
+def test_key_that_has_lost_its_lease_is_reported_but_not_deleted(db, save):
+    with db.lease(600) as lease, db.lease(600) as other:
+        for key in ("persisted", "timed", "same", "moved", "gone"):
+            db.put(key, "v", lease=lease)
+        db.put("plain", "v")
+        undo = save()
+        db.put("persisted", "v")
+        db.put("timed", "v", ttl=9e4)
+        db.put("moved", "v", lease=other)
+        db.delete("gone")
+        before = list(db.scan())
+
+        told = undo()
+
+        assert list(db.scan()) == before
+    assert "left out 5 leased keys" in told
+    assert "2 keys leased in the backup, but without a lease" in told
+    assert ("'persisted'" in told, "'timed'" in told) == (True, True)
 
 
 def test_import_does_not_turn_on_tracking(db, save):
@@ -408,16 +435,132 @@ def test_import_gives_up_on_a_record_that_keeps_changing(save, users, monkeypatc
 def test_records_without_entries_mark_the_index_as_unbuilt(save, users):
     undo = save()
     assert "unbuilt" not in undo()
-    users.delete("a")
+    users.put("a", User("wrong"))
     assert "would be marked as unbuilt" in undo("--dry-run")
     assert owners(users) == "-bcd"
 
-    assert "'unique email:str' of 'users/' is now marked as unbuilt" in undo()
+    assert "'unique email:str' of 'users/' will be marked as unbuilt" in undo()
 
     with pytest.raises(IndexNotReady):
         owners(users)
     users.build_indexes()
     assert (owners(users), bool(users.check_indexes())) == ("abcd", True)
+
+
+@pytest.mark.parametrize("save", ["export"], indirect=True)
+def test_unbuilding_is_announced_while_lookups_still_work(save, users, monkeypatch):
+    undo, seen = save(), []
+    users.delete("a")
+    monkeypatch.setattr(Progress, "say", lambda _, text: seen.append(("unbuilt" in text, owners(users, "b"))))
+
+    undo()
+
+    assert seen == [(True, "b"), (True, "b")]
+
+
+def test_record_that_is_refused_does_not_mark_the_index_as_unbuilt(aegis, users, tmp_path, monkeypatch):
+    (tmp_path / "in.csv").write_text("key,value\nusers/e,{}\n")
+    log_in(aegis, monkeypatch, "__aegis__/index/users/", readable="users/")
+
+    assert "lacks the role write on 'users/e'" in aegis("import", str(tmp_path / "in.csv")).err
+    assert owners(users) == "abcd"
+
+
+def entry_ttls(db, key):
+    """Return the ttls of the index entries of the user at `key`."""
+    return [db.ttl(each.key) for each in db.scan(prefix=INDEX_ROOT) if each.value[1:] == key.encode()]
+
+
+@pytest.mark.parametrize(("db", "ttl"), [(("memory", None), 9e4), (("memory", 2), inf)], indirect=["db"])
+def test_entries_of_an_imported_record_expire_with_it_unless_there_are_shards(db, save, users, ttl):
+    users.touch("a", 9e4)
+    undo = save()
+    users.delete("a")
+
+    undo()
+
+    assert entry_ttls(db, "a") == pytest.approx([ttl, ttl], rel=0.1)
+    assert (owners(users), users.check_indexes()) == ("abcd", IndexReport())
+
+
+@pytest.mark.long
+def test_entries_are_permanent_if_shards_are_enabled_during_the_import(db, save, users, monkeypatch):
+    def enable_shards():
+        command = [Path(sys.executable).with_name("aegis"), "shard", "enable", "--yes"]
+        subprocess.run(command, check=True, capture_output=True)
+
+    users.touch("a", 9e4)
+    undo = save()
+    users.delete("a")
+    before_first_call(monkeypatch, IndexImport, "_send", enable_shards)
+
+    undo()
+
+    assert (owners(users), entry_ttls(db, "a")) == ("abcd", [inf, inf])
+
+
+@pytest.mark.parametrize(("db", "ttl"), [(("memory", None), 9e4), (("memory", 2), inf)], indirect=["db"])
+@from_both_sources
+def test_record_that_differs_only_in_expiry_keeps_its_indexes_built(db, save, users, ttl):
+    users.touch("a", 9e4)
+    users.touch("b", 9e4)
+    undo = save()
+    users.touch("a", None)
+    users.touch("b", 600)
+    users.touch("c", 600)
+    newer = db.collection("users/", User, indexes=[Index("email", unique=True), Index("city"), Index("city", "email")])
+    newer.build_indexes()
+
+    with db.lease(600) as lease:
+        newer.put("d", User("d"), lease=lease)
+        for told in (undo("--dry-run"), undo()):
+            assert ("4 keys" in told, "unbuilt" in told, "check_indexes" in told) == (True, False, False)
+
+    ttls = [each for key in "abcd" for each in entry_ttls(db, key)]
+    assert ttls == pytest.approx([ttl] * 6 + [inf] * 6, rel=0.1)
+    assert (owners(users), newer.check_indexes()) == ("abcd", IndexReport())
+
+
+def test_record_that_differs_only_in_json_notation_keeps_its_indexes_built(aegis, users, tmp_path):
+    (tmp_path / "in.jsonl").write_text(json.dumps({"key": "users/a", "value": {"city": "York", "email": "a"}}))
+
+    ran = aegis("import", str(tmp_path / "in.jsonl"))
+
+    assert (ran.code, "unbuilt" in ran.err) == (exit_codes.OK, False)
+    assert (owners(users), users.check_indexes()) == ("abcd", IndexReport())
+
+
+@pytest.mark.parametrize("other", [b"[1.0]", b"[true]", b'["1"]', b"[1", b"\xff", b"[1e9999999999999999999999]"])
+def test_records_with_other_values_or_types_are_not_the_same(other):
+    assert not is_same_record(b"[1]", other)
+
+
+@pytest.mark.parametrize(
+    ("save", "mistake"), [("backup", "changed"), ("backup", "deleted"), ("export", "changed")], indirect=["save"]
+)
+def test_key_without_an_entry_keeps_the_indexes_built(db, save, users, mistake):
+    db.put("users/next_id", "5")
+    undo = save()
+    db.put("users/next_id", "6") if mistake == "changed" else db.delete("users/next_id")
+
+    for told in (undo("--dry-run"), undo()):
+        assert ("unbuilt" in told, "check_indexes(repair=True): 'users/next_id'" in told) == (False, True)
+
+    assert (owners(users), db.get("users/next_id").value) == ("abcd", b"5")
+
+
+@pytest.mark.parametrize(("taken", "code"), [("a", exit_codes.OK), ("new", exit_codes.CONFLICT)])
+def test_stale_entry_in_the_backup_is_not_a_duplicate(db, save, users, taken, code):
+    db.delete("users/a")  # leaves its entries, as an expiry does with shards
+    users.put("a", User("new"))
+    undo = save()
+    users.delete("a")
+    users.put("e", User(taken))
+
+    undo(code=code)
+
+    assert (owners(users, [taken]), users.get("a")) == ("e", None if code else User("new"))
+    assert users.check_indexes()
 
 
 @pytest.mark.parametrize("built", ["before the import", "during the import"])
@@ -476,17 +619,58 @@ def test_dropped_index_does_not_come_back(db, save, users):
     assert db.count(prefix=INDEX_ROOT) == 0
 
 
-@pytest.mark.parametrize("has_index_role", [False, True])
-def test_user_without_a_role_on_the_indexes_is_warned(aegis, save, users, monkeypatch, has_index_role):
+def log_in(aegis, monkeypatch, *writable, readable=None):
+    """Make commands run as a user who has roles only on these prefixes."""
+    monkeypatch.setenv("AEGIS_TOKEN", aegis("auth", "user", "add", "root", "--role", "admin").out.strip())
+    token = aegis("auth", "user", "add", "shop").out.strip()
+    for level, prefix in [("write", each) for each in writable] + [("read", readable)] * bool(readable):
+        assert aegis("auth", "role", "grant", "shop", level, "--prefix", prefix).code == exit_codes.OK
+    monkeypatch.setenv("AEGIS_TOKEN", token)
+
+
+@pytest.mark.parametrize("index_role", ["", "users/a", "users/"])
+def test_user_without_a_role_on_the_indexes_is_warned(aegis, save, users, monkeypatch, index_role):
     undo = save()
     users.delete("a")
-    monkeypatch.setenv("AEGIS_TOKEN", aegis("auth", "user", "add", "root", "--role", "admin").out.strip())
-    token = aegis("auth", "user", "add", "shop", "--role", "write", "--prefix", "users/").out.strip()
-    if has_index_role:
-        aegis("auth", "role", "grant", "shop", "write", "--prefix", "__aegis__/index/users/")
-    monkeypatch.setenv("AEGIS_TOKEN", token)
+    log_in(aegis, monkeypatch, "users/", *[f"__aegis__/index/{index_role}"] * bool(index_role))
 
     told = undo("--prefix", "users/")
 
-    assert ("check_indexes(repair=True)" in told) != has_index_role
-    assert owners(users) == ("abcd" if has_index_role else "-bcd")
+    assert ("check_indexes(repair=True): 'users/a'" in told) == (index_role != "users/")
+    assert owners(users) == ("abcd" if index_role == "users/" else "-bcd")
+
+
+def test_user_with_roles_on_several_collections_imports_the_entries_of_each(aegis, db, save, monkeypatch):
+    prefixes = ["shop/eu/v1/users/", "user:", "visitor"]
+    collections = [db.collection(prefix, User, indexes=[Index("email", unique=True)]) for prefix in prefixes]
+    for collection in collections:
+        collection.build_indexes()
+        collection.put("a", User("a"))
+        collection.put("b", User("b"))
+    with db.lock("of another user", ttl=600):
+        undo = save()
+    for collection in collections:
+        collection.delete_range(all_keys=True)
+    log_in(aegis, monkeypatch, *prefixes, *[f"__aegis__/index/{prefix}" for prefix in prefixes])
+
+    told = "".join(undo("--prefix", f"{prefix}a") for prefix in prefixes)
+    assert [owners(each, "ab") for each in collections] == ["a-"] * 3
+    told += undo()
+
+    assert [owners(each, "ab") for each in collections] == ["ab"] * 3
+    assert "_indexes" not in told
+
+
+def test_search_for_indexes_meets_a_limited_number_of_denials(aegis, db, tmp_path, monkeypatch):
+    async def count_then_list(search, scope):
+        scopes.append(scope)
+        return await list_indexes(search, scope)
+
+    scopes, list_indexes = [], index_search.IndexSearch._list
+    (tmp_path / "in.csv").write_text("key,value\n" + "".join(f"k/{n // 3}/{n},v\n" for n in range(30)))
+    log_in(aegis, monkeypatch, "k/")
+    monkeypatch.setattr(index_search, "_DENIED_FOLDERS_MAX", 2)
+    monkeypatch.setattr(index_search.IndexSearch, "_list", count_then_list)
+
+    assert "30 keys for which this user found no index" in aegis("import", str(tmp_path / "in.csv")).err
+    assert scopes == [b"", b"k/0/0", b"k/1/3"]

@@ -17,7 +17,7 @@ from aegis_replication.storage.backup_file import BackupReader
 
 
 class BackupSource:
-    """A verified backup. `left_out` counts what `lines` has omitted so far."""
+    """A verified backup. `left_out` counts what it holds besides keys."""
 
     def __init__(self, backup: BackupReader, on_progress: Callable[[int, int], None]) -> None:
         """Read the whole backup. Raises CorruptRecord or IncompatibleVersion."""
@@ -41,17 +41,15 @@ class BackupSource:
         return ""
 
     def lines(self, prefix: bytes, reader: ReadAhead[Line]) -> Iterator[Line]:
-        """Yield the keys with `prefix` that have no lease."""
+        """Yield the keys with `prefix`."""
         numbers = count(1)
         for rows in self._keys:
             for row in rows:
                 if row[0].startswith(prefix):
                     lease, expires_ms = expiry_of(row[1:])
                     if lease:
-                        self.left_out["leased key"] += 1
                         self.held_locks.update(filter(None, [lock_prefix(row[0])]))
-                    else:
-                        yield Line(next(numbers), row[0], row[1], self._keys.read_bytes, expires_ms)
+                    yield Line(next(numbers), row[0], row[1], self._keys.read_bytes, expires_ms, bool(lease))
             reader.send_batch()
 
     def items(self, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:

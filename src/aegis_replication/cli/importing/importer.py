@@ -9,10 +9,12 @@ from typing import Final, NamedTuple
 from aegis_replication._client.client import Client
 from aegis_replication._client.collections.indexes.layout import ROOT as INDEX_ROOT
 from aegis_replication.cli.importing.backup_source import BackupSource
-from aegis_replication.cli.importing.indexes import Index, IndexImport
-from aegis_replication.cli.importing.keys import CurrentKeys, State, compare, quoted, ttl_of
+from aegis_replication.cli.importing.index_search import Index
+from aegis_replication.cli.importing.indexes import IndexImport
+from aegis_replication.cli.importing.keys import CurrentKeys, State, compare, outlives, quoted, ttl_of
 from aegis_replication.cli.importing.locks import DEFAULT_LOCKS, is_lock_key
 from aegis_replication.cli.importing.queues import QueueImport, queue_key
+from aegis_replication.cli.importing.records import is_same_record
 from aegis_replication.cli.output import counted
 from aegis_replication.cli.reading import Line
 from aegis_replication.errors import PermissionDenied, Unavailable
@@ -22,7 +24,11 @@ ATTEMPTS_MAX: Final = 100  # to write a record that the application keeps changi
 _EXAMPLES_MAX: Final = 10
 
 # The messages about keys that need the operator's attention.
-_OUTLIVED: Final = "expired by now according to the input, but permanent or leased in the cluster, and not deleted"
+_OUTLIVED: Final = "expired by now according to the input, but with a longer life in the cluster, and not deleted"
+_UNLEASED: Final = "leased in the backup, but without a lease in the cluster, and not deleted"
+_REPAIR: Final = "if they are records, lookups can miss them until you call check_indexes(repair=True)"
+_UNSEEN: Final = f"for which this user found no index, but can't read all of {INDEX_ROOT.decode()}; {_REPAIR}"
+_NO_ENTRY: Final = f"of an indexed collection, but without an index entry; {_REPAIR}"
 _LOCK: Final = "left out as part of a lock or semaphore; if it is your own key, delete it and repeat the import"
 _DUPLICATE: Final = "not imported, because another record has a value that must be unique"
 
@@ -47,8 +53,8 @@ class Importer:
         self._noted, self._examples = Counter[str](), defaultdict[str, list[str]](list)
         self._queues: dict[bytes, QueueImport] = {}
         self._job_count = 0
-        self._written: tuple[bytes, bytes] | None = None  # the lowest and the highest key, except those of queues
-        self._lacks_an_index = False
+        self._changed: tuple[bytes, bytes] | None = None  # the lowest and highest key with a new value, except jobs
+        self._input_indexes: set[Index] = set()
         self._is_copy = False  # whether an export goes into an empty cluster, which then also takes its indexes
 
     @property
@@ -56,7 +62,7 @@ class Importer:
         """The number of records that were refused, because they would violate a unique index."""
         return self._noted[_DUPLICATE]
 
-    async def start(self, database: Client, first: Line | None) -> None:
+    async def start(self, database: Client) -> None:
         """Read what the import must know of the cluster, and warn if a backup is from another one."""
         self._database, self._keys = database, await CurrentKeys.of(database)
         if self._backup is not None and (mismatch := self._backup.mismatch(database._exchange.links.identity)):
@@ -64,9 +70,8 @@ class Importer:
         if self._backup is None and not self.options.prefix:
             with suppress(PermissionDenied):
                 self._is_copy = not (await database.list(limit=1, consistency="quorum")).items
-        self._indexes = IndexImport(database, self.options.dry_run, self._tell)
-        if first is not None:
-            await self._indexes.start(first.key, self.options.prefix, self._backup)
+        self._indexes = IndexImport(database, self._backup, self.options.prefix, self.options.dry_run, self._tell)
+        await self._indexes.search.start()
 
     async def put(self, line: Line) -> None:
         """Write, defer or leave out one line. Calls for the same key must not overlap."""
@@ -75,11 +80,12 @@ class Importer:
             self.deferred[line.key] = line  # so that an interrupted copy leaves no index that seems complete
         elif line.key.startswith(INTERNAL_PREFIX) and not self._is_copy:
             self.left_out["internal key"] += 1  # old index entries and decisions could contradict the current ones
-            self._lacks_an_index |= self._indexes.lacks(line.key)
-        elif line.expires_ms and line.expires_ms <= time.time() * 1000:
-            self.left_out["expired key"] += 1
-            if (current := await self._keys.get(line.key)) and not current.expires_ms:
-                self._note(_OUTLIVED, quoted(line.key))
+            self._input_indexes.update(filter(None, [Index.of(line.key)]))
+        elif line.is_leased or 0 < line.expires_ms <= time.time() * 1000:
+            self.left_out["leased key" if line.is_leased else "expired key"] += 1
+            with suppress(PermissionDenied):  # a key that is left out needs no role
+                if (current := await self._keys.get(line.key)) and outlives(current, line):
+                    self._note(_UNLEASED if line.is_leased else _OUTLIVED, quoted(line.key))
         elif b"}/" in line.key and await self._put_lock_or_queue_key(line):
             return
         elif await self._put_key(line):
@@ -97,24 +103,21 @@ class Importer:
             if rivals := await self._put_key(line, replaced):
                 self._note(_DUPLICATE, f"{quoted(line.key)} (held by {quoted(rivals[0])})")
         self.deferred.clear()
-        if self._written and not self._is_copy:
-            await self._indexes.finish(*self._written)
+        for key in sorted(self._indexes.without_entry):
+            self._note(_NO_ENTRY, quoted(key))
+        if not self._is_copy:
+            await self._indexes.finish(self._changed)
 
     def notes(self) -> list[str]:
         """Return the messages for the operator that follow the counts."""
-        notes, scope = [], self._indexes.scope
+        notes = []
         if text := counted(self.left_out + (Counter() if self._backup is None else self._backup.left_out)):
             advice = "" if self._backup is None else "; `aegis restore` brings a whole backup into a new cluster"
             notes.append(f"left out {text}{advice}")
         for message, count in self._noted.items():
             notes.append(f"{counted({'key': count})} {message}: {', '.join(self._examples[message])}")
-        if self._lacks_an_index:
+        if any(map(self._indexes.search.lacks, self._input_indexes)):
             notes.append("indexes that the cluster lacks aren't imported: call build_indexes() to create them")
-        if self._written and (scope is None or not all(key.startswith(scope) for key in self._written)):
-            notes.append(
-                f"this user can't read the indexes under {INDEX_ROOT.decode()}: if the keys belong to an indexed "
-                "collection, lookups miss them until you call check_indexes(repair=True)"
-            )
         if self._job_count:
             jobs = counted({"queued job": self._job_count})
             notes.append(f"the keys include {jobs}: any that have run since will run again")
@@ -145,7 +148,7 @@ class Importer:
 
         If records that aren't in `replaced` have its unique values, write nothing, and return their keys.
         """
-        is_indexed = bool(self._indexes.of(line.key))
+        is_indexed = await self._indexes.covers(line.key)
         for _ in range(ATTEMPTS_MAX):
             current = await self._keys.get(line.key) if self.compares or is_indexed else None
             state = compare(line, current) if self.compares else "not compared"
@@ -154,13 +157,16 @@ class Importer:
                 break
             if state == "equal" or (current and self.options.only_missing):
                 break
-            lowest, highest = self._written or (line.key, line.key)
-            self._written = min(lowest, line.key), max(highest, line.key)
+            if not (current and is_same_record(current.value, line.value)):
+                lowest, highest = self._changed or (line.key, line.key)
+                self._changed = min(lowest, line.key), max(highest, line.key)
+            if not (is_indexed or self._indexes.search.is_complete):
+                self._note(_UNSEEN, quoted(line.key))
             if is_indexed:
-                owners, conditions = await self._indexes.rivals(line.key)
+                owners, conditions = await self._indexes.rivals(line)
                 if rivals := [owner for owner in owners if owner not in replaced]:
                     return rivals
-                if not await self._indexes.write(line, current.version if current else 0, conditions):
+                if not await self._indexes.write(line, current, conditions):
                     continue
             elif self.options.dry_run:
                 pass

@@ -55,6 +55,13 @@ def compare(line: Line, current: WholeItem | None) -> State:
     return "equal" if current.value == line.value and has_same_expiry and not current.lease else "differing"
 
 
+def outlives(current: WholeItem, line: Line) -> bool:
+    """Return whether the cluster's item can live longer than the expired or leased `line` allowed."""
+    if line.is_leased:
+        return not current.lease  # a restarted owner has another lease
+    return not current.expires_ms or current.expires_ms > line.expires_ms + EXPIRY_TOLERANCE_MS
+
+
 def ttl_of(line: Line) -> float | None:
     """Return the seconds until `line` expires, or None if it is permanent."""
     return max(line.expires_ms / 1000 - time.time(), 0.001) if line.expires_ms else None

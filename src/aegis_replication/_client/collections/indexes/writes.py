@@ -105,7 +105,7 @@ class TransactionWrites:
             if (owner := owners.get(entry, key)) != key and not index.is_stale(entry, found[owner]):
                 raise index.violation(key, owner, "nothing was written")
         lifetime, ttl, lease = _expiry_of_entries(self._indexes, *expiry)
-        checks = _checks_for(self._indexes, lifetime)
+        checks = checks_for(self._indexes.root, lifetime)
         tx._require_capacity(1 + len(old | new) + len(checks))
         tx._ranges.checks |= dict.fromkeys(checks)
         await (tx.delete(key) if data is None else tx.put(key, data, ttl=expiry[0], lease=expiry[1]))
@@ -226,7 +226,7 @@ class ClientWrites:
             lifetime, *expiry = _expiry_of_entries(self._indexes, ttl, lease)
             puts = [guards.put(e, index.value_of(key, lifetime), *expiry) for e, (index, _) in entries.items()]
             batch = Batch(
-                (record, *puts, *_checks_for(self._indexes, lifetime)),
+                (record, *puts, *checks_for(self._indexes.root, lifetime)),
                 tuple([Condition(each, None, 0) for each in (key, *[e for e in entries if entries[e][1]])]),
             )
             seconds = await guards.prepare(seconds_until(deadline))
@@ -300,24 +300,28 @@ def _stored_entries(indexes: IndexSet, found: KeyValue | None) -> _Entries:
 
 
 def _expiry_of_entries(indexes: IndexSet, ttl: Ttl | None, lease: LeaseLike | None) -> tuple[bytes, Any, Any]:
+    """Return `expiry_in_layout`, and sometimes start a sweep if the entries will outlive their record."""
+    expiry = expiry_in_layout(indexes.client, ttl, lease)
+    will_be_stale = expiry[0] == PERMANENT and (ttl is not None or lease is not None)
+    if will_be_stale and indexes.client._random.randrange(WRITES_PER_SWEEP) == 0:
+        clean_in_background(indexes, partial(sweep, indexes))
+    return expiry
+
+
+def expiry_in_layout(client: Any, ttl: Ttl | None, lease: LeaseLike | None) -> tuple[bytes, Any, Any]:
     """Return the lifetime, the ttl and the lease for the entries of a record with this expiry.
 
     Shards expire keys independently, so an entry in another shard could vanish before its record. With shards, entries
     are therefore permanent, and the writers of expiring records sweep the indexes.
     """
-    if ttl is None and lease is None:
+    if (ttl is None and lease is None) or client._routes.map is not None:
         return PERMANENT, None, None
-    if indexes.client._routes.map is None:
-        ttl_ms = 0 if ttl is None else ttl_ms_of(ttl) + TTL_MARGIN_MS
-        return EXPIRING, ttl_ms / 1000 if 0 < ttl_ms <= TTL_MS_MAX else None, lease
-    if indexes.client._random.randrange(WRITES_PER_SWEEP) == 0:
-        clean_in_background(indexes, partial(sweep, indexes))
-    return PERMANENT, None, None
+    ttl_ms = 0 if ttl is None else ttl_ms_of(ttl) + TTL_MARGIN_MS
+    return EXPIRING, ttl_ms / 1000 if 0 < ttl_ms <= TTL_MS_MAX else None, lease
 
 
-def _checks_for(indexes: IndexSet, lifetime: bytes) -> list[CheckRange]:
+def checks_for(root: bytes, lifetime: bytes) -> list[CheckRange]:
     """Return a check of an empty range if entries expire. It makes their commit conflict once there are shards."""
-    root = indexes.root
     return [CheckRange(UNSHARDED.id, UNSHARDED.generation, root, root, 0, 0)] if lifetime == EXPIRING else []
 
 
