@@ -68,6 +68,7 @@ async def _run(seed: int, cluster: SimulatedCluster, history: History, random: R
             banks.append(Bank(name, db, [*cluster.disks], history, Random(f"{name} {seed}")))
         a, b, c, office = banks
         await office.open_accounts()
+        await office.db.set_lease(random.random() < 0.25)
         strategy = ["range", "hash"][seed % 2]
         sharding = aegis.Sharding(strategy, 1, auto=random.random() < 0.3, auto_rebalance=random.random() < 0.5)
         history.note(sharding, {bank.name: bank.db.timeout for bank in banks})
