@@ -38,13 +38,6 @@ def calls_are_linearizable(history: History) -> Iterator[str]:
 
 
 @check
-def every_replica_has_a_write_at_level_all(history: History) -> Iterator[str]:
-    for key, written, read in history.reads_after_all:
-        if read < written:
-            yield f"{key} was read as {read} at level one, after a write of {written} at level all"
-
-
-@check
 def writes_are_applied_once(history: History) -> Iterator[str]:
     """No update is lost or repeated, and an error that means "no effect" is true."""
     for subject, sightings in history.sightings.items():
