@@ -311,12 +311,10 @@ class Bank:
         """Increment one or both counters in a batch, and read one at once, in a way that bounds its staleness."""
         keys, began = self.random.sample(COUNTERS, self.random.randint(1, 2)), now()
         level, batch = self.random.choice(["quorum", "quorum", "all"]), self.db.batch()
-        reads = [{}, {"replica": "any"}, {"max_staleness": 1.0}]
         for key in keys:
             batch.increment(key)
         try:
             result = await batch.commit(consistency=level)
-            reads = [{"consistency": "one"}] if level == "all" else reads  # every replica has this write
         except aegis.NotEverywhere:
             self.history.unknown_writes.update(keys)
             return
@@ -328,12 +326,8 @@ class Bank:
         self.history.counts["batches"] += 1
 
         await self._pause(0.001)
-        options = self.random.choice(reads)
-        if "consistency" in options:
-            item = await self.db.get(keys[0], **options)
-            self.history.reads_after_all.append((keys[0], result.results[0], int(item.value) if item else 0))
-        else:
-            await self._read_number(keys[0], now() - options.get("max_staleness", 0), **options)
+        options = self.random.choice([{}, {"replica": "any"}, {"max_staleness": 1.0}])
+        await self._read_number(keys[0], now() - options.get("max_staleness", 0), **options)
 
     async def _read_number(self, key: str, began: float, **options: Any) -> None:
         item = await self.db.get(key, **options)

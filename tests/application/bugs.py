@@ -1,5 +1,6 @@
-"""Bugs that the application must detect. Those of the client are declared here, because the simulator can't run it."""
+"""Bugs that the application must detect. Most are in the client, which the simulator doesn't run."""
 
+from math import inf
 from typing import Any
 
 from aegis_replication._client.batch import WriteBatch
@@ -8,9 +9,10 @@ from aegis_replication._client.coordination.watch import Watch
 from aegis_replication._client.queues.job import JobCommit
 from aegis_replication._client.sharding import snapshot
 from aegis_replication._client.sharding.topology import Topology
+from aegis_replication._core.sharding import merge_machine
 from aegis_replication.errors import OutcomeUnknown, Settled
 from aegis_replication.simulation.mutants import MUTANTS
-from aegis_replication.simulation.mutants.mutant import MutantGroup
+from aegis_replication.simulation.mutants.mutant import MutantGroup, instead
 from aegis_replication.state_machine.coordination import Revoke
 
 bugs = MutantGroup()
@@ -63,6 +65,12 @@ async def watch_resumes_at_the_present(resume: Any, watch: Watch, shard: Any, ea
     watch._initial = False
     return await watch._start_in(shard)
 
+
+bugs.add(
+    "merge_adds_up_revisions",
+    "a merge appends the donor's history to the receiver's, as in entry format 6",
+    instead(merge_machine, "FORMAT_INTERLEAVING", inf),
+)
 
 BUGS = {bug.name: bug for bug in [*MUTANTS, *bugs.mutants]}
 """These bugs and the simulator's mutants, by name."""

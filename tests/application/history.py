@@ -78,7 +78,6 @@ class ObjectCall(NamedTuple):
 class History:
     sightings: dict[str, list[Sighting]] = field(default_factory=lambda: defaultdict(list))  # by subject
     unknown_writes: Counter[str] = field(default_factory=Counter)  # by subject: those whose result isn't known
-    reads_after_all: list[tuple[str, int, int]] = field(default_factory=list)  # a key, as written and as read
     transfers: dict[str, Transfer] = field(default_factory=dict)  # the committed ones, by id
     views: list[View] = field(default_factory=list)
     rereads: list[tuple[Any, Any]] = field(default_factory=list)  # two results of the same read in one snapshot

@@ -62,16 +62,16 @@ def run_seed(seed: int) -> Outcome:
 
 async def _run(seed: int, cluster: SimulatedCluster, history: History, random: Random) -> None:
     async with cluster, AsyncExitStack() as stack:
-        banks = []
-        for name in [*CLIENTS, "operator"]:
-            db = await stack.enter_async_context(cluster.connect(name, timeout=random.choice([1.0, 1.0, 3.0, 10.0])))
+        banks, timeouts = [], {name: random.choice([1.0, 1.0, 3.0, 10.0]) for name in CLIENTS} | {"operator": 10.0}
+        for name, timeout in timeouts.items():
+            db = await stack.enter_async_context(cluster.connect(name, timeout))
             banks.append(Bank(name, db, [*cluster.disks], history, Random(f"{name} {seed}")))
         a, b, c, office = banks
         await office.open_accounts()
         await office.db.set_lease(random.random() < 0.25)
         strategy = ["range", "hash"][seed % 2]
         sharding = aegis.Sharding(strategy, 1, auto=random.random() < 0.3, auto_rebalance=random.random() < 0.5)
-        history.note(sharding, {bank.name: bank.db.timeout for bank in banks})
+        history.note(sharding, timeouts)
         faults = Faults(cluster, CLIENTS, history, Random(f"faults {seed}"))
         operator = Operator(office.db, office.split_keys(), faults, history, Random(f"operator {seed}"))
 
@@ -110,7 +110,7 @@ def _recording_logs(history: History, problems: list[str]) -> Iterator[None]:
     def handle(logger: logging.Logger, record: logging.LogRecord) -> None:
         line = logging.Formatter().format(record)
         history.events.append(f"{record.created % 1e6:.6f} {record.levelname} {line}")
-        if record.levelno >= logging.ERROR:
+        if record.levelno >= logging.ERROR and not line.endswith(": killed"):  # a kill fails the node's disk first
             problems.append(line)
 
     with patch.multiple(logging.Logger, handle=handle, isEnabledFor=lambda logger, level: level >= logging.INFO):

@@ -11,7 +11,7 @@ from tests.application.bugs import BUGS
 from tests.application.scenario import Outcome, run_seed
 from tests.support.variants import long
 
-SEARCHED_SEEDS = range(20)  # any change of the product changes the runs, so no single seed is known to detect a bug
+SEARCHED_SEEDS = range(40)  # any change of the product changes the runs, so no single seed is known to detect a bug
 
 
 @pytest.mark.parametrize("seed", [0, 1, *long(*range(3, 9))])
@@ -58,6 +58,7 @@ def test_failure_names_its_seed_and_command() -> None:
             ("job_claimed_twice", "claims_are_exclusive"),
             ("lease_revoked_in_one_shard", "keys_end_with_their_lease_or_ttl"),
             ("watch_resumes_at_the_present", "watches_deliver_each_change_once"),
+            ("merge_adds_up_revisions", "versions_stay_small"),
             ("behind_node_answers", "object_reads_include_earlier_calls"),
         ),
     ],
