@@ -12,6 +12,7 @@ import pytest
 
 from aegis_replication._core.objects.store import ObjectLimits
 from aegis_replication.storage import directory
+from aegis_replication.storage._disk_store import reclaiming
 from tests.aging.deployments import RUN_INTERVAL_SECONDS, Deployment, Servers
 from tests.aging.measuring import PACKAGE, count_calls, uncounted
 from tests.aging.operations import OPERATIONS, Operation, back_up_and_restore
@@ -111,6 +112,8 @@ def test_repetition_grows_only_counters(name, store, tmp_path, monkeypatch, reco
     operation, growth_max = OPERATIONS[name], dict(GROWTH_MAX)
     if operation.deployment is Servers:  # a node with peers keeps its log, whose size is bounded by "directory"
         monkeypatch.setattr(directory, "find_log", uncounted(directory.find_log))
+    if store == "disk":  # which reclaims the space of deleted rows only in larger amounts
+        growth_max["directory"] = (GROWTH_MAX["directory"][0] + reclaiming._WORTHWHILE_BYTES, 0)
     if operation.repeat is back_up_and_restore:  # versions are lifted to the time, in microseconds
         growth_max["version"] = (7_300 * 10**6, (RUN_INTERVAL_SECONDS + 2) * 10**6)
     deployment = operation.deployment(tmp_path, store, operation.shards)
