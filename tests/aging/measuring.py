@@ -73,10 +73,10 @@ def count_references(roots: Iterable[object]) -> Counter[str]:
 def _referents(value: Any) -> list[object]:
     """Return the data that `value` refers to. Code, and the state of other packages, are left out."""
     if isinstance(value, type):
-        return [*vars(value).values()] if value.__module__.startswith(PACKAGE) else []
+        return [*vars(value).values()] if str(value.__module__).startswith(PACKAGE) else []
     if isinstance(value, FunctionType):
         return [*(value.__closure__ or ())]
-    if isinstance(value, ModuleType | CodeType | FrameType) or type(value).__module__.startswith(_IGNORED_MODULES):
+    if isinstance(value, ModuleType | CodeType | FrameType) or str(type(value).__module__).startswith(_IGNORED_MODULES):
         return []
     if isinstance(value, msgspec.Struct):  # the garbage collector doesn't know most of them
         return [*msgspec.structs.astuple(value)]

@@ -188,3 +188,12 @@ def test_close_returns_and_loses_nothing_if_the_overdue_work_fails(tmp_path, mon
             assert await contents(db) == {b"a": bytes(200 * KIB)}
 
     run(main())
+
+
+def test_close_gives_up_on_recycling_that_does_not_end(tmp_path, monkeypatch):
+    async def main():
+        async with aegis.open(tmp_path) as db:
+            monkeypatch.setattr(log_work.LogWork, "is_recycling_overdue", lambda work: True)
+            return await seconds_for(db.close())
+
+    assert 10 <= run(main()) < 11

@@ -33,8 +33,8 @@ class QueueClock:
 
     @property
     def is_outdated(self) -> bool:
-        """Whether the next call needs a new reading, so that a new clock would serve as well."""
-        return not self._reading.locked() and self._asked_at <= asyncio.get_running_loop().time() - REFRESH_SECONDS
+        """Whether the clock has been unused for REFRESH_SECONDS, so that a new one continues after its results."""
+        return not self._reading.locked() and self._asked_at <= asyncio.get_running_loop().time() - 2 * REFRESH_SECONDS
 
     async def now_ms(self, deadline: float, max_age: float = REFRESH_SECONDS) -> int:
         """Return the cluster's time from a reading of at most `max_age` seconds before the call. It never decreases."""

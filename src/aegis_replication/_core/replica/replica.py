@@ -505,6 +505,7 @@ class Replica:
 
     def close(self, effects: Effects) -> None:
         """Answer all pending requests, because the replica is being removed from this node."""
+        self.comparison.abandon()  # until the garbage collector ran, its iterator would keep the disk store's old files
         self._fail_pending(effects)
         effects.replies.extend(self.not_leader(caller) for caller in self.reads.drop_all())
         if self.key_services is not None:

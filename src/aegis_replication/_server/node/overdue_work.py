@@ -3,6 +3,7 @@
 import asyncio
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 from aegis_replication._core.engine.engine import ReplicationEngine
@@ -20,6 +21,7 @@ RECORDS_MIN: Final = 1_000
 # The cost of snapshots, in the time that it takes to read a record: their bytes, and the flushes of each file.
 _BYTES_PER_RECORD: Final = 1_024
 _RECORDS_PER_FILE: Final = 64
+_RECYCLING_SECONDS_MAX: Final = 10.0  # under load, a segment that can't be freed looks like work in progress
 _POLL_SECONDS: Final = 0.005  # RocksDB reports the end of a compaction in no other way
 
 
@@ -37,9 +39,10 @@ class OverdueWork:
 
     async def finish(self) -> None:
         """Return when nothing is overdue, or the node can't make progress."""
-        if self._can_progress and self._is_overdue():
+        if self._can_progress and (self._is_saving_overdue() or self._driver.log_work.is_recycling_overdue()):
             log.info("node=%s: finishing an overdue snapshot or compaction before it stops", self._engine.node)
-            await self._wait_while(self._is_overdue)
+            await self._wait_while(self._is_saving_overdue)
+            await self._wait_for_recycling()
         if self._can_progress and isinstance(self._storage, DirectoryStorage) and self._is_log_slow(self._storage):
             await self._discard_log(self._storage)
 
@@ -59,13 +62,15 @@ class OverdueWork:
         while self._can_progress and is_busy():  # noqa: ASYNC110
             await asyncio.sleep(_POLL_SECONDS)
 
-    def _is_overdue(self) -> bool:
-        """Start the overdue compactions, and return whether any overdue work is unfinished."""
-        return (
-            self._snapshots.expedite_compactions()
-            or self._driver.log_work.is_recycling_overdue()
-            or self._engine.is_saving_overdue()
-        )
+    async def _wait_for_recycling(self) -> None:
+        """Let the node free the surplus segments of its log, for a limited time."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_RECYCLING_SECONDS_MAX):
+                await self._wait_while(self._driver.log_work.is_recycling_overdue)
+
+    def _is_saving_overdue(self) -> bool:
+        """Start the overdue compactions, and return whether any of them, or an overdue snapshot, is unfinished."""
+        return self._snapshots.expedite_compactions() or self._engine.is_saving_overdue()
 
     def _is_log_slow(self, storage: DirectoryStorage) -> bool:
         """Whether reading the log has cost this start more than snapshots would, and no peer can need the log."""
@@ -91,7 +96,7 @@ class OverdueWork:
             except DiskFailed as error:
                 self._on_failed(error)
             self._driver.log_work.schedule_maintenance()
-            await self._wait_while(self._driver.log_work.is_recycling_overdue)
+            await self._wait_for_recycling()
 
     def _is_saving(self) -> bool:
         """Whether any replica is saving a snapshot, or is about to."""

@@ -254,3 +254,12 @@ def test_replica_past_requested_index_replies_with_empty_digest() -> None:
     late.advance(8, 0.0, effects, is_whole=True)
 
     assert [(target, message.index, message.digest) for target, _, message in effects.messages] == [("b", 7, b"")]
+
+
+def test_closed_replica_releases_the_state_that_it_was_digesting() -> None:
+    replica = made().hosts["b"].replica(GROUP)
+    replica.comparison._pieces = replica.machine.freeze()
+
+    replica.close(Effects())
+
+    assert replica.comparison._pieces is None
