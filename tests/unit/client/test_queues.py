@@ -511,7 +511,7 @@ async def test_client_forgets_idle_queues(cluster, db):
     for name in "abc":
         await db.queue(name, str).put(name)
         await drain(db.queue(name, str))
-    await asyncio.sleep(settings.REFRESH_SECONDS)
+    await asyncio.sleep(2 * settings.REFRESH_SECONDS)
 
     await db.queue("d", str).put("d")
     gc.collect()

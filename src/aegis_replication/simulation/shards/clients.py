@@ -73,6 +73,11 @@ class RoutingClient(Client):
             self.on_answer(self, waiting, ("failure", wire.OUTDATED))
         self._request_routes()
         self._give_up(waiting)
+        if waiting.asked.body is None:  # a frozen donor opens no session, so the requests that wait for it end too
+            if self.sessions.get(waiting.asked.group) is waiting.session:
+                del self.sessions[waiting.asked.group]
+            for unsent in [each for each in self.pending.values() if each.session is waiting.session]:
+                self._give_up(unsent)
 
     def _history_key(self, group: GroupId, key: bytes) -> str:
         """Return the key itself: its history goes on in another shard after a split or merge."""
