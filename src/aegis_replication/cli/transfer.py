@@ -171,12 +171,16 @@ class _Import:
         try:
             async with target.connect() as database:
                 await self._importer.start(database)
-                async with asyncio.TaskGroup() as putting:
-                    for _ in range(in_flight):
-                        putting.create_task(self._put_lines())
-                if self._bad_lines:
-                    raise self._bad_lines[min(self._bad_lines)]
-                await self._importer.finish()
+                try:
+                    async with asyncio.TaskGroup() as putting:
+                        for _ in range(in_flight):
+                            putting.create_task(self._put_lines())
+                    if self._bad_lines:
+                        raise self._bad_lines[min(self._bad_lines)]
+                    await self._importer.finish()
+                except (Exception, KeyboardInterrupt, asyncio.CancelledError):
+                    await self._importer.abort()
+                    raise
         except BaseExceptionGroup as group:
             self._print_resume_hint("before it stopped:")
             raise group.exceptions[0] from None

@@ -1,18 +1,24 @@
 """Tests that `aegis import` restores expiry times, and doesn't harm locks, queues and indexes that are in use."""
 
+import asyncio
 import json
 import os
+import signal
 import subprocess
 import sys
 import time
 from dataclasses import dataclass
+from datetime import UTC, date, datetime
+from decimal import Decimal
 from math import inf
 from pathlib import Path
 from types import SimpleNamespace
+from uuid import UUID
 
+import msgspec
 import pytest
 
-from aegis_replication import Index, IndexNotReady, IndexReport, Sharding, UniqueViolation, sync
+from aegis_replication import Index, IndexNotReady, IndexReport, Sharding, Unavailable, UniqueViolation, sync
 from aegis_replication._client.collections.indexes.layout import ROOT as INDEX_ROOT
 from aegis_replication._client.coordination.lease_requests import is_tracking
 from aegis_replication._tools.demo.progress import Progress
@@ -319,9 +325,10 @@ def test_purged_jobs_come_back_whole(db, save, root, purged):
     assert mail.put("again", id="ada") == "ada"
 
 
-def test_job_that_was_claimed_in_the_backup_comes_back_available(db, save):
-    mail = db.queue("mail", str, visibility=600)
+def test_job_that_was_claimed_in_the_backup_gets_its_attempt_back(db, save):
+    mail = db.queue("mail", str, visibility=600, attempts=2)
     mail.put("ada")
+    mail.get(timeout=60).retry(delay=0)
     mail.get(timeout=60)
     undo = save()
     db.delete_range(prefix="queues/")
@@ -608,6 +615,183 @@ def test_export_is_copied_into_an_empty_cluster_with_its_indexes(db, save, users
     assert [item.key for item in db.scan()] == before
     assert "build_indexes" not in told
     assert owners(users) == "abcd"
+
+
+def write_lines(file, *lines):
+    """Write `lines` to `file` as JSON Lines, and return its name."""
+    file.write_text("".join(json.dumps(line) + "\n" for line in lines))
+    return str(file)
+
+
+def user_line(key, **fields):
+    """Return the line for the user who has `key` as the e-mail address."""
+    return {"key": f"users/{key}", "value": {"email": key, "city": "York"}, **fields}
+
+
+@pytest.mark.parametrize("change", ["changed", "added", "duplicate", "persisted"])
+@pytest.mark.parametrize("db", CLUSTERS[:2], indirect=True)
+def test_copied_index_stays_unbuilt_if_a_record_was_written_during_the_export(aegis, db, users, tmp_path, change):
+    lines = [json.loads(line) for line in aegis("export").out.splitlines()]
+    if change == "persisted":
+        soon = {"expires_ms": int(time.time() + 600) * 1000}
+        lines = [line | soon if line.get("value") == "pa" else line for line in lines]
+    else:
+        key, email = {"changed": "ae", "added": "ee", "duplicate": "ea"}[change]
+        lines.append(user_line(email) | {"key": f"users/{key}"})
+    db.delete_range(start="\0")
+
+    ran = aegis("import", write_lines(tmp_path / "in.jsonl", *lines))
+
+    assert (ran.code, "'unique email:str' of 'users/' is incomplete" in ran.err) == (exit_codes.OK, True)
+    with pytest.raises(IndexNotReady):
+        owners(users)
+    if change == "changed":
+        assert users.count(city="York") == 4
+        users.build_indexes()
+        assert owners(users, "ae") == "-a"
+
+
+@pytest.mark.parametrize("save", ["export"], indirect=True)
+def test_position_of_an_unfinished_build_is_not_copied(db, save, users):
+    base = INDEX_ROOT + b"users/\0unique email:str\0"
+    db.delete_range(prefix=base)
+    db.put(base + b"build", "3 users/d")
+    undo = save()
+    db.delete_range(start="\0")
+
+    assert "until you call build_indexes()" in undo()
+
+    users.build_indexes()
+    assert owners(users) == "abcd"
+
+
+@pytest.mark.parametrize("save", ["export"], indirect=True)
+def test_copy_of_a_quiet_cluster_keeps_indexes_of_all_types_and_names_unchecked_records(db, save):
+    values = [True, 7, 0.1, Decimal("1.50"), "a\0", UUID(int=1), datetime(2020, 1, 2, tzinfo=UTC), date.min, b"raw"]
+    collections = []
+    for value in values:
+        kind = msgspec.defstruct("Row", [("the_field", type(value) | None)], rename="camel")
+        rows = db.collection(f"{type(value).__name__}/", kind, indexes=[Index("the_field", unique=True)])
+        rows.build_indexes()
+        rows.put("set", kind(value), ttl=9e4)
+        rows.put("none", kind(None))
+        collections.append(rows)
+    db.put("int/next_id", "5")
+    undo = save()
+    db.delete_range(start="\0")
+
+    told = undo()
+
+    assert [rows.count(the_field=value) for rows, value in zip(collections, values, strict=True)] == [1] * len(values)
+    assert "2 keys whose copied index entries can't be checked" in told
+    assert "check_indexes(repair=True): 'bytes/none', 'bytes/set'" in told
+
+
+@pytest.mark.parametrize("end", ["success", "bad line", "error", "interruption"])
+@pytest.mark.parametrize("is_empty", [True, False])
+def test_index_built_during_an_import_is_unbuilt_however_it_ends(aegis, db, tmp_path, monkeypatch, is_empty, end):
+    async def build_then_put(job, line):
+        users.build_indexes()
+        await put(job, line)
+        if end == "error":
+            raise Unavailable("no leader")
+        if end == "interruption":
+            signal.raise_signal(signal.SIGINT)
+            await asyncio.Event().wait()
+
+    users, put = db.collection("users/", User, indexes=[Index("email")]), importer.Importer.put
+    if not is_empty:
+        db.put("other", "v")
+    monkeypatch.setattr(importer.Importer, "put", build_then_put)
+
+    ran = aegis("import", write_lines(tmp_path / "in.jsonl", user_line("a"), *["oops"] * (end == "bad line")))
+
+    assert (ran.code == exit_codes.OK, "will be marked as unbuilt" in ran.err) == (end == "success", True)
+    with pytest.raises(IndexNotReady):
+        owners(users)
+
+
+def test_import_that_cannot_look_for_new_indexes_names_its_keys(aegis, db, tmp_path, monkeypatch):
+    async def fail(_):
+        raise Unavailable("no leader")
+
+    monkeypatch.setattr(index_search.IndexSearch, "added", fail)
+
+    ran = aegis("import", write_lines(tmp_path / "in.jsonl", *map(user_line, "bac")))
+
+    assert ran.code == exit_codes.UNAVAILABLE
+    assert "may lack keys from 'users/a' to 'users/c'" in ran.err
+
+
+def test_failed_import_names_the_keys_that_lookups_can_miss(aegis, users, tmp_path, monkeypatch):
+    log_in(aegis, monkeypatch, "users/")
+
+    ran = aegis("import", write_lines(tmp_path / "in.jsonl", user_line("e"), "oops"))
+
+    assert (ran.code == exit_codes.OK, "check_indexes(repair=True): 'users/e'" in ran.err) == (False, True)
+
+
+@pytest.mark.parametrize("options", [(), ("--only-missing",)])
+@pytest.mark.parametrize("db", CLUSTERS[:2], indirect=True)
+def test_equal_record_gets_its_missing_entries_from_a_backup(db, save, users, options):
+    undo, (a, b, c) = save(), db.get_many(["users/a", "users/b", "users/c"])
+    users.delete("a")
+    users.put("b", User("wrong"))
+    for record in (a, b):
+        db.put(record.key, record.value)
+
+    for dry in (["--dry-run"], []):
+        assert "2 keys found equal, but lacking index entries" in undo(*options, *dry)
+
+    assert (owners(users), users.check_indexes(), db.get(c.key)) == ("abcd", IndexReport(), c)
+
+
+@pytest.mark.parametrize("save", ["export"], indirect=True)
+def test_equal_record_whose_missing_entries_are_unknown_is_named(db, save, users):
+    undo, records = save(), db.get_many(["users/a", "users/b"])
+    users.delete("a")
+    users.put("b", User("wrong"))
+    for record in records:
+        db.put(record.key, record.value)
+
+    assert "check_indexes(repair=True): 'users/a', 'users/b'\n" in undo()
+
+
+@pytest.mark.parametrize(("deleted", "merged"), ["ab", "ba"])
+def test_dry_run_reports_no_duplicate_that_the_import_resolves(save, users, deleted, merged):
+    undo = save()
+    users.delete(deleted)
+    users.put(merged, User(deleted))
+
+    for options in (["--dry-run"], ["--dry-run", "--in-flight", "1"], []):
+        assert "1 missing, 1 differing" in undo(*options)
+
+    assert owners(users) == "abcd"
+
+
+@pytest.mark.parametrize("rename", ["camel", "kebab", "upper"])
+def test_stale_entry_of_a_renamed_field_is_not_a_duplicate(db, save, rename):
+    kind = msgspec.defstruct("Row", [("top_score", float)], rename=rename)
+    rows = db.collection("rows/", kind, indexes=[Index("top_score", unique=True)])
+    rows.build_indexes()
+    rows.put("a", kind(0.1))
+    db.delete("rows/a")
+    rows.put("a", kind(0.2))
+    undo = save()
+    rows.delete("a")
+    rows.put("b", kind(0.1))
+
+    undo()
+
+    assert (rows.find_one(top_score=0.1).key, rows.find_one(top_score=0.2).key) == ("b", "a")
+
+
+def test_later_line_removes_the_first_ttl_of_a_cluster(aegis, db, users, tmp_path):
+    timed = user_line("a", expires_ms=int(time.time() + 600) * 1000)
+
+    assert aegis("import", write_lines(tmp_path / "in.jsonl", timed, user_line("a"))).code == exit_codes.OK
+
+    assert (db.ttl("users/a"), entry_ttls(db, "a")) == (inf, [inf, inf])
 
 
 @from_both_sources

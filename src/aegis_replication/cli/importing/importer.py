@@ -1,5 +1,6 @@
 """Choose how each line of an import is written, and count the results."""
 
+import asyncio
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Container
@@ -9,19 +10,20 @@ from typing import Final, NamedTuple
 from aegis_replication._client.client import Client
 from aegis_replication._client.collections.indexes.layout import ROOT as INDEX_ROOT
 from aegis_replication.cli.importing.backup_source import BackupSource
+from aegis_replication.cli.importing.copied_indexes import unchecked_records
 from aegis_replication.cli.importing.index_search import Index
 from aegis_replication.cli.importing.indexes import IndexImport
 from aegis_replication.cli.importing.keys import CurrentKeys, State, compare, outlives, quoted, ttl_of
 from aegis_replication.cli.importing.locks import DEFAULT_LOCKS, is_lock_key
 from aegis_replication.cli.importing.queues import QueueImport, queue_key
-from aegis_replication.cli.importing.records import is_same_record
 from aegis_replication.cli.output import counted
 from aegis_replication.cli.reading import Line
-from aegis_replication.errors import PermissionDenied, Unavailable
+from aegis_replication.errors import AegisError, PermissionDenied, Unavailable
 
 INTERNAL_PREFIX: Final = b"__aegis__/"
 ATTEMPTS_MAX: Final = 100  # to write a record that the application keeps changing
 _EXAMPLES_MAX: Final = 10
+_ABORT_SECONDS_MAX: Final = 5.0  # so that Ctrl-C also works during an outage
 
 # The messages about keys that need the operator's attention.
 _OUTLIVED: Final = "expired by now according to the input, but with a longer life in the cluster, and not deleted"
@@ -29,6 +31,11 @@ _UNLEASED: Final = "leased in the backup, but without a lease in the cluster, an
 _REPAIR: Final = "if they are records, lookups can miss them until you call check_indexes(repair=True)"
 _UNSEEN: Final = f"for which this user found no index, but can't read all of {INDEX_ROOT.decode()}; {_REPAIR}"
 _NO_ENTRY: Final = f"of an indexed collection, but without an index entry; {_REPAIR}"
+_UNCHECKED: Final = (
+    "whose copied index entries can't be checked; if they were written during the export, lookups can miss them "
+    "until you call check_indexes(repair=True)"
+)
+_RESTORED: Final = "found equal, but lacking index entries that the import restores"
 _LOCK: Final = "left out as part of a lock or semaphore; if it is your own key, delete it and repeat the import"
 _DUPLICATE: Final = "not imported, because another record has a value that must be unique"
 
@@ -42,7 +49,7 @@ class ImportOptions(NamedTuple):
 
 
 class Importer:
-    """Imports lines into a cluster. Call `start`, then `put` for each line, then `finish`."""
+    """Imports lines into a cluster. Call `start`, then `put` for each line, then `finish`; after an error, `abort`."""
 
     def __init__(self, options: ImportOptions, backup: BackupSource | None, tell: Callable[[str], None]) -> None:
         self.options, self._backup, self._tell = options, backup, tell
@@ -53,8 +60,9 @@ class Importer:
         self._noted, self._examples = Counter[str](), defaultdict[str, list[str]](list)
         self._queues: dict[bytes, QueueImport] = {}
         self._job_count = 0
-        self._changed: tuple[bytes, bytes] | None = None  # the lowest and highest key with a new value, except jobs
+        self._written: tuple[bytes, bytes] | None = None  # the range of keys that a new index could be missing
         self._input_indexes: set[Index] = set()
+        self._unchecked: set[bytes] = set()  # copied records whose entries couldn't be compared with their value
         self._is_copy = False  # whether an export goes into an empty cluster, which then also takes its indexes
 
     @property
@@ -77,7 +85,7 @@ class Importer:
         """Write, defer or leave out one line. Calls for the same key must not overlap."""
         self.deferred.pop(line.key, None)
         if self._is_copy and (index := Index.of(line.key)) and line.key in index.state_keys:
-            self.deferred[line.key] = line  # so that an interrupted copy leaves no index that seems complete
+            self.deferred[line.key] = line  # until the index has been checked
         elif line.key.startswith(INTERNAL_PREFIX) and not self._is_copy:
             self.left_out["internal key"] += 1  # old index entries and decisions could contradict the current ones
             self._input_indexes.update(filter(None, [Index.of(line.key)]))
@@ -96,17 +104,29 @@ class Importer:
         lines = {
             key: line
             for key, line in self.deferred.items()
-            if (found := queue_key(line)) is None or found.prefix not in self._queues
+            if not Index.of(key) and ((found := queue_key(line)) is None or found.prefix not in self._queues)
         }
         replaced = await self._indexes.replaceable(lines)
         for line in lines.values():
             if rivals := await self._put_key(line, replaced):
                 self._note(_DUPLICATE, f"{quoted(line.key)} (held by {quoted(rivals[0])})")
+        for index in sorted({*filter(None, map(Index.of, self.deferred))}):
+            await self._finish_copy(index)
         self.deferred.clear()
-        for key in sorted(self._indexes.without_entry):
-            self._note(_NO_ENTRY, quoted(key))
-        if not self._is_copy:
-            await self._indexes.finish(self._changed)
+        await self._unbuild_new_indexes()
+        await self._indexes.remove_stale()
+
+    async def abort(self) -> None:
+        """Keep lookups from missing the keys written so far, or else tell the operator which ones they can miss."""
+        if self.options.dry_run:
+            return
+        try:
+            with suppress(AegisError, TimeoutError):  # the error that stopped the import is the one to report
+                async with asyncio.timeout(_ABORT_SECONDS_MAX):
+                    await self._unbuild_new_indexes()
+        finally:
+            for warning in self._warnings():
+                self._tell(f"aegis: {warning}")
 
     def notes(self) -> list[str]:
         """Return the messages for the operator that follow the counts."""
@@ -114,14 +134,42 @@ class Importer:
         if text := counted(self.left_out + (Counter() if self._backup is None else self._backup.left_out)):
             advice = "" if self._backup is None else "; `aegis restore` brings a whole backup into a new cluster"
             notes.append(f"left out {text}{advice}")
-        for message, count in self._noted.items():
-            notes.append(f"{counted({'key': count})} {message}: {', '.join(self._examples[message])}")
+        notes += self._warnings()
         if any(map(self._indexes.search.lacks, self._input_indexes)):
             notes.append("indexes that the cluster lacks aren't imported: call build_indexes() to create them")
         if self._job_count:
             jobs = counted({"queued job": self._job_count})
             notes.append(f"the keys include {jobs}: any that have run since will run again")
         return [f"aegis: {each}" for each in notes]
+
+    def _warnings(self) -> list[str]:
+        """Return the messages about keys that need the operator's attention, however the import has ended."""
+        noted = [(message, count, self._examples[message]) for message, count in self._noted.items()]
+        for message, keys in (_NO_ENTRY, self._indexes.without_entry), (_UNCHECKED, self._unchecked):
+            noted += [(message, len(keys), [*map(quoted, sorted(keys)[:_EXAMPLES_MAX])])] if keys else []
+        warnings = [f"{counted({'key': count})} {message}: {', '.join(names)}" for message, count, names in noted]
+        if self._written:
+            lowest, highest = map(quoted, self._written)
+            warnings.append(f"an index built during the import may lack keys from {lowest} to {highest}; {_REPAIR}")
+        return warnings
+
+    async def _unbuild_new_indexes(self) -> None:
+        """Mark the indexes as unbuilt that were built beside the import, and so may lack its records."""
+        if self._written:
+            await self._indexes.unbuild_new(*self._written)
+            self._written = None
+
+    async def _finish_copy(self, index: Index) -> None:
+        """Make a copied `index` ready if it was in the export, and no record lacks its entry."""
+        unchecked = None
+        if all(key in self.deferred for key in index.ready_keys):
+            unchecked = [] if self.options.dry_run else await unchecked_records(index, self._keys)
+        if unchecked is None:
+            self._tell(f"aegis: {index} is incomplete in the export, and stays unbuilt until you call build_indexes()")
+            return
+        self._unchecked.update(unchecked)
+        await self._indexes.mark_ready(index, self.deferred[index.ready_keys[0]].value)
+        self.found["missing" if self.compares else "not compared"] += len(index.ready_keys)
 
     async def _put_lock_or_queue_key(self, line: Line) -> bool:
         """Handle `line` if it belongs to a lock or a queue, and return whether it does."""
@@ -154,12 +202,12 @@ class Importer:
             state = compare(line, current) if self.compares else "not compared"
             if current and is_indexed and compare(line, current) == "equal":
                 self._indexes.note_equal(line.key, current.version)
+                if not await self._indexes.needs_entries(line):
+                    break
+            elif state == "equal" or (current and self.options.only_missing):
                 break
-            if state == "equal" or (current and self.options.only_missing):
-                break
-            if not (current and is_same_record(current.value, line.value)):
-                lowest, highest = self._changed or (line.key, line.key)
-                self._changed = min(lowest, line.key), max(highest, line.key)
+            lowest, highest = self._written or (line.key, line.key)
+            self._written = min(lowest, line.key), max(highest, line.key)
             if not (is_indexed or self._indexes.search.is_complete):
                 self._note(_UNSEEN, quoted(line.key))
             if is_indexed:
@@ -168,12 +216,16 @@ class Importer:
                     return rivals
                 if not await self._indexes.write(line, current, conditions):
                     continue
+                if state == "equal":
+                    self._note(_RESTORED, quoted(line.key))
             elif self.options.dry_run:
                 pass
             elif not self.options.only_missing:
                 await self._database.put(line.key, line.value, ttl=ttl_of(line))
             elif not await self._database.cas(line.key, line.value, expect_version=0, ttl=ttl_of(line)):
                 state = "differing"  # an application has created the key since the read
+            if line.expires_ms:
+                await self._keys.note_expiry()
             break
         else:
             raise Unavailable(f"key {quoted(line.key)} changed during {ATTEMPTS_MAX} attempts to import it: try again")

@@ -35,9 +35,14 @@ class Index(NamedTuple):
         return cls(found[0], found[1].replace(b"\0\xff", b"\0"), found[2].decode(errors="replace"))
 
     @property
+    def ready_keys(self) -> list[bytes]:
+        """The keys that exist while the index is complete."""
+        return [self.base + b"%d" % copy for copy in range(READY_COPIES)]
+
+    @property
     def state_keys(self) -> list[bytes]:
         """The build's position and the ready keys. The first two show whether a build has begun."""
-        return [self.base + b"build", *[self.base + b"%d" % copy for copy in range(READY_COPIES)]]
+        return [self.base + b"build", *self.ready_keys]
 
     def owner_of(self, entry_value: bytes) -> bytes:
         """Return the key of the record to which an entry refers."""

@@ -19,10 +19,10 @@ from aegis_replication._client.guards import Guards
 from aegis_replication.cli.importing.backup_source import BackupSource
 from aegis_replication.cli.importing.index_search import Index, IndexSearch
 from aegis_replication.cli.importing.keys import ttl_of
-from aegis_replication.cli.importing.records import is_same_record, without_stale
+from aegis_replication.cli.importing.records import is_same_record, matching
 from aegis_replication.cli.reading import Line
 from aegis_replication.errors import Conflict
-from aegis_replication.state_machine.commands import Batch, Condition, Delete
+from aegis_replication.state_machine.commands import Batch, Condition, Delete, Put
 from aegis_replication.state_machine.coordination import WholeItem
 
 _REMOVALS_MAX: Final = 64  # concurrent ones
@@ -38,13 +38,14 @@ class IndexImport:
     ) -> None:
         self._database, self._prefix, self._is_dry, self._tell = database, prefix, is_dry, tell
         self.search = IndexSearch(database)
-        self.without_entry: set[bytes] = set()  # written keys for which a complete index had no entry
+        self.without_entry: set[bytes] = set()  # imported keys for which a complete index had no current entry
         self._unread_backup, self._loading = backup, asyncio.Lock()
         self._saved: dict[Index, _Entries] = {}  # the indexes that were complete in the backup
         self._stored: dict[Index, _Entries] = {}  # those of the cluster, as far as they were needed
         self._versions: dict[bytes, int] = {}  # of the records that are known to be as in the backup
         self._overwritten = defaultdict[Index, set[bytes]](set)
         self._unbuilding, self._unbuilt = asyncio.Lock(), set[Index]()
+        self._copied: set[Index] = set()  # those whose ready keys came from the input
 
     async def covers(self, key: bytes) -> bool:
         """Return whether an index covers `key`. Only then may the other methods be called for it."""
@@ -62,6 +63,19 @@ class IndexImport:
         """Record that this version of a record is as in the input."""
         if self._saved:
             self._versions[key] = version
+
+    async def needs_entries(self, line: Line) -> bool:
+        """Return whether the record that equals `line` lacks entries that the backup has. Note others that it lacks."""
+        key, is_needed = line.key, False
+        for index in self.search.of(key):
+            if entries := self._saved_entries(index, line):
+                held = await self._database.get_many(entries, consistency="quorum")
+                is_needed |= not all(entry and index.owner_of(entry.value) == key for entry in held)
+            else:
+                entries = [*await self._stored_entries(index, key)]
+            if matching(index, key, line.value, entries) == [] and await self._is_ready(index):
+                self.without_entry.add(key)
+        return is_needed
 
     async def write(self, line: Line, current: WholeItem | None, conditions: list[Condition]) -> bool:
         """Replace the `current` record, under the conditions from `rivals`. Return False if any has failed."""
@@ -82,11 +96,11 @@ class IndexImport:
                 continue
             if entries:
                 checks = checks_for(index.base, lifetime)
-            else:
+            if matching(index, key, line.value, entries) == []:
                 self.without_entry.add(key)
             writes += [Guards().put(entry, lifetime + key[len(index.prefix) :], *expiry) for entry in entries]
         if (version := await self._commit(Batch((*writes, *checks), (*conditions,)), unknown)) is not None:
-            self.note_equal(key, version)
+            self.note_equal(key, current.version if current and self._is_dry else version)
         return version is not None
 
     async def rivals(self, line: Line) -> tuple[list[bytes], list[Condition]]:
@@ -116,14 +130,22 @@ class IndexImport:
             staying += blocked
         return result
 
-    async def finish(self, changed: tuple[bytes, bytes] | None) -> None:
-        """Remove stale entries, and mark new indexes as unbuilt if they may cover the range of `changed` keys."""
-        for index, keys in self._overwritten.items():
-            await self._remove_stale(index, keys & self._versions.keys())
+    async def mark_ready(self, index: Index, token: bytes) -> None:
+        """Write the ready keys of a copied `index` that has been checked."""
+        await self._send(Batch((*[Put(key, token) for key in index.ready_keys],)))
+        self._copied.add(index)
+
+    async def unbuild_new(self, lowest: bytes, highest: bytes) -> None:
+        """Mark as unbuilt each index that an application has added, if it may cover a key in this written range."""
         for index in await self.search.added():
-            if changed and changed[0][: len(index.prefix)] <= index.prefix <= changed[1]:
+            if index not in self._copied and lowest[: len(index.prefix)] <= index.prefix <= highest:
                 await self._announce_unbuilding(index)
                 await self._send(Batch((*map(Delete, index.state_keys),)))
+
+    async def remove_stale(self) -> None:
+        """Remove the former entries of the overwritten records."""
+        for index, keys in self._overwritten.items():
+            await self._remove_stale(index, keys & self._versions.keys())
 
     async def _remove_stale(self, index: Index, keys: set[bytes]) -> None:
         """Remove the entries that the imported records at `keys` don't have in the backup, unless they have changed."""
@@ -148,8 +170,9 @@ class IndexImport:
         self._saved = {index: entries[index] for index in ready}
 
     def _saved_entries(self, index: Index, line: Line) -> list[bytes]:
-        """Return the keys of the entries that the record in `line` has in the backup."""
-        return without_stale(index, self._saved.get(index, {}).get(line.key, []), line.value)
+        """Return the keys of the backup's entries for the record in `line`, if possible only its current one."""
+        entries = self._saved.get(index, {}).get(line.key, [])
+        return matching(index, line.key, line.value, entries) or entries
 
     async def _stored_entries(self, index: Index, key: bytes) -> dict[bytes, int]:
         """Return the keys and versions of the cluster's entries for the record at `key`. The index is scanned once."""
@@ -165,9 +188,11 @@ class IndexImport:
 
     async def _is_foreign(self, index: Index, key: bytes) -> bool:
         """Return whether the existing `key` is no record, because the complete `index` has no entry for it."""
-        if index in self._unbuilt or not await self._database.get(index.base + b"0", consistency="quorum"):
-            return False
-        return not await self._stored_entries(index, key)
+        return await self._is_ready(index) and not await self._stored_entries(index, key)
+
+    async def _is_ready(self, index: Index) -> bool:
+        """Return whether `index` serves lookups."""
+        return index not in self._unbuilt and bool(await self._database.get(index.base + b"0", consistency="quorum"))
 
     async def _commit(self, batch: Batch, unknown: list[Index]) -> int | None:
         """Write `batch` so that the `unknown` indexes are unbuilt afterwards. Return the record's version, or None."""

@@ -1,15 +1,18 @@
 """Compare the lines of an import with the cluster's keys, and turn them into writes."""
 
+import asyncio
 import time
+from collections import Counter
+from collections.abc import AsyncIterator
 from typing import Final, Literal, TypeAlias
 
 from aegis_replication._client.client import Client
-from aegis_replication._client.coordination.lease_requests import is_tracking
+from aegis_replication._client.coordination.lease_requests import is_tracking, scan_unleased
 from aegis_replication._client.guards import Guards
 from aegis_replication._client.sharding.topology import Topology
 from aegis_replication.cli.reading import Line
 from aegis_replication.shard.map import Shard
-from aegis_replication.state_machine.commands import Put, Store
+from aegis_replication.state_machine.commands import KeyValue, Put, Store
 from aegis_replication.state_machine.coordination import Select, Selection, WholeItem
 
 State: TypeAlias = Literal["missing", "differing", "equal", "not compared"]
@@ -23,12 +26,23 @@ class CurrentKeys:
 
     def __init__(self, database: Client, topology: Topology, has_expiry: bool) -> None:
         self._database, self._topology, self._has_expiry = database, topology, has_expiry
+        self._rechecking, self._is_rechecked = asyncio.Lock(), False
 
     @classmethod
     async def of(cls, database: Client) -> "CurrentKeys":
         """Return the reader for the cluster of `database`."""
         topology = await database._topology("import")
         return cls(database, topology, await is_tracking(topology))
+
+    async def note_expiry(self) -> None:
+        """Record that the import has written a key with a ttl, which makes a cluster track expiry if it can."""
+        async with self._rechecking:
+            if not (self._has_expiry or self._is_rechecked):
+                self._has_expiry, self._is_rechecked = await is_tracking(self._topology), True
+
+    def scan(self, prefix: bytes) -> AsyncIterator[tuple[KeyValue, int]]:
+        """Yield the unleased items with `prefix`, each with its `expires_ms`."""
+        return scan_unleased(self._topology, prefix, self._database.scan(prefix=prefix), Counter())
 
     async def get(self, key: bytes) -> WholeItem | None:
         """Return the item at `key`, read linearizably."""

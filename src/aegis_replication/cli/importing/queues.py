@@ -74,8 +74,8 @@ class QueueImport:
         if not is_dead:
             self._jobs[body.id] = line.key  # an export may have seen the job before and after a retry
         attempt, claimed_until_ms, data = decode_job(line.value)
-        if claimed_until_ms:  # the claim has ended with the key's old version
-            line = msgspec.structs.replace(line, value=encode_job(attempt, 0, data))
+        if claimed_until_ms:  # the claim has ended with the key's old version, and its attempt doesn't count
+            line = msgspec.structs.replace(line, value=encode_job(max(attempt - 1, 0), 0, data))
         writes, conditions = [put_of(line)], [Condition(line.key, None, 0)]
         if id_key:  # the condition fails if a producer has used the id meanwhile
             writes.append(Put(id_key, b""))

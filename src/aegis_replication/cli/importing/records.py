@@ -1,7 +1,11 @@
 """Read what can be known of a record without its class: its fields, if it is stored as JSON."""
 
+from datetime import date, datetime
 from decimal import Decimal
-from typing import Final
+from functools import reduce
+from operator import or_
+from typing import Any, Final
+from uuid import UUID
 
 import msgspec
 
@@ -11,6 +15,7 @@ from aegis_replication.errors import UNDECODABLE, InvalidArgument
 
 _DECODER: Final = msgspec.json.Decoder(float_hook=Decimal)
 _CANONICAL: Final = msgspec.json.Encoder(decimal_format="number", order="sorted")
+_TYPES: Final = {kind.__name__: kind for kind in (bool, int, float, Decimal, str, UUID, datetime, date)}
 
 
 def is_same_record(one: bytes, other: bytes) -> bool:
@@ -21,17 +26,38 @@ def is_same_record(one: bytes, other: bytes) -> bool:
         return False
 
 
-def without_stale(index: Index, entries: list[bytes], value: bytes) -> list[bytes]:
-    """Return the one of a record's `entries` that matches its `value`, or all of them if that can't be told."""
-    if len(entries) < 2:
-        return entries
+def is_scalar(value: bytes) -> bool:
+    """Return whether `value` is JSON without fields, such as a counter, and so can't be an indexed record."""
     try:
-        record, start = _DECODER.decode(value), index.base + b"e"
+        return not isinstance(msgspec.json.decode(value), dict | list)
+    except UNDECODABLE:
+        return False
+
+
+def matching(index: Index, key: bytes, value: bytes, entries: list[bytes]) -> list[bytes] | None:
+    """Return those of a record's `entries` that match its `value`, or None if that can't be told."""
+    if not entries:
+        return []
+    try:
+        record, start = msgspec.json.decode(value), index.base + b"e"
         for field in index.name.removeprefix("unique ").split(","):
-            found = record
-            for step in field.partition(":")[0].split("."):
-                found = found and found[step]
-            start += encode_value(found)
+            path, _, type_names = field.partition(":")
+            kind = reduce(or_, [_TYPES[name] for name in type_names.split("|")], None)
+            start += encode_value(msgspec.convert(reduce(_field, path.split("."), record), kind))
     except (*UNDECODABLE, ArithmeticError, KeyError, InvalidArgument):
-        return entries
-    return [entry for entry in entries if entry.startswith(start)] or entries
+        return None
+    return [entry for entry in entries if entry in (start, start + b"\0" + key[len(index.prefix) :])]
+
+
+def _field(record: Any, name: str) -> Any:
+    """Return the field `name`, which may be stored in another style, such as camelCase. Raises KeyError."""
+    if record is None:
+        return None
+    if not isinstance(record, dict):
+        raise KeyError(name)
+    return record[name] if name in record else {_letters(each): record[each] for each in record}[_letters(name)]
+
+
+def _letters(name: str) -> str:
+    """Return `name` in lower case and without separators."""
+    return name.replace("_", "").replace("-", "").lower()
