@@ -1,4 +1,4 @@
-"""What happens to the cluster while the application runs: failures, and an operator's changes of the shards."""
+"""The failures and the operator's changes of shards that occur while the application runs."""
 
 import asyncio
 from collections.abc import Sequence

@@ -1,4 +1,4 @@
-"""What merges have joined into one history, so that positions from before them stay valid.
+"""The record of the histories that merges have joined into one, so that earlier positions stay valid.
 
 A merge interleaves the rows of two histories, and changes no revision. A position in either is therefore also one in
 the merged history, unless its shard had trimmed what follows it. For each range of tokens, a *part* records that
@@ -37,7 +37,7 @@ class _Rows(NamedTuple):
 
 
 class _Known(NamedTuple):
-    """What a replica knows about the rows after the positions of an origin."""
+    """A replica's summaries of the rows after the positions of an origin."""
 
     lost: tuple[_Rows, ...]  # those up to its floor
     written: tuple[_Rows, ...]  # all up to the last merge

@@ -94,7 +94,7 @@ class KeyChanges:
 
 
 class Knowledge(NamedTuple):
-    """What a replica knows about the rows that have left a history with this id and floor. It isn't replicated."""
+    """A replica's unreplicated record of the rows that have left a history with this id and floor."""
 
     id: int
     floor: int
