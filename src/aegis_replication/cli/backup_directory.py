@@ -14,7 +14,7 @@ from aegis_replication.storage.backup_file import BackupHead, BackupReader
 from aegis_replication.storage.files import RealFiles
 
 # The number orders the backups, because a clock can be set back.
-_NAME: Final = re.compile(r".*-(?P<number>\d{6,})-\d{8}T\d{6}Z\.backup")
+_NAME: Final = re.compile(r"(?P<cluster>.*)-(?P<number>\d{6,})-\d{8}T\d{6}Z\.backup")
 _DRAFT_NAME: Final = ".aegis-new"
 
 
@@ -32,13 +32,14 @@ def locked_draft(directory: Path, stack: ExitStack) -> Path:
 
 def rotate(draft: Path, head: BackupHead, keep: int) -> Path:
     """Name the backup `draft` durably, keep only the newest `keep` intact ones of its cluster, and return its path."""
-    found = [(int(name["number"]), path) for path in draft.parent.iterdir() if (name := _NAME.fullmatch(path.name))]
-    number = max((number for number, _ in found), default=0) + 1
+    names = {path: name for path in draft.parent.iterdir() if (name := _NAME.fullmatch(path.name))}
+    number = max((int(name["number"]) for name in names.values()), default=0) + 1
     taken = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(head.taken_unix_ms // 1000))
     cluster = re.sub(r"[^\w-]", "_", head.cluster, flags=re.ASCII)[:100]
     new = draft.rename(draft.with_name(f"{cluster}-{number:06}-{taken}.backup"))
     RealFiles().sync_directory(str(new.parent))
     if own := _cluster_of(new):
+        found = [(int(name["number"]), path) for path, name in names.items() if name["cluster"] == cluster]
         older = [path for _, path in sorted(found, reverse=True) if not path.is_symlink() and _cluster_of(path) == own]
         for path in older[keep - 1 :]:
             path.unlink()

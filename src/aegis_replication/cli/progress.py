@@ -2,7 +2,7 @@
 
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 
 from aegis_replication._server.observability.writing import print_stderr, printable
 from aegis_replication._tools.demo.progress import Progress, format_rate
@@ -66,7 +66,8 @@ class BarProgress(Progress):
         self._rich.stop_task(self._task)
 
     def say(self, line: str) -> None:
-        self._rich.console.print(printable(line), markup=False, soft_wrap=True)
+        with suppress(OSError):  # a closed terminal must not stop the cleanup that this line announces
+            self._rich.console.print(printable(line), markup=False, soft_wrap=True)
 
     def close(self) -> None:
         self._rich.stop()

@@ -20,6 +20,7 @@ from aegis_replication._tools.demo.progress import Progress
 from aegis_replication.cli.exit_codes import Conflict, NotFound
 from aegis_replication.cli.importing.backup_source import BackupSource
 from aegis_replication.cli.importing.importer import Importer, ImportOptions
+from aegis_replication.cli.importing.keys import quoted
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.new_file import check_export_name, new_file
 from aegis_replication.cli.options import Flag, KeyPrefix, make_command
@@ -130,6 +131,11 @@ def import_file(
     fate = "kept" if only_missing else "to overwrite" if dry_run else "overwritten"
     detail = f": {found['missing']:,} missing, {found['differing']:,} differing ({fate}), {found['equal']:,} equal"
     say(done + detail * importer.compares, *importer.notes())
+    if busy := importer.busy_queues:
+        raise Conflict(
+            f"the jobs under {', '.join(map(quoted, busy))} were left out, because they changed too quickly to be "
+            "compared: pause their workers, and repeat the import with that --prefix"
+        )
     if count := importer.duplicate_count:
         raise Conflict(
             f"{counted({'record': count})} would violate a unique index: change or delete the records that hold their "
@@ -232,8 +238,7 @@ class _Import:
     def _print_resume_hint(self, when: str) -> None:
         """Name the first line that may not have been put, if a line before it was."""
         if (count := self._importer.found.total()) and not self._is_dry:
-            deferred = [line.number for line in self._importer.deferred.values()]
-            line = min([*self._unacknowledged_lines, *deferred, self._last_line_number + 1])
+            line = self._importer.resume_line(min([*self._unacknowledged_lines, self._last_line_number + 1]))
             advice = "repeat the command" if self._is_backup else f"resume with --from-line {line}"
             say(f"aegis: {count:,} keys were {'handled' if self._importer.compares else 'imported'} {when} {advice}")
 

@@ -7,18 +7,20 @@ import signal
 import subprocess
 import sys
 import time
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from math import inf
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 from uuid import UUID
 
 import msgspec
 import pytest
 
-from aegis_replication import Index, IndexNotReady, IndexReport, Sharding, Unavailable, UniqueViolation, sync
+from aegis_replication import Compacted, Index, IndexNotReady, IndexReport, Sharding, Unavailable, UniqueViolation, sync
 from aegis_replication._client.collections.indexes.layout import ROOT as INDEX_ROOT
 from aegis_replication._client.coordination.lease_requests import is_tracking
 from aegis_replication._tools.demo.progress import Progress
@@ -858,3 +860,86 @@ def test_search_for_indexes_meets_a_limited_number_of_denials(aegis, db, tmp_pat
 
     assert "30 keys for which this user found no index" in aegis("import", str(tmp_path / "in.csv")).err
     assert scopes == [b"", b"k/0/0", b"k/1/3"]
+
+
+def test_backup_from_before_a_repair_removes_no_current_entry(db, save, users):
+    db.put("users/a", '{"email":"x","city":"York"}')
+    undo = save()
+    users.check_indexes(repair=True)
+
+    undo()
+
+    assert owners(users, "x") == "a"
+
+
+def test_equal_record_gets_a_permanent_entry_back(db, save, users):
+    undo = save()
+    users.touch("a", 600)
+    db.touch("users/a", None)
+
+    undo()
+
+    assert {db.ttl(item.key) for item in db.scan(prefix=INDEX_ROOT)} == {inf}
+
+
+def test_stale_entry_in_the_cluster_is_no_duplicate(db, save, users):
+    undo = save()
+    users.delete("a")
+    users.put("e", User("a"))
+    db.put("users/e", '{"email":"y","city":"York"}')
+
+    undo()
+
+    assert owners(users, "a") == "a"
+
+
+# --- resuming, and busy queues ---
+
+
+def interrupt_and_resume(aegis, db, tmp_path):
+    """Import an export into the emptied cluster, stop at its last line, and resume as advised. Return the messages."""
+    whole, broken = tmp_path / "whole.jsonl", tmp_path / "broken.jsonl"
+    assert aegis("export", str(whole)).code == exit_codes.OK
+    broken.write_bytes(whole.read_bytes()[:-10])
+    db.delete_range(start="\0")
+    line = aegis("import", str(broken)).err.partition("--from-line ")[2].split()[0]
+    ran = aegis("import", str(whole), "--from-line", line)
+    assert ran.code == exit_codes.OK, ran.err
+    return ran.err
+
+
+def test_resumed_copy_says_that_its_indexes_need_a_build(aegis, db, users, tmp_path):
+    assert "call build_indexes()" in interrupt_and_resume(aegis, db, tmp_path)
+
+
+def test_resumed_import_queues_a_job_whose_id_has_an_older_dead_letter(aegis, db, tmp_path):
+    queue = db.queue("mail", str, attempts=1)
+    queue.put("old", id="nightly")
+    with suppress(ValueError), queue.get(timeout=30):
+        raise ValueError
+    queue.put("new", id="nightly")
+
+    interrupt_and_resume(aegis, db, tmp_path)
+
+    assert queue.get(timeout=30).value == "new"
+
+
+def test_queue_that_overruns_the_history_is_left_out_and_the_rest_is_imported(db, save, monkeypatch):
+    db.queue("mail", str).put("ada")
+    db.put("users/a", "1")
+    undo = save()
+    db.delete("users/a")
+    monkeypatch.setattr(QueueImport, "_note", Mock(side_effect=Compacted("too old")))
+
+    told = undo(code=exit_codes.CONFLICT)
+
+    assert "'queues/{mail}/' were left out" in told
+    assert db.get("users/a").value == b"1"
+
+
+def test_dry_run_with_jobs_does_not_turn_on_tracking(aegis, db, tmp_path):
+    (file := tmp_path / "job.jsonl").write_text('{"key": "queues/{mail}/job/1", "value": "x"}\n')
+
+    assert "would import 1 keys" in aegis("import", str(file), "--dry-run").err
+
+    assert aegis("history", "show", "-o", "json").json[0]["rows_max"] == 0

@@ -1,14 +1,18 @@
 """Slow pipes and files don't block the event loop."""
 
 import asyncio
+import errno
 import io
 import os
 import threading
+from contextlib import closing
 from itertools import count
+from unittest.mock import Mock
 
 import pytest
 
 from aegis_replication._client.admin.file_work import in_thread
+from aegis_replication.cli.progress import BarProgress
 from aegis_replication.cli.reading import read_lines
 from aegis_replication.cli.streams import BATCH_ITEMS_MAX, BATCHES_MAX, ReadAhead, read_up_to, write_all
 
@@ -82,3 +86,12 @@ async def test_cancellation_waits_for_a_file_operation():
     await asyncio.wait([task])
 
     assert (ended_early, task.cancelled()) == (False, True)
+
+
+def test_progress_bar_ignores_a_closed_terminal(monkeypatch):
+    with closing(BarProgress()) as shown, monkeypatch.context() as patch:
+        patch.setattr(shown._rich.console, "print", printing := Mock(side_effect=OSError(errno.EIO, "hung up")))
+
+        shown.say("an index will be marked as unbuilt")
+
+    printing.assert_called_once()

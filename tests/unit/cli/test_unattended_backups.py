@@ -370,3 +370,15 @@ def test_only_an_admin_can_back_up_and_report_a_backup(aegis, served, monkeypatc
     monkeypatch.setenv("AEGIS_TOKEN", admin)
     assert aegis(*ROTATE, "1").code == exit_codes.OK
     assert (numbers(), reported() > 0) == ([1], True)
+
+
+def test_rotation_keeps_a_backup_whose_name_was_given_a_prefix(aegis, served, tmp_path):
+    assert aegis(*ROTATE, "1").code == exit_codes.OK
+    [first] = tmp_path.glob("*.backup")
+    kept = first.rename(f"before-upgrade-{first.name}")
+
+    for _ in range(2):
+        assert aegis(*ROTATE, "1").code == exit_codes.OK
+
+    assert kept.exists()
+    assert len([*tmp_path.glob("*.backup")]) == 2

@@ -59,9 +59,11 @@ class Importer:
         self.deferred: dict[bytes, Line] = {}  # the lines whose fate depends on later ones
         self._noted, self._examples = Counter[str](), defaultdict[str, list[str]](list)
         self._queues: dict[bytes, QueueImport] = {}
+        self._queue_lines: dict[bytes, range] = {}  # the numbers of each queue's lines so far
         self._job_count = 0
         self._written: tuple[bytes, bytes] | None = None  # the range of keys that a new index could be missing
         self._input_indexes: set[Index] = set()
+        self._lacks_an_index = False
         self._unchecked: set[bytes] = set()  # copied records whose entries couldn't be compared with their value
         self._is_copy = False  # whether an export goes into an empty cluster, which then also takes its indexes
 
@@ -69,6 +71,16 @@ class Importer:
     def duplicate_count(self) -> int:
         """The number of records that were refused, because they would violate a unique index."""
         return self._noted[_DUPLICATE]
+
+    @property
+    def busy_queues(self) -> list[bytes]:
+        """The prefixes of the queues that were left out, because they changed too quickly to be read."""
+        return [prefix for prefix, queue in self._queues.items() if queue.is_too_busy]
+
+    def resume_line(self, unfinished: int) -> int:
+        """Return the line from which to resume, given the first `unfinished` one. A queue is resumed at its start."""
+        line = min([unfinished, *(each.number for each in self.deferred.values())])
+        return min([line, *(lines.start for lines in self._queue_lines.values() if line - 1 in lines)])
 
     async def start(self, database: Client) -> None:
         """Read what the import must know of the cluster, and warn if a backup is from another one."""
@@ -115,6 +127,9 @@ class Importer:
         self.deferred.clear()
         await self._unbuild_new_indexes()
         await self._indexes.remove_stale()
+        for index in self._input_indexes:
+            with suppress(PermissionDenied):
+                self._lacks_an_index |= self._indexes.search.lacks(index) or not await self._indexes.is_ready(index)
 
     async def abort(self) -> None:
         """Keep lookups from missing the keys written so far, or else tell the operator which ones they can miss."""
@@ -135,8 +150,8 @@ class Importer:
             advice = "" if self._backup is None else "; `aegis restore` brings a whole backup into a new cluster"
             notes.append(f"left out {text}{advice}")
         notes += self._warnings()
-        if any(map(self._indexes.search.lacks, self._input_indexes)):
-            notes.append("indexes that the cluster lacks aren't imported: call build_indexes() to create them")
+        if self._lacks_an_index:
+            notes.append("indexes that the cluster lacks or hasn't built aren't imported: call build_indexes()")
         if self._job_count:
             jobs = counted({"queued job": self._job_count})
             notes.append(f"the keys include {jobs}: any that have run since will run again")
@@ -177,9 +192,12 @@ class Importer:
             self.left_out["lock key"] += 1
             if not line.key.startswith(DEFAULT_LOCKS):
                 self._note(_LOCK, quoted(line.key))
-        elif (key := queue_key(line)) is None:
+            return True
+        if (key := queue_key(line)) is None:
             return False
-        elif key.kind == "possible id":  # it is one if the input has jobs of that queue, which follow it
+        first = self._queue_lines[key.prefix].start if key.prefix in self._queue_lines else line.number
+        self._queue_lines[key.prefix] = range(first, line.number + 1)
+        if key.kind == "possible id":  # it is one if the input has jobs of that queue, which follow it
             self.deferred[line.key] = line
         elif key.kind != "id":  # an id key is written with its job
             if key.prefix not in self._queues:
@@ -187,7 +205,7 @@ class Importer:
             if await self._queues[key.prefix].put(line, key.kind == "dead"):
                 self.found["missing"] += 1
                 self._job_count += key.kind == "job"
-            else:
+            elif not self._queues[key.prefix].is_too_busy:
                 self.left_out["existing job"] += 1
         return True
 
@@ -202,7 +220,7 @@ class Importer:
             state = compare(line, current) if self.compares else "not compared"
             if current and is_indexed and compare(line, current) == "equal":
                 self._indexes.note_equal(line.key, current.version)
-                if not await self._indexes.needs_entries(line):
+                if not await self._indexes.needs_entries(line, current.version):
                     break
             elif state == "equal" or (current and self.options.only_missing):
                 break

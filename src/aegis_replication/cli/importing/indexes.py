@@ -13,7 +13,7 @@ from contextlib import nullcontext
 from typing import Final, TypeAlias
 
 from aegis_replication._client.client import Client
-from aegis_replication._client.collections.indexes.layout import ROOT
+from aegis_replication._client.collections.indexes.layout import EXPIRING, ROOT
 from aegis_replication._client.collections.indexes.writes import checks_for, expiry_in_layout
 from aegis_replication._client.guards import Guards
 from aegis_replication.cli.importing.backup_source import BackupSource
@@ -64,16 +64,18 @@ class IndexImport:
         if self._saved:
             self._versions[key] = version
 
-    async def needs_entries(self, line: Line) -> bool:
+    async def needs_entries(self, line: Line, version: int) -> bool:
         """Return whether the record that equals `line` lacks entries that the backup has. Note others that it lacks."""
         key, is_needed = line.key, False
         for index in self.search.of(key):
             if entries := self._saved_entries(index, line):
                 held = await self._database.get_many(entries, consistency="quorum")
                 is_needed |= not all(entry and index.owner_of(entry.value) == key for entry in held)
+                # An entry expires with its record only if one write made both.
+                is_needed |= any(entry and entry.value[:1] == EXPIRING and entry.version != version for entry in held)
             else:
                 entries = [*await self._stored_entries(index, key)]
-            if matching(index, key, line.value, entries) == [] and await self._is_ready(index):
+            if matching(index, key, line.value, entries) == [] and await self.is_ready(index):
                 self.without_entry.add(key)
         return is_needed
 
@@ -85,7 +87,9 @@ class IndexImport:
         conditions = [Condition(key, None, current.version if current else 0), *conditions]
         for index in self.search.of(key):
             if entries := self._saved_entries(index, line):
-                if current and not self._is_dry:
+                # The other entries of an unchanged record are stale only if the saved ones are known to be current.
+                is_current = current is None or current.value != line.value or matching(index, key, line.value, entries)
+                if current and is_current and not self._is_dry:
                     self._overwritten[index].add(key)
             elif current and is_same_record(current.value, line.value):  # its entries must get the new expiry
                 versions = await self._stored_entries(index, key)
@@ -113,7 +117,9 @@ class IndexImport:
                 if held and (owner := index.owner_of(held.value)) != line.key:
                     record = await self._database.get(owner, consistency="quorum")
                     conditions.append(Condition(owner, None, record.version if record else 0))
-                    if record and self._versions.get(owner) != record.version:  # otherwise the entry is stale
+                    if record is None or self._versions.get(owner) == record.version:
+                        continue  # the entry is stale
+                    if matching(index, owner, record.value, [entry]) != []:
                         owners.append(owner)
         return owners, conditions
 
@@ -172,7 +178,8 @@ class IndexImport:
     def _saved_entries(self, index: Index, line: Line) -> list[bytes]:
         """Return the keys of the backup's entries for the record in `line`, if possible only its current one."""
         entries = self._saved.get(index, {}).get(line.key, [])
-        return matching(index, line.key, line.value, entries) or entries
+        current = matching(index, line.key, line.value, entries)
+        return entries if current is None else current
 
     async def _stored_entries(self, index: Index, key: bytes) -> dict[bytes, int]:
         """Return the keys and versions of the cluster's entries for the record at `key`. The index is scanned once."""
@@ -188,9 +195,9 @@ class IndexImport:
 
     async def _is_foreign(self, index: Index, key: bytes) -> bool:
         """Return whether the existing `key` is no record, because the complete `index` has no entry for it."""
-        return await self._is_ready(index) and not await self._stored_entries(index, key)
+        return await self.is_ready(index) and not await self._stored_entries(index, key)
 
-    async def _is_ready(self, index: Index) -> bool:
+    async def is_ready(self, index: Index) -> bool:
         """Return whether `index` serves lookups."""
         return index not in self._unbuilt and bool(await self._database.get(index.base + b"0", consistency="quorum"))
 

@@ -6,6 +6,7 @@ A job changes its key when it is retried, dies or is revived, so it is identifie
 import asyncio
 import re
 from collections import defaultdict
+from contextlib import nullcontext
 from typing import Final, Literal, NamedTuple
 
 import msgspec
@@ -14,7 +15,7 @@ from aegis_replication._client.client import Client
 from aegis_replication._client.queues.layout import ROOT, Body, parse
 from aegis_replication.cli.importing.keys import put_of
 from aegis_replication.cli.reading import Line
-from aegis_replication.errors import UNDECODABLE
+from aegis_replication.errors import UNDECODABLE, Compacted
 from aegis_replication.state_machine.commands import Batch, Condition, KeyValue, Put
 from aegis_replication.state_machine.queues import decode_job, encode_job
 
@@ -55,6 +56,7 @@ class QueueImport:
     def __init__(self, database: Client, prefix: bytes, is_dry: bool) -> None:
         self._database, self._prefix, self._is_dry = database, prefix, is_dry
         self._reading, self._is_read = asyncio.Lock(), False
+        self.is_too_busy = False  # whether its changes outran the history while it was read, so that nothing is written
         self._jobs: dict[str, bytes] = {}  # the key of each waiting or claimed job, by its id
         self._letters = defaultdict[str, set[bytes]](set)  # by id, the dead letters that the input hasn't shown yet
         self._id_versions: dict[bytes, int] = {}  # by id key
@@ -62,6 +64,8 @@ class QueueImport:
     async def put(self, line: Line, is_dead: bool) -> bool:
         """Write a job or dead letter unless the queue has it in any state. Return whether it was missing."""
         await self._read()
+        if self.is_too_busy:
+            return False
         body = parse(KeyValue(line.key, line.value, 0))[1]
         id_key = self._prefix + b"id/" + body.id.encode() if body.is_unique and not is_dead else None
         if line.key in (letters := self._letters.get(body.id, set())):
@@ -96,13 +100,25 @@ class QueueImport:
         async with self._reading:
             if self._is_read:
                 return
-            async with self._database.snapshot(prefix=self._prefix) as view:
-                async for item in view.scan():
-                    kind = item.key.removeprefix(self._prefix).partition(b"/")[0]
-                    if kind == b"job":
-                        self._jobs[parse(item)[1].id] = item.key
-                    elif kind == b"dead":
-                        self._letters[parse(item)[1].id].add(item.key)
-                    elif kind == b"id":
-                        self._id_versions[item.key] = item.version
+            try:
+                # A snapshot would turn on the history, which a dry run must not do.
+                async with (
+                    nullcontext(self._database)
+                    if self._is_dry
+                    else self._database.snapshot(prefix=self._prefix) as view
+                ):
+                    async for item in view.scan(prefix=self._prefix):
+                        self._note(item)
+            except Compacted:
+                self.is_too_busy = True
             self._is_read = True
+
+    def _note(self, item: KeyValue) -> None:
+        """Remember one of the queue's keys."""
+        kind = item.key.removeprefix(self._prefix).partition(b"/")[0]
+        if kind == b"job":
+            self._jobs[parse(item)[1].id] = item.key
+        elif kind == b"dead":
+            self._letters[parse(item)[1].id].add(item.key)
+        elif kind == b"id":
+            self._id_versions[item.key] = item.version
