@@ -82,11 +82,11 @@ class Host:
         until(f"{what}: see {self.log}", lambda: self.process.poll() is not None or look())
         assert self.process.poll() is None, self.log.read_text()
 
-    def answers_https(self, port, path):
+    def answers_https(self, port, path, seconds=HUNG_SECONDS):
         """Return whether a request without a certificate succeeds. Like a kubelet, this doesn't verify the server."""
         context = ssl.create_default_context()
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-        connection = HTTPSConnection(self.address, port, context=context, timeout=HUNG_SECONDS)
+        connection = HTTPSConnection(self.address, port, context=context, timeout=seconds)
         with suppress(OSError, HTTPException), closing(connection):
             connection.request("GET", path)
             with connection.getresponse() as response:

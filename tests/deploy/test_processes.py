@@ -8,6 +8,7 @@ import shutil
 import signal
 import subprocess
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -152,7 +153,8 @@ def wait_for_probes(pod):
     for kind in ("startupProbe", "livenessProbe", "readinessProbe"):
         probe = CONTAINER[kind]["httpGet"]
         assert probe["scheme"] == "HTTPS"
-        pod.wait(kind, lambda probe=probe: pod.answers_https(ports[probe["port"]], probe["path"]))
+        seconds = CONTAINER[kind].get("timeoutSeconds", 1)  # after which a kubelet probes again
+        pod.wait(kind, partial(pod.answers_https, ports[probe["port"]], probe["path"], seconds))
 
 
 def test_stateful_set_restarts_scales_and_replaces_a_lost_volume(network, authority, tmp_path):
