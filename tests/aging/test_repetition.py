@@ -61,11 +61,7 @@ CALLS_FACTOR_MAX = 1.5
 
 # A node's shards arrive and leave as in "move", which covers that for the disk store at a third of the cost.
 CASES = [case for case in product(OPERATIONS, ("memory", "disk")) if case != ("node with shards", "disk")]
-QUICK_CASES = [
-    (name, store)
-    for name, store in CASES
-    if name == "open and close" or (store == "memory" and name not in ("node with shards", "restore with shards"))
-]
+QUICK_CASES = [("split and merge", "memory"), ("open and close", "disk"), ("semaphore", "memory"), ("queue", "memory")]
 
 
 @pytest.fixture(autouse=True)
