@@ -64,7 +64,7 @@ def test_slots_of_deleted_keys_are_reused():
 
 
 def test_garbage_collector_does_not_traverse_stored_keys():
-    settings = gc.isenabled(), gc.get_threshold(), gc.get_freeze_count(), list(gc.callbacks)
+    settings, frozen = (gc.isenabled(), gc.get_threshold(), list(gc.callbacks)), gc.get_freeze_count()
     store, restored = fill(MemoryStore(), KEYS), MemoryStore()
     finish(restored.restore(store.snapshot(4096)))
 
@@ -75,7 +75,8 @@ def test_garbage_collector_does_not_traverse_stored_keys():
 
     assert references_visited(store, snapshot) < 1500
     assert references_visited(restored) < 1500
-    assert settings == (gc.isenabled(), gc.get_threshold(), gc.get_freeze_count(), gc.callbacks)
+    assert settings == (gc.isenabled(), gc.get_threshold(), gc.callbacks)
+    assert gc.get_freeze_count() <= frozen  # the garbage of earlier tests may free frozen objects
     assert sum(map(len, snapshot)) == len(restored) == KEYS
 
 
