@@ -8,8 +8,7 @@ import re
 import subprocess
 import sys
 import textwrap
-from collections.abc import Callable, Iterator
-from functools import partial
+from collections.abc import Iterator
 from pathlib import Path
 
 PACKAGE = Path(__file__).parents[1] / "src" / "aegis_replication"
@@ -117,8 +116,6 @@ Written by `make sync` (tools/make_sync.py) from the async twins: change those.
 {imports}
 '''
 
-LINE_LENGTH = 120
-ANY_ARGUMENTS = "*args, **kwargs"
 TWIN_MODULE = "aegis_replication.sync._twin"
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
@@ -169,10 +166,7 @@ def make_stub() -> str:
 def make_file(name: str) -> str:
     writer = Writer(module_of(name))
     parts = [writer.twin(each, module) for each, module in FILES[name]]
-    imports = writer.imports()
-    if any("@implemented_by" in part for part in parts):
-        imports = ['# mypy: disable-error-code="empty-body"', *imports, f"from {TWIN_MODULE} import implemented_by"]
-    head = HEAD.format(subject=SUBJECTS[name], imports="\n".join(imports))
+    head = HEAD.format(subject=SUBJECTS[name], imports="\n".join(writer.imports()))
     return formatted(name, head + "\n\n" + "\n\n\n".join(parts) + "\n")
 
 
@@ -213,13 +207,10 @@ class Writer:
         # Only clients survive a fork.
         thread = "BackgroundThreadProxy" if original.name == "connect" else "background_thread"
         self.needed.add(f"from aegis_replication._base.loop_thread import {thread}")
+        made = f"{source.alias}.{original.name}({call_arguments(original)})"
         is_awaited = isinstance(original, ast.AsyncFunctionDef)
-
-        def body(arguments: str) -> str:
-            made = f"{source.alias}.{original.name}({arguments})"
-            return f"return {thread}().call({made})" if is_awaited else f"return {twin}.around({made}, {thread}())"
-
-        return forwarding(original, f"def {original.name}({signature(original)}) -> {twin}:\n", body, 1)
+        result = f"{thread}().call({made})" if is_awaited else f"{twin}.around({made}, {thread}())"
+        return f"def {original.name}({signature(original)}) -> {twin}:\n{docstring(original, 1)}    return {result}"
 
     def class_(self, original: ast.ClassDef, source: "Source") -> str:
         name = original.name
@@ -284,10 +275,11 @@ class Writer:
             return head + docstring(method, 2) + copied(method)
         if "property" in decorators:
             return f"{head}{docstring(method, 2)}        return self._thread.call_function(lambda: self._inner.{name})"
-        return forwarding(method, head, partial(self.body, owner, method, returns), 2)
+        return f"{head}{docstring(method, 2)}        {self.body(owner, method, returns)}"
 
-    def body(self, owner: str, method: Function, returns: str, arguments: str) -> str:
-        """Return the statements that pass `arguments` to the async method."""
+    def body(self, owner: str, method: Function, returns: str) -> str:
+        """Return the statements that pass the arguments on to the async method."""
+        arguments = call_arguments(method)
         there = f"self._inner.{method.name}"
         if returns == "Self" and isinstance(method, ast.FunctionDef):
             return f"{there}({arguments})\n        return self"
@@ -297,7 +289,7 @@ class Writer:
             self.need_twins([proxy])
             self.needed.add("from typing import cast")
             made = f"{proxy}.around({there}({arguments}), self._thread)"
-            return f"return {made}" if arguments == ANY_ARGUMENTS else f"return cast({returns!r}, {made})"
+            return f"return cast({returns!r}, {made})"
         if (twin := returns.partition("[")[0]) in TWINS:
             self.need_twins([twin])
             inner = f"{there}({arguments})"
@@ -385,19 +377,6 @@ def call_arguments(node: Function) -> str:
     parts += [f"{each.arg}={each.arg}" for each in node.args.kwonlyargs]
     parts += [f"**{node.args.kwarg.arg}"] if node.args.kwarg else []
     return ", ".join(parts)
-
-
-def forwarding(node: Function, head: str, body: Callable[[str], str], depth: int) -> str:
-    """Return a function that begins with `head`, and runs `body` with its arguments.
-
-    If the call would need several lines, a decorator makes it without repeating the parameters.
-    """
-    indent, statements = "    " * depth, body(call_arguments(node))
-    if len(indent + statements) <= LINE_LENGTH or "\n" in statements:
-        return head + docstring(node, depth) + indent + statements
-    parameters = f"self, {ANY_ARGUMENTS}" if depth > 1 else ANY_ARGUMENTS
-    function = f"lambda {parameters}: {body(ANY_ARGUMENTS).removeprefix('return ')}"
-    return f"{indent[4:]}@implemented_by({function})\n{head}{docstring(node, depth).rstrip()}"
 
 
 def docstring(node: Function | ast.ClassDef, depth: int) -> str:

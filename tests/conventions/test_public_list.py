@@ -113,6 +113,14 @@ def test_each_public_method_has_a_blocking_twin_with_the_same_parameters(twin: A
     assert methods
 
 
+@pytest.mark.parametrize("function", [sync.Client.get, sync.Client.put, sync.Transaction.cas, sync.connect, sync.open])
+def test_a_blocking_function_runs_the_code_that_its_source_shows(function: Any) -> None:
+    code = function.__code__
+
+    assert code.co_qualname == function.__qualname__
+    assert set(inspect.signature(function).parameters) == set(code.co_varnames)
+
+
 def make_sync() -> ModuleType:
     spec = importlib.util.spec_from_file_location("make_sync", ROOT / "tools" / "make_sync.py")
     assert spec is not None

@@ -1,24 +1,12 @@
 """The bases of the blocking classes, and the helpers with which they call their async twins."""
 
 import os
-from collections.abc import Callable, Coroutine
-from functools import wraps
-from typing import Any, Generic, Self, TypeVar, cast
+from collections.abc import Coroutine
+from typing import Any, Generic, Self, TypeVar
 
 from aegis_replication._base.loop_thread import LoopThread
 
 Inner = TypeVar("Inner")
-Declared = TypeVar("Declared", bound=Callable[..., Any])
-
-
-def implemented_by(function: Callable[..., Any]) -> Callable[[Declared], Declared]:
-    """Return a decorator that replaces a declaration with `function`, which takes its name, signature and docstring."""
-
-    def decorate(declared: Declared) -> Declared:
-        function.__code__ = function.__code__.replace(co_name=declared.__name__)  # for tracebacks
-        return cast(Declared, wraps(declared)(function))
-
-    return decorate
 
 
 class GeneratedTwin:

@@ -3,7 +3,6 @@
 Written by `make sync` (tools/make_sync.py) from the async twins: change those.
 """
 
-# mypy: disable-error-code="empty-body"
 import os
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Self, cast, overload
@@ -40,7 +39,7 @@ from aegis_replication.state_machine._user.api import StateMachine
 from aegis_replication.state_machine._user.signatures import BlockingProxy, MethodCall, R
 from aegis_replication.state_machine.commands import BatchResult, Condition, KeyValue, Operation, Page, Swap
 from aegis_replication.storage.backup_file import BackupHead
-from aegis_replication.sync._twin import GeneratedTwin, implemented_by
+from aegis_replication.sync._twin import GeneratedTwin
 from aegis_replication.sync.collections.collection import Collection
 from aegis_replication.sync.coordination import CoordinationClient
 from aegis_replication.sync.objects import InstanceProxy, MachineProxy, ObjectHandle
@@ -75,7 +74,6 @@ class MembersClient(GeneratedTwin):
         """
         return self._thread.call(self._inner.members(timeout=timeout))
 
-    @implemented_by(lambda self, *args, **kwargs: self._thread.call(self._inner.add_node(*args, **kwargs)))
     def add_node(
         self,
         node: NodeId,
@@ -101,6 +99,11 @@ class MembersClient(GeneratedTwin):
 
         Raises DeadlineExceeded if the node hasn't caught up in time; it continues in the background.
         """
+        return self._thread.call(
+            self._inner.add_node(
+                node, address, voter=voter, incarnation=incarnation, wait=wait, on_progress=on_progress, timeout=timeout
+            )
+        )
 
     def promote(self, node: NodeId, *, joint: bool = False, timeout: float | None = None) -> MemberList:
         """Make a learner a voter, and return the members. Raises LearnerLags while it is too far behind.
@@ -129,7 +132,6 @@ class MembersClient(GeneratedTwin):
         """
         return self._thread.call(self._inner.set_address(node, address, timeout=timeout))
 
-    @implemented_by(lambda self, *args, **kwargs: self._thread.call(self._inner.replace_node(*args, **kwargs)))
     def replace_node(
         self,
         old: NodeId,
@@ -147,6 +149,9 @@ class MembersClient(GeneratedTwin):
         `new` first copies the log; then one joint change swaps the two nodes, so that there are never fewer voters than
         before. `old` may be down. `address`, `wait` and `on_progress` are as in `add_node`.
         """
+        return self._thread.call(
+            self._inner.replace_node(old, new, address, wait=wait, on_progress=on_progress, timeout=timeout)
+        )
 
     def transfer_leader(self, target: NodeId | None = None, *, timeout: float | None = None) -> NodeId:
         """Transfer leadership to the node `target`, and return the name of the new leader.
@@ -164,7 +169,6 @@ class MembersClient(GeneratedTwin):
         """
         return self._thread.call(self._inner.set_lease(on, timeout=timeout))
 
-    @implemented_by(lambda self, *args, **kwargs: self._thread.call(self._inner.cluster_settings(*args, **kwargs)))
     def cluster_settings(
         self,
         *,
@@ -180,6 +184,9 @@ class MembersClient(GeneratedTwin):
         A node that was started with an explicit setting keeps it. Raises ConfigError for an invalid value, and
         ChangeRefused until all members support cluster settings.
         """
+        return self._thread.call(
+            self._inner.cluster_settings(consistency_level=consistency_level, value_bytes=value_bytes, timeout=timeout)
+        )
 
 
 class UsersClient(MembersClient):
@@ -248,7 +255,6 @@ class BackupClient(GeneratedTwin):
 
     _inner: backup.BackupClient
 
-    @implemented_by(lambda self, *args, **kwargs: self._thread.call(self._inner.backup(*args, **kwargs)))
     def backup(
         self,
         path: str | os.PathLike[str],
@@ -280,6 +286,9 @@ class BackupClient(GeneratedTwin):
         Raises StorageError if the file exists or can't be written. Raises Unavailable or DeadlineExceeded if no leader
         replies at the start within the client's default timeout, or if `timeout` expires.
         """
+        return self._thread.call(
+            self._inner.backup(path, overwrite=overwrite, on_progress=on_progress, timeout=timeout)
+        )
 
 
 class InstancesClient(GeneratedTwin):
@@ -287,9 +296,6 @@ class InstancesClient(GeneratedTwin):
 
     _inner: instances.InstancesClient
 
-    @implemented_by(
-        lambda self, *args, **kwargs: InstanceProxy.around(self._inner.instance(*args, **kwargs), self._thread)
-    )
     def instance(
         self,
         cls: type[M],
@@ -310,8 +316,16 @@ class InstancesClient(GeneratedTwin):
         A call raises CommandFailed if the method raises, InvalidCommand if a node lacks the class, and UnreadableResult
         if the method has run but `cls` can't decode its result.
         """
+        return cast(
+            "BlockingProxy[M]",
+            InstanceProxy.around(
+                self._inner.instance(
+                    cls, key, consistency=consistency, replica=replica, max_staleness=max_staleness, timeout=timeout
+                ),
+                self._thread,
+            ),
+        )
 
-    @implemented_by(lambda self, *args, **kwargs: self._thread.iterate(self._inner.instances(*args, **kwargs)))
     def instances(
         self,
         cls: type[StateMachine],
@@ -326,6 +340,19 @@ class InstancesClient(GeneratedTwin):
         timeout: float | None = None,
     ) -> Iterator[bytes]:
         """Iterate over the keys of the instances of `cls`, in bytewise order. The options are those of `scan`."""
+        return self._thread.iterate(
+            self._inner.instances(
+                cls,
+                prefix=prefix,
+                start=start,
+                end=end,
+                limit=limit,
+                consistency=consistency,
+                replica=replica,
+                max_staleness=max_staleness,
+                timeout=timeout,
+            )
+        )
 
     def delete_instance(
         self, cls: type[StateMachine], key: Text, *, consistency: WriteLevel | None = None, timeout: float | None = None
@@ -353,7 +380,6 @@ class InstancesClient(GeneratedTwin):
         """
         return self._thread.call_short(self._inner.call(method, *args, timeout=timeout, **kwargs))
 
-    @implemented_by(lambda self, *args, **kwargs: self._thread.call_short(self._inner.query(*args, **kwargs)))
     def query(
         self,
         method: MethodCall[Any, ..., R, Any],
@@ -370,6 +396,17 @@ class InstancesClient(GeneratedTwin):
 
         The options are those of `get`. Raises CommandFailed if the query raised.
         """
+        return self._thread.call_short(
+            self._inner.query(
+                method,
+                *args,
+                consistency=consistency,
+                replica=replica,
+                max_staleness=max_staleness,
+                timeout=timeout,
+                **kwargs,
+            )
+        )
 
 
 class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
@@ -405,7 +442,6 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
 
     _inner: client.Client
 
-    @implemented_by(lambda self, *args, **kwargs: self._thread.call_short(self._inner.put(*args, **kwargs)))
     def put(
         self,
         key: Text,
@@ -423,8 +459,10 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
 
         The key is deleted after `ttl` seconds, or when `lease` ends. A put with neither makes the key permanent.
         """
+        return self._thread.call_short(
+            self._inner.put(key, value, ttl=ttl, lease=lease, consistency=consistency, timeout=timeout)
+        )
 
-    @implemented_by(lambda self, *args, **kwargs: self._thread.call_short(self._inner.get(*args, **kwargs)))
     def get(
         self,
         key: Text,
@@ -450,8 +488,10 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         * `max_staleness`: any replica may reply immediately if it is known to have every write acknowledged more than
           this many seconds ago.
         """
+        return self._thread.call_short(
+            self._inner.get(key, consistency=consistency, replica=replica, max_staleness=max_staleness, timeout=timeout)
+        )
 
-    @implemented_by(lambda self, *args, **kwargs: self._thread.call_short(self._inner.get_many(*args, **kwargs)))
     def get_many(
         self,
         keys: Iterable[Text],
@@ -466,6 +506,11 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         If the keys are in one shard and fit one reply (about 1 MiB, 10,000 keys), the result is a consistent snapshot.
         Otherwise the consistency level applies to each key separately. The options are those of `get`.
         """
+        return self._thread.call_short(
+            self._inner.get_many(
+                keys, consistency=consistency, replica=replica, max_staleness=max_staleness, timeout=timeout
+            )
+        )
 
     def delete(self, key: Text, *, consistency: WriteLevel | None = None, timeout: float | None = None) -> int:
         """Remove `key`, and return the version that it had; 0 if it was absent."""
@@ -477,7 +522,6 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         """Remove `key`, and return the value and version that it had; None if it was absent."""
         return self._thread.call_short(self._inner.take(key, consistency=consistency, timeout=timeout))
 
-    @implemented_by(lambda self, *args, **kwargs: self._thread.call_short(self._inner.cas(*args, **kwargs)))
     def cas(
         self,
         key: Text,
@@ -501,8 +545,19 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         `version` is the key's current version. `ttl` and `lease` are those of `put`: with neither, the key
         becomes permanent.
         """
+        return self._thread.call_short(
+            self._inner.cas(
+                key,
+                new,
+                expect=expect,
+                expect_version=expect_version,
+                ttl=ttl,
+                lease=lease,
+                consistency=consistency,
+                timeout=timeout,
+            )
+        )
 
-    @implemented_by(lambda self, *args, **kwargs: self._thread.call_short(self._inner.increment(*args, **kwargs)))
     def increment(
         self,
         key: Text,
@@ -521,8 +576,10 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
 
         Raises NotAnInteger, and changes nothing, if the key holds anything else or the sum doesn't fit 64 bits.
         """
+        return self._thread.call_short(
+            self._inner.increment(key, by, ttl=ttl, consistency=consistency, timeout=timeout)
+        )
 
-    @implemented_by(lambda self, *args, **kwargs: self._thread.call(self._inner.list(*args, **kwargs)))
     def list(
         self,
         *,
@@ -548,8 +605,21 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
 
         No `cursor` can widen the range: one before it gives the first page, and one after it gives an empty page.
         """
+        return self._thread.call(
+            self._inner.list(
+                prefix=prefix,
+                start=start,
+                end=end,
+                limit=limit,
+                cursor=cursor,
+                reverse=reverse,
+                consistency=consistency,
+                replica=replica,
+                max_staleness=max_staleness,
+                timeout=timeout,
+            )
+        )
 
-    @implemented_by(lambda self, *args, **kwargs: self._thread.iterate(self._inner.scan(*args, **kwargs)))
     def scan(
         self,
         *,
@@ -574,8 +644,22 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         are fetched in pages of `page_size` (1,000 by default), and `timeout` is for each page. A key that is written
         meanwhile appears if its page was not fetched yet. `limit` is another name for `page_size`.
         """
+        return self._thread.iterate(
+            self._inner.scan(
+                prefix=prefix,
+                start=start,
+                end=end,
+                page_size=page_size,
+                max_items=max_items,
+                reverse=reverse,
+                limit=limit,
+                consistency=consistency,
+                replica=replica,
+                max_staleness=max_staleness,
+                timeout=timeout,
+            )
+        )
 
-    @implemented_by(lambda self, *args, **kwargs: self._thread.call(self._inner.count(*args, **kwargs)))
     def count(
         self,
         *,
@@ -588,8 +672,18 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         timeout: float | None = None,
     ) -> int:
         """Return the number of keys in a range, given as in `list`. The other options are those of `get`."""
+        return self._thread.call(
+            self._inner.count(
+                prefix=prefix,
+                start=start,
+                end=end,
+                consistency=consistency,
+                replica=replica,
+                max_staleness=max_staleness,
+                timeout=timeout,
+            )
+        )
 
-    @implemented_by(lambda self, *args, **kwargs: self._thread.call(self._inner.delete_range(*args, **kwargs)))
     def delete_range(
         self,
         *,
@@ -607,6 +701,11 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
 
         The deletion is not atomic across shards. If only some shards succeed, OutcomeUnknown is raised.
         """
+        return self._thread.call(
+            self._inner.delete_range(
+                prefix=prefix, start=start, end=end, limit=limit, consistency=consistency, timeout=timeout
+            )
+        )
 
     def snapshot(
         self,
@@ -698,7 +797,6 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         root: Text = ROOT,
     ) -> Queue[Any]: ...
 
-    @implemented_by(lambda self, *args, **kwargs: Queue.around(self._inner.queue(*args, **kwargs), self._thread))
     def queue(
         self,
         name: Text,
@@ -715,6 +813,12 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         A job is delivered again if its worker neither ends nor extends the claim for `visibility` seconds. A failed job
         waits `backoff` seconds, doubled each time up to an hour, and becomes a dead letter after `attempts` deliveries.
         """
+        return Queue.around(
+            self._inner.queue(
+                name, kind, visibility=visibility, attempts=attempts, backoff=backoff, codec=codec, root=root
+            ),
+            self._thread,
+        )
 
     def queues(self, *, root: Text = ROOT, timeout: float | None = None) -> Names:
         """Return the sorted names of the queues in `root` that have jobs or dead letters."""
@@ -730,7 +834,6 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         """
         return WriteBatch.around(self._inner.batch(), self._thread)
 
-    @implemented_by(lambda self, *args, **kwargs: self._thread.call_short(self._inner.write_batch(*args, **kwargs)))
     def write_batch(
         self,
         operations: Iterable[Operation],
@@ -750,6 +853,9 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         first failure, counting conditions before operations. If an Increment fails, nothing is written and NotAnInteger
         is raised. Across shards, the reported failure need not be the first.
         """
+        return self._thread.call_short(
+            self._inner.write_batch(operations, conditions, consistency=consistency, timeout=timeout)
+        )
 
     def transaction(self, *, timeout: float | None = None) -> Transaction:
         """Return a transaction, which is committed at the end of its block. If the block raises, nothing is written.
@@ -925,7 +1031,6 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         self._thread.call_close(self._inner.__aexit__(kind, error, traceback))
 
 
-@implemented_by(lambda *args, **kwargs: Client.around(client.connect(*args, **kwargs), BackgroundThreadProxy()))
 def connect(
     addresses: str | Iterable[str] | None = None,
     *,
@@ -952,3 +1057,7 @@ def connect(
 
     Raises InvalidArgument if `addresses` is malformed, and ConfigError if the files of `tls` are unusable.
     """
+    return Client.around(
+        client.connect(addresses, cluster=cluster, timeout=timeout, tls=tls, token=token, insecure=insecure),
+        BackgroundThreadProxy(),
+    )

@@ -3,14 +3,12 @@
 Written by `make sync` (tools/make_sync.py) from the async twins: change those.
 """
 
-# mypy: disable-error-code="empty-body"
-
 from aegis_replication._base.options import WriteLevel
 from aegis_replication._client.arguments import Text
 from aegis_replication._client.coordination import calls
 from aegis_replication._client.coordination.calls import ROOT, TTL_SECONDS
 from aegis_replication._client.guards import Ttl
-from aegis_replication.sync._twin import GeneratedTwin, implemented_by
+from aegis_replication.sync._twin import GeneratedTwin
 from aegis_replication.sync.locks import Election, Lease, Lock
 from aegis_replication.sync.watch import Mirror, Watch
 
@@ -20,7 +18,6 @@ class CoordinationClient(GeneratedTwin):
 
     _inner: calls.CoordinationClient
 
-    @implemented_by(lambda self, *args, **kwargs: Watch.around(self._inner.watch(*args, **kwargs), self._thread))
     def watch(
         self,
         key: Text | None = None,
@@ -47,6 +44,10 @@ class CoordinationClient(GeneratedTwin):
         the client's timeout, and the iteration outlasts any outage. To limit the wait for a change, call the watch's
         `get(timeout=)`.
         """
+        return Watch.around(
+            self._inner.watch(key, prefix=prefix, start=start, end=end, initial=initial, since=since, timeout=timeout),
+            self._thread,
+        )
 
     def mirror(
         self, prefix: Text, *, start: Text | None = None, end: Text | None = None, timeout: float | None = None

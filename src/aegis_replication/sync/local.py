@@ -3,7 +3,6 @@
 Written by `make sync` (tools/make_sync.py) from the async twins: change those.
 """
 
-# mypy: disable-error-code="empty-body"
 import os
 from collections.abc import Iterable, Mapping
 from typing import Self, Unpack
@@ -25,7 +24,7 @@ from aegis_replication.shard.catalog import Sharding
 from aegis_replication.shard.map import Strategy
 from aegis_replication.state_machine._user.api import StateMachine
 from aegis_replication.storage.base import StoreKind
-from aegis_replication.sync._twin import GeneratedTwin, implemented_by
+from aegis_replication.sync._twin import GeneratedTwin
 from aegis_replication.sync.client import Client
 from aegis_replication.transport.kinds import TransportKind
 from aegis_replication.transport.tls import Tls
@@ -215,7 +214,6 @@ class LocalCluster(GeneratedTwin):
         self._thread.call_function(self._inner.heal)
 
 
-@implemented_by(lambda *args, **kwargs: Database.around(local.open(*args, **kwargs), background_thread()))
 def open(
     path: str | os.PathLike[str] | None = None,
     *,
@@ -303,9 +301,40 @@ def open(
 
     Raises ConfigError for invalid settings; starting the database raises StorageError if the directory can't be used.
     """
+    return Database.around(
+        local.open(
+            path,
+            config=config,
+            node_id=node_id,
+            peers=peers,
+            listen=listen,
+            advertise=advertise,
+            peer_listen=peer_listen,
+            peer_advertise=peer_advertise,
+            http=http,
+            cluster=cluster,
+            state_machine=state_machine,
+            store=store,
+            machines=machines,
+            own_thread=own_thread,
+            transport=transport,
+            tls=tls,
+            token=token,
+            insecure=insecure,
+            join=join,
+            joins=joins,
+            shards=shards,
+            host=host,
+            zone=zone,
+            timeout=timeout,
+            consistency_level=consistency_level,
+            value_bytes=value_bytes,
+            **raft,
+        ),
+        background_thread(),
+    )
 
 
-@implemented_by(lambda *args, **kwargs: background_thread().call(local.restore(*args, **kwargs)))
 def restore(
     backup: str | os.PathLike[str],
     path: str | os.PathLike[str],
@@ -333,3 +362,15 @@ def restore(
     Returns what was restored. Raises StorageError, and changes nothing, if `path` isn't empty, and CorruptRecord if the
     backup is damaged.
     """
+    return background_thread().call(
+        local.restore(
+            backup,
+            path,
+            cluster=cluster,
+            node_id=node_id,
+            nodes=nodes,
+            shards=shards,
+            strategy=strategy,
+            same_cluster=same_cluster,
+        )
+    )

@@ -3,7 +3,6 @@
 Written by `make sync` (tools/make_sync.py) from the async twins: change those.
 """
 
-# mypy: disable-error-code="empty-body"
 from collections.abc import Iterable, Iterator
 from typing import Any, Self
 
@@ -17,7 +16,7 @@ from aegis_replication._client.transactions.resources import Resource
 from aegis_replication._client.transactions.transaction import Found
 from aegis_replication._core.transactions.atomic_commit import TransactionState
 from aegis_replication.state_machine.commands import BatchResult, KeyValue, Page
-from aegis_replication.sync._twin import GeneratedTwin, implemented_by
+from aegis_replication.sync._twin import GeneratedTwin
 
 
 class WriteBatch(GeneratedTwin):
@@ -126,7 +125,6 @@ class Transaction(GeneratedTwin):
         """
         return self._thread.call_short(self._inner.get_many(keys))
 
-    @implemented_by(lambda self, *args, **kwargs: self._thread.call(self._inner.list(*args, **kwargs)))
     def list(
         self,
         *,
@@ -142,8 +140,10 @@ class Transaction(GeneratedTwin):
         If another writer adds, changes or removes a key in the part of the range that the page covers, the commit
         raises Conflict.
         """
+        return self._thread.call(
+            self._inner.list(prefix=prefix, start=start, end=end, limit=limit, cursor=cursor, reverse=reverse)
+        )
 
-    @implemented_by(lambda self, *args, **kwargs: self._thread.iterate(self._inner.scan(*args, **kwargs)))
     def scan(
         self,
         *,
@@ -159,6 +159,17 @@ class Transaction(GeneratedTwin):
 
         A write made during the iteration appears only if its page has not been fetched yet.
         """
+        return self._thread.iterate(
+            self._inner.scan(
+                prefix=prefix,
+                start=start,
+                end=end,
+                page_size=page_size,
+                max_items=max_items,
+                reverse=reverse,
+                limit=limit,
+            )
+        )
 
     def count(self, *, prefix: Text | None = None, start: Text | None = None, end: Text | None = None) -> int:
         """Return the number of keys in a range, including this transaction's writes.
@@ -187,7 +198,6 @@ class Transaction(GeneratedTwin):
         """Remove `key` when the transaction commits."""
         self._thread.call_short(self._inner.delete(key))
 
-    @implemented_by(lambda self, *args, **kwargs: self._thread.call(self._inner.cas(*args, **kwargs)))
     def cas(
         self,
         key: Text,
@@ -204,6 +214,9 @@ class Transaction(GeneratedTwin):
         must hold; if neither is, it raises InvalidArgument. Returns whether the key will be set; the transaction
         continues in either case. As with `put`, the key becomes permanent unless `ttl` or `lease` is given.
         """
+        return self._thread.call(
+            self._inner.cas(key, new, expect=expect, expect_version=expect_version, ttl=ttl, lease=lease)
+        )
 
     def increment(self, key: Text, by: int = 1, *, ttl: Ttl | None = None) -> int:
         """Add `by` to the decimal integer that `key` holds, and return the sum. An absent key counts as 0.
@@ -282,7 +295,6 @@ class Snapshot(GeneratedTwin):
         """Return a list with the value and version of each of `keys`, in their order; None for absent ones."""
         return self._thread.call(self._inner.get_many(keys))
 
-    @implemented_by(lambda self, *args, **kwargs: self._thread.call(self._inner.list(*args, **kwargs)))
     def list(
         self,
         *,
@@ -294,8 +306,10 @@ class Snapshot(GeneratedTwin):
         reverse: bool = False,
     ) -> Page:
         """Return one page of a range. The arguments are those of `Client.list`."""
+        return self._thread.call(
+            self._inner.list(prefix=prefix, start=start, end=end, limit=limit, cursor=cursor, reverse=reverse)
+        )
 
-    @implemented_by(lambda self, *args, **kwargs: self._thread.iterate(self._inner.scan(*args, **kwargs)))
     def scan(
         self,
         *,
@@ -308,6 +322,17 @@ class Snapshot(GeneratedTwin):
         limit: int | None = None,
     ) -> Iterator[KeyValue]:
         """Iterate over a range. The arguments are those of `Client.scan`."""
+        return self._thread.iterate(
+            self._inner.scan(
+                prefix=prefix,
+                start=start,
+                end=end,
+                page_size=page_size,
+                max_items=max_items,
+                reverse=reverse,
+                limit=limit,
+            )
+        )
 
     def count(self, *, prefix: Text | None = None, start: Text | None = None, end: Text | None = None) -> int:
         """Return the number of keys in a range."""
