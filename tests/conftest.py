@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
+from hypothesis.internal.entropy import deterministic_PRNG
 from xdist.scheduler import LoadScopeScheduling
 
 from aegis_replication.storage.directory import DirectoryStorage
@@ -25,6 +26,10 @@ settings.register_profile(
     suppress_health_check=[HealthCheck.too_slow],
 )
 settings.load_profile("aegis")
+# At its first use, hypothesis creates a generator and warns unless the garbage collector knows an object that holds it.
+# The collector doesn't list the objects that gc.freeze() has taken, so that use must come before the first freeze.
+with deterministic_PRNG():
+    pass
 
 steady_time.install()
 

@@ -49,7 +49,7 @@ class SteadyLoop(asyncio.SelectorEventLoop):
     def time(self) -> float:
         return self._selector.now() if self._selector else real_seconds()
 
-    def _accept_connection2(self, factory: Any, connection: socket.socket, *more: Any) -> Any:
+    def _accept_connection2(self, factory: Any, connection: socket.socket, *more: Any, **options: Any) -> Any:
         """Close a connection whose server has closed since it was accepted.
 
         asyncio leaves it to the garbage collector, whose ResourceWarning would fail whichever test runs then.
@@ -60,7 +60,7 @@ class SteadyLoop(asyncio.SelectorEventLoop):
         async def accept_or_close() -> None:
             self._accepted.remove(connection)
             if all(each.sockets for each in more if isinstance(each, asyncio.Server)):
-                await accept(factory, connection, *more)
+                await accept(factory, connection, *more, **options)
             else:
                 connection.close()
 
