@@ -36,7 +36,7 @@ def account_with(first_balance):
     return Account
 
 
-async def test_golden_initial_values_match_the_same_class_and_refuse_another_value(tmp_path):
+async def test_golden_initial_values_match_the_same_class_and_report_another_value(tmp_path, caplog):
     async with aegis.open(tmp_path, machines=[account_with(10)]):
         file = tmp_path / "initial-values"
     ((incarnation, digests),) = json.loads(file.read_text()).items()
@@ -45,8 +45,8 @@ async def test_golden_initial_values_match_the_same_class_and_refuse_another_val
     file.write_text(json.dumps({incarnation: golden}))
 
     assert digests == golden
-    with pytest.raises(aegis.ConfigError, match=r"initial value of Account\.balance differs"):
-        await aegis.open(tmp_path, machines=[account_with(11)]).start()
+    async with aegis.open(tmp_path, machines=[account_with(11)]):
+        assert "initial value of Account.balance differs" in caplog.text
 
 
 def test_golden_garbage_file_decodes_to_expected_ranges(tmp_path):

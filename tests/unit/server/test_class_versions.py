@@ -3,6 +3,7 @@
 import asyncio
 import dataclasses
 import enum
+import re
 from contextlib import asynccontextmanager
 from typing import Any
 
@@ -12,7 +13,7 @@ import pytest
 import aegis_replication as aegis
 from aegis_replication._core.consensus.messages import StateDigest
 from aegis_replication._core.replica import comparison
-from aegis_replication.errors import AegisError, CommandFailed, ConfigError, InvalidCommand, UnreadableResult
+from aegis_replication.errors import AegisError, CommandFailed, InvalidCommand, UnreadableResult
 from tests.support.stored_shards import _quick_disks  # noqa: F401
 from tests.support.variants import long
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
@@ -204,36 +205,25 @@ def test_digests_without_initial_values_are_still_compared(tmp_path, monkeypatch
 
 
 @in_each_mode
-def test_node_refuses_to_replay_its_log_on_another_initial_value(tmp_path, mode):
-    async def advance(cls):
+def test_changed_initial_value_is_reported_at_each_start_until_restored_or_accepted(tmp_path, mode, caplog):
+    async def warns(cls):
+        caplog.clear()
         async with aegis.open(tmp_path, **options(mode, cls)) as db:
             await db.machine(cls).advance()
-            return (await db.machine(cls).state())[0]
+        return bool(re.search(r"initial value of User\.\w+ differs.* delete .*initial-values", caplog.text))
 
     async def main():
-        await advance(user())
+        assert not await warns(user())
 
-        with pytest.raises(ConfigError, match=r"initial value of User\.secret differs.* delete .*initial-values"):
-            await advance(user(token="b"))
+        assert await warns(user(token="b"))
+        assert await warns(user(token="b"))
+        assert await warns(user(color="blue"))  # although no command reads it
 
-        assert await advance(user(is_new=True)) == 2  # although the initial profile has another field
+        assert not await warns(user(is_new=True))  # although the initial profile has another field
         (tmp_path / "initial-values").unlink()
-        assert await advance(user(is_new=True, token="b")) == 3
+        assert not await warns(user(is_new=True, token="b"))
 
     run(main())
-
-
-@in_each_mode
-def test_changed_initial_value_that_no_command_reads_is_only_a_warning(tmp_path, mode, caplog):
-    async def main():
-        for steps, color in enumerate(["red", "blue"], 1):  # commands assign `current`, and only a query reads it
-            async with aegis.open(tmp_path, **options(mode, cls := user(color=color))) as db:
-                await db.machine(cls).advance()
-                assert (await db.machine(cls).state())[0] == steps
-
-    run(main())
-
-    assert "the initial value of User.current differs from that at this node's last start" in caplog.text
 
 
 def test_order_of_an_initial_dict_is_not_a_change(tmp_path, caplog):
@@ -257,22 +247,7 @@ def test_order_of_an_initial_dict_is_not_a_change(tmp_path, caplog):
     async def main():
         assert [await add("ab"), await add("ba")] == [98, 99]
         assert "initial value" not in caplog.text
-        with pytest.raises(ConfigError, match=r"Tally\.counts"):
-            await add("ac")
+        await add("ac")
+        assert "initial value of Tally.counts differs" in caplog.text
 
     run(main())
-
-
-def test_changed_initial_value_is_only_a_warning_after_a_snapshot(tmp_path, caplog):
-    async def main():
-        async with aegis.open(tmp_path, state_machine=(cls := user()), snapshot_threshold=5) as db:
-            for _ in range(10):
-                await db.machine(cls).advance()
-            await asyncio.sleep(1)
-
-        async with aegis.open(tmp_path, state_machine=(cls := user(token="b"))) as db:
-            assert (await db.machine(cls).state())[0] == 10
-
-    run(main())
-
-    assert "the initial value of User.secret differs from that at this node's last start" in caplog.text

@@ -1,15 +1,12 @@
 """Digests of the initial values of users' classes, which must be the same on every node and at every start."""
 
-import dis
-import inspect
-from types import CodeType
-from typing import Any, TypeAlias
+from typing import TypeAlias
 from zlib import crc32
 
 import msgspec
 import xxhash
 
-from aegis_replication.state_machine._user.api import COMMAND_KIND, MARK, resolve_type_hints
+from aegis_replication.state_machine._user.api import resolve_type_hints
 from aegis_replication.state_machine._user.fields import sort_map_items
 from aegis_replication.state_machine._user.instance_classes import runners_of
 from aegis_replication.state_machine._user.machine import UserMachine
@@ -35,33 +32,6 @@ def initial_values(machine: Machine) -> InitialValues:
             data = b"".join(sorted(map(sort_map_items, values)))
             digests[f"{user.kind}.{name}"] = crc32(form), xxhash.xxh3_64_intdigest(data)
     return digests
-
-
-def names_read_by_commands(machine: Machine) -> set[str]:
-    """Return names such as "Cart.token" for all that commands read, directly or through other members of their class.
-
-    This inspects the code, so it misses computed names, and functions outside the class.
-    """
-    found: set[str] = set()
-    for user in _user_machines(machine):
-        members = [item for cls in type(user.machine).__mro__ for item in vars(cls).items()]
-        names = [name for name, member in members if getattr(member, MARK, None) == COMMAND_KIND]
-        for name in names:  # grows while it is read
-            functions = (inspect.unwrap(getattr(member, "fget", member)) for each, member in members if each == name)
-            reads = {read for each in functions for read in _attributes_read_by(getattr(each, "__code__", None))}
-            names += reads - {*names}
-        found |= {f"{user.kind}.{name}" for name in names}
-    return found
-
-
-def _attributes_read_by(code: Any) -> set[str]:
-    """Return the names of the attributes that a code object reads, including its nested functions."""
-    if not isinstance(code, CodeType):
-        return set()
-    loads = ("LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER_ATTR")
-    return {each.argval for each in dis.get_instructions(code) if each.opname in loads}.union(
-        *map(_attributes_read_by, code.co_consts)
-    )
 
 
 def _user_machines(machine: Machine) -> list[UserMachine]:
