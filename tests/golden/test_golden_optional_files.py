@@ -5,8 +5,6 @@ import shutil
 from dataclasses import dataclass
 from pathlib import Path
 
-import pytest
-
 import aegis_replication as aegis
 from aegis_replication.storage._disk_store.reclaiming import Reclaimer
 
