@@ -1,4 +1,7 @@
-"""Membership changes and their resulting configurations (Raft §6; thesis §4). `membership` decides when one starts."""
+"""Membership changes and the configuration that results from each (Raft §6; thesis §4).
+
+All functions here are pure. `membership` decides whether a change may start.
+"""
 
 import re
 from collections.abc import Mapping

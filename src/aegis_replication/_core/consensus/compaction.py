@@ -9,7 +9,7 @@ from aegis_replication.log import EntryId, ReplicatedLog, SnapshotMeta
 def compact(state: ReplicaState, meta: SnapshotMeta, keep_entries_from: LogIndex) -> None:
     """Discard the entries before `keep_entries_from` that this replica's own snapshot covers.
 
-    Damaged entries that the snapshot covers are always discarded.
+    Damaged entries that the snapshot covers are always discarded, because the snapshot contains their effects.
     """
     log = state.log
     assert meta.index <= state.applied_to, f"snapshot {meta.id} is ahead of applied {state.applied_to}"

@@ -100,7 +100,11 @@ class PersistentState:
         self._send_after(number, target, message)
 
     def _send_after(self, number: int, target: NodeId, message: Message) -> None:
-        """Send `message` once write `number` is durable (0: now). A slow disk causes duplicates, which are dropped."""
+        """Send `message` once write `number` is durable; 0 means immediately.
+
+        While the disk is slow, the same message may be held several times in a row. Such consecutive duplicates are
+        sent once.
+        """
         if not number:
             self.output.messages.append((target, message))
         elif not self._held_messages or self._held_messages[-1] != (number, target, message):

@@ -1,4 +1,7 @@
-"""The follower role, which accepts entries and snapshots, and answers candidates (Raft Figure 2; §5.2, §5.3, §7)."""
+"""The follower role, which accepts a leader's entries and snapshots, and answers candidates.
+
+See Raft Figure 2, "Followers" and AppendEntries; §5.2, §5.3 and §7.
+"""
 
 from collections.abc import Sequence
 from typing import ClassVar

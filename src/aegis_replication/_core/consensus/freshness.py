@@ -28,7 +28,10 @@ class Freshness:
         self._applied_since_ms = NEVER
 
     def add_proof(self, since_ms: float, index: LogIndex) -> None:
-        """Add a proof that the entries up to `index` hold all writes acknowledged before `since_ms`, if it is news."""
+        """Add a proof that the entries up to `index` contain every write acknowledged before `since_ms`.
+
+        A proof is ignored unless `since_ms` is later than that of all earlier proofs.
+        """
         proofs = self._proofs
         if since_ms <= (proofs[-1][0] if proofs else self._applied_since_ms):
             return
@@ -38,7 +41,11 @@ class Freshness:
             proofs.append((since_ms, index))
 
     def until_ms(self, age_ms: float, applied: LogIndex) -> float:
-        """Return until when the state at `applied` is at most `age_ms` stale, even if the local clock runs slow."""
+        """Return the time until which the state at `applied` is at most `age_ms` stale.
+
+        The local clock measures the age. A slow clock would make the state look more recent than it is, so `age_ms` is
+        reduced by the largest permitted drift.
+        """
         proofs = self._proofs
         while proofs and proofs[0][1] <= applied:
             self._applied_since_ms = proofs.popleft()[0]

@@ -1,4 +1,8 @@
-"""The leader role, which accepts proposals, commits entries, and steps down (Raft §5.3, §5.4.2; thesis §6.2)."""
+"""The leader role, which accepts proposals, commits entries, and decides when to step down.
+
+It delegates to `replication` (copying the log), `contact` (confirming leadership), `membership` and
+`leadership_transfer`. See Raft Figure 2, "Leaders", §5.3 and §5.4.2; for stepping down, see thesis §6.2.
+"""
 
 from collections.abc import Callable, Collection
 from typing import ClassVar
@@ -423,7 +427,12 @@ class Leader(Role):
     # --- leadership transfer (thesis §3.10) ---
 
     def transfer(self, target: NodeId | None, without: Collection[NodeId] = ()) -> None:
-        """Start a leadership transfer to `target`, or to the best candidate that isn't in `without`."""
+        """Start a leadership transfer to `target`, or to the best candidate that isn't in `without`.
+
+        Does nothing if `target` is this node, or if a transfer is in progress and `target` is its target or None.
+        Raises ChangePending if a transfer to another node is in progress, and ChangeRefused if there is no suitable
+        target.
+        """
         state = self.state
         if target == state.node:
             return

@@ -91,7 +91,18 @@ class Membership:
                 raise ChangeRefused(f"{node} runs a version that doesn't support users: upgrade it first")
 
     def next_step(self) -> Configuration | None:
-        """Return the next automatic configuration change, or None if none is due or allowed yet."""
+        """Return the next automatic configuration change, or None if none is due or allowed yet.
+
+        No change is allowed until an entry of this leader's term and the current configuration are committed, or once
+        the group is being converted to shards. The first of these steps that is due is returned:
+
+        1. Leave a joint configuration.
+        2. Record the members' peer info.
+        3. Raise the entry format, once all members support the newer one.
+        4. Adopt the settings of a majority of the voters.
+        5. Promote a learner that is marked for promotion and has caught up, if the responsive voters would still
+           be a majority.
+        """
         state = self._state
         now, committed = state.configuration, state.log.committed
         if committed < self._first_own or state.configurations.index > committed or now.sharding is not None:

@@ -39,7 +39,11 @@ class AppendEntries(msgspec.Struct, frozen=True):
 
 
 class AppendReply(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """The reply to AppendEntries: it confirms contact, and may acknowledge durable entries or reject the append."""
+    """The reply to AppendEntries.
+
+    Every reply confirms contact with the leader, through `term` and `round`. It may also contain an acknowledgement
+    (`matched`, which means that the entries are durable) or a rejection (`refused`, with a `hint`).
+    """
 
     term: Term
     round: int  # the highest round of this term that the follower has seen
@@ -141,7 +145,10 @@ class EntriesLacked(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class StateWanted(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """A leader's request for a digest of the state after entry `index` (0: no digest), and the replicas that differ."""
+    """A leader's request for a digest of the state after entry `index` (0: no digest), and the replicas that differ.
+
+    Like the messages of a repair, it has no term.
+    """
 
     term: ClassVar[Term] = 0
 

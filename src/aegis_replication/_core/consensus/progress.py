@@ -70,7 +70,11 @@ class Progress:
         return self.incarnation not in (0, incarnation)
 
     def check_catching_up(self, last_index: LogIndex, now_ms: float, timeout_ms: float) -> None:
-        """Update `has_caught_up` at a heartbeat, and begin the next round of catching up if due (thesis §4.2.1)."""
+        """Update `has_caught_up`. Called at each heartbeat.
+
+        A catch-up round is complete when the follower has the entries that the leader had at its start, and the next
+        round then begins. The follower has caught up if the round took at most `timeout_ms` (thesis §4.2.1).
+        """
         is_in_time = now_ms - self.catch_up_start_ms <= timeout_ms and now_ms - self.heard_ms <= timeout_ms
         if self.match >= self.catch_up_index:
             self.has_caught_up = is_in_time
@@ -93,7 +97,10 @@ class Progress:
         self.next = last_index + 1
 
     def acknowledge(self, matched: LogIndex, now_ms: float) -> bool:
-        """Record that entries up to `matched` are durable on the follower, and return whether `match` advanced."""
+        """Record that entries up to `matched` are durable on the follower, and return whether `match` advanced.
+
+        Acknowledgements may be duplicated or reordered. An old one never lowers `match`.
+        """
         is_newer = matched > self.match
         if is_newer:
             self.match = matched

@@ -1,4 +1,8 @@
-"""One replica of a Raft group, without I/O (Raft Figure 2, "Rules for Servers"; §5.1)."""
+"""One replica of a Raft group, without I/O (Raft Figure 2, "Rules for Servers"; §5.1).
+
+Nothing here reads a clock, a socket or a file. The host calls `tick`, `step`, `propose` and `read`, and then takes one
+`Output`. Messages that depend on a disk write appear in a later output, after the host has called `on_persisted`.
+"""
 
 from collections.abc import Callable, Collection
 from random import Random
@@ -392,7 +396,10 @@ class Raft(ReplicaView):
                 self._deliver(source, message)
 
     def _change_role(self, transition: Transition | None, *, term: Term = 0) -> None:
-        """Enter `term` if it is later, and switch to the role in `transition`, if there is one."""
+        """Enter `term` if it is later, and switch to the role in `transition`, if there is one.
+
+        The new role may immediately request another transition, which is then made too.
+        """
         state = self._state
         while transition is not None:
             old = self.current_role

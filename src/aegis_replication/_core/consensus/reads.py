@@ -52,7 +52,10 @@ class ReadQueue:
             self.waiting = []
 
     def confirm(self, round_: int) -> list[tuple[Ticket, LogIndex]]:
-        """Return the reads up to `round_`, which a majority has answered, each with the index that must be applied."""
+        """Remove and return the reads of `round_` and earlier rounds, now that a majority has answered `round_`.
+
+        Each read comes with the index that must be applied before it is served.
+        """
         confirmed: list[tuple[Ticket, LogIndex]] = []
         rounds = self._rounds
         while rounds and rounds[0][0] <= round_:

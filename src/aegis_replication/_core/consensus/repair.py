@@ -102,7 +102,8 @@ class Repair:
         """Handle a repair message, for this node's repair or a peer's, regardless of role and term."""
         if isinstance(message, EntriesWanted):
             return _send_intact_entries(role, source, message)
-        if isinstance(message, EntriesLacked):  # it is asked again, because it may receive the entries later
+        if isinstance(message, EntriesLacked):
+            # The peer has no intact copy. It is still asked again, because it may receive the entries later.
             for loss in set(self._losses()).intersection(message.wanted):
                 self._peers_without_copy.setdefault(loss, set()).add(source)
         elif isinstance(message, EntryFound) and self._state.log.repair(message.entry):

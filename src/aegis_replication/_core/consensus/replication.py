@@ -1,4 +1,8 @@
-"""Log replication from the leader to the other members (Raft §5.3, §7; thesis §10.2.1)."""
+"""Log replication from the leader to the other members (Raft §5.3, §7; thesis §10.2.1).
+
+Appends are pipelined up to each follower's window. Messages that may have been lost are retransmitted, and a follower
+that needs compacted entries receives a snapshot.
+"""
 
 from collections.abc import Container
 from typing import Final

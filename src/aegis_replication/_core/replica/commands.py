@@ -204,7 +204,11 @@ class Commands:
                 break
 
     def _finish_waiting(self, waiting: _ProposedEntry, entry: Entry, now_ms: float, effects: Effects) -> None:
-        """Finish the commands that were proposed at the index of `entry`, which was just applied."""
+        """Finish the commands that were proposed at the index of `entry`, which was just applied.
+
+        If `entry` is of another term, a later leader has overwritten their entry. Their callers then get DROPPED, which
+        tells them that the commands were not applied and can safely be sent again.
+        """
         self.intake.accepted_count -= len(waiting.callers)
         if waiting.term == entry.term:
             took_ms = now_ms - waiting.proposed_ms
@@ -241,7 +245,10 @@ class Commands:
 
 
 def format_refusal(raft: Raft, command: Message) -> Failure | None:
-    """Return None if the group has the format that `command` needs, or else a refusal that names who lacks it."""
+    """Return None if the group has the format that `command` needs, or else a refusal that names who lacks it.
+
+    This check keeps a command out of the log until all members can read its entry format.
+    """
     if raft.configuration.format >= (format_lowest := command.format_lowest):
         return None
     members, infos = sorted(raft.configuration.members), raft.peer_infos

@@ -158,7 +158,7 @@ class StateComparison:
         if applied != self._applied:
             self._applied, self._applied_ms = applied, now_ms
         if self.differing:
-            # A node that is added again has a new directory.
+            # Forget nodes that are no longer members. If one is added again, it has a new directory and state.
             members = self._raft.configuration.members
             if not self.differing.keys() <= members:
                 self._set_differing({node: index for node, index in self.differing.items() if node in members}, effects)

@@ -301,11 +301,16 @@ class Replica:
     def hand_over(self, unreachable: frozenset[NodeId] = frozenset()) -> None:
         """Start a leadership transfer if this replica leads and another one is eligible."""
         if self.raft.is_leader:
-            with suppress(ChangePending, ChangeRefused):  # no other can lead now; an election will follow
+            # If no other replica can take over now, the others elect a leader once this node is gone.
+            with suppress(ChangePending, ChangeRefused):
                 self.raft.transfer(without=unreachable)
 
     def on_room_changed(self, room_bytes: int | None, why: str, effects: Effects) -> None:
-        """Record that the disk has space (`room_bytes` is None), or is full: then refuse commands, and compact."""
+        """Record that the disk is full because of `why`, or has free space again (`room_bytes` is None).
+
+        When the disk fills up, the commands that are not yet proposed are refused, and a snapshot is taken so that the
+        log can be compacted.
+        """
         self.raft.on_room_changed(room_bytes)
         was_full, self.full = bool(self.full), "" if room_bytes is None else why
         if was_full or not self.full:
@@ -358,7 +363,7 @@ class Replica:
         raft, commands, reads = self.raft, self.commands, self.reads
         # These come before Raft's output is taken, so that new entries and the question for reads leave with it.
         if self.intake.commands or self.intake.has_cached_capacity:
-            self.intake.has_cached_capacity = False  # entries may be committed or applied before the next one
+            self.intake.has_cached_capacity = False  # entries may be committed or applied before the next command
             if self.intake.commands and self.commands.may_propose():
                 self.commands.propose(self.now_ms, self.wall_ms)
         if reads.is_waiting and commands.unfinished_entry is None:

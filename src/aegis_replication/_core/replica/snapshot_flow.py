@@ -52,7 +52,12 @@ class SnapshotFlow:
     # --- taking snapshots ---
 
     def save(self, effects: Effects) -> None:
-        """Take a snapshot if that is possible now. Otherwise the caller must ask again later."""
+        """Take a snapshot if that is possible now. Otherwise the caller must ask again later.
+
+        The machine must have applied all committed entries, or have stopped exactly at a planned snapshot, and it must
+        have reached `least_index`. No other snapshot may be being saved or restored, and the machine must be neither
+        damaged nor halted.
+        """
         commands = self._commands
         is_reached = not commands.unapplied or (
             commands.unfinished_entry is None and self.snapshots.is_planned_at(commands.applied)

@@ -94,7 +94,8 @@ class Snapshots:
         """Whether the next snapshot should be taken. `is_sending`: the last one is on its way to a follower.
 
         To keep snapshots cheaper than the log, none is taken until the log is twice the size of the last one, or four
-        times snapshot_log_bytes. A new snapshot would restart a transfer, so during one the log may grow further.
+        times snapshot_log_bytes. A new snapshot would restart a transfer, so during a transfer it waits until the log
+        has reached HELD_LOG_FACTOR times snapshot_log_bytes.
         """
         if self.needs_checkpoint or self.saving is not None:
             return self.saving is None
