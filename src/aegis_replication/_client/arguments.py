@@ -155,7 +155,10 @@ def blocking_result(work: Callable[[Any], Result], tx: Attempt) -> Result:
 
 
 def _refuse_lazy_result(work: Callable[..., Any], result: object, tx: Attempt) -> None:
-    """Raise InvalidArgument if `result` holds unfinished work, unless `work` has ended the transaction itself."""
+    """Raise InvalidArgument if `result` holds unfinished work, unless `work` has ended the transaction itself.
+
+    Such work, for example a generator or a coroutine, would run only after the transaction has committed.
+    """
     parts = lazy_parts(result)
     if not parts or tx.state is not TransactionState.PREPARING:
         return

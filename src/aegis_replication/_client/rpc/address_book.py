@@ -60,6 +60,8 @@ class ClusterIdentity:
 
     The cluster id distinguishes clusters of the same name. Nodes of earlier versions report none. A cluster that
     keeps its id may gain shards, but never loses them.
+
+    A client thus stays with the cluster that it reached first, even if another cluster takes over an address.
     """
 
     def __init__(self) -> None:

@@ -53,7 +53,10 @@ numbers could be used twice.
 
 
 class Sender:
-    """Routes calls to nodes and retries them. A subclass overrides the notifications that it needs."""
+    """Routes calls to nodes and retries them, as the router of each group does.
+
+    A subclass overrides the notifications that it needs.
+    """
 
     leader_timeout: LeaderTimeout  # measures how long its calls wait for answers
 
@@ -234,7 +237,10 @@ def explain_old_node(error: AegisError, hello: wire.Hello) -> AegisError:
 
 
 def backpressure_error(status: int, body: bytes) -> AegisError | None:
-    """Return the error of an OVERLOADED or DISK_FULL reply, to raise if that lasts until the timeout; else None."""
+    """Return the error for an OVERLOADED or DISK_FULL reply; None for any other status.
+
+    The call is retried, and raises this error only if the condition lasts until its timeout.
+    """
     make = _BACKPRESSURE_ERRORS.get(status)
     return make(reply_text(body)) if make is not None else None
 

@@ -108,7 +108,10 @@ class Group:
     async def read(
         self, query: Any, options: ReadOptions | None, seconds: float, name: str = "", *, is_raw: bool = False
     ) -> Any:
-        """Run a query with `options` (None: the cluster's default). Return its result, or if `is_raw` its body."""
+        """Run a query with `options` (None: the cluster's default), and return its result.
+
+        With `is_raw`, the result is the undecoded body of the reply.
+        """
         if options is None:
             if not (level := self._exchange.consistency_level):
                 deadline = deadline_in(seconds)

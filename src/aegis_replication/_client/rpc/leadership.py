@@ -108,7 +108,11 @@ class Leadership:
             return None
 
     async def _ask_all(self, failures: int) -> tuple[Link | None, int]:
-        """Ask all candidates at once; return the connection to the first that says it leads, and its term."""
+        """Ask all candidates at once; return the connection to the first that says it leads, and its term.
+
+        After the first reply, the wait for the other nodes is limited, so that a node that hangs doesn't delay the
+        search. The limit grows with `failures`, so that a slow leader is eventually found.
+        """
         candidates = self._locator.candidates(failures)
         asking = {self._exchange.spawn(self._ask(address, candidates)) for address in candidates}
         pending, errors, said, seconds = asking, list[AegisError](), list[str](), None

@@ -85,7 +85,11 @@ class Link:
 
 
 class Links:
-    """The links of one client, by address. A lost link is reconnected at its next use. `calls` are the pending ones."""
+    """The links of one client, by address. A lost link is reconnected at its next use.
+
+    `on_replies` receives a link and its incoming packets, and `on_lost` receives a lost link and the reason. `calls`
+    holds the owner's pending calls.
+    """
 
     def __init__(
         self,

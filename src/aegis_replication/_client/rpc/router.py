@@ -30,7 +30,10 @@ _OF_MERGED_SHARD: Final = wire.GENERATION.pack(0)  # the heir returns a write's 
 
 
 class Router(Sender):
-    """The calls of one client to one group. Retries are safe, because sessions deduplicate writes."""
+    """The calls of one client to one group.
+
+    Retries are safe: sessions deduplicate writes by sequence number, and queries change nothing.
+    """
 
     def __init__(self, exchange: Exchange, locator: Locator, random: Random) -> None:
         self._exchange = exchange

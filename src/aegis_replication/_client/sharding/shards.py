@@ -56,7 +56,10 @@ _DELETES_PER_BATCH: Final = 250
 
 
 class ShardedRouter(Layouts):
-    """Routes calls by the newest layout. `name` is used in errors. Reads across shards are no consistent snapshot."""
+    """Routes calls by the newest layout. `name` is used in errors.
+
+    A result that is merged from several shards is not a consistent snapshot.
+    """
 
     def __init__(self, routes: RouteTable, make_group: Callable[[Shard], Group]) -> None:
         super().__init__(routes, make_group)
