@@ -1,4 +1,7 @@
-"""Build a node from its configuration: storage, state machine, transports and ports. Only `build_node` does this."""
+"""Build a node from its configuration: storage, state machine, transports and ports.
+
+`build_node` is the only function that does this, for `aegis node start`, `open`, `RaftNode` and `LocalCluster`.
+"""
 
 import asyncio
 import contextlib

@@ -34,7 +34,8 @@ _UNFORWARDED_SIGNALS: Final = {
 }
 _FORWARDED_SIGNALS: Final = signal.valid_signals() - _UNFORWARDED_SIGNALS
 _TO_GROUP: Final = 0x80  # a flag in the signal number that the relay sends
-_SIGNAL_DEBOUNCE_SECONDS: Final = 0.05  # timeout(1) signals first its child and then the group: one signal
+# timeout(1) signals first its child and then the process group. The two count as one signal.
+_SIGNAL_DEBOUNCE_SECONDS: Final = 0.05
 
 
 @dataclass(slots=True)

@@ -83,7 +83,7 @@ class Chunk(msgspec.Struct, frozen=True, array_like=True):
 decode_backup_request: Decoder[BackupRequest] = decoder_of(
     BackupRequest, "malformed request for a backup", InvalidArgument
 )
-"""Returns the request in the body of a SHARD_BACKUP."""
+"""Returns the request in the body of a SHARD_BACKUP. Raises InvalidArgument if it is malformed."""
 
 
 def choose_leaders(answers: Mapping[str, Leading]) -> dict[str, tuple[GroupId, ...]]:

@@ -97,7 +97,10 @@ class NodePort:
         return self._port is not None
 
     def take_http2(self, transport: asyncio.Transport, first: bytes) -> bool:
-        """Return False: this port serves no gRPC."""
+        """Take over an HTTP/2 connection that began with the bytes `first`, and return whether it was taken.
+
+        This port serves no gRPC, and returns False. The gRPC ports override the method.
+        """
         return False
 
     def on_stranger(self, text: str) -> None:

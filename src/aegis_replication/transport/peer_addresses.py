@@ -2,7 +2,11 @@
 
 
 class PeerAddresses:
-    """One peer's addresses, dialed in turn until the peer answers at one of them. Either may be out of date."""
+    """One peer's addresses, dialed in turn until the peer answers at one of them. Either may be out of date.
+
+    `by_cluster` is the address that the cluster has recorded for the peer, and `by_settings` is the one in the settings
+    with which this node was started.
+    """
 
     def __init__(self, by_cluster: str, by_settings: str) -> None:
         self._from_cluster, self._from_settings = by_cluster, by_settings or by_cluster

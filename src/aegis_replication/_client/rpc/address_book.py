@@ -58,10 +58,9 @@ def known_addresses(report: StatusReport) -> dict[NodeId, str]:
 class ClusterIdentity:
     """The name, kind and id of a client's cluster, each pinned by the first node that reports it.
 
-    The cluster id distinguishes clusters of the same name. Nodes of earlier versions report none. A cluster that
-    keeps its id may gain shards, but never loses them.
-
-    A client thus stays with the cluster that it reached first, even if another cluster takes over an address.
+    A client thus stays with the cluster that it reached first, even if another cluster takes over an address. The
+    cluster id distinguishes clusters of the same name. Nodes of earlier versions report none. A cluster that keeps its
+    id may gain shards, but never loses them.
     """
 
     def __init__(self) -> None:

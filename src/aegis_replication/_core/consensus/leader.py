@@ -429,9 +429,9 @@ class Leader(Role):
     def transfer(self, target: NodeId | None, without: Collection[NodeId] = ()) -> None:
         """Start a leadership transfer to `target`, or to the best candidate that isn't in `without`.
 
-        Does nothing if `target` is this node, or if a transfer is in progress and `target` is its target or None.
-        Raises ChangePending if a transfer to another node is in progress, and ChangeRefused if there is no suitable
-        target.
+        Does nothing if `target` is this node. During a transfer, does nothing if `target` is None or the target of that
+        transfer, and otherwise raises ChangePending. Raises UnknownMember if `target` is not a voter, and ChangeRefused
+        if it can't take over now or there is no candidate.
         """
         state = self.state
         if target == state.node:

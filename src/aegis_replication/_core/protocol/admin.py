@@ -103,7 +103,7 @@ decode_admin: Decoder[AdminRequest] = decoder_of(AdminRequest, "not a request ab
 """Decodes the body of an ADMIN request."""
 
 decode_members: Decoder[MemberList] = decoder_of(MemberList, "malformed list of members")
-"""Decodes the member list in a reply."""
+"""Decodes the member list in a reply. Raises ProtocolError if it is malformed."""
 
 _REFUSALS: Final[dict[str, type[AegisError]]] = {
     kind.__name__: kind

@@ -198,10 +198,10 @@ decode_management: Decoder[ManagementRequest] = decoder_of(
 """Decodes the body of a MANAGE request."""
 
 decode_overview: Decoder[ShardOverview] = decoder_of(ShardOverview, "malformed overview of shards")
-"""Decodes the reply to a MANAGE request."""
+"""Decodes the reply to a MANAGE request. Raises ProtocolError if it is malformed."""
 
 decode_plan: Decoder[ShardingPlan] = decoder_of(ShardingPlan, "malformed plan for shards")
-"""Decodes the reply to EnableShards."""
+"""Decodes the reply to EnableShards. Raises ProtocolError if it is malformed."""
 
 decode_routes: Decoder[Routes] = decoder_of(Routes, "malformed routes")
-"""Decodes the reply to a ROUTES request."""
+"""Decodes the reply to a ROUTES request. Raises ProtocolError if it is malformed."""

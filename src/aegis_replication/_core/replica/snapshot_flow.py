@@ -54,9 +54,8 @@ class SnapshotFlow:
     def save(self, effects: Effects) -> None:
         """Take a snapshot if that is possible now. Otherwise the caller must ask again later.
 
-        The machine must have applied all committed entries, or have stopped exactly at a planned snapshot, and it must
-        have reached `least_index`. No other snapshot may be being saved or restored, and the machine must be neither
-        damaged nor halted.
+        The machine must have applied all committed entries, or have stopped exactly at a planned snapshot. It must have
+        reached `least_index`, and be neither damaged nor halted. No other snapshot or restore may be in progress.
         """
         commands = self._commands
         is_reached = not commands.unapplied or (

@@ -1,4 +1,7 @@
-"""A node's pages for probes and people. Programs decide by the status code, and the body says why."""
+"""A node's pages for probes and people. Programs decide by the status code, and the body says why.
+
+Pages only read the state of the node, and none of their calls to it blocks.
+"""
 
 from collections.abc import Mapping
 

@@ -1,4 +1,7 @@
-"""Event streams, through which a program observes a node. The node never waits for a reader."""
+"""Event streams, through which a program observes a node.
+
+Each stream has its own buffer, and the node never waits for a reader.
+"""
 
 import asyncio
 import threading

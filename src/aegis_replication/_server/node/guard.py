@@ -57,7 +57,10 @@ class _ClientState:
 
 
 class Guard:
-    """Authenticates and authorises a node's clients by the rules in `home`. `rescue_digest` is of an admin's token."""
+    """Authenticates and authorises the clients of one node, by the rules in the configuration of `home`.
+
+    The token with the digest `rescue_digest` counts as that of an admin, whatever the rules say.
+    """
 
     def __init__(self, home: Replica, client_ports: Sequence[ClientPort], rescue_digest: bytes) -> None:
         self._raft, self._client_ports = home.raft, client_ports

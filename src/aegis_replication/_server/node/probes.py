@@ -46,7 +46,11 @@ NOT_RUNNING: Final = {
 
 
 def liveness_checks(*, failure: BaseException | None, overdue_seconds: float, flush_seconds: float) -> Checks:
-    """Return whether a started node still works. If a check fails, its process should be restarted."""
+    """Return whether a started node still works. If a check fails, its process should be restarted.
+
+    `failure` is why the node stopped by itself, if it did. Its next turn has been overdue for `overdue_seconds`, and
+    the disk has been busy with one flush for `flush_seconds`.
+    """
     if failure is not None:
         return {"failed": f"stopped after a failure: {failure}"}
     is_stuck, is_hanging = overdue_seconds > TIMER_OVERDUE_SECONDS_MAX, flush_seconds > FLUSH_SECONDS_MAX

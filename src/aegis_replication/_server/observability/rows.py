@@ -17,7 +17,10 @@ def cluster_summary(leader: str | None, problems: Sequence[str], rows: Sequence[
 
 
 def single_node_summary(report: StatusReport, overview: ShardOverview | None = None) -> dict[str, Any]:
-    """Return the status of the cluster as one node knows it, with a row for that node alone."""
+    """Return the status of the cluster as one node knows it, with a row for that node alone.
+
+    A node of a sharded cluster adds the key "shards". Its value is `overview`, which only the catalog's leader has.
+    """
     row = node_row(SurveyedNode(report.node, "", report))
     shards = {"shards": msgspec.to_builtins(overview)} if report.is_sharded else {}
     return cluster_summary(report.home.leader, own_problems(report, overview), [row]) | shards

@@ -1,4 +1,7 @@
-"""Serving snapshots to backup clients. A snapshot's file is retained until its client is done."""
+"""Serving snapshots to backup clients.
+
+A client gets one chunk per request. The snapshot's file is retained until the client is done.
+"""
 
 import asyncio
 from collections.abc import Callable

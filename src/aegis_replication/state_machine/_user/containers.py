@@ -79,7 +79,10 @@ def find_unpreserved_type(value: Any, *, has_parts: bool = True) -> str:
 
 @cache
 def _classify_type(cls: Any) -> tuple[str, Callable[[Any], Iterable[Any]] | None]:
-    """Return the name of `cls` if a snapshot loses it, else "", and a getter of parts if these may be containers."""
+    """Return the name of `cls` if a snapshot loses that type, else "", and a function that returns a value's parts.
+
+    The function is None if there are no parts that need to be searched for containers.
+    """
     if (
         issubclass(cls, (dict, list, set, frozenset))
         and cls not in _PRESERVED_CONTAINER_TYPES
