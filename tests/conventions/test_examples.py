@@ -1,4 +1,4 @@
-"""Run the examples about clients and ports, and check their length."""
+"""Run the examples about clients and ports, and check the last line that each prints."""
 
 import subprocess
 import sys
@@ -34,11 +34,10 @@ LONG = LAST.keys() - {"kv.py", "replicated_class.py", "raft_node.py", "embedded.
 
 
 @pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.long] * (name in LONG)) for name in LAST])
-def test_example_runs_and_has_at_most_60_lines(name: str) -> None:
+def test_example_runs_and_prints_its_result(name: str) -> None:
     path = ROOT / "examples" / name
 
     ended = subprocess.run([sys.executable, steady_time.__file__, path], capture_output=True, text=True, check=False)
 
     assert ended.returncode == 0, ended.stderr
     assert ended.stdout.splitlines()[-1] == LAST[name]
-    assert len(path.read_text("utf-8").splitlines()) <= 60

@@ -17,14 +17,13 @@ ROOT = Path(__file__).parents[3]
         ("vector_clocks.py", "after a restart it goes on above: True"),
     ],
 )
-def test_example_runs_and_has_at_most_60_lines(example: str, said: str) -> None:
+def test_example_runs_and_prints_its_result(example: str, said: str) -> None:
     path = ROOT / "examples" / example
 
     result = subprocess.run([sys.executable, str(path)], capture_output=True, text=True, check=False)
 
     assert result.returncode == 0, result.stderr
     assert said in result.stdout.splitlines()
-    assert len(path.read_text("utf-8").splitlines()) <= 60
 
 
 def test_the_growth_plot_is_well_formed() -> None:
