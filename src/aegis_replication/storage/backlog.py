@@ -64,7 +64,10 @@ class Backlog:
         return True
 
     def poll_space_change(self) -> tuple[int | None, str] | None:
-        """Return the storage's `room_bytes` and why the disk is full, if the former has changed since the last call."""
+        """Return the storage's `room_bytes` and why the disk is full, if `room_bytes` has changed; otherwise None.
+
+        A change is relative to the last call. While the disk isn't full, the pair is (None, "").
+        """
         free_bytes = self._storage.room_bytes
         if free_bytes == self.reported_free_bytes:
             return None

@@ -22,7 +22,10 @@ from aegis_replication.errors import UNDECODABLE, IncompatibleVersion
 from aegis_replication.log import FRAME_HEADER_BYTES, Entry, HardState, SnapshotMeta, decode_entry, read_frame_header
 
 Position: TypeAlias = int
-"""The position of a record in the log: segment id << 32 | offset in the segment. Positions only rise."""
+"""The position of a record in the log: segment id << 32 | offset in the segment.
+
+Positions only rise, and none is used twice.
+"""
 
 Place: TypeAlias = tuple[Position, int]
 """The position of a record, and how many bytes it takes there."""

@@ -42,7 +42,11 @@ class FileSnapshotReceiver:
         publish: Callable[[GroupId, SnapshotMeta, AppendedFile], None],
         set_as_newest: Callable[[GroupId, SnapshotMeta, int], list[str]],
     ) -> None:
-        """`cluster` and the functions are those of the `FileSnapshots` in the directory `path`."""
+        """Receive into the directory `path`. Snapshots of another cluster than `cluster` are refused; "" allows any.
+
+        The functions are methods of `FileSnapshots`. `publish` makes a complete file durable under its name.
+        `set_as_newest` makes it the group's newest snapshot, and returns the files that are no longer needed.
+        """
         self._files, self._path, self._cluster = files, path, cluster
         self._publish, self._set_as_newest = publish, set_as_newest
         self._transfers: dict[GroupId, _IncomingSnapshot] = {}
@@ -52,10 +56,15 @@ class FileSnapshotReceiver:
     def receive(self, group: GroupId, meta: SnapshotMeta, offset: int, total_bytes: int, data: bytes) -> int:
         """Write a chunk of the file that a leader sends, and return the offset that is wanted next.
 
-        `total_bytes` is returned when all of the file is there and good: `publish` comes next.
-        Damaged bytes are wanted again. A chunk of another snapshot ends the transfer in progress if its offset is 0,
-        and is ignored otherwise. Raises WrongIdentity for a snapshot of another cluster or group, DiskFull when there
-        is no space, and DiskFailed; after any of them nothing of the file is left.
+        The bytes are verified as they arrive. A gap, a duplicate or a damaged chunk doesn't affect the data received
+        earlier, and the offset says where to continue; only repeated damage restarts the transfer. The offset is
+        `total_bytes` once the file is complete and verified. Call `publish` then.
+
+        A chunk of another snapshot ends the transfer in progress if its offset is 0. Otherwise it is ignored, and 0 is
+        returned.
+
+        Raises WrongIdentity for a snapshot of another cluster or group, DiskFull if there is no space, and DiskFailed.
+        After any of these, the partial file is removed.
         """
         with self._abort_on_error(group):
             coming = self._transfers.get(group)

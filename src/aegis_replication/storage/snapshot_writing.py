@@ -79,13 +79,20 @@ class FileSnapshotWriter:
         set_as_newest: Callable[[int], Sequence[str]],
         remove: Callable[[Sequence[str]], None],
     ) -> None:
-        """Write `head` to `file`. The functions are the methods of `FileSnapshots`, bound to this snapshot."""
+        """Write `head` to `file`. The functions are the methods of `FileSnapshots`, bound to this snapshot.
+
+        `publish` makes the complete file durable under its name. `set_as_newest` makes a file of the given size the
+        group's newest snapshot, and returns the files that `remove` is to delete.
+        """
         self._file, self._publish, self._set_as_newest, self._remove = file, publish, set_as_newest, remove
         self._file.append([head])
         self._framing = Framing(head)
 
     def write(self, piece: bytes) -> None:
-        """Append one piece of the machine's state. Raises DiskFailed, also on a full disk: call `abort` then."""
+        """Append one piece of the machine's state. Raises DiskFailed, also on a full disk: call `abort` then.
+
+        A restore gets the same pieces back, apart from empty ones.
+        """
         if not piece:
             return
         if len(piece) > PIECE_BYTES_MAX:
@@ -108,7 +115,10 @@ class FileSnapshotWriter:
         return size_bytes
 
     def publish(self) -> int:
-        """Write the trailer, and make the file durable under its name. Returns its size in bytes."""
+        """Write the trailer, and make the file durable under its name. Returns its size in bytes.
+
+        May be called in another thread. `set_as_newest` comes next.
+        """
         with writing_snapshot(self._file.path):
             self._file.append([self._framing.trailer()])
             self._publish(self._file)

@@ -244,7 +244,10 @@ class FileSnapshots:
                 self._files.unlink(path)
 
     def newest(self, group: GroupId) -> SnapshotMeta | None:
-        """Return the meta of the group's newest complete snapshot; None if there is none."""
+        """Return the metadata of the group's newest complete snapshot; None if there is none.
+
+        Its pieces may not have been verified yet.
+        """
         return self._newest.get(group)
 
     def checkpoints(self) -> dict[GroupId, SnapshotMeta]:
@@ -282,7 +285,10 @@ class FileSnapshots:
         self.delete_all(group)
 
     def forget(self, group: GroupId) -> None:
-        """Stop using a group's snapshots, none of which may be being written, and end the transfer of one."""
+        """Stop using the snapshots of a group that has left this node, and end the transfer of one.
+
+        None of them may be being written. Their files remain until `delete_all` is called.
+        """
         for table in (self._newest, self._sizes, self._checkpoints, self._damaged_snapshots, self._outgoing_snapshots):
             table.pop(group, None)
         self.receiver.forget(group)
