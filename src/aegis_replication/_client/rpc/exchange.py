@@ -1,4 +1,8 @@
-"""A client's in-flight calls: connections, request numbers, replies and deadlines. Their `Sender` finds the leader."""
+"""A client's in-flight calls: connections, request numbers, replies and deadlines.
+
+An `Exchange` knows nothing of groups or leaders. It sends a call over the given link, and notifies the call's `Sender`
+of a refusal or a lost connection.
+"""
 
 import asyncio
 import os
@@ -150,7 +154,10 @@ class Exchange:
         return call
 
     def send(self, call: Call, link: Link, group: GroupId, generation: bytes = b"") -> None:
-        """Send a call over `link`, unless its caller has left. `generation` is prefixed to commands and queries."""
+        """Send a call over `link`, or discard it if its caller has stopped waiting.
+
+        `generation` is the encoded shard generation, which is prefixed to commands and queries.
+        """
         if call.future.done():
             self.end(call)
             return
@@ -223,7 +230,10 @@ class Exchange:
         return any(call.sender is sender for call in self.calls.values())
 
     def recall(self, link: Link, sender: Sender) -> list[Call]:
-        """Detach and return the calls of `sender` in flight on `link`, to resend them. The node may have them."""
+        """Detach and return the calls of `sender` that are in flight on `link`, so that they can be resent.
+
+        The node may already have received them, so each write is marked as possibly applied.
+        """
         recalled = [call for call in self.calls.values() if call.link is link and call.sender is sender]
         for call in recalled:
             call.link = None

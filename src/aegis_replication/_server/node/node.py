@@ -284,7 +284,7 @@ class Node:
     async def _stop(self) -> None:
         """Close all components, each before those that it depends on."""
         self._driver.timer.cancel()
-        self._transfers_ended.set()
+        self._transfers_ended.set()  # the node stops, so `drain` must not wait for its transfers
         for client_port in self.client_ports:
             await client_port.stop()
         await self.peer_transport.stop()
@@ -420,7 +420,11 @@ class Node:
         self._driver.queue_peer_event(PeerDisconnected(peer))
 
     def on_requests(self, connection: int, requests: Sequence[wire.Request], *, may_run_turn: bool = False) -> None:
-        """Take the requests of one read from a client. Their turn may run within this call if `may_run_turn`."""
+        """Take all requests that one read from a client's connection brought.
+
+        Some are answered at once, such as those for the status and for a snapshot's bytes. The others wait for the next
+        turn, which may run within this call if `may_run_turn` is true.
+        """
         self.notifications.requests += len(requests)
         is_guarded = bool(self.guard.users)
         for kind, group, number, body in self.guard.admit_requests(connection, requests) if is_guarded else requests:
@@ -485,6 +489,7 @@ class Node:
                 self._apply_settings_and_access()
         driver.finish_turn()
         if self._is_draining:
+            # Wake `drain` unless a transfer to a connected peer is in progress.
             transfers = filter(None, (replica.raft.leadership_transfer for replica in self.engine.replicas.values()))
             if self.peer_transport.connected().isdisjoint(each.target for each in transfers):
                 self._transfers_ended.set()

@@ -1,4 +1,8 @@
-"""Saving, sending and receiving snapshots, piece by piece between a node's turns. Threads wait for the disk."""
+"""Saving, sending and receiving snapshots between a node's turns.
+
+The node's own state is written piece by piece, and a leader's snapshot arrives chunk by chunk. Threads wait for the
+disk.
+"""
 
 import asyncio
 import logging

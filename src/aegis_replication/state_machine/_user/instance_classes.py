@@ -109,9 +109,8 @@ class ClassRunner(UserMachine):
             value = instance.values[name]
             if isinstance(value, TrackedDict) or len(encoded := encode(value)) > PIECE_BYTES:
                 normal += [(name, part) for part in self._unless_begun(name, self._attributes[name].freeze(value))]
-            elif (
-                encoded != self._initial_encoded_values[name]
-            ):  # the same for a value in one part, at a third of the cost
+            elif encoded != self._initial_encoded_values[name]:
+                # For a value in one part, this gives the same result as the branch above, at a third of the cost.
                 normal.append((name, encoded))
         return normal
 

@@ -350,7 +350,8 @@ class TrackedDictOfMutables(TrackedDict):
     def _normalize_value(self, key: Any, saved: Any, value: Any) -> bool:
         """Settle one value; returns whether it was changed."""
         encoded = self._value_codec.encode(value)
-        dict.__setitem__(self, key, self._value_codec.decode_stable(encoded))  # unequal values may have equal bytes
+        # The value is replaced even if its encoding is unchanged, because unequal values may have equal bytes.
+        dict.__setitem__(self, key, self._value_codec.decode_stable(encoded))
         if saved is not ABSENT and value is saved[0] and encoded == saved[1]:
             return False
         warn_of_unpreserved_type(self._name, value, has_parts=self._value_codec.shape.has_parts)

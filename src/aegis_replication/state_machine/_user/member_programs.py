@@ -157,9 +157,8 @@ class Program:
         try:
             stream = zlib.decompressobj()
             self.kind, commands = _DESCRIPTION_DECODER.decode(stream.decompress(description, _DECOMPRESSED_BYTES_MAX))
-            self.classes = (
-                _CLASSES_DECODER.decode(stream.unused_data) if stream.unused_data else {}
-            )  # their descriptions
+            # The descriptions of the classes, by name.
+            self.classes = _CLASSES_DECODER.decode(stream.unused_data) if stream.unused_data else {}
         except (zlib.error, *UNDECODABLE) as error:
             raise ValueError(f"not a description of commands: {error}") from None
         self.commands = {command.tag: command for command in commands}
@@ -172,6 +171,7 @@ class Program:
         """Say why this program can't read another program's command `asked` with these arguments; "" if it can.
 
         `is_same(position, argument, read)` tells whether what this program has `read` of an argument is what was meant.
+        Without `is_same`, any value that can be decoded is accepted.
         """
         command = self.commands.get(asked.tag)
         if command is None:
