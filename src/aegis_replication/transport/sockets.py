@@ -3,14 +3,19 @@
 import asyncio
 import os
 import socket
+import sys
 from collections import Counter
 from collections.abc import Callable, Collection
 from contextlib import suppress
-from typing import TypeVar, cast
+from typing import Final, TypeVar, cast
 
 from aegis_replication._base.forks import call_after_fork, redirect_to_devnull
 
 T = TypeVar("T")
+
+# Python names only the options that the headers of its build knew. Portable builds, such as conda-forge's, use headers
+# that are older than this option of Linux 3.12. Its number is the same on all architectures.
+_UNNAMED_OPTIONS: Final = {"TCP_NOTSENT_LOWAT": 25} if sys.platform == "linux" else {}
 
 
 def as_transport(transport: asyncio.BaseTransport) -> asyncio.Transport:
@@ -39,7 +44,7 @@ def tune_socket(transport: asyncio.Transport, *, dead_seconds: float) -> None:
         (socket.IPPROTO_TCP, "TCP_NOTSENT_LOWAT", 256 * 1024),
     ]
     for level, name, value in options:
-        if (option := getattr(socket, name, None)) is not None:
+        if (option := getattr(socket, name, _UNNAMED_OPTIONS.get(name))) is not None:
             try:
                 connection.setsockopt(level, option, value)
             except OSError:  # the connection has ended already, or this kind of socket doesn't have the option
