@@ -77,7 +77,7 @@ class PartitionRange(msgspec.Struct, frozen=True, gc=False, order=False):
         Raises InvalidCount, or InvalidBoundary if the range is too narrow.
         """
         count = checked_count("count", count, 1, PIECES_MAX)
-        width = _common_prefix_length(self.start, self.end) + TOKEN_PREFIX_BYTES
+        width = common_prefix_length(self.start, self.end) + TOKEN_PREFIX_BYTES
         low = int.from_bytes(self.start[:width].ljust(width, b"\x00"), "big")
         high = 1 << 8 * width if self.end is None else int.from_bytes(self.end[:width].ljust(width, b"\x00"), "big")
         cuts = [(low + (high - low) * index // count).to_bytes(width, "big") for index in range(1, count)]
@@ -134,7 +134,8 @@ def _token_prefix_as_int(token: bytes | None) -> int:
     return int.from_bytes(token[:TOKEN_PREFIX_BYTES].ljust(TOKEN_PREFIX_BYTES, b"\x00"), "big")
 
 
-def _common_prefix_length(start: bytes, end: bytes | None) -> int:
+def common_prefix_length(start: bytes, end: bytes | None) -> int:
+    """Return the number of leading bytes that the bounds of a range share, which is 0 for a range without an end."""
     length = 0
     while end is not None and length < min(len(start), len(end)) and start[length] == end[length]:
         length += 1

@@ -5,13 +5,13 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from hashlib import blake2b
-from os.path import commonprefix
 from typing import Any, Final, NamedTuple
 
 from aegis_replication._client.collections.codecs import T
 from aegis_replication._client.collections.generics import K, Keyed
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.partition.encoding import encode
+from aegis_replication.partition.ranges import common_prefix_length
 from aegis_replication.state_machine.commands import KeyValue, Page
 from aegis_replication.state_machine.message import Span
 
@@ -86,4 +86,4 @@ def decode_cursor(span: Span, reverse: bool, cursor: object) -> bytes | None:
 
 def _shared(span: Span) -> bytes:
     """Return the bytes with which all positions in `span` begin."""
-    return commonprefix([span[0], span[1] or b""]) or b""  # noqa: RUF071  # these are keys, not paths
+    return span[0][: common_prefix_length(*span)]
