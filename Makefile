@@ -46,8 +46,10 @@ REPETITIONS ?= 1000
 TESTS ?= tests
 # pytest's processes. Two of them mostly wait for the nodes that their tests start.
 WORKERS ?= 4
+# The versions that `make test-pythons` runs: those of the classifiers in pyproject.toml.
+PYTHONS ?= 3.11 3.12 3.13 3.14 3.15
 
-.PHONY: help install install-extras demo test test-long test-postgres test-manual test-grpc test-browser test-deploy check-deploy test-etcdctl test-interop bench-gateway test-lowest test-newest check format cost bench bench-python bench-peers sim sim-many application soak aging mutants scenarios laws fuzz sync references lock docs site clean
+.PHONY: help install install-extras demo test test-long test-pythons test-postgres test-manual test-grpc test-browser test-deploy check-deploy test-etcdctl test-interop bench-gateway test-lowest test-newest check format cost bench bench-python bench-peers sim sim-many application soak aging mutants scenarios laws fuzz sync references lock docs site clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-13s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -97,6 +99,13 @@ test: install ## the tests of every change; TESTS=tests/paper for a part
 
 test-long: install ## the tests that take too long for `make test`
 	$(BIN)/pytest $(TESTS) -m long -n $(WORKERS) --dist loadgroup
+
+test-pythons: install ## `make test` on each supported Python, from PATH or else from micromamba; PYTHONS=3.15 for some
+	@failed=; for version in $(PYTHONS); do \
+		echo "== Python $$version"; \
+		python=$$(bash tools/find_python.sh $$version) && $(MAKE) test PYTHON="$$python" || failed+=" $$version"; \
+	done; \
+	[[ -z $$failed ]] || { echo "make: test-pythons failed on Python$$failed" >&2; exit 1; }
 
 test-postgres: $(POSTGRES_INSTALLED) ## commits with two PostgreSQL servers, under kills and pauses
 	$(BIN)/pytest tests/postgres -n 2

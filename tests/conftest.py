@@ -13,7 +13,7 @@ from hypothesis.internal.entropy import deterministic_PRNG
 from xdist.scheduler import LoadScopeScheduling
 
 from aegis_replication.storage.directory import DirectoryStorage
-from tests.support import steady_time
+from tests.support import disk_extra, steady_time
 
 # Time is never a test's verdict, and every run draws the same examples. `make laws` draws many more, and new ones.
 settings.register_profile(
@@ -32,6 +32,7 @@ with deterministic_PRNG():
     pass
 
 steady_time.install()
+disk_extra.install()
 
 # With Python's own thresholds a process spends much of its time on visits to objects that are still in use.
 gc.set_threshold(50_000, 10, 10)
@@ -58,6 +59,7 @@ def small_segments(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def eager_gaps(monkeypatch: pytest.MonkeyPatch) -> None:
     """Disk stores in this process remember and skip even short runs of deleted keys."""
+    disk_extra.skip_without_rocksdict()
     monkeypatch.setattr("aegis_replication.storage._disk_store.rocks_scans._STEPS_MAX", 2)
     monkeypatch.setattr("aegis_replication.storage._disk_store.rocks_scans._SURVEY_BYTES", 1000)
 

@@ -30,6 +30,12 @@ jobs:
           persist-credentials: false
       - name: Let root use the checkout, which another user owns
         run: git config --system --add safe.directory '*'
+      # The interpreters of actions/setup-python are built for the runner's Ubuntu, not for this container.
+      - name: Put the newer Pythons of .ci/run on PATH
+        run: |
+          python -m pip install --quiet "$(sed -n 's/^LOCK_TOOL := //p' Makefile)"
+          uv python install 3.14 3.15
+          uv python dir --bin >>"$GITHUB_PATH"
       - run: bash .ci/run
 
   test:
@@ -38,10 +44,11 @@ jobs:
     timeout-minutes: 45
     strategy:
       fail-fast: false
-      matrix:
+      matrix: # .ci/run covers 3.12 and 3.15
         include:
           - { os: ubuntu-24.04, python: "3.11" }
           - { os: ubuntu-24.04, python: "3.13" }
+          - { os: ubuntu-24.04, python: "3.14" }
           - { os: macos-15, python: "3.13" }
     steps:
       - uses: actions/checkout@v5

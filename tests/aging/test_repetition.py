@@ -12,11 +12,11 @@ import pytest
 
 from aegis_replication._core.objects.store import ObjectLimits
 from aegis_replication.storage import directory
-from aegis_replication.storage._disk_store import reclaiming
 from tests.aging.deployments import RUN_INTERVAL_SECONDS, Deployment, Servers
 from tests.aging.measuring import PACKAGE, count_calls, uncounted
 from tests.aging.operations import OPERATIONS, Operation, back_up_and_restore
 from tests.support import variants, virtual_time
+from tests.support.disk_extra import import_or_skip
 from tests.support.stored_shards import _quick_disks  # noqa: F401
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 
@@ -109,7 +109,7 @@ def test_repetition_grows_only_counters(name, store, tmp_path, monkeypatch, reco
     if operation.deployment is Servers:  # a node with peers keeps its log, whose size is bounded by "directory"
         monkeypatch.setattr(directory, "find_log", uncounted(directory.find_log))
     if store == "disk":  # which reclaims the space of deleted rows only in larger amounts
-        growth_max["directory"] = (GROWTH_MAX["directory"][0] + reclaiming._WORTHWHILE_BYTES, 0)
+        growth_max["directory"] = (GROWTH_MAX["directory"][0] + import_or_skip("reclaiming")._WORTHWHILE_BYTES, 0)
     if operation.repeat is back_up_and_restore:  # versions are lifted to the time, in microseconds
         growth_max["version"] = (7_300 * 10**6, (RUN_INTERVAL_SECONDS + 2) * 10**6)
     deployment = operation.deployment(tmp_path, store, operation.shards)

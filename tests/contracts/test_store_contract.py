@@ -17,8 +17,8 @@ from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.memory_store import MemoryStore
 from aegis_replication.state_machine.store import OrderedStore
 from aegis_replication.storage._disk_store.disk_store import DiskStore
-from aegis_replication.storage._disk_store.rocks import RocksEngine
 from aegis_replication.storage._disk_store.table_space import TableSpace
+from tests.support.disk_extra import import_or_skip
 
 KEYS = sorted(bytes(key) for length in range(4) for key in product(b"\x00a\xff", repeat=length))
 ITEM = (b"v", 1)
@@ -39,7 +39,7 @@ def store(request, tmp_path):
     if not request.param.startswith("disk"):
         yield MemoryStore() if request.param == "memory" else KeyValueMachine(store=basic_store()).store
         return
-    with closing(RocksEngine(str(tmp_path / "store"))) as engine:
+    with closing(import_or_skip("rocks").RocksEngine(str(tmp_path / "store"))) as engine:
         store = DiskStore(TableSpace(engine, Random(0)), 1, batch_bytes=1000)
         if request.param == "disk after a split":
             finish(store.restore([rows(*KEYS)]))

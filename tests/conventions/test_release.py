@@ -59,6 +59,14 @@ def test_importing_the_package_loads_no_optional_dependency() -> None:
     assert not loaded & set(heavy)
 
 
+def test_make_test_pythons_covers_the_classified_versions() -> None:
+    classified = re.findall(r"Python :: (3\.\d+)", " ".join(PROJECT["project"]["classifiers"]))
+    makefile = (ROOT / "Makefile").read_text(encoding="utf-8")
+
+    assert f"\nPYTHONS ?= {' '.join(classified)}\n" in makefile
+    assert PROJECT["project"]["requires-python"] == f">={classified[0]}"
+
+
 def test_make_help_lists_every_target() -> None:
     text = (ROOT / "Makefile").read_text(encoding="utf-8")
     phony = re.search(r"^\.PHONY: (.+)$", text, flags=re.MULTILINE)

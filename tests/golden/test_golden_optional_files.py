@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import aegis_replication as aegis
-from aegis_replication.storage._disk_store.reclaiming import Reclaimer
+from tests.support.disk_extra import import_or_skip
 
 GOLDEN = Path(__file__).parent
 
@@ -50,7 +50,7 @@ async def test_golden_initial_values_match_the_same_class_and_report_another_val
 def test_golden_garbage_file_decodes_to_expected_ranges(tmp_path):
     shutil.copy(GOLDEN / "garbage-1", tmp_path / "garbage")
 
-    reclaimer = Reclaimer(None, str(tmp_path))
+    reclaimer = import_or_skip("reclaiming").Reclaimer(None, str(tmp_path))
 
     assert reclaimer._garbage == [(b"\1jobs/0", b"\1jobs/9", 3_000_000), (b"\1k", b"\1k", 65_536)]
     assert reclaimer.is_due

@@ -135,10 +135,15 @@ ORIGINAL = Original()
 def read_program() -> None:
     """Import all that a node or a command may use, and fill the cache of command descriptions."""
     for module in pkgutil.walk_packages(aegis_replication.__path__, "aegis_replication."):
-        if not module.name.startswith(
+        if module.name.startswith(
             ("aegis_replication.simulation", "aegis_replication.testing", "aegis_replication.transport.grpc")
         ):
+            continue
+        try:
             importlib.import_module(module.name)
+        except ModuleNotFoundError as error:
+            if error.name != "rocksdict":  # which has no wheel for the newest Python
+                raise
     for extra in ("cyclopts", "rich.console", "uvloop"):
         if importlib.util.find_spec(extra.partition(".")[0]) is not None:
             importlib.import_module(extra)

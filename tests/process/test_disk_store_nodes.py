@@ -14,9 +14,10 @@ import aegis_replication as aegis
 from aegis_replication._tools.harness.processes import LocalProcesses
 from aegis_replication.errors import DiskFull, OutcomeUnknown
 from aegis_replication.storage.inspection import Inspection
+from tests.support.disk_extra import needs_rocksdict
 from tests.support.waiting import HUNG_SECONDS, group_of, start_all, until
 
-pytestmark = [pytest.mark.long, pytest.mark.usefixtures("small_segments")]
+pytestmark = [pytest.mark.long, needs_rocksdict, pytest.mark.usefixtures("small_segments")]
 
 
 def configured(cluster: LocalProcesses, store: str, **environment: str) -> LocalProcesses:

@@ -22,6 +22,7 @@ from aegis_replication.cli.main import main
 from aegis_replication.cluster import Cluster, EnableShards
 from aegis_replication.config.settings import settings
 from aegis_replication.errors import ConfigError
+from tests.support.disk_extra import HAS_ROCKSDICT
 from tests.support.free_ports import addresses
 from tests.support.settings_in_force import settings_in_force
 from tests.support.waiting import until
@@ -320,7 +321,7 @@ def test_each_setting_of_a_file_takes_effect(ports: Settings, tmp_path: Path) ->
         "replication.consistency_level": "all",
         "sharding.shard_count": 2,
         "transport.kind": "both",
-        "storage.store": "disk",
+        "storage.store": "disk" if HAS_ROCKSDICT else "memory",
     }
     del given["node.learner"]
     tokens = {"node.join_token_file": "token", "node.rescue_token_file": "token"}

@@ -21,6 +21,7 @@ from aegis_replication._tools.harness.processes import free_ports
 from aegis_replication.cluster import Cluster, NodeStatus
 from aegis_replication.errors import ClaimLost
 from tests.process.copies import ORIGINAL, Copy
+from tests.support.disk_extra import skip_without_rocksdict
 
 PAGE = Path(__file__).parents[2] / "docs" / "how-to" / "grow.md"
 ADDRESS = re.compile(r"127\.0\.0\.1:\d+")
@@ -210,7 +211,7 @@ class Application:
 @pytest.mark.usefixtures("small_segments")
 async def test_application_keeps_running_while_one_node_grows_to_a_sharded_cluster(tmp_path: Path) -> None:
     """A second application uses the embedded node's own client, from that node's last restart on."""
-    pytest.importorskip("rocksdict")
+    skip_without_rocksdict()
     reader, applications = Reader(tmp_path), list[Application]()
 
     def start(db: aegis.Client, name: str) -> None:

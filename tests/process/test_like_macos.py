@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from aegis_replication import sync
+from tests.support.disk_extra import needs_rocksdict
 from tests.support.waiting import HUNG_SECONDS, start_all
 
 pytestmark = [pytest.mark.linux, pytest.mark.usefixtures("small_segments")]
@@ -44,7 +45,11 @@ def output_of(*command: str | Path) -> str:
 
 @pytest.mark.parametrize(
     ("store", "count"),
-    [("memory", 1), *(pytest.param(store, 3, marks=pytest.mark.long) for store in ("memory", "disk"))],
+    [
+        ("memory", 1),
+        pytest.param("memory", 3, marks=pytest.mark.long),
+        pytest.param("disk", 3, marks=[pytest.mark.long, needs_rocksdict]),
+    ],
 )
 def test_nodes_flush_fully_and_keep_writes_through_a_kill(cluster_of, full_flushes, monkeypatch, store, count):
     monkeypatch.setenv("AEGIS_STORAGE__STORE", store)

@@ -11,6 +11,7 @@ from aegis_replication._tools.verify.plan import Fault
 from aegis_replication._tools.verify.run import VerifyPlan, verify
 from aegis_replication.cli.main import main
 from tests.support import steady_time
+from tests.support.disk_extra import skip_without_rocksdict
 
 SEED = 20270117
 
@@ -204,6 +205,8 @@ async def test_coordination_holds_while_nodes_and_clients_are_killed_and_paused(
     ("workload", "store", "how"), [("bank", "disk", "all"), ("watch", "memory", "one"), ("lock", "disk", "one")]
 )
 async def test_workload_holds_while_shards_are_enabled_under_kills(tmp_path, workload, store, how):
+    if store == "disk":
+        skip_without_rocksdict()
     options = {"workload": workload, "store": store, "shards": 4, "clients": 3}
     plan = VerifyPlan(seconds=3.0, faults=("enable-shards",), seed=SEED, **options)
 

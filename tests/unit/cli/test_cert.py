@@ -1,7 +1,7 @@
 """`aegis cert` makes a working set, and unusable files and settings get one clear error."""
 
+import os
 import ssl
-import sys
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -147,7 +147,7 @@ def test_certificate_that_nodes_would_refuse_is_not_saved(tmp_path, role, allowe
     assert {path.stem for path in tmp_path.iterdir()} == {"ca"}
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="needs memfd_create")
+@pytest.mark.skipif(not hasattr(os, "memfd_create"), reason="this Python has no os.memfd_create")
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be", "utf-32"])
 def test_pem_files_load_despite_encoding_whitespace_and_concatenation(certs, encoding):
     expected = Credentials(Tls("certs/n1.crt"), "n1").current().expiries

@@ -19,7 +19,7 @@ from aegis_replication.errors import CorruptRecord
 from aegis_replication.state_machine.commands import Count, Get, GetMany, encode_query
 from aegis_replication.storage._disk_store import page_cache
 from aegis_replication.storage._disk_store.disk_store import DiskStore
-from aegis_replication.storage._disk_store.rocks import RocksEngine
+from tests.support.disk_extra import import_or_skip
 
 
 class SlowDisk:
@@ -28,7 +28,8 @@ class SlowDisk:
     def __init__(self, monkeypatch):
         self.is_reading, self.release = asyncio.Event(), threading.Event()
         loop, loop_thread = asyncio.get_running_loop(), threading.current_thread()
-        get_all, get_cached = RocksEngine.get_all, RocksEngine.get_cached
+        engine = import_or_skip("rocks").RocksEngine
+        get_all, get_cached = engine.get_all, engine.get_cached
 
         def slow_get_all(engine, keys):
             if threading.current_thread() is not loop_thread:
@@ -39,8 +40,8 @@ class SlowDisk:
         def never_cached(engine, key):
             return (True, None) if key.endswith(b"cold") else get_cached(engine, key)
 
-        monkeypatch.setattr(RocksEngine, "get_all", slow_get_all)
-        monkeypatch.setattr(RocksEngine, "get_cached", never_cached)
+        monkeypatch.setattr(engine, "get_all", slow_get_all)
+        monkeypatch.setattr(engine, "get_cached", never_cached)
 
 
 @asynccontextmanager

@@ -12,12 +12,15 @@ import pytest
 from aegis_replication.shard.map import token_of
 from aegis_replication.state_machine._references import decode_reference
 from aegis_replication.state_machine.base import finish
-from aegis_replication.storage._disk_store import gaps, reclaiming, rocks_scans
+from aegis_replication.storage._disk_store import gaps
 from aegis_replication.storage._disk_store.disk_store import DiskStore
 from aegis_replication.storage._disk_store.node_state import DiskState
-from aegis_replication.storage._disk_store.reclaiming import plan
-from aegis_replication.storage._disk_store.rocks import RocksEngine
+from tests.support.disk_extra import import_or_skip
 from tests.support.waiting import until
+
+reclaiming = import_or_skip("reclaiming")
+rocks_scans = import_or_skip("rocks_scans")
+RocksEngine = import_or_skip("rocks").RocksEngine
 
 KIB, MIB = 1024, 1024 * 1024
 JOBS = [b"jobs/%05d" % number for number in range(3000)]
@@ -358,4 +361,4 @@ def test_only_files_with_a_quarter_of_garbage_are_compacted():
     little = (b"b", b"b", 15 * MIB)
     garbage = [little, (b"c1", b"c1", 8 * MIB), (b"d", b"d", 8 * MIB), (b"f", b"h", 64 * MIB)]
 
-    assert plan(garbage, files) == ([[b"c", b"h"]], [little])
+    assert reclaiming.plan(garbage, files) == ([[b"c", b"h"]], [little])

@@ -5,8 +5,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from aegis_replication.storage._disk_store import page_cache, rocks
-from aegis_replication.storage._disk_store.rocks import RocksEngine
+from aegis_replication.storage._disk_store import page_cache
+from tests.support.disk_extra import import_or_skip
+
+rocks = import_or_skip("rocks")
 
 WARM_AFTER_GETS = 3
 
@@ -24,7 +26,7 @@ def system(monkeypatch):
 @pytest.fixture
 def engine(tmp_path, system):
     """An engine whose gets have not read the disk for a while."""
-    with closing(RocksEngine(str(tmp_path / "store"))) as engine:
+    with closing(rocks.RocksEngine(str(tmp_path / "store"))) as engine:
         assert [engine.may_read_disk() for _ in range(WARM_AFTER_GETS + 1)] == [True, True, True, False]
         yield engine
 

@@ -11,12 +11,15 @@ import pytest
 
 from aegis_replication._base import descriptors
 from aegis_replication.errors import CorruptRecord, DiskFailed, StorageError
-from aegis_replication.storage._disk_store import rocks, rocks_options
 from aegis_replication.storage._disk_store.disk_store import DiskStore
-from aegis_replication.storage._disk_store.rocks import RocksEngine
-from aegis_replication.storage._disk_store.rocks_options import CACHE_BYTES
 from aegis_replication.storage._disk_store.table_space import TableSpace
+from tests.support.disk_extra import import_or_skip
 from tests.support.waiting import until
+
+rocks = import_or_skip("rocks")
+rocks_options = import_or_skip("rocks_options")
+RocksEngine = rocks.RocksEngine
+CACHE_BYTES = rocks_options.CACHE_BYTES
 
 ROWS = [(b"%04d" % number, Random(number).randbytes(500)) for number in range(200)]
 

@@ -6,6 +6,7 @@ The conversion to the disk store needs no code here: a replica loads its full sn
 import logging
 import os
 import shutil
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from functools import partial
@@ -29,14 +30,18 @@ log = logging.getLogger("aegis.storage")
 STORE_NAME: Final = "store"
 EXPORTS_NAME: Final = "exports"
 _PROGRESS_INTERVAL_SECONDS: Final = 2.0
+_NEWEST_PYTHON_WITH_WHEEL: Final = (3, 14)  # of rocksdict; the extra "all" in pyproject.toml has the same bound
 
 
 def require_engine() -> None:
     """Raise ConfigError unless the extra "disk" is installed."""
-    if find_spec("rocksdict") is None:
-        raise ConfigError(
-            "the disk store needs rocksdict, which is not installed: python -m pip install 'aegis-replication[disk]'"
-        )
+    if find_spec("rocksdict") is not None:
+        return
+    advice = "python -m pip install 'aegis-replication[disk]'"
+    if sys.version_info[:2] > _NEWEST_PYTHON_WITH_WHEEL:
+        newest = ".".join(map(str, _NEWEST_PYTHON_WITH_WHEEL))
+        advice += f"; if rocksdict has no wheel for this Python yet, use Python {newest} or earlier"
+    raise ConfigError(f"the disk store needs rocksdict, which is not installed: {advice}")
 
 
 def _open_engine(snapshots: FileSnapshots, *, read_only: bool = False) -> Engine:
