@@ -21,7 +21,7 @@ from aegis_replication.transport.names import is_ip_address
 from aegis_replication.transport.sockets import as_transport, remote_address
 from aegis_replication.transport.tls import Certified, Credentials, PortKind, node_mismatch, parse_subject, ssl_reason
 
-HANDSHAKE_BYTES_MAX: Final = 32 * 1024  # that a caller may send before its TLS handshake is complete
+HANDSHAKE_BYTES_MAX: Final = 32 * 1024  # that a caller's part of the TLS handshake may take
 HANDSHAKES_MAX: Final = 1024  # unfinished on one port; the oldest gives way
 STEPS_PER_TURN: Final = 2  # of one port's handshakes; each computes for up to a few milliseconds
 
@@ -345,6 +345,7 @@ class _AcceptedTlsLayer(_TlsLayer):
         self._is_plain = False
         self._first_bytes = b""  # the caller's first three bytes
         self._handshake_bytes = 0
+        self._excess = b""  # the part of the last read that lies beyond HANDSHAKE_BYTES_MAX
         self._early_writes = b""  # written by the protocol before it could be sent: a refusal at most
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -367,12 +368,18 @@ class _AcceptedTlsLayer(_TlsLayer):
         if self._is_plain:
             self.protocol.data_received(data)
             return
+        room = HANDSHAKE_BYTES_MAX - self._handshake_bytes
+        data, self._excess = data[:room], data[room:]
         self._handshake_bytes += len(data)
-        if self._handshake_bytes > HANDSHAKE_BYTES_MAX:
-            self.drop(f"a TLS handshake of more than {HANDSHAKE_BYTES_MAX:,} bytes")
-        elif not self.failure:
-            self._incoming.write(data)
-            self._acceptor.enqueue(self)
+        if self.failure:
+            self._drop_if_oversized()
+            return
+        if self._excess:
+            # In TLS 1.3, a large request may arrive together with the end of the handshake. Only the next step can
+            # tell that from an oversized handshake, and nothing more is read until then.
+            self._socket.pause_reading()
+        self._incoming.write(data)
+        self._acceptor.enqueue(self)
 
     def advance_handshake(self) -> None:
         """Advance the handshake with the bytes that have come."""
@@ -385,10 +392,20 @@ class _AcceptedTlsLayer(_TlsLayer):
         except ssl.SSLError as error:
             # The caller closes, or the port's deadline does: a close from here could overtake the alert as a reset.
             self._refuse(explain_failure(error))
-        if self.is_encrypted:
-            self._acceptor.forget(self)
-            self._send_early_writes()
-            self._decrypt(b"")
+        if not self.is_encrypted:
+            self._drop_if_oversized()
+            return
+        self._acceptor.forget(self)
+        excess, self._excess = self._excess, b""
+        if excess:
+            self._socket.resume_reading()
+        self._send_early_writes()
+        self._decrypt(excess)
+
+    def _drop_if_oversized(self) -> None:
+        """Close the connection if the bytes that a handshake may take have not completed it."""
+        if self._excess:
+            self.drop(f"a TLS handshake of more than {HANDSHAKE_BYTES_MAX:,} bytes")
 
     def drop(self, reason: str) -> None:
         """Close a connection whose handshake is above a limit."""

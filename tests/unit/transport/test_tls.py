@@ -4,6 +4,7 @@ import asyncio
 import socket
 import ssl
 from random import Random
+from unittest.mock import Mock, call
 
 import pytest
 
@@ -207,6 +208,27 @@ async def test_a_tls_handshake_is_bounded_in_bytes(sandbox, certs, caplog):
     await (await sandbox.stranger(port.address, record * 3)).read_to_end()
 
     assert "a TLS handshake of more than 32,768 bytes" in caplog.text
+
+
+async def test_request_in_the_same_read_as_the_end_of_the_handshake_is_not_limited(certs):
+    protocol, connection, request = Mock(), Mock(is_closing=lambda: False), bytes(3 * tls_layer.HANDSHAKE_BYTES_MAX)
+    layer = tls_layer.with_tls(lambda: protocol, Credentials(certs.good("node", "n1"), "n1"), pytest.fail)()
+    layer.connection_made(connection)
+    incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client = Credentials(certs.good("client", "alice")).current().dialing.wrap_bio(incoming, outgoing)
+    connection.write = incoming.write
+    with pytest.raises(ssl.SSLWantReadError):
+        client.do_handshake()
+    layer.data_received(outgoing.read())
+    await asyncio.sleep(0)
+    client.do_handshake()
+    client.write(request)
+
+    layer.data_received(outgoing.read())
+    await asyncio.sleep(0)
+
+    protocol.data_received.assert_called_once_with(request)
+    assert connection.method_calls == [call.pause_reading(), call.resume_reading()]
 
 
 async def test_unfinished_tls_handshakes_are_evicted_for_new_clients(sandbox, certs, dial, until, monkeypatch):
