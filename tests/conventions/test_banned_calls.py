@@ -43,6 +43,16 @@ def test_source_has_no_banned_call() -> None:
     assert not found, "\n".join(found)
 
 
+def test_library_runs_blocking_work_only_through_its_own_thread_pool() -> None:
+    """The executors of the standard library refuse work once the main thread has returned."""
+    executors = re.compile(r"\b(to_thread|ThreadPoolExecutor|run_in_executor\(|loop\.get(addr|name)info)")
+    programs = {"_tools", "cli", "simulation"}  # they own their main thread
+
+    library = [path for path in FILES if programs.isdisjoint(path.relative_to(SOURCE).parts)]
+
+    assert [path.name for path in library if executors.search(path.read_text(encoding="utf-8"))] == ["thread_pool.py"]
+
+
 @pytest.mark.parametrize(
     "source",
     [

@@ -1,8 +1,7 @@
-"""Helpers that make starting and closing safe under cancellation, concurrent calls and interpreter exit."""
+"""Helpers that make starting and closing safe under cancellation and concurrent calls."""
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from concurrent.futures import Executor
 from typing import Any, TypeVar
 
 T = TypeVar("T")
@@ -23,25 +22,6 @@ async def run_shielded(work: Coroutine[Any, Any, T]) -> T:
     if cancellation is not None:
         raise cancellation from None if task.cancelled() else task.exception()
     return task.result()
-
-
-def run_in_executor(executor: Executor | None, work: Callable[..., T], *arguments: Any) -> "asyncio.Future[T]":
-    """Run `work` as `run_in_executor` does, or at once on the event loop if the program's main thread has ended.
-
-    Executors refuse work from then on, although other threads and atexit handlers may still use or close a node.
-    """
-    loop = asyncio.get_running_loop()
-    try:
-        return loop.run_in_executor(executor, work, *arguments)
-    except RuntimeError as error:
-        if "interpreter shutdown" not in str(error):
-            raise
-    result: asyncio.Future[T] = loop.create_future()
-    try:
-        result.set_result(work(*arguments))
-    except Exception as error:
-        result.set_exception(error)
-    return result
 
 
 class LifecycleLock:

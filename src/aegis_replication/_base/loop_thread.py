@@ -55,7 +55,13 @@ class LoopThread:
         self._ready.clear()
         self._is_notified, self._wake_chain = False, _WakeChain()
         self._thread = threading.Thread(target=self._run, name=self._name, daemon=True)
-        self._thread.start()
+        try:
+            self._thread.start()
+        except RuntimeError as error:
+            raise Unavailable(
+                f"can't start the thread {self._name} ({error}): raise the limit of threads (ulimit -u; systemd: "
+                "TasksMax). On Python 3.12.0 to 3.12.2, open or connect before the main thread returns"
+            ) from error
         self._ready.wait()
 
     def _run(self) -> None:

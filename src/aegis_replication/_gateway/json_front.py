@@ -11,6 +11,7 @@ from aiohttp import web
 from aiohttp.http import HttpProcessingError
 from grpc import StatusCode
 
+from aegis_replication._base.thread_pool import ThreadPool, run_in_thread
 from aegis_replication._gateway.api import Api, Method, unimplemented_status
 from aegis_replication._gateway.health import PROBES, answer_probe
 from aegis_replication._gateway.json_codec import BODY_BYTES_MAX, format_response, parse_request, split_objects
@@ -22,6 +23,7 @@ from aegis_replication.errors import AegisError
 
 _BODY_TIMEOUT_SECONDS: Final = 60.0
 _INLINE_BYTES: Final = 256 * 1024  # a larger response is formatted in a thread, so that lease renewals continue
+_formatters: Final = ThreadPool(4, "aegis-json")  # for larger responses; more threads would only compete for the GIL
 _JSON_HEADERS: Final = {"Content-Type": "application/json"}
 _FROM_BROWSER: Final = Status(StatusCode.PERMISSION_DENIED, "aegis: web pages may not call the gateway: omit Origin")
 _HTTP_STATUSES: Final = {  # all others are 400
@@ -132,7 +134,7 @@ class JsonFront:
 async def _response_to_json(response: Proto) -> bytes:
     """Return a response as JSON."""
     is_large = response.ByteSize() > _INLINE_BYTES
-    return await asyncio.to_thread(format_response, response) if is_large else format_response(response)
+    return await run_in_thread(format_response, response, pool=_formatters) if is_large else format_response(response)
 
 
 def _describe_error(error: AegisError) -> tuple[dict[str, Any], int]:

@@ -17,6 +17,7 @@ from aegis_replication._base.ids import CATALOG_GROUP, NodeId
 from aegis_replication._base.ids import parse_node_id as make_node_id
 from aegis_replication._base.lifecycle import LifecycleLock, run_shielded
 from aegis_replication._base.loop_thread import LoopThread
+from aegis_replication._client.admin.file_work import in_thread
 from aegis_replication._client.arguments import TIMEOUT_SECONDS
 from aegis_replication._client.client import Client, TcpDialer
 from aegis_replication._client.coordination.lease_requests import wait_expired
@@ -196,7 +197,7 @@ async def restore(
     Returns what was restored. Raises StorageError, and changes nothing, if `path` isn't empty, and CorruptRecord if the
     backup is damaged. A cancellation takes effect after the restore has ended.
     """
-    restoring = asyncio.to_thread(
+    restoring = partial(
         restore_backup,
         backup,
         path,
@@ -209,7 +210,7 @@ async def restore(
         strategy=strategy,
         same_cluster=same_cluster,
     )
-    return await run_shielded(restoring)
+    return await in_thread(restoring)
 
 
 class Database(LocalReads, Client):

@@ -159,7 +159,11 @@ class HelperProcess:
         self._channel.close()
         if self._process.poll() is None:
             self._reaper = threading.Thread(target=self._reap, name=f"reap-{self.pid}", daemon=True)
-            self._reaper.start()
+            try:
+                self._reaper.start()
+            except RuntimeError:  # no thread can be started; a helper that doesn't hang ends at once
+                self._reaper = None
+                self._reap()
 
     def _reap(self) -> None:
         """Wait until the process has ended, and kill it after two seconds."""

@@ -1,7 +1,7 @@
 """Host names and their IP addresses.
 
 Each lookup runs in a thread of its own, so that a name server that doesn't answer blocks nothing but the connections
-to that one name.
+to that one name. If no thread can be started, the caller makes the lookup itself.
 """
 
 import asyncio
@@ -94,9 +94,12 @@ class Names:
         """Call `listener` with what the lookup of `host` finds. Gives the lookup, and the addresses found last."""
         with self._lock:
             known = self._cached_addresses.get(host, ())
-            lookup = self._running_lookups.get(host) or self._start_lookup(host)
+            running = self._running_lookups.get(host) or self._start_lookup(host)
+            lookup = running or _Lookup()
             lookup.listeners.add(listener)
         try:
+            if running is None:
+                self._look_up(host, lookup)
             yield lookup, known
         finally:
             with self._lock:
@@ -107,8 +110,8 @@ class Names:
         with self._lock:
             return host in self._running_lookups
 
-    def _start_lookup(self, host: str) -> _Lookup:
-        """Begin a lookup of `host` in a new thread. Raises OSError when there are too many already."""
+    def _start_lookup(self, host: str) -> _Lookup | None:
+        """Begin a lookup of `host` in a new thread; None if none can be started. Raises OSError if too many run."""
         lookup = _Lookup()
         # A daemon, because the end of the process must not wait for a name server.
         thread = threading.Thread(target=self._look_up, args=(host, lookup), name=f"lookup of {host}", daemon=True)
@@ -116,16 +119,17 @@ class Names:
             raise OSError(errno.EAGAIN, f"{LOOKUPS_MAX} other names are being looked up")
         try:
             thread.start()
-        except RuntimeError as error:  # the system gives this process no more threads
-            raise OSError(errno.EAGAIN, f"can't start a thread to look up {host}: {error}") from None
+        except RuntimeError:
+            return None
         self._running_lookups[host] = lookup
         return lookup
 
     def _look_up(self, host: str, lookup: _Lookup) -> None:
-        """Look `host` up, remember its addresses, and tell whoever waits. Runs in a thread of its own."""
+        """Look `host` up, remember its addresses, and tell whoever waits."""
         found = _system_lookup(host)
         with self._lock:
-            self._running_lookups.pop(host, None)
+            if self._running_lookups.get(host) is lookup:
+                del self._running_lookups[host]
             if isinstance(found, tuple):
                 self._cached_addresses.pop(host, None)  # the newest stands last
                 self._cached_addresses[host] = found

@@ -5,13 +5,15 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TypeVar, TypeVarTuple
 
+from aegis_replication._base.thread_pool import run_in_thread
+
 Result = TypeVar("Result")
 Arguments = TypeVarTuple("Arguments")
 
 
 async def in_thread(work: Callable[[*Arguments], Result], *arguments: *Arguments) -> Result:
     """Call `work` in a thread. Cancellation waits for the call, so that cleanup never closes a file that is in use."""
-    running = asyncio.get_running_loop().run_in_executor(None, work, *arguments)
+    running = run_in_thread(work, *arguments)
     try:
         return await asyncio.shield(running)
     finally:

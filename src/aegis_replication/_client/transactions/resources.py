@@ -3,10 +3,10 @@
 import asyncio
 import re
 from collections.abc import Awaitable, Callable, Iterable
-from concurrent.futures import ThreadPoolExecutor
 from inspect import isawaitable, iscoroutinefunction, isgenerator
 from typing import Any, Final, NamedTuple, Protocol, Self
 
+from aegis_replication._base.thread_pool import ThreadPool, run_in_thread
 from aegis_replication._client.rpc.links import ignore_error
 from aegis_replication.errors import DeadlineExceeded, InvalidArgument
 
@@ -93,11 +93,11 @@ class Worker:
     """
 
     def __init__(self) -> None:
-        self._executor = ThreadPoolExecutor(1, "aegis-resource")
+        self._pool = ThreadPool(1, "aegis-resource")
 
     def start(self, function: Callable[..., Any], *args: Any) -> "asyncio.Future[Any]":
         """Queue a blocking call, which runs even if the returned future is cancelled."""
-        running = asyncio.get_running_loop().run_in_executor(self._executor, function, *args)
+        running = run_in_thread(function, *args, pool=self._pool)
         running.add_done_callback(ignore_error)
         return asyncio.shield(running)
 

@@ -7,7 +7,6 @@ import platform
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from random import Random
 from typing import Any, Final
 
@@ -17,6 +16,7 @@ from aegis_replication import __version__
 from aegis_replication._base.clock import now_ms, now_seconds
 from aegis_replication._base.ids import DATA_GROUP, GroupId, NodeId
 from aegis_replication._base.renamed import Renamed
+from aegis_replication._base.thread_pool import ThreadPool, run_in_thread
 from aegis_replication._core.consensus.configuration import Configuration
 from aegis_replication._core.engine.engine import ReplicationEngine
 from aegis_replication._core.engine.turn import Turn
@@ -171,9 +171,9 @@ class Node:
             self.storage, self._loop, self._snapshot_work.sendable_snapshots, clock=now_seconds
         )
         self._phase = Phase.READING
-        with ThreadPoolExecutor(1, "aegis-recovery") as reader:  # nobody else uses the storage until it is done
-            recovered = await self._loop.run_in_executor(reader, self.storage.recover)
-            state = await self._loop.run_in_executor(reader, open_store, self.options, self.storage, self._machines)
+        with ThreadPool(1, "aegis-recovery") as reader:  # nobody else uses the storage until it is done
+            recovered = await run_in_thread(self.storage.recover, pool=reader)
+            state = await run_in_thread(open_store, self.options, self.storage, self._machines, pool=reader)
         for note in self.storage.notes:
             log.warning("%s", note)
         self.engine = make_engine(self.options, self.storage, self._machines, recovered, self._random)

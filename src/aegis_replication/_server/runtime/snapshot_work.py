@@ -8,13 +8,12 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any, ClassVar, Final, Protocol, TypeVar
 
 from aegis_replication._base.clock import now_seconds
 from aegis_replication._base.ids import CATALOG_GROUP, GroupId, NodeId
-from aegis_replication._base.lifecycle import run_in_executor
+from aegis_replication._base.thread_pool import ThreadPool, run_in_thread
 from aegis_replication._core.replica.effects import (
     DropSnapshots,
     FreeMemory,
@@ -89,8 +88,8 @@ class SnapshotWork:
         # here, a task stores its chunks.
         self._queued_chunks: dict[GroupId, deque[StoreChunk]] = {}
         self._last_chunk_error = ""  # why chunks can't be stored, as last logged
-        self._disk_threads = ThreadPoolExecutor(_DISK_THREADS, "aegis-snapshot")
-        self._row_threads = ThreadPoolExecutor(_ROW_THREADS, "aegis-rows")
+        self._disk_threads = ThreadPool(_DISK_THREADS, "aegis-snapshot")
+        self._row_threads = ThreadPool(_ROW_THREADS, "aegis-rows")
         self._store_work: StoreWork | None = None
 
     def use_store(
@@ -115,10 +114,10 @@ class SnapshotWork:
         task.add_done_callback(self._tasks.pop)
 
     async def _in_thread(
-        self, work: Callable[..., Result], *arguments: object, threads: ThreadPoolExecutor | None = None
+        self, work: Callable[..., Result], *arguments: object, threads: ThreadPool | None = None
     ) -> Result:
         """Do work that waits for the disk in a thread. It must not change what the event loop reads."""
-        result = run_in_executor(threads or self._disk_threads, work, *arguments)
+        result = run_in_thread(work, *arguments, pool=threads or self._disk_threads)
         try:
             return await asyncio.shield(result)
         except asyncio.CancelledError:  # the thread can't be cancelled, and its file must stay open until it is done
@@ -309,7 +308,7 @@ class SnapshotWork:
         await asyncio.gather(*self._tasks, return_exceptions=True)
         # The caller closes the storage next.
         for threads in (self._disk_threads, self._row_threads):
-            await run_in_executor(None, threads.shutdown)
+            await run_in_thread(threads.shutdown)
 
 
 async def _run_between_turns(steps: Iterable[None]) -> None:

@@ -9,7 +9,6 @@ from typing import Final, NamedTuple
 
 from aegis_replication._base.ids import GroupId, NodeId
 from aegis_replication._core.replica.effects import SaveSnapshot
-from aegis_replication.errors import StorageError
 from aegis_replication.storage._disk_store.node_state import DiskState
 from aegis_replication.storage.snapshot_writing import FileSnapshotWriter
 
@@ -78,7 +77,7 @@ class StoreWork:
         if self.state.engine.damage is None:
             self._loads += 1
             try:
-                with suppress(StorageError):
+                with suppress(Exception):  # whatever it is, the waiting reads must get their answer
                     await in_thread(self.state.engine.get_all, rows)
             finally:
                 self._loads -= 1

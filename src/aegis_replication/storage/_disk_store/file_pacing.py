@@ -38,8 +38,9 @@ class FilePacer:
         self._thread = threading.Thread(target=self._run, name="aegis-store-files", daemon=True)
 
     def start(self) -> None:
-        """Call `step` from a thread until `close`."""
-        self._thread.start()
+        """Call `step` from a thread until `close`. If none can be started, the files aren't paced."""
+        with suppress(RuntimeError):
+            self._thread.start()
 
     def _run(self) -> None:
         """Take steps until `close`. Errors of the disk are left to RocksDB, which meets them too."""

@@ -10,9 +10,10 @@ import os
 import shutil
 import sys
 import tempfile
+import threading
 import time
-from collections.abc import Collection, Generator, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Collection, Generator, Iterator
+from functools import partial
 from itertools import chain
 from typing import Any, Final
 from weakref import WeakSet
@@ -22,6 +23,7 @@ import rocksdict
 from aegis_replication._base.descriptors import release_descriptors, reserve_descriptors
 from aegis_replication._base.forks import call_after_fork
 from aegis_replication._base.greenlets import threads_are_greenlets
+from aegis_replication._base.thread_pool import ThreadPool
 from aegis_replication.errors import CorruptRecord, DiskFailed, StorageError
 from aegis_replication.storage._disk_store.engine import Write
 from aegis_replication.storage._disk_store.file_pacing import FilePacer
@@ -105,9 +107,9 @@ class RocksEngine:
                 files.make_directory(self.path)
                 files.sync_directory(os.path.dirname(self.path))
             # Unless the column family is named, rocksdict reopens it with saved options and a cache of its own.
-            with ThreadPoolExecutor(1, "aegis-store", _lower_thread_priority) as opener:
-                path = self._links or self.path
-                self._db = opener.submit(rocksdict.Rdict, path, options, {"default": options}, access).result()
+            open_database = partial(rocksdict.Rdict, self._links or self.path, options, {"default": options}, access)
+            with ThreadPool(1, "aegis-store") as opener:
+                self._db = opener.submit(_call_with_low_priority, open_database, threading.get_ident()).result()
         except Exception as error:
             failure = self._failure(error)
             self.close()
@@ -383,11 +385,13 @@ def _lacks_descriptors() -> bool:
     return False
 
 
-def _lower_thread_priority() -> None:
-    """Lower the CPU priority of this thread. The flush and compaction threads that RocksDB starts from it inherit that.
+def _call_with_low_priority(open_database: Callable[[], Any], caller: int) -> Any:
+    """Lower this thread's CPU priority, which RocksDB's flush and compaction threads inherit, and open the database.
 
-    Only Linux has a priority per thread. Under gevent, this thread is the application's.
+    Only Linux has a priority per thread. It can't be raised again, so the application's threads are left alone: under
+    gevent this thread is one, and so is the `caller`, which runs this function if no thread can be started.
     """
-    if sys.platform == "linux" and not threads_are_greenlets():
+    if sys.platform == "linux" and not threads_are_greenlets() and threading.get_ident() != caller:
         with contextlib.suppress(OSError):
             os.nice(_NICENESS)
+    return open_database()

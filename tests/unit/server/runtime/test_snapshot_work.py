@@ -7,15 +7,24 @@ import threading
 from collections.abc import Iterator, Mapping
 from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP
-from aegis_replication._core.replica.effects import DropSnapshots, SaveSnapshot, StoreChunk
-from aegis_replication._core.replica.events import ChunkStored, Event, SnapshotFailed, SnapshotSaved, SnapshotsDropped
+from aegis_replication._core.replica.effects import DropSnapshots, LoadRows, SaveSnapshot, StoreChunk
+from aegis_replication._core.replica.events import (
+    ChunkStored,
+    Event,
+    RowsLoaded,
+    SnapshotFailed,
+    SnapshotSaved,
+    SnapshotsDropped,
+)
 from aegis_replication._server.node.notifications import Notifications
 from aegis_replication._server.runtime.snapshot_work import SnapshotWork
+from aegis_replication._server.runtime.store_work import StoreDelays, StoreWork
 from aegis_replication.errors import DiskFailed
 from aegis_replication.log import SnapshotMeta
 from aegis_replication.storage.base import Identity
@@ -231,3 +240,17 @@ async def test_only_an_urgent_snapshot_is_evicted_from_the_page_cache(
 
     assert type(answer) is SnapshotSaved
     assert len(evicted) == (2 if is_urgent else 0)
+
+
+async def test_load_of_rows_is_answered_after_an_unexpected_error() -> None:
+    def get_all(rows: list[bytes]) -> None:
+        raise MemoryError
+
+    work, _, answers = started_work()
+    state: Any = SimpleNamespace(engine=SimpleNamespace(damage=None, get_all=get_all))
+    work._store_work = StoreWork("n1", state, work._in_thread, print, StoreDelays(), float)
+
+    await work._load_rows(LoadRows(group=1, ticket=7, rows=[b"row"]))
+
+    assert answers.get_nowait() == RowsLoaded(1, 7)
+    await work.stop()
