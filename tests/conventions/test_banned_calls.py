@@ -2,6 +2,8 @@
 
 import ast
 import re
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -86,6 +88,17 @@ def test_checker_detects_each_banned_call(source: str) -> None:
 )
 def test_checker_allows_similar_harmless_calls(source: str) -> None:
     assert list(banned(source)) == []
+
+
+def test_linter_rejects_frames_bytecode_and_reference_counts_in_the_source() -> None:
+    names = ["dis", "opcode", "sys._getframe", "sys.getrefcount", "inspect.currentframe", "inspect.stack"]
+    source = "import dis, inspect, opcode, sys\n" + "".join(f"{name}()\n" for name in names if "." in name)
+    ruff = Path(sys.executable).with_name("ruff")
+    command = [str(ruff), "check", "--output-format=concise", "--stdin-filename", str(SOURCE / "example.py"), "-"]
+
+    report = subprocess.run(command, input=source, capture_output=True, text=True, check=False).stdout
+
+    assert set(re.findall(r"`(\S+)` is banned", report)) == set(names)
 
 
 def banned(source: str) -> Iterator[tuple[int, str]]:

@@ -23,8 +23,8 @@ class Interrupted(BaseException):
 
 
 @contextmanager
-def interrupted_at(point: int) -> Iterator[None]:
-    """Raise Interrupted at the point with this number, if the block reaches it.
+def interrupted_at(point: int, error: type[BaseException] = Interrupted) -> Iterator[None]:
+    """Raise `error` at the point with this number, if the block reaches it.
 
     CPython runs signal handlers when a function begins and when a C function has returned. The points are those in
     the package's own functions.
@@ -37,7 +37,7 @@ def interrupted_at(point: int) -> Iterator[None]:
         if is_ours and event in ("call", "c_return") and not frame.f_code.co_flags & _RESUMABLE:
             left -= 1
             if left == -1:
-                raise Interrupted
+                raise error
 
     previous = sys.getprofile()
     sys.setprofile(on_event)

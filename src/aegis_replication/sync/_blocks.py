@@ -1,12 +1,14 @@
 """`with` blocks that release what they hold even if a signal handler or gevent raises an exception in their thread.
 
 No `try` can catch an exception that is raised at the first instruction of `__exit__`, so the event loop checks whether
-the `with` statement is over.
+the `with` statement is over. A finalizer would need no timer, but it could run in any thread, in a forked child or at
+the interpreter's exit, and Python drops an exception that a signal handler raises in it.
+
+An explicit call of `__enter__` or `__exit__` has no statement to check, so its caller must handle such exceptions.
 """
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
-from types import FrameType
 from typing import Any, Final, TypeVar
 
 from aegis_replication._base.loop_thread import LoopThread
@@ -18,10 +20,10 @@ CHECK_SECONDS: Final = 0.25
 
 
 class Block(Statement):
-    """One execution of a block of `manager`, which is entered in `frame`."""
+    """One execution of a block of `manager`."""
 
-    def __init__(self, manager: object, frame: FrameType) -> None:
-        super().__init__(manager, frame)
+    def __init__(self, manager: object) -> None:
+        super().__init__(manager)
         self._entering: asyncio.Task[Any] | None = None
         self._is_entered = False
 
@@ -43,7 +45,7 @@ class Block(Statement):
         self._entering = asyncio.current_task()
         result = await acquire()
         self._is_entered = True
-        if self.is_with:
+        if self.is_pending:
             asyncio.get_running_loop().call_later(CHECK_SECONDS, self._check, release)
         return result
 
@@ -55,11 +57,11 @@ class Block(Statement):
             await release()
 
     def _check(self, release: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Call `release` if the statement is over; otherwise look again later."""
-        if self.is_over():
-            self._entering = asyncio.create_task(_release_last(release))
-        else:
+        """Call `release` if the statement is over, and look again later if it is pending."""
+        if self.is_pending:
             asyncio.get_running_loop().call_later(CHECK_SECONDS, self._check, release)
+        elif self.is_over:
+            self._entering = asyncio.create_task(_release_last(release))
 
 
 async def _release_last(release: Callable[[], Coroutine[Any, Any, None]]) -> None:

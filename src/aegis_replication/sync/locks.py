@@ -2,7 +2,6 @@
 
 import asyncio
 import os
-import sys
 import threading
 from collections.abc import Iterator
 from typing import Self
@@ -11,7 +10,7 @@ from aegis_replication._base.loop_thread import LoopThread
 from aegis_replication._client.arguments import Text
 from aegis_replication._client.coordination import election, lease, lock
 from aegis_replication._client.coordination.election import Leader
-from aegis_replication._client.coordination.statements import tracked
+from aegis_replication._client.coordination.statements import paired_entry, paired_exit
 from aegis_replication._client.guards import Ttl
 from aegis_replication.sync._blocks import Block
 from aegis_replication.sync._twin import Twin
@@ -40,11 +39,12 @@ class Lease(Twin[lease.Lease]):
         """The seconds for which the lease can be trusted without another renewal."""
         return self._thread.call_function(lambda: self._inner.remaining) if self._process == os.getpid() else 0.0
 
+    @paired_entry
     def __enter__(self) -> Self:
-        Block(self, sys._getframe(1)).enter(self._thread, self._inner._start, self._inner._end)
+        Block(self).enter(self._thread, self._inner._start, self._inner._end)
         return self
 
-    @tracked
+    @paired_exit
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         self._close(self._inner.__aexit__(kind, error, traceback))
 
@@ -69,8 +69,9 @@ class Held:
 class Lock(Twin[lock.Lock]):
     """A context manager that acquires a lock or a semaphore slot, and returns a Held. Threads may share it."""
 
+    @paired_entry
     def __enter__(self) -> Held:
-        block = Block(self, sys._getframe(1))
+        block = Block(self)
         entry = lock.Entry(threading.current_thread(), block)
 
         async def acquire() -> Held:
@@ -78,9 +79,11 @@ class Lock(Twin[lock.Lock]):
 
         return block.enter(self._thread, acquire, lambda: self._inner._release(entry, asyncio.CancelledError()))
 
-    @tracked
-    def __exit__(self, kind: object, error: BaseException | None, traceback: object, _key: object = None) -> None:
-        self._thread.call_close(self._inner._leave(threading.current_thread(), _key, error))
+    @paired_exit
+    def __exit__(
+        self, kind: object, error: BaseException | None, traceback: object, _entry: lock.Entry | None = None
+    ) -> None:
+        self._thread.call_close(self._inner._leave(threading.current_thread(), _entry, error))
 
 
 class Election(Twin[election.Election]):

@@ -1,14 +1,13 @@
 """Blocking queues and jobs. A background thread extends the claim of a job while its block runs."""
 
 import asyncio
-import sys
 from collections.abc import Iterator
 from typing import Any, Generic, Self
 
 from aegis_replication._base.loop_thread import LoopThread
 from aegis_replication._client.arguments import async_form
 from aegis_replication._client.collections.codecs import T
-from aegis_replication._client.coordination.statements import tracked
+from aegis_replication._client.coordination.statements import paired_entry, paired_exit
 from aegis_replication._client.guards import Ttl
 from aegis_replication._client.queues import job, queue
 from aegis_replication._client.queues.queue import DeadLetter, QueueStats
@@ -40,12 +39,13 @@ class Job(Twin[job.Job[T]], Generic[T]):
         """Queue the job again after `delay` seconds, by default the backoff; after its last attempt, bury it."""
         self._thread.call(self._inner.retry(delay=delay, timeout=timeout))
 
+    @paired_entry
     def __enter__(self) -> Self:
-        block = Block(self, sys._getframe(1))
+        block = Block(self)
         block.enter(self._thread, self._inner.__aenter__, lambda: self._inner._leave(asyncio.CancelledError()))
         return self
 
-    @tracked
+    @paired_exit
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
         self._close(self._inner._leave(error))
         return isinstance(error, Exception)

@@ -1,14 +1,13 @@
 """Blocking watches and mirrors."""
 
 import os
-import sys
 from collections.abc import ItemsView, Iterator, Mapping, ValuesView
 from typing import Any, Self
 
 from aegis_replication._base.forks import used_after_fork_error
 from aegis_replication._client.arguments import Text
 from aegis_replication._client.coordination import mirror, watch
-from aegis_replication._client.coordination.statements import tracked
+from aegis_replication._client.coordination.statements import paired_entry, paired_exit
 from aegis_replication._core.coordination.client.feed import Change
 from aegis_replication.sync._blocks import Block
 from aegis_replication.sync._twin import Twin
@@ -85,12 +84,13 @@ class Mirror(Twin[mirror.Mirror], Mapping[Any, bytes]):
     def __len__(self) -> int:
         return len(self._own())
 
+    @paired_entry
     def __enter__(self) -> Self:
         inner = self._own()
-        Block(self, sys._getframe(1)).enter(self._thread, inner.__aenter__, inner.__aexit__)
+        Block(self).enter(self._thread, inner.__aenter__, inner.__aexit__)
         return self
 
-    @tracked
+    @paired_exit
     def __exit__(self, *error: object) -> None:
         self._close(self._inner.__aexit__())
 

@@ -97,9 +97,9 @@ def test_no_write_rehashes_the_whole_store():
 
 def test_dropped_store_is_freed_without_garbage_collection():
     value = bytes(100)
-    store, references = fill(MemoryStore(), KEYS // 3), sys.getrefcount(value)
+    store, references = fill(MemoryStore(), KEYS // 3), sys.getrefcount(value)  # noqa: TID251
     store.put(b"key", (value, 1))
 
     del store
 
-    assert sys.getrefcount(value) == references
+    assert sys.getrefcount(value) == references  # noqa: TID251

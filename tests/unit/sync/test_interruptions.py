@@ -157,3 +157,75 @@ def test_lock_can_be_released_by_its_owners_finalizer(db: sync.Client) -> None:
     Guard()
 
     assert db.count() == 0
+
+
+def test_lock_stays_held_when_its_exit_stack_is_discarded(db: sync.Client) -> None:
+    lock = db.lock("job")
+    with ExitStack() as stack:
+        held = stack.enter_context(lock)
+        stack.pop_all()
+
+    with pytest.raises(sync.NotAcquired), db.lock("job", timeout=0.05):
+        pass
+
+    assert held.is_valid
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(lock.__exit__, None, None, None).result()
+    assert not held.is_valid
+
+
+def test_pushed_exit_of_one_lock_does_not_release_another(db: sync.Client) -> None:
+    first, second = db.lock("first"), db.lock("second")
+    with ExitStack() as stack:
+        first.__enter__()
+        stack.push(first)
+        held = second.__enter__()
+
+    with pytest.raises(sync.NotAcquired), db.lock("second", timeout=0.05):
+        pass
+
+    assert held.is_valid
+    second.__exit__(None, None, None)
+    assert db.count() == 0
+
+
+def test_dropping_a_used_exit_method_does_not_release_a_later_entry(db: sync.Client) -> None:
+    lock = db.lock("job")
+    lock.__enter__()
+    leave = lock.__exit__
+    leave(None, None, None)
+    held = lock.__enter__()
+
+    del leave
+    with pytest.raises(sync.NotAcquired), db.lock("job", timeout=0.05):
+        pass
+
+    assert held.is_valid
+
+
+@pytest.mark.parametrize("kind", ["lock", "lease", "mirror", "job"])
+def test_exception_in_an_entry_or_exit_reaches_the_program(db: sync.Client, kind: str) -> None:
+    """An Exception, unlike Interrupted, is what `except Exception` and the block of a job could suppress."""
+    queue = db.queue("mail", str)
+    raised = []
+
+    class Alarm(TimeoutError):
+        def __init__(self) -> None:
+            raised.append(point)
+
+    def create() -> Any:
+        if kind == "job":
+            queue.put("hello")
+            return queue.get(timeout=60)
+        return {"lock": lambda: db.lock(f"job{point}"), "lease": db.lease, "mirror": lambda: db.mirror("a")}[kind]()
+
+    for point in count():
+        manager = create()
+        try:
+            with interrupted_at(point, Alarm), manager:
+                pass
+        except Alarm:
+            continue
+        assert point not in raised
+        break
+    assert len(raised) > 20

@@ -1,7 +1,7 @@
 """Locks and semaphores: the requests behind the steps of a recipe."""
 
 import asyncio
-import sys
+import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
@@ -11,7 +11,7 @@ from weakref import WeakValueDictionary
 
 from aegis_replication._base.arguments import as_real_number
 from aegis_replication._client.coordination.lease import Lease
-from aegis_replication._client.coordination.statements import Statement, tracked
+from aegis_replication._client.coordination.statements import Statement, paired_entry, paired_exit
 from aegis_replication._client.coordination.watch import Watch
 from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.links import ignore_error
@@ -38,6 +38,8 @@ from aegis_replication.state_machine.coordination import Select, Selection
 Pages: TypeAlias = tuple[list[Selection], dict[Shard, Position]]
 _REQUESTS_SECONDS_MIN: Final = 0.5  # a shorter timeout limits only the wait, so that it can acquire a free lock
 _OWN_LOCK: Final = "call db.lock() or db.semaphore() for each request"
+
+log = logging.getLogger("aegis.client")
 
 
 class Contenders:
@@ -91,12 +93,13 @@ class NoReply(NotAcquired, Unavailable):
 class Entry:
     """One execution of a lock's block, entered by the task or thread `owner`."""
 
-    __slots__ = ("has_waited", "key", "owner", "statement")
+    __slots__ = ("has_waited", "may_have_left", "owner", "statement")
 
     def __init__(self, owner: object, statement: Statement) -> None:
-        self.owner, self.statement, self.key = owner, statement, object()
-        statement.pass_to_exit(_key=self.key)
+        self.owner = owner
+        self.statement = statement
         self.has_waited = False  # for another holder
+        self.may_have_left = False  # whether `owner` has made one of the lock's unmatched exits during this block
 
 
 class Held:
@@ -135,23 +138,26 @@ class Lock:
         self._recipe, self._value, self._make_lease, self._write = recipe, value, make_lease, write
         self._contended = contended
         self._holders: dict[Entry, Held] = {}
-        self._unmatched_exits = 0
+        self._unmatched_exits = 0  # exits whose blocks are not known yet
 
+    @paired_entry
     async def __aenter__(self) -> Held:
-        held = await self._acquire(Entry(asyncio.current_task(), Statement(self, sys._getframe(1))))
+        held = await self._acquire(Entry(asyncio.current_task(), Statement(self)))
         held.lease._guard_task()
         return held
 
-    @tracked
+    @paired_exit
     async def __aexit__(
-        self, kind: object, error: BaseException | None, traceback: object, _key: object = None
+        self, kind: object, error: BaseException | None, traceback: object, _entry: Entry | None = None
     ) -> None:
-        await self._leave(asyncio.current_task(), _key, error)
+        await self._leave(asyncio.current_task(), _entry, error)
 
     async def _acquire(self, entry: Entry) -> Held:
         """Acquire the lock for `entry`. After a lost lease or a failed write, queue again with a new lease."""
-        for earlier in [each for each in self._holders if each.owner is entry.owner]:
-            if not earlier.statement.is_over():
+        if (earlier := self._entry_of(entry.owner)) is not None:
+            if earlier.may_have_left:  # locks are not reentrant, so the unmatched exit was that of this block
+                self._unmatched_exits -= 1
+            elif not earlier.statement.is_over:
                 raise InvalidArgument(f"locks are not reentrant: leave the block first; in a thread pool, {_OWN_LOCK}")
             await self._release(earlier, asyncio.CancelledError())
         now = asyncio.get_running_loop().time()
@@ -174,28 +180,51 @@ class Lock:
             lease._last_write = partial(self._write, acquired.handoff)
         lease._validity.fence = acquired.fence
         held = self._holders[entry] = Held(lease, acquired.fence)
+        entry.statement.pass_to_exit(_entry=entry)
         return held
 
-    async def _leave(self, owner: object, key: object, error: BaseException | None) -> None:
-        """Release the block with `key`, or else that of `owner`. No other exit ends another owner's `with` statement.
+    def _entry_of(self, owner: object) -> Entry | None:
+        """Return the running block that the task or thread `owner` has entered, if there is one."""
+        return next((each for each in self._holders if each.owner is owner), None)
 
-        If nothing identifies the block, any release could take the slot of a running one, so the slots of the
-        candidates stay held until all of them have been left.
+    async def _leave(self, owner: object, entry: Entry | None, error: BaseException | None) -> None:
+        """Release the block of a statement's `entry`, or else the one that `owner` has entered by an explicit call.
+
+        Any other exit is unmatched. It may belong to each block for which no statement is pending, or to the statement
+        of `owner`. A release could then take the slot of a running block, so all stay held until all have been left.
         """
-        candidates = [each for each in self._holders if not each.statement.is_with]
-        ended = [each for each in self._holders if each.key is key]
-        ended = ended or [each for each in candidates or self._holders if each.owner is owner]
-        if candidates and not ended and key is None:
+        own = self._entry_of(owner)
+        ended: list[Entry] = []
+        if entry is not None and entry in self._holders:
+            ended = [entry]
+        elif own is not None and not own.statement.is_pending:
+            ended = [own]
+        elif entry is None and (own is not None or self._candidates()):
             self._unmatched_exits += 1
-        others = [each for each in candidates if each not in ended]
-        if self._unmatched_exits >= len(others):
-            ended, self._unmatched_exits = ended + others, 0
-        if not ended:
+            if own is not None:
+                own.may_have_left = True
+        else:
             raise InvalidArgument(f"this thread or task has not entered the lock that it leaves: {_OWN_LOCK}")
-        if len(ended) == 1:
+        others = [each for each in self._candidates() if each not in ended]
+        if self._unmatched_exits >= len(others):
+            ended += others
+            self._unmatched_exits = 0
+        if not ended:
+            log.warning(
+                "%s: an exit may belong to any of %d blocks, whose slots stay held until all have been left: %s",
+                self._holders[others[0]].lease._name,
+                len(others),
+                _OWN_LOCK,
+            )
+        elif len(ended) == 1:
             await self._release(ended[0], error)
         else:
             await asyncio.gather(*[self._release(each, error) for each in ended])
+
+    def _candidates(self) -> list[Entry]:
+        """Return the blocks to which an unmatched exit may belong."""
+        running = [each for each in self._holders if not each.statement.is_over]
+        return [each for each in running if each.may_have_left or not each.statement.is_pending]
 
     async def _release(self, entry: Entry, error: BaseException | None) -> None:
         """Release the slot of `entry`, unless that has been done."""

@@ -1,65 +1,116 @@
 """The link between the entry of a context manager and its exit, which Python doesn't provide.
 
-A `with` statement or an exit stack looks up the exit method just before it enters, and calls that same object at the
-end. A `with` statement has the only reference to it, so the reference count also shows when the statement is over.
+The task or thread can't be that link: an exit stack, a generator or a fixture may be entered in one and left in
+another, which holds a slot of the same semaphore. But a `with` statement looks up both methods before it enters, as the
+language reference specifies, and at the end calls the object that it has found. Exit stacks do the same. So each lookup
+of the exit method returns a new object, and the entry that follows in the same task or thread adopts it.
+
+An explicit call of the entry method usually follows no such lookup. Its block has only its task or thread.
 """
 
-import contextlib
-import sys
+import asyncio
 import threading
 import weakref
 from collections.abc import Callable
-from functools import partial
-from opcode import opname
-from types import FrameType
+from functools import lru_cache, partial
+from inspect import iscoroutinefunction
 from typing import Any, Final, TypeVar, cast
+
+from aegis_replication._base.short_paths import running_loop
 
 Method = TypeVar("Method", bound=Callable[..., Any])
 
-_WITH_INSTRUCTIONS: Final = {"BEFORE_WITH", "BEFORE_ASYNC_WITH", "LOAD_SPECIAL"}  # the last one from Python 3.14 on
-
-_last_lookup: Final = threading.local()
+_latest: Final = threading.local()  # the lookups that no entry has adopted yet
 
 
-def tracked(method: Method) -> Method:
-    """Decorate an `__exit__` or `__aexit__` method, so that the entry can create a `Statement`."""
-    return cast(Method, _TrackedExit(method))
+def paired_entry(method: Method) -> Method:
+    """Decorate an `__enter__` or `__aenter__` method that creates a `Statement`."""
+    return cast(Method, _EntryDescriptor(method))
 
 
-class _TrackedExit:
-    """A method that gives each `with` statement and exit stack an object of its own."""
+def paired_exit(method: Method) -> Method:
+    """Decorate the `__exit__` or `__aexit__` method that belongs to a `paired_entry`."""
+    return cast(Method, _ExitDescriptor(method))
+
+
+class Statement:
+    """The `with` statement or exit stack that is entering `manager`. After an explicit call, it is never pending."""
+
+    __slots__ = ("_exit", "_method")
+
+    def __init__(self, manager: object) -> None:
+        self._exit: Callable[[], _Exit | None] = lambda: None
+        self._method: Callable[..., Any] | None = None
+        found = vars(_latest).pop("exit", self._exit)()
+        # Before Python 3.15, exit stacks look up both methods on the class. `stack.push(other)` looks up only the exit
+        # there, and an explicit `manager.__enter__()` after it must not adopt that.
+        target = type(manager) if getattr(_latest, "is_entry_from_class", False) else manager
+        if found is not None and found.target is target and found.owner is _owner() and not _was_called(found.func):
+            self._exit = weakref.ref(found)
+            self._method = found.func
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether the statement still has the exit method, to call it later or because the call is running."""
+        return self._exit() is not None
+
+    @property
+    def is_over(self) -> bool:
+        """Whether a blocking exit method has been called and has ended, even by an exception at its first instruction.
+
+        That the method was dropped proves nothing, so a finalizer can't tell this. `stack.pop_all()` drops it in order
+        to keep the lock, and the garbage collector clears weak references before it runs a generator's `finally`.
+        """
+        return not self.is_pending and _was_called(self._method)
+
+    def pass_to_exit(self, **arguments: object) -> None:
+        """Add keyword arguments to the statement's call of the exit method."""
+        if (found := self._exit()) is not None:
+            found.keywords.update(arguments)
+
+
+class _Exit(partial[Any]):
+    """The result of one lookup of an exit method. Unlike a bound method, it lives until its call has returned."""
+
+    target: object  # the context manager, or its class
+    owner: object
+
+
+class _EntryDescriptor:
+    """An entry method that records whether it was looked up on the class."""
 
     def __init__(self, method: Callable[..., Any]) -> None:
         self._method = method
 
-    def __get__(self, manager: object, kind: type | None = None) -> Callable[..., Any]:
-        frame = sys._getframe().f_back
-        method: Callable[..., Any] = self._method.__get__(manager, kind)
-        if frame is None:
-            return method
-        is_with = opname[frame.f_code.co_code[frame.f_lasti]] in _WITH_INSTRUCTIONS
-        if is_with or frame.f_globals is vars(contextlib):
-            method = partial(method)  # unlike a bound method, it lives until the call has returned
-            _last_lookup.found = (kind, frame.f_code, id(frame)), weakref.ref(method), is_with
-        return method
+    def __get__(self, manager: object, kind: type | None = None) -> Any:
+        _latest.is_entry_from_class = manager is None
+        return self._method.__get__(manager, kind)
 
 
-class Statement:
-    """The `with` statement or exit stack that is entering `manager` in `frame`, if there is one."""
+class _ExitDescriptor:
+    """An exit method of which each lookup returns a new `_Exit`."""
 
-    __slots__ = ("_exit", "is_with")
+    def __init__(self, method: Callable[..., Any]) -> None:
+        self._method = method
+        self._is_blocking = not iscoroutinefunction(method)
 
-    def __init__(self, manager: object, frame: FrameType) -> None:
-        place, method, is_with = vars(_last_lookup).pop("found", (None, None, False))
-        # Not a weak reference: the garbage collector clears those before it runs the `finally` clauses of a generator.
-        self._exit: partial[Any] | None = method() if place == (type(manager), frame.f_code, id(frame)) else None
-        self.is_with: bool = is_with and self._exit is not None
+    def __get__(self, manager: object, kind: type | None = None) -> _Exit:
+        # A signal handler can raise before the first line of a Python function, which then can't record its own call.
+        # A cache of size 0 stores nothing, but counts each call as a miss, in C, where no handler runs.
+        method = lru_cache(maxsize=0)(self._method) if self._is_blocking else self._method
+        found = _Exit(method) if manager is None else _Exit(method, manager)
+        found.target = kind if manager is None else manager
+        found.owner = _owner()
+        _latest.exit = weakref.ref(found)
+        return found
 
-    def pass_to_exit(self, **arguments: object) -> None:
-        """Add keyword arguments to the statement's call of the exit method."""
-        if self._exit is not None:
-            self._exit.keywords.update(arguments)
 
-    def is_over(self) -> bool:
-        """Return whether the `with` statement has ended. Always false for other ways to enter."""
-        return self.is_with and sys.getrefcount(self._exit) == 2  # the attribute and the argument
+def _was_called(method: Any) -> bool:
+    """Return whether `method` is the blocking method of an `_Exit`, and a call of it has begun."""
+    return hasattr(method, "cache_info") and method.cache_info().misses > 0
+
+
+def _owner() -> object:
+    """Return the current task, or else the current thread, which is a greenlet under gevent."""
+    loop = running_loop()
+    return (loop and asyncio.current_task(loop)) or threading.current_thread()

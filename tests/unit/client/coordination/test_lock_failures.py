@@ -11,6 +11,7 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication import Client, LocalCluster
+from aegis_replication._client.coordination import lock
 from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.polls import Polls
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
@@ -232,14 +233,14 @@ async def test_context_manager_releases_its_own_semaphore_slot_from_any_task(clu
 
 
 @story()
-async def test_ambiguous_semaphore_exit_raises_and_the_last_exit_releases_all(
-    cluster: LocalCluster, db: Client
-) -> None:
+async def test_ambiguous_semaphore_exit_warns_and_the_last_exit_releases_all(cluster: LocalCluster, db: Client) -> None:
     semaphore = db.semaphore("pool", 2)
     holders = await asyncio.gather(semaphore.__aenter__(), semaphore.__aenter__())
 
-    with pytest.raises(aegis.InvalidArgument, match="for each request"):
+    with patch.object(lock.log, "warning") as warn:
         await semaphore.__aexit__(None, None, None)
+    message, *arguments = warn.call_args.args
+    assert "any of 2 blocks, whose slots stay held" in message % tuple(arguments)
     assert all(each.is_valid for each in holders)
     await semaphore.__aexit__(None, None, None)
 
@@ -258,3 +259,43 @@ async def test_exit_stack_releases_its_own_slot_in_a_task_that_holds_another(clu
     await second.aclose()
 
     assert await db.count(prefix="locks/{pool}/holder/") == 0
+
+
+@story()
+async def test_explicit_exit_keeps_the_slot_of_an_exit_stack_in_its_task(cluster: LocalCluster, db: Client) -> None:
+    semaphore = db.semaphore("pool", 2)
+    await asyncio.create_task(semaphore.__aenter__())
+
+    async with AsyncExitStack() as stack:
+        ours = await stack.enter_async_context(semaphore)
+        await semaphore.__aexit__(None, None, None)
+        assert ours.is_valid
+
+    assert await db.count(prefix="locks/{pool}/holder/") == 0
+
+
+@story()
+async def test_task_that_leaves_and_enters_within_its_block_keeps_other_slots(
+    cluster: LocalCluster, db: Client
+) -> None:
+    semaphore = db.semaphore("pool", 2)
+    theirs = await asyncio.create_task(semaphore.__aenter__())
+
+    async with semaphore as first:
+        await semaphore.__aexit__(None, None, None)
+        second = await semaphore.__aenter__()
+        assert (theirs.is_valid, first.is_valid, second.is_valid) == (True, False, True)
+
+    assert (theirs.is_valid, second.is_valid) == (True, False)
+
+
+@story()
+async def test_pushed_exit_does_not_release_the_slot_of_a_later_entry(cluster: LocalCluster, db: Client) -> None:
+    semaphore = db.semaphore("pool", 2)
+
+    async with AsyncExitStack() as stack:
+        ours = await semaphore.__aenter__()
+        stack.push_async_exit(semaphore.__aexit__)
+        theirs = await asyncio.create_task(semaphore.__aenter__())
+
+    assert (theirs.is_valid, ours.is_valid) == (True, False)
