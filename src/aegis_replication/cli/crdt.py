@@ -260,7 +260,7 @@ async def _compare_copies(target: Target, name: str) -> list[dict[str, Any]]:
     """Return a row for each node's copy of an object. Raises NotFound if no node has one."""
     async with target.connect() as db:
         await _types_of(db, name, None)  # raises if no node answers
-        nodes = await db.status(timeout=target.timeout)
+        nodes = await db.status(timeout=target.request_seconds)
     rows: list[dict[str, Any]] = []
     for status in nodes:
         row = {"node": status.node or status.address, "type": None, "digest": None, "value": None, "error": ""}

@@ -82,7 +82,7 @@ def etcd(
     nodes = target.url(",".join(target.addresses()))
     gateway = serve_etcd(
         make_client_factory(
-            nodes, cluster=target.cluster, timeout=target.timeout, tls=target.tls(), insecure=target.insecure
+            nodes, cluster=target.cluster, timeout=target.request_seconds, tls=target.tls(), insecure=target.insecure
         ),
         listen,
         advertise=advertise.split(",") if advertise else (),

@@ -348,10 +348,8 @@ def watch(
     """
 
     async def follow(db: Client) -> None:
-        # A parsed value is a new object.
-        timeout = None if options.timeout is CLIENT_OPTIONS.timeout else options.timeout
         async with db.watch(
-            prefix=os.fsencode(prefix) or None, initial=initial, since=since, timeout=timeout
+            prefix=os.fsencode(prefix) or None, initial=initial, since=since, timeout=options.timeout
         ) as changes:
             async for change in changes:
                 if options.output == "table":

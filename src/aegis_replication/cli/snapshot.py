@@ -55,7 +55,7 @@ def take(*, within: float = 600.0, target: Target = TARGET) -> None:
         members = {row.node for row in (await db.members()).members}
         wanted, deadline = dict[int, int](), time.monotonic() + within
         while True:
-            statuses = await db.status(timeout=target.timeout)
+            statuses = await db.status(timeout=target.request_seconds)
             if absent := ", ".join(sorted(members - {each.node for each in statuses})):
                 raise Unavailable(f"{absent} didn't respond: start or remove such nodes, and repeat the command")
             replicas = [(each, *pair) for each in statuses for pair in parse_status(each.report).replicas.items()]
@@ -72,7 +72,9 @@ def take(*, within: float = 600.0, target: Target = TARGET) -> None:
             for status, group, _ in behind:
                 if group not in lagging:  # a lagging replica still needs the log
                     index = wanted[group].to_bytes(8, "little")
-                    await db._exchange.ask_node(status.address, wire.SNAPSHOT, group, index, "snapshot", target.timeout)
+                    await db._exchange.ask_node(
+                        status.address, wire.SNAPSHOT, group, index, "snapshot", target.request_seconds
+                    )
             await asyncio.sleep(0.2)
 
     with progress() as shown:

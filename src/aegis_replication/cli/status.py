@@ -79,7 +79,11 @@ def _fetch_shard_overview(nodes: list[SurveyedNode], target: Target) -> ShardOve
         return None
     try:
         return ask_overview(
-            target.url(address), timeout=target.timeout, cluster=target.cluster, tls=target.tls(), login=target.login()
+            target.url(address),
+            timeout=target.request_seconds,
+            cluster=target.cluster,
+            tls=target.tls(),
+            login=target.login(),
         )
     except (AegisError, OSError) as error:
         return error
@@ -88,7 +92,7 @@ def _fetch_shard_overview(nodes: list[SurveyedNode], target: Target) -> ShardOve
 def fetch_all_statuses(target: Target) -> list[SurveyedNode]:
     """Return the status of the nodes of `target` and of all nodes discovered through them."""
     survey = StatusSurvey(target.addresses(), target.cluster)
-    timeout, tls, login = min(target.timeout, 5.0), target.tls(), target.login()
+    timeout, tls, login = min(target.request_seconds, 5.0), target.tls(), target.login()
 
     def ask(address: str) -> StatusReport | Exception:
         url = target.url(address)

@@ -18,6 +18,7 @@ from aegis_replication.transport.kinds import kind_of, with_scheme
 from aegis_replication.transport.tls import Tls
 
 DEFAULT_ENDPOINTS = "127.0.0.1:7480"
+_DEFAULT_TIMEOUT_SECONDS = 5.0
 
 
 @Parameter(name="*", group=COMMON_OPTIONS_GROUP)
@@ -35,8 +36,8 @@ class Target:
     cluster: Annotated[str, Parameter(env_var="AEGIS_CLUSTER")] = ""
     """The expected cluster name. Nodes of other clusters are rejected. Default: any cluster."""
 
-    timeout: Annotated[float, Parameter(env_var="AEGIS_TIMEOUT")] = 5.0
-    """The request timeout in seconds."""
+    timeout: Annotated[float | None, Parameter(env_var="AEGIS_TIMEOUT")] = None
+    """The request timeout in seconds. Default: 5."""
 
     tls_cert: Annotated[str, Parameter(env_var="AEGIS_TLS_CERT", show_default=False)] = ""
     """Connect with TLS and present this certificate, such as certs/alice.crt."""
@@ -52,6 +53,11 @@ class Target:
 
     insecure: Annotated[bool, Parameter(env_var="AEGIS_INSECURE", negative=())] = False
     """Allow sending the token to a non-loopback address without TLS."""
+
+    @property
+    def request_seconds(self) -> float:
+        """The timeout of a request, also if --timeout is not given."""
+        return _DEFAULT_TIMEOUT_SECONDS if self.timeout is None else self.timeout
 
     @cached_property
     def token(self) -> str:
@@ -72,7 +78,7 @@ class Target:
 
         Raises InvalidArgument when there is none, one isn't an address, or the timeout is no time.
         """
-        if not 0 < self.timeout < 1e6:
+        if not 0 < self.request_seconds < 1e6:
             raise InvalidArgument(
                 f"--timeout {self.timeout} is not a time in seconds: give a number above 0, such as 5"
             )
@@ -88,7 +94,7 @@ class Target:
         return connect(
             self.url(",".join(self.addresses())),
             cluster=self.cluster,
-            timeout=self.timeout,
+            timeout=self.request_seconds,
             tls=self.tls(),
             token=self.token,
             insecure=self.insecure,

@@ -127,6 +127,18 @@ def test_kv_watch_has_a_timeout_only_if_one_is_given(
     assert watch.call_args.kwargs["timeout"] == timeout
 
 
+@pytest.mark.parametrize(("words", "seconds"), [((), 5), (("--timeout", "7"), 7)])
+def test_requests_time_out_after_five_seconds_by_default(
+    aegis: Any, served: sync.Client, words: Any, seconds: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("AEGIS_TIMEOUT")
+
+    with patch.object(Client, "watch", autospec=True, side_effect=sync.Compacted("too old")) as watch:
+        assert aegis("kv", "watch", *words).code == 5
+
+    assert watch.call_args.args[0].timeout == seconds
+
+
 def test_interrupted_start_stops_a_blocking_mirror(served: sync.Client) -> None:
     mirror, call = served.mirror("cfg/"), LoopThread.call
     interruptions = [KeyboardInterrupt()]
