@@ -1,5 +1,9 @@
 """The import paths of earlier releases, and the finder that serves them.
 
+Programs written against an earlier release must keep working, also if they import a module that has moved since. A file
+at each old path that imports the names again would make a second module, in which a patch or an assignment has no
+effect on the real one.
+
 An old module path gives the same module object as its new path. An old package is a stand-in that forwards attribute
 lookups, because its modules may now lie in several packages. New code uses neither.
 """

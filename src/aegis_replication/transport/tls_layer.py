@@ -460,6 +460,7 @@ def explain_failure(error: ssl.SSLError) -> Exception:
     reason = ssl_reason(error)
     if isinstance(error, ssl.SSLCertVerificationError):
         return Refused(f"TLS: its certificate is not accepted ({reason}): it must be valid, and issued by a trusted CA")
+    # The ssl module has no type or constant for these failures, only OpenSSL's name of the reason.
     alert = reason.partition("alert ")[2]
     if "certificate" in alert or alert in ("unknown ca", "decrypt error"):
         return Refused(

@@ -3,6 +3,7 @@
 import re
 from typing import Any, Final
 
+# A ValidationError of msgspec has no attributes: only its text names the field.
 _LOCATION: Final = re.compile(r" - at (?:`key` in )?`\$\.?([^`]*)`")
 _NAMED_FIELD: Final = re.compile(r"Object (?:missing required|contains unknown) field `(.*)`")
 

@@ -89,7 +89,10 @@ class RocksEngine:
         call_after_fork(self, RocksEngine._leak_after_fork)
 
     def _leak_after_fork(self) -> None:
-        """Leak the database in a forked child, where its destructor would write to the parent's files."""
+        """Leak the database in a forked child, where its destructor would write to the parent's files.
+
+        A reference in a global list would not do, because the interpreter frees those when the child exits.
+        """
         ctypes.pythonapi.Py_IncRef(ctypes.py_object((self._db, *self._scans)))
         self._db, self._pacer, self._reclaimer, self._links = None, None, None, ""
         self._scanner, self._scans = Scanner(None), WeakSet()

@@ -17,7 +17,7 @@ from aegis_replication.storage._disk_store.gaps import Gaps
 _Row: TypeAlias = tuple[bytes, bytes]
 
 _STEPS_MAX: Final = 64  # over deleted keys and old values; as costly as a few seeks
-_INCOMPLETE_ERROR_TEXT: Final = "Result incomplete"
+_INCOMPLETE_ERROR_TEXT: Final = "Result incomplete"  # rocksdict raises plain exceptions, without a code
 _SURVEY_BYTES: Final = 64 * 1024  # deleted between two surveys
 
 
