@@ -46,7 +46,10 @@ class SortedKeys(SortedList):  # type: ignore[misc]
         self._invalidate_index(len(keys))
 
     def _expand(self, number: int) -> None:
-        """Split a block that has grown too large, as SortedList does, and untrack both halves."""
+        """Split a block that has grown too large, as SortedList does, and hide both halves from the collector.
+
+        Otherwise each full collection would visit every key, and block the event loop.
+        """
         blocks = self._lists
         if len(blocks[number]) > 2 * self._load:
             super()._expand(number)

@@ -27,6 +27,7 @@ class Job(Twin[job.Job[T]], Generic[T]):
     def __init__(self, inner: job.Job[T], thread: LoopThread) -> None:
         super().__init__(inner, thread)
         self.value, self.id, self.attempt = inner.value, inner.id, inner.attempt
+        self._block: Block | None = None  # the latest one
 
     def __repr__(self) -> str:
         return repr(self._inner)
@@ -42,7 +43,16 @@ class Job(Twin[job.Job[T]], Generic[T]):
     @paired_entry
     def __enter__(self) -> Self:
         block = Block(self)
-        block.enter(self._thread, self._inner.__aenter__, lambda: self._inner._leave(asyncio.CancelledError()))
+
+        async def acquire() -> None:
+            await self._inner.__aenter__()
+            self._block = block
+
+        async def release() -> None:
+            if self._block is block:  # a transaction that is retried enters the job again
+                await self._inner._leave(asyncio.CancelledError())
+
+        block.enter(self._thread, acquire, release)
         return self
 
     @paired_exit

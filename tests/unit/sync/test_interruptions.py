@@ -4,7 +4,7 @@ import gc
 import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from itertools import count
 from typing import Any
 
@@ -229,3 +229,21 @@ def test_exception_in_an_entry_or_exit_reaches_the_program(db: sync.Client, kind
         assert point not in raised
         break
     assert len(raised) > 20
+
+
+def test_check_of_a_jobs_first_block_does_not_end_its_second(db: sync.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_blocks, "CHECK_SECONDS", 0.1)
+    queue = db.queue("mail", str)
+    queue.put("hello")
+    job = queue.get(timeout=60)
+    assert job is not None
+    with suppress(LookupError), db.transaction() as transaction:
+        with job:
+            queue.within(transaction).ack(job)
+        raise LookupError
+
+    with job:
+        db.queue("empty", str).get(timeout=0.2)  # outlasts the check
+        stats = queue.stats()  # the block would suppress a failed assertion
+
+    assert stats.claimed == 1
