@@ -281,13 +281,15 @@ class LocalProcesses:
         """Add one more node, which isn't started yet. When it is, it asks the nodes that run now to add it."""
         client, peer = free_ports(2)
         any_node = next(iter(self.nodes.values()))
+        # A fault of `verify` may have killed all nodes for the moment, and a node without `--join` could never start.
+        asked = [each for each in self.nodes.values() if each.is_running] or self.nodes.values()
         node = NodeProcess(
             name,
             self.directory / name,
             client_address=f"{_LOOPBACK}:{client}",
             peer_address=f"{_LOOPBACK}:{peer}",
             peers={},
-            join=",".join(each.client_address for each in self.nodes.values() if each.is_running),
+            join=",".join(each.client_address for each in asked),
             options=any_node.options,
             environment={**any_node.environment, **self._shard_settings(name), **self._tls_settings(name)},
             launcher=any_node.launcher,
