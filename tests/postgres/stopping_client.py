@@ -2,8 +2,8 @@
 
 import asyncio
 import signal
-import sys
 from functools import partial
+from multiprocessing.connection import Connection
 from typing import Any
 
 import aegis_replication as aegis
@@ -69,5 +69,6 @@ def main(job: str, step: str, address: str, driver: str, *servers: str) -> str:
     return "committed"
 
 
-if __name__ == "__main__":
-    sys.stdout.write(main(*sys.argv[1:]))
+def send_outcome(pipe: Connection, *arguments: str) -> None:
+    """Call `main` with the arguments, and send its result."""
+    pipe.send(main(*arguments))

@@ -1,17 +1,21 @@
 """A client or a recovery is killed or paused at every step, and nothing is half committed or left prepared."""
 
+import multiprocessing
 import os
 import signal
-import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from multiprocessing.connection import Connection
+from multiprocessing.process import BaseProcess
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
+from tests.postgres import stopping_client
 from tests.postgres.stopping_client import ORDERS
 from tests.support.postgres import Stores
+from tests.support.waiting import until
 
 # Each step, with the number of branches that are prepared there. The decision falls just before "before commit a".
 STEPS = {
@@ -24,24 +28,50 @@ STEPS = {
     "after commit b": 0,
 }
 
+# Clients are forked from a process that has imported their modules, because importing takes longer than their work.
+FORKS = multiprocessing.get_context("forkserver")
+FORKS.set_forkserver_preload([stopping_client.__name__, "pg8000", "psycopg2", "sqlalchemy.dialects.postgresql"])
+
+pytestmark = pytest.mark.linux  # /proc shows the state of a client, which isn't a child of this process
+
+
+class Client(NamedTuple):
+    """A process that runs stopping_client.py, and the pipe on which it sends its outcome."""
+
+    process: BaseProcess
+    outcome: Connection
+
+    def has_stopped(self) -> bool:
+        """Return whether the process has stopped itself. Fail if it has exited."""
+        assert self.process.is_alive(), "the client never reached its step"
+        return "\nState:\tT" in Path(f"/proc/{self.process.pid}/status").read_text()
+
+    def kill(self) -> None:
+        """Kill the process, and wait until it has ended."""
+        self.process.kill()
+        self.process.join()
+
 
 @contextmanager
-def stopped(stores: Stores, job: str, step: str) -> Iterator[subprocess.Popen[str]]:
+def stopped(stores: Stores, job: str, step: str) -> Iterator[Client]:
     """Yield a client process that has stopped at `step`, and kill it at the end of the block."""
-    command = [sys.executable, "-m", "tests.postgres.stopping_client", job, step, stores.address, stores.driver]
-    root = Path(__file__).parents[2]
-    with subprocess.Popen([*command, *stores.servers], cwd=root, stdout=subprocess.PIPE, text=True) as process:
+    receiver, sender = FORKS.Pipe(duplex=False)
+    arguments = (sender, job, step, stores.address, stores.driver, *stores.servers)
+    client = Client(FORKS.Process(target=stopping_client.send_outcome, args=arguments), receiver)
+    with sender:
+        client.process.start()
+    with receiver:
         try:
-            assert os.WIFSTOPPED(os.waitpid(process.pid, os.WUNTRACED)[1]), f"the client never reached {step!r}"
-            yield process
+            until(f"the client stops at {step!r}", client.has_stopped)
+            yield client
         finally:
-            process.kill()
+            client.kill()
 
 
-def resume(process: subprocess.Popen[str]) -> str:
+def resume(client: Client) -> str:
     """Let a stopped client finish, and return its outcome."""
-    process.send_signal(signal.SIGCONT)
-    return process.communicate()[0]
+    os.kill(client.process.pid, signal.SIGCONT)
+    return client.outcome.recv()
 
 
 @pytest.mark.parametrize("step", STEPS)
