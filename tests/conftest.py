@@ -2,6 +2,7 @@
 
 import fcntl
 import gc
+import signal
 import sys
 from collections.abc import Generator, Iterator
 from typing import Any
@@ -33,6 +34,13 @@ with deterministic_PRNG():
 
 steady_time.install()
 disk_extra.install()
+
+# A shell's background job ignores SIGINT, and nohup ignores SIGHUP. Tests send both, to this process and to children,
+# which would inherit that. A handler isn't inherited, and one that does nothing keeps nohup's promise.
+if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:
+    signal.signal(signal.SIGHUP, lambda number, frame: None)
 
 # With Python's own thresholds a process spends much of its time on visits to objects that are still in use.
 gc.set_threshold(50_000, 10, 10)

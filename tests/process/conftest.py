@@ -6,7 +6,6 @@ so generous that missing one means a hang.
 
 import asyncio
 import os
-import signal
 import sys
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -36,13 +35,6 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.process)
 
 
-@pytest.fixture(scope="session", autouse=True)
-def as_in_a_terminal() -> None:
-    """Restore the handling of Ctrl-C, which a shell's background job ignores, as would the nodes that it starts."""
-    if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
-        signal.signal(signal.SIGINT, signal.default_int_handler)
-
-
 def copy_nodes(patch: pytest.MonkeyPatch, launcher: list[str], module: str = "") -> None:
     """Fork the nodes of `launcher` from a process that has imported the program, and run `module` if it is given."""
     start = NodeProcess.start
@@ -60,7 +52,7 @@ def copy_nodes(patch: pytest.MonkeyPatch, launcher: list[str], module: str = "")
 
 
 @pytest.fixture(scope="session", autouse=True)
-def copied_nodes(as_in_a_terminal: None) -> Iterator[None]:
+def copied_nodes() -> Iterator[None]:
     """Fork the nodes of `cluster_of` from a process that has imported the program. All other nodes start normally."""
     with pytest.MonkeyPatch.context() as patch:
         copy_nodes(patch, LAUNCH)
