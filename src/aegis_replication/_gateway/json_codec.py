@@ -53,7 +53,7 @@ def parse_request(kind: Any, text: bytes) -> Proto:
     try:
         fields = msgspec.json.decode(text, type=dict[str, Any])
         if kind is not pb.AuthenticateRequest:  # whose name is text
-            _check_base64(fields)
+            _normalize_base64(fields)
         return json_format.ParseDict(fields, kind(), ignore_unknown_fields=True)
     except (msgspec.MsgspecError, json_format.Error, ValueError, TypeError, OverflowError, RecursionError) as error:
         reason = str(error)[-200:].encode(errors="replace").decode()
@@ -65,14 +65,20 @@ def format_response(response: Proto) -> bytes:
     return msgspec.json.encode(json_format.MessageToDict(response, preserving_proto_field_name=True))
 
 
-def _check_base64(value: Any) -> None:
-    """Raise ValueError for a key or value that isn't base64. Protobuf's parser would skip the invalid characters."""
+def _normalize_base64(value: Any) -> None:
+    """Convert the keys and values in a request to URL-safe base64. Raises ValueError for one that isn't base64.
+
+    Protobuf's parser would skip invalid characters. It decodes with `urlsafe_b64decode`, which warns about the standard
+    alphabet's "+" and "/" since Python 3.15, and will skip them in a later version.
+    """
     if isinstance(value, list):
         for each in value:
-            _check_base64(each)
+            _normalize_base64(each)
     elif isinstance(value, dict):
         for name, each in value.items():
             if name not in _BYTES_FIELDS:
-                _check_base64(each)
-            elif each is not None and not (isinstance(each, str) and _BASE64_PATTERN.fullmatch(each)):
+                _normalize_base64(each)
+            elif isinstance(each, str) and _BASE64_PATTERN.fullmatch(each):
+                value[name] = each.replace("+", "-").replace("/", "_")
+            elif each is not None:
                 raise ValueError(f"{name} must be encoded in base64")

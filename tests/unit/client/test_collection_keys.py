@@ -147,7 +147,8 @@ async def test_a_damaged_forged_or_foreign_cursor_is_refused(db: aegis.Client, v
     changed = [cursor[:at] + ("B" if cursor[at] == "A" else "A") + cursor[at + 1 :] for at in range(len(cursor))]
     forged = [encode_cursor(span, False, position) for position in (b"u", span[1] + b"\1", b"w")]
     cut = [cursor[:length] for length in range(len(cursor))]
-    queries = [{"prefix": ("York",), "cursor": each} for each in (*changed, *forged, *cut, cursor + "=", "é", b"x", 1)]
+    others = ["é", "a+b/", b"x", 1]
+    queries = [{"prefix": ("York",), "cursor": each} for each in (*changed, *forged, *cut, cursor + "=", *others)]
     queries += [{"cursor": cursor}, {"cursor": cursor, "prefix": ("York",), "reverse": True}]
 
     for query in queries:

@@ -1,6 +1,6 @@
 """The entries and pages of a collection, and the cursors that continue a query."""
 
-from base64 import urlsafe_b64decode, urlsafe_b64encode
+from base64 import b64decode, urlsafe_b64encode
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -74,7 +74,9 @@ def decode_cursor(span: Span, reverse: bool, cursor: object) -> bytes | None:
         return None
     if isinstance(cursor, str):
         with suppress(ValueError):
-            position = _shared(span) + urlsafe_b64decode(cursor + "==")[len(_CURSOR_FORMAT) + _CHECKSUM_BYTES :]
+            # Since Python 3.15, `urlsafe_b64decode` would warn about a damaged cursor that contains "+" or "/".
+            data = b64decode(cursor.replace("-", "+").replace("_", "/") + "==")
+            position = _shared(span) + data[len(_CURSOR_FORMAT) + _CHECKSUM_BYTES :]
             is_inside = span[0] <= position and (span[1] is None or position <= span[1])
             if is_inside and encode_cursor(span, reverse, position) == cursor:
                 return position

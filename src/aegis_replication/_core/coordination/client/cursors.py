@@ -190,7 +190,8 @@ def decode_cursor(cursor: object) -> tuple[Span, list[Position]]:
     try:
         text = cursor.decode() if isinstance(cursor, bytes) else cursor
         if isinstance(text, str) and (text := text.strip()).startswith(_FORMAT):
-            data = base64.urlsafe_b64decode(text.removeprefix(_FORMAT) + "==")
+            # Since Python 3.15, `urlsafe_b64decode` would warn about a damaged cursor that contains "+" or "/".
+            data = base64.b64decode(text.removeprefix(_FORMAT).replace("-", "+").replace("_", "/") + "==")
             if data[:4] == _checksum(data[4:]):
                 return msgspec.msgpack.decode(data[4:], type=tuple[Span, list[Position]])
     except (*UNDECODABLE, ValueError):
