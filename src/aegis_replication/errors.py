@@ -367,7 +367,10 @@ class CorruptRecord(StorageError):
 
 
 class DirectoryInUse(StorageError):
-    """Another process uses this data directory."""
+    """Another process or node uses this data directory. Deleting its file `lock` doesn't help.
+
+    To share the data among processes, open it in one of them with `listen=`, and `connect` from the others.
+    """
 
 
 class WrongIdentity(StorageError):
@@ -404,7 +407,7 @@ class NodeFailed(AegisError):
 class DiskFailed(StorageError):
     """A write or flush failed although the disk has free space, or flushed data can't be read back.
 
-    The node stops, and acknowledges nothing more.
+    Also raised if the data directory was removed or replaced. The node stops, and acknowledges nothing more.
     """
 
 

@@ -29,6 +29,7 @@ from aegis_replication.config.arguments import start_warnings
 from aegis_replication.config.remembered import directory_of, remember_address
 from aegis_replication.config.settings import ARGUMENT, NodeConfig
 from aegis_replication.errors import AegisError, ConfigError, NodeFailed
+from aegis_replication.storage.directory import DirectoryStorage, absolute_path
 from aegis_replication.storage.memory import MemoryStorage
 from aegis_replication.transport.memory import MemoryNetwork, default_network
 
@@ -51,6 +52,8 @@ class EmbeddedNode:
 
     def __init__(self, config: NodeConfig, parts: NodeParts, warnings: Sequence[str] = ()) -> None:
         self.config, self.parts = config, checked_parts(config, parts)
+        if directory := directory_of(self.parts.storage):  # the working directory may change before a start
+            self.parts = replace(self.parts, storage=absolute_path(directory))
         self.http_port: AdminPort | None = None  # while the node runs, if it has one
         self.on_failed: Callable[[NodeFailed], None] | None = None  # called on the node's event loop
         self.has_kept_leadership = False  # whether the last stop tried to transfer leadership, and failed
@@ -150,8 +153,10 @@ class EmbeddedNode:
                 "addresses are unknown: give the peers, or the listen and peer_listen, of its last start. If they are "
                 "gone for good, see `aegis cluster recover`"
             )
-        if directory_of(parts.storage) and config.origin("cluster.peers") != ARGUMENT:
-            remember_address(config)  # arguments are repeated at each start, but a configuration may omit the address
+        # Arguments are repeated at each start, but a configuration may omit the address.
+        is_remembered = directory_of(parts.storage) and config.origin("cluster.peers") != ARGUMENT
+        if is_remembered and isinstance(node.storage, DirectoryStorage):
+            remember_address(config, node.storage.pinned_path)
         if config.cluster.join and not joins_later:
             await join(node, config, parts.join_token)
             if node.failure is not None:

@@ -45,4 +45,4 @@ def check_initial_values(storage: Storage, machine: Machine) -> None:
         )
     recorded = earlier | {name: digests for name, digests in current.items() if name not in changed}
     if recorded != earlier:
-        replace_file(path, msgspec.json.encode({incarnation: recorded}))
+        replace_file(Path(storage.pinned_path, FILE_NAME), msgspec.json.encode({incarnation: recorded}))

@@ -68,11 +68,11 @@ def stored_identity(directory: str) -> Identity | None:
         return read_identity(RealFiles(), directory) if has_identity(directory) else None
 
 
-def remember_address(config: NodeConfig) -> None:
-    """Store the peer address that this node was started with. Disk errors are ignored."""
+def remember_address(config: NodeConfig, directory: str) -> None:
+    """Store the peer address that this node was started with in `directory`. Disk errors are ignored."""
     addresses = {"node.peer_listen": config.peer_listen, "node.peer_advertise": config.peer_advertise}
-    if addresses != _read_stored_address(config.node.data):
-        replace_file(Path(config.node.data, FILE_NAME), msgspec.json.encode(addresses))
+    if addresses != _read_stored_address(directory):
+        replace_file(Path(directory, FILE_NAME), msgspec.json.encode(addresses))
 
 
 def replace_file(path: Path, line: bytes) -> None:

@@ -60,6 +60,7 @@ class DirectoryStorage:
         self._files, self._lock = files, lock
         self._wal = Wal(files, f"{path}/{LOG_NAME}", identity, segment_bytes)
         self._recycler = Recycler(files, self._wal)
+        self._held = files.held_directory(path) if isinstance(files, RealFiles) else None
         self._is_recovered = False
         self.recovered_raft_records = 0  # how many records `recover` has read, without the needed entries of objects
         self.state: DiskState | None = None  # the disk store, once `open_store` has opened it
@@ -86,7 +87,7 @@ class DirectoryStorage:
         """
         root = os.fspath(path)
         if files is None:  # made absolute, since the program may change its working directory
-            files, root = RealFiles(), os.path.join(os.getcwd(), root)
+            files, root = RealFiles(), absolute_path(root)
         with storage_errors(root):
             try:
                 if identity is not None:
@@ -108,6 +109,10 @@ class DirectoryStorage:
                 found = known_identity(files, root)
                 if identity is not None:
                     check_identity(root, found, identity)
+                if isinstance(files, RealFiles):
+                    for name in (IDENTITY_NAME, LOG_NAME, SNAPSHOTS_NAME):
+                        with contextlib.suppress(FileNotFoundError):  # `recover` reports it
+                            files.hold(f"{root}/{name}")
             return cls(files, root, found, lock, segment_bytes)
         except BaseException:
             files.close(lock)
@@ -142,7 +147,7 @@ class DirectoryStorage:
     def open_store(self, store: StoreKind) -> DiskState | None:
         """After `recover`, open the disk store, or return None for the memory store. Converts if necessary."""
         with storage_errors(self.path):
-            self.state = open_state(self.snapshots, store)
+            self.state = open_state(self.snapshots, store, self._files)
         return self.state
 
     @property
@@ -152,6 +157,8 @@ class DirectoryStorage:
 
     def write(self, writes: Sequence[LogWrite], *, durable: bool) -> None:
         """Append all `writes` to the log, and flush it if `durable`. Raises what `Wal.write` raises."""
+        if self._held is not None and self._held.may_have_changed():
+            self.check_in_place()
         for write in writes:
             if write.group == OWN_GROUP and self.identity.format_version < FORMAT_OBJECTS:
                 self._upgrade_format(self.identity.with_objects())
@@ -171,6 +178,31 @@ class DirectoryStorage:
                     raise
                 raise DiskFull(f"{self.path}: no space to upgrade its format: {cure_of(error)}") from error
         self.identity = identity
+
+    @property
+    def files(self) -> Files:
+        """The file system through which the directory is held. Changes through another one count as foreign."""
+        return self._files
+
+    @property
+    def pinned_path(self) -> str:
+        """The path for writing optional files into the directory; see `HeldDirectory.pinned_path`."""
+        return self.path if self._held is None else self._held.pinned_path(self.path)
+
+    def check_in_place(self) -> None:
+        """After `recover`, raise DiskFailed if the directory or a part of it has been removed or replaced.
+
+        Writes check this first. A check after the write would come too late to protect another node's files, and isn't
+        needed as well: a write that passes has begun before the removal, and shares the fate of all earlier writes.
+        """
+        wal = self._wal
+        if self._held is None or not self._is_recovered or wal.has_failed:
+            return
+        if path := self._held.displaced_with(wal.segments.path_of(wal.current.id), wal.current.durable):
+            raise wal.fail(
+                f"{path} was removed, moved or replaced while its node ran: mount its volume or put the right files in "
+                "place, then start the node again. Stop a node before you change its directory"
+            )
 
     @property
     def room_bytes(self) -> int | None:
@@ -196,25 +228,14 @@ class DirectoryStorage:
         return self._wal.fail(f"{self.path}: {why}")
 
     def mark(self, *, durable: bool = True) -> None:
-        """Write a mark record. Raises DiskFailed if the directory was removed or emptied.
-
-        Open files that were deleted take writes as before, and a restart finds nothing of them.
-        """
-        try:
-            is_there = IDENTITY_NAME in self._files.list(self.path)
-        except FileNotFoundError:
-            is_there = False
-        except OSError:  # such as too many open files, which says nothing about the directory
-            is_there = True
-        if not is_there:
-            raise self.fail(
-                "the directory was removed or emptied while its node ran: mount its volume or put its files back, then "
-                "start the node again"
-            )
+        """Write a mark record. Raises DiskFailed, also for the reasons of `check_in_place`."""
+        self.check_in_place()
         self._wal.write_mark(durable=durable)
 
     def maintain(self) -> bool:
         """Do one short step of recycling segments, and return whether there is more to do."""
+        if self._held is not None and self._held.may_have_changed():
+            self.check_in_place()
         preallocation = self._wal.preallocation
         preallocation.is_disk_slow = self.flushes.mode == "aside"
         preallocation.jobs.start_flush = (
@@ -270,13 +291,14 @@ class DirectoryStorage:
                 # Without a mark the log is whole, too, but later damage of its last batch looks like an unfinished
                 # write.
                 with contextlib.suppress(DiskFull, DiskFailed):
-                    self._wal.write_mark()
+                    self.mark()
         finally:
             self._recycler.stop()
             self._wal.close()
             self.snapshots.close()
             if self.state is not None:
                 self.state.engine.close()
+            self._held = None
             self._files.close(self._lock)
             self._lock = -1
 
@@ -317,9 +339,11 @@ def take_lock(files: Files, root: str, *, shared: bool = False) -> int:
     """
     path = f"{root}/{LOCK_NAME}"
     own = f"{os.getpid()} {_PROCESS_TOKEN}"
+    owner = None if shared else own.encode()
     with contextlib.suppress(BlockingIOError):
-        return files.lock(path, None if shared else own.encode())
-    with opened(files, path, "read") as handle:
+        return files.lock_directory(root, path, owner) if isinstance(files, RealFiles) else files.lock(path, owner)
+    holder = ""
+    with contextlib.suppress(FileNotFoundError), opened(files, path, "read") as handle:
         holder = files.pread(handle, 20, 0).decode("ascii", "replace").strip()
     process = holder.partition(" ")[0] or "unknown"
     if holder == own:
@@ -328,7 +352,10 @@ def take_lock(files: Files, root: str, *, shared: bool = False) -> int:
             "or stop that node first"
         )
     raise DirectoryInUse(
-        f"{root} is in use by process {process}: stop that process first, or give this node another directory"
+        f"{root} is in use by process {process}: stop that process first, or give this node another directory. Don't "
+        f"delete the file '{LOCK_NAME}': the lock ends with its process. If several processes need the data, such as "
+        "web workers or a reloader and its child, open it in one process with listen=, and let the others connect() "
+        "to that address"
     )
 
 
@@ -387,6 +414,11 @@ def holds_data(root: str) -> bool:
 def has_identity(root: str | os.PathLike[str]) -> bool:
     """Return whether the path is already a data directory. If not, a starting node creates one there."""
     return os.path.exists(os.path.join(root, IDENTITY_NAME))
+
+
+def absolute_path(path: str | os.PathLike[str]) -> str:
+    """Return `path` independent of the working directory. Unlike `abspath`, keep "..", which may follow a link."""
+    return os.fspath(path) if os.path.isabs(path) else os.path.join(os.getcwd(), path)
 
 
 def parent_of(path: str) -> str:

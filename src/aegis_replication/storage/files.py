@@ -23,6 +23,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Final, Literal, Protocol, TypeAlias, TypeVar
 
 from aegis_replication._base.forks import cancel_close_on_fork, close_file_on_fork
+from aegis_replication.storage.held_directory import OWN_DESCRIPTORS, HeldDirectory
 
 if sys.platform == "win32":
     import msvcrt
@@ -36,7 +37,6 @@ Mode: TypeAlias = Literal["read", "write", "create"]
 _BUFFERS_MAX = 1000  # below IOV_MAX of every system (1,024)
 _ZEROS_BYTES = 1024 * 1024
 _LOCK_OWNER_BYTES = 20
-_OWN_DESCRIPTORS: Final = "/proc/self/fd"
 # Enough for the next segment, its directory, a snapshot that is saved, and one that is sent, all at once.
 _SPARE_HANDLE_COUNT: Final = 8
 _NO_HANDLE_ERRNOS: Final = (errno.EMFILE, errno.ENFILE)  # this process, or the whole system, may open no more files
@@ -130,6 +130,9 @@ class RealFiles:
 
     A data directory's owner keeps a few spare handles, from `lock` until that lock is closed. When the system refuses a
     new handle, a spare one is closed for it. So the log continues while connections use up all handles of the process.
+
+    After `lock_directory`, paths in that directory lead to the directory that was locked, even if it has been moved or
+    replaced since. Calls that would change a name in it then raise OSError instead.
     """
 
     def __init__(self) -> None:
@@ -138,15 +141,23 @@ class RealFiles:
         self._spare_handles: list[int] = []
         # Handles whose writes must be followed by a sync, where the system has no O_DSYNC that reaches the platter.
         self._sync_after_write: set[int] = set()
+        # The locked directories, by the handle that `lock_directory` has returned.
+        self._directories: dict[int, HeldDirectory] = {}
 
     def make_directory(self, path: str) -> None:
         """Make a directory that only this user can enter, unless it exists."""
-        with contextlib.suppress(FileExistsError):
-            os.mkdir(path, 0o700)
+        with contextlib.suppress(FileExistsError), self._located(path, is_changed=True) as (directory, name):
+            os.mkdir(name, 0o700, dir_fd=directory)
 
     def list(self, path: str) -> list[str]:
         """Return the names in a directory, sorted."""
-        names = _retry_with_spare_handles(self._spare_handles, lambda: os.listdir(path))
+        with self._located(path, is_entered=True) as (directory, name):
+            listed = name if directory is None else _open(name, _DIRECTORY_FLAGS, self._spare_handles, directory)
+            try:
+                names = _retry_with_spare_handles(self._spare_handles, lambda: os.listdir(listed))
+            finally:
+                if isinstance(listed, int):
+                    os.close(listed)
         self._open_spare_handles()
         return sorted(names)
 
@@ -155,7 +166,8 @@ class RealFiles:
         flags = _OPEN_FLAGS_BY_MODE[mode] | _COMMON_OPEN_FLAGS
         if dsync and _DSYNC:
             flags |= _DSYNC
-        handle = _open(path, flags, self._spare_handles)
+        with self._located(path, is_changed=mode == "create") as (directory, name):
+            handle = _open(name, flags, self._spare_handles, directory)
         close_file_on_fork(handle)
         if dsync and not _DSYNC:
             self._sync_after_write.add(handle)
@@ -166,7 +178,7 @@ class RealFiles:
 
         Return None if that fails, as it does outside Linux and on some file systems, such as NFS.
         """
-        if (unnamed := getattr(os, "O_TMPFILE", 0)) and os.path.isdir(_OWN_DESCRIPTORS):
+        if (unnamed := getattr(os, "O_TMPFILE", 0)) and os.path.isdir(OWN_DESCRIPTORS):
             with contextlib.suppress(OSError):
                 handle = _open(directory, unnamed | os.O_RDWR | _CLOEXEC, self._spare_handles)
                 close_file_on_fork(handle)
@@ -175,13 +187,16 @@ class RealFiles:
 
     def link(self, handle: int, path: str) -> None:
         """Give a name to a file of `create_unnamed`. Raises FileExistsError if `path` exists."""
-        os.link(f"{_OWN_DESCRIPTORS}/{handle}", path, src_dir_fd=handle)  # only with a dir_fd is the link followed
+        os.link(f"{OWN_DESCRIPTORS}/{handle}", path, src_dir_fd=handle)  # only with a dir_fd is the link followed
 
     def close(self, handle: int) -> None:
         """Close a descriptor. The spare ones are closed with the owner's lock."""
         self._sync_after_write.discard(handle)
-        cancel_close_on_fork(handle)
-        os.close(handle)
+        if (directory := self._directories.pop(handle, None)) is not None:
+            directory.close()
+        else:
+            cancel_close_on_fork(handle)
+            os.close(handle)
         if handle == self._owned_lock:
             self._owned_lock = -1
             while self._spare_handles:
@@ -233,18 +248,33 @@ class RealFiles:
 
     def rename(self, source: str, target: str) -> None:
         """Give a file another name, replacing a file that had it."""
-        os.replace(source, target)
+        with self._located(source, is_changed=True) as (old_directory, old), self._located(target) as (directory, new):
+            held = self.held_directory(source)
+            released = [path for path in (source, target) if held is not None and held.release(path)]
+            try:
+                os.replace(old, new, src_dir_fd=old_directory, dst_dir_fd=directory)
+            finally:
+                for path in released:  # a change by the owner displaces nothing: it holds what has the name now
+                    with contextlib.suppress(FileNotFoundError):
+                        self.hold(path)
 
     def unlink(self, path: str) -> None:
         """Remove a file. Raises FileNotFoundError if there is none."""
-        os.unlink(path)
+        with self._located(path, is_changed=True) as (directory, name):
+            os.unlink(name, dir_fd=directory)
+
+    def remove_tree(self, path: str) -> None:
+        """Remove a directory with all its contents, as far as possible."""
+        with contextlib.suppress(OSError), self._located(path, is_changed=True) as (directory, name):
+            shutil.rmtree(name, ignore_errors=True, dir_fd=directory)
 
     def sync_directory(self, path: str) -> None:
         """Make the directory's names durable."""
         if sys.platform == "win32":
             return  # a directory can't be opened there, and NTFS journals its names
         # Also through a link: systemd makes links to directories.
-        handle = _open(path, os.O_RDONLY | _CLOEXEC, self._spare_handles)
+        with self._located(path, is_entered=True) as (directory, name):
+            handle = _open(name, os.O_RDONLY | _CLOEXEC, self._spare_handles, directory)
         try:
             os.fsync(handle)
         finally:
@@ -253,7 +283,8 @@ class RealFiles:
     def lock(self, path: str, owner: bytes | None) -> int:
         """Lock a file and return its descriptor: exclusively with `owner`, which is written into it; else shared."""
         flags = os.O_RDONLY if owner is None else os.O_RDWR | os.O_CREAT
-        handle = _open(path, flags | _COMMON_OPEN_FLAGS, self._spare_handles)
+        with self._located(path) as (directory, name):
+            handle = _open(name, flags | _COMMON_OPEN_FLAGS, self._spare_handles, directory)
         try:
             _take_lock(handle, shared=owner is None)
             if owner is not None:  # written in place: a file that is emptied first may find no space on a full disk
@@ -291,6 +322,71 @@ class RealFiles:
                 best, kind = point, row[2]
         return kind
 
+    # --- locked directories ---
+
+    def lock_directory(self, path: str, lock_path: str, owner: bytes | None) -> int:
+        """Lock and hold a directory, and lock its file `lock_path` as `lock` does. Return one handle for both.
+
+        The lock on the file alone would admit a second process once somebody deletes that file. It is still needed:
+        earlier releases take no other, and some file systems can't lock a directory. Readers accept a missing file,
+        because a copy may have been made without it.
+        """
+        if sys.platform == "win32":
+            return self.lock(lock_path, owner)  # a directory can't be opened there, nor an open file deleted
+        handle = _open(path, _DIRECTORY_FLAGS, self._spare_handles)
+        directory = self._directories[handle] = HeldDirectory(path, handle)
+        try:
+            try:
+                _take_lock(handle, shared=owner is None)
+            except OSError as error:  # NFS, for example, locks exclusively only what is open for writing
+                if isinstance(error, BlockingIOError) or error.errno is None:
+                    raise
+            with contextlib.suppress(FileNotFoundError) if owner is None else contextlib.nullcontext():
+                directory.hold(lock_path, self.lock(lock_path, owner))
+        except BaseException:
+            self.close(handle)
+            raise
+        if owner is not None:
+            self._owned_lock = handle
+        return handle
+
+    def held_directory(self, path: str) -> HeldDirectory | None:
+        """Return the locked directory that is or contains `path`, if there is one."""
+        return next((each for each in [*self._directories.values()] if each.locate(path)), None)
+
+    def hold(self, path: str) -> None:
+        """Hold an entry of a locked directory until the lock ends. Do nothing for other paths."""
+        if (held := self.held_directory(path)) is not None:
+            with self._located(path) as (directory, name):
+                held.hold(path, _open(name, os.O_RDONLY | _CLOEXEC, self._spare_handles, directory))
+
+    def pinned_path(self, path: str) -> str:
+        """Return `HeldDirectory.pinned_path`, or `path` if it isn't in a locked directory."""
+        held = self.held_directory(path)
+        return path if held is None else held.pinned_path(path)
+
+    @contextlib.contextmanager
+    def _located(
+        self, path: str, *, is_entered: bool = False, is_changed: bool = False
+    ) -> Iterator[tuple[int | None, str]]:
+        """Yield the `dir_fd` and the name with which to reach `path`. An OSError in the block names the whole path.
+
+        `is_entered` means the directory `path` itself rather than its entry in its parent. `is_changed` means that the
+        name is to be made or removed, which is refused once the directory is displaced: another node's files may have
+        been put into the held one.
+        """
+        if (held := self.held_directory(path)) is None:
+            yield None, path
+            return
+        if is_changed:
+            _require_in_place(held)
+        try:
+            yield held.locate(f"{path}/" if is_entered else path) or (None, path)
+        except OSError as error:
+            if error.filename is not None:
+                error.filename = path
+            raise
+
     def _open_spare_handles(self) -> None:
         """Open the spare handles that are missing, as far as the system allows it now."""
         with contextlib.suppress(OSError):
@@ -304,6 +400,7 @@ _OPEN_FLAGS_BY_MODE: dict[Mode, int] = {
     "create": os.O_RDWR | os.O_CREAT | os.O_EXCL,
 }
 _CLOEXEC: int = getattr(os, "O_CLOEXEC", 0)
+_DIRECTORY_FLAGS: int = os.O_RDONLY | _CLOEXEC | getattr(os, "O_DIRECTORY", 0)
 # No handle is inherited by child processes, line ends aren't translated, and links aren't followed.
 _COMMON_OPEN_FLAGS: int = _CLOEXEC | getattr(os, "O_BINARY", 0) | getattr(os, "O_NOFOLLOW", 0)
 # On macOS O_DSYNC stops at the drive's cache, so a write there is followed by F_FULLFSYNC instead.
@@ -349,12 +446,18 @@ else:
         fcntl.flock(handle, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
 
 
-def _open(path: str, flags: int, spares: list[int]) -> int:
+def _require_in_place(directory: HeldDirectory) -> None:
+    """Raise OSError if `directory`, or an entry that it holds, is no longer at its path."""
+    if path := directory.displaced():
+        raise OSError(errno.ESTALE, "removed or replaced while in use", path)
+
+
+def _open(path: str, flags: int, spares: list[int], directory: int | None = None) -> int:
     """Return a new handle of a file that isn't 0, 1 or 2: standard input, output and error.
 
     If a program has closed these, the next file gets such a number, and whatever a library prints would go into it.
     """
-    handle = _retry_with_spare_handles(spares, lambda: os.open(path, flags, 0o600))
+    handle = _retry_with_spare_handles(spares, lambda: os.open(path, flags, 0o600, dir_fd=directory))
     if handle > 2 or sys.platform == "win32":
         return handle
     try:

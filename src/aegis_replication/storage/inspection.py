@@ -79,7 +79,7 @@ class Inspection:
         """Raises DirectoryInUse while a node runs on it, and StorageError if it isn't a data directory."""
         self.path, self._files = os.fspath(path), files or RealFiles()
         with ExitStack() as stack, storage_errors(self.path):
-            with suppress(FileNotFoundError):  # a copy that was made without the lock file: no node uses it
+            with suppress(FileNotFoundError):  # no directory, or a copy without the lock file: no node uses it
                 stack.callback(self._files.close, take_lock(self._files, self.path, shared=True))
             self.identity = identity = known_identity(self._files, self.path)
             self._lock = stack.pop_all()

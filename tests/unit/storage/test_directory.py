@@ -2,7 +2,6 @@
 
 import errno
 import os
-import shutil
 import stat
 import subprocess
 import sys
@@ -14,7 +13,6 @@ import pytest
 from aegis_replication.errors import (
     CorruptRecord,
     DirectoryInUse,
-    DiskFailed,
     IncompatibleVersion,
     StorageError,
     WrongIdentity,
@@ -86,17 +84,6 @@ def test_older_release_reports_renewed_directory_as_incompatible_version(tmp_pat
     DirectoryStorage.open(tmp_path / "other").close()  # nothing in it needs a later one
 
 
-@pytest.mark.skipif(sys.platform == "win32", reason="open files can't be deleted there")
-def test_removing_directory_of_running_node_raises_disk_failed(tmp_path: Path) -> None:
-    """Deleted files that are still open accept writes, but a restart would find none of them."""
-    storage = DirectoryStorage.open(tmp_path / "data", IDENTITY, segment_bytes=SEGMENT)
-    storage.recover()
-    shutil.rmtree(tmp_path / "data")
-
-    with pytest.raises(DiskFailed, match="removed or emptied while its node ran"):
-        storage.mark()
-
-
 def test_relative_storage_path_survives_chdir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     storage = DirectoryStorage.open("data", IDENTITY, segment_bytes=SEGMENT)
@@ -104,21 +91,6 @@ def test_relative_storage_path_survives_chdir(tmp_path: Path, monkeypatch: pytes
 
     monkeypatch.chdir("/")
     storage.mark()
-
-    storage.close()
-
-
-def test_transient_listing_error_does_not_fail_storage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A temporary shortage of file descriptors must not stop a node whose log is open and intact."""
-    storage = DirectoryStorage.open(tmp_path / "data", IDENTITY, segment_bytes=SEGMENT)
-    storage.recover()
-
-    def refuse(files: RealFiles, path: str) -> list[str]:
-        raise OSError(errno.EMFILE, "too many open files", path)
-
-    with monkeypatch.context() as patch:
-        patch.setattr(RealFiles, "list", refuse)
-        storage.mark()
 
     storage.close()
 

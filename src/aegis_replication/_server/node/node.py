@@ -64,6 +64,7 @@ from aegis_replication.errors import ConfigError, CorruptRecord, DiskFailed, Inc
 from aegis_replication.events import Drained
 from aegis_replication.state_machine.base import Machine
 from aegis_replication.storage.base import Storage
+from aegis_replication.storage.directory import DirectoryStorage
 from aegis_replication.storage.flush import Flusher
 from aegis_replication.transport.base import ClientPort, PeerTransport, ReportsShards
 
@@ -74,6 +75,7 @@ _QUERY_WAIT_SECONDS: Final = 0.02  # bounded, because a signal handler may suspe
 _ABOUT_ACCESS: Final = frozenset((wire.LOGIN, wire.ACCESS))  # the guard sees these also while there are no users
 _PROGRESS_LOG_INTERVAL_SECONDS: Final = 2.0  # between two log lines about a state that is being loaded
 _STALL_WARNING_GAP_SECONDS: Final = 60.0  # minimum interval between warnings of a stalled event loop
+_DIRECTORY_CHECK_SECONDS: Final = 1.0  # between two checks that the data directory is still in place
 _REFUSAL_CHARACTERS_MAX: Final = 512  # kept of what a peer gives as its reason
 
 EXPECTED_FAILURES: Final = (ConfigError, CorruptRecord, DiskFailed, IncompatibleVersion, MemoryError)
@@ -126,6 +128,7 @@ class Node:
         self._machines_loaded: asyncio.Future[None] | None = None  # set while `start` waits for the machines' states
         self._conversion: Conversion | None = None  # from the start until the node has become sharded
         self._stop_task: asyncio.Task[None] | None = None
+        self._directory_timer: asyncio.TimerHandle | None = None
         self._is_draining = False
         self._transfers_ended = asyncio.Event()  # wakes `drain`
         self._readiness = Readiness()
@@ -195,6 +198,7 @@ class Node:
         self._started_at = now_seconds()
         self.sample_activity()  # the baseline
         self._phase = Phase.RUNNING
+        self._schedule_directory_check()
         if state is not None:
             self._snapshot_work.use_store(state, self._driver.on_store_changed, self.abort, StoreDelays())
         try:
@@ -284,6 +288,8 @@ class Node:
     async def _stop(self) -> None:
         """Close all components, each before those that it depends on."""
         self._driver.timer.cancel()
+        if self._directory_timer is not None:
+            self._directory_timer.cancel()
         self._transfers_ended.set()  # the node stops, so `drain` must not wait for its transfers
         for client_port in self.client_ports:
             await client_port.stop()
@@ -364,6 +370,20 @@ class Node:
         log.critical("node=%s: stopped after a failure: %s", self.id, error, exc_info=is_bug)
         self._failure_future.set_result(error)
         self._loop.create_task(self.stop())
+
+    def _schedule_directory_check(self) -> None:
+        """Check the data directory after a while. Writes do so too, but an idle node would keep serving reads."""
+        if isinstance(self.storage, DirectoryStorage):
+            self._directory_timer = self._loop.call_later(_DIRECTORY_CHECK_SECONDS, self._check_directory, self.storage)
+
+    def _check_directory(self, storage: DirectoryStorage) -> None:
+        """Stop if the data directory has been removed or replaced, and otherwise schedule the next check."""
+        try:
+            storage.check_in_place()
+        except Exception as error:
+            self.abort(error)
+        else:
+            self._schedule_directory_check()
 
     # --- events from peers and clients ---
 

@@ -25,7 +25,7 @@ from aegis_replication._core.consensus.configuration import (
 from aegis_replication.errors import ChangeRefused
 from aegis_replication.log import EntryId, HardState, Kind, LogWrite, RecoveredGroup, check_format, make_entry
 from aegis_replication.storage.directory import DirectoryStorage, storage_errors, write_identity
-from aegis_replication.storage.files import Files, RealFiles
+from aegis_replication.storage.files import Files
 from aegis_replication.storage.inspection import Inspection
 from aegis_replication.storage.segments import SEGMENT_BYTES
 
@@ -119,7 +119,7 @@ def recover_as_sole_voter(
         # The new incarnation is written first. If the process ends after that, the old cluster refuses the node, and
         # the call can be made again.
         with storage_errors(storage.path):
-            write_identity(files or RealFiles(), storage.path, identity)
+            write_identity(storage.files, storage.path, identity)
         removed = tuple(sorted(old.members - {survivor.node}))
         configuration = make_configuration(
             (survivor.node,),

@@ -24,7 +24,6 @@ from aegis_replication.errors import ChangeRefused, InvalidArgument
 from aegis_replication.log import HardState, LogWrite, SnapshotMeta
 from aegis_replication.storage._disk_store.opening import full_pieces
 from aegis_replication.storage.directory import DirectoryStorage, storage_errors, write_identity
-from aegis_replication.storage.files import RealFiles
 from aegis_replication.storage.inspection import Inspection
 
 Paths: TypeAlias = Sequence[str | os.PathLike[str]]
@@ -138,7 +137,7 @@ def _rewrite_directories(
     new = ShardBootstrap({node: random.getrandbits(64) for node in storages}, random.getrandbits(64))
     for node, storage in storages.items():
         with storage_errors(storage.path):
-            write_identity(RealFiles(), storage.path, storage.identity.with_new_incarnation(new.incarnations[node]))
+            write_identity(storage.files, storage.path, storage.identity.with_new_incarnation(new.incarnations[node]))
     for shard in survivors.states.shards.values():
         holders = survivors.holders(survivors.source(shard.id)) or survivors.directories
         voters = tuple(each.identity.node for each in holders[: survivors.catalog.sharding.replication_factor])

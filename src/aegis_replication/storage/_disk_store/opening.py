@@ -5,7 +5,6 @@ The conversion to the disk store needs no code here: a replica loads its full sn
 
 import logging
 import os
-import shutil
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import closing
@@ -22,7 +21,7 @@ from aegis_replication.storage._disk_store.engine import Engine
 from aegis_replication.storage._disk_store.node_state import DiskState
 from aegis_replication.storage._disk_store.table_space import TableSpace
 from aegis_replication.storage.base import StoreKind
-from aegis_replication.storage.files import RealFiles
+from aegis_replication.storage.files import Files, RealFiles
 from aegis_replication.storage.snapshots import FileSnapshots
 
 log = logging.getLogger("aegis.storage")
@@ -44,7 +43,7 @@ def require_engine() -> None:
     raise ConfigError(f"the disk store needs rocksdict, which is not installed: {advice}")
 
 
-def _open_engine(snapshots: FileSnapshots, *, read_only: bool = False) -> Engine:
+def _open_engine(snapshots: FileSnapshots, files: RealFiles | None = None, *, read_only: bool = False) -> Engine:
     """Open the engine in the data directory of `snapshots`."""
     require_engine()
     from aegis_replication.storage._disk_store.rocks import RocksEngine
@@ -52,7 +51,7 @@ def _open_engine(snapshots: FileSnapshots, *, read_only: bool = False) -> Engine
     path = _path_in_data_directory(snapshots, STORE_NAME)
     if read_only and not os.path.isdir(path):
         raise CorruptRecord(path, 0, "the rows that a checkpoint refers to", "no such directory")
-    return RocksEngine(path, read_only=read_only)
+    return RocksEngine(path, read_only=read_only, files=files)
 
 
 def _path_in_data_directory(snapshots: FileSnapshots, name: str) -> str:
@@ -60,19 +59,22 @@ def _path_in_data_directory(snapshots: FileSnapshots, name: str) -> str:
     return os.path.join(os.path.dirname(snapshots.path), name)
 
 
-def open_state(snapshots: FileSnapshots, store: StoreKind) -> DiskState | None:
+def open_state(snapshots: FileSnapshots, store: StoreKind, files: Files) -> DiskState | None:
     """Return the disk state of a recovered directory, or None for the memory store.
 
-    Raises ConfigError or StorageError.
+    `files` has locked the directory. Raises ConfigError or StorageError.
     """
+    if not isinstance(files, RealFiles):  # RocksDB uses only the real disk
+        files = RealFiles()
     is_on_disk = bool(snapshots.checkpoints()) or os.path.isdir(_path_in_data_directory(snapshots, STORE_NAME))
     if store == "disk" or (is_on_disk and store == "auto"):
         if not is_on_disk and snapshots.groups():
             log.info("%s: converting to the disk store", os.path.dirname(snapshots.path))
-        files, exports = RealFiles(), _path_in_data_directory(snapshots, EXPORTS_NAME)
-        engine = _open_engine(snapshots)
+        exports = _path_in_data_directory(snapshots, EXPORTS_NAME)
+        engine = _open_engine(snapshots, files)
         try:
             files.make_directory(exports)
+            files.hold(exports)
             return DiskState(engine, snapshots, FileSnapshots(files, exports, cluster=snapshots.cluster), Random())
         except BaseException:
             engine.close()
@@ -80,7 +82,7 @@ def open_state(snapshots: FileSnapshots, store: StoreKind) -> DiskState | None:
     if is_on_disk:
         expand_checkpoints(snapshots, partial(full_pieces, snapshots))
         for name in (EXPORTS_NAME, STORE_NAME):
-            shutil.rmtree(_path_in_data_directory(snapshots, name), ignore_errors=True)
+            files.remove_tree(_path_in_data_directory(snapshots, name))
         log.info("%s: converted to the memory store", os.path.dirname(snapshots.path))
     return None
 

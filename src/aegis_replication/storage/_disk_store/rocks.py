@@ -56,16 +56,23 @@ _DAMAGE_ERROR_TEXTS: Final = ("Corruption", "No such file or directory")
 
 
 class RocksEngine:
-    """An Engine in the directory `path`. Damage that is found on opening is reported by `damage`."""
+    """An Engine in the directory `path`. Damage that is found on opening is reported by `damage`.
+
+    If `files` has locked the data directory, it holds `path` too. RocksDB takes no directory descriptor, so it is given
+    the pinned path. Where there is none, as on macOS, a flush or compaction can reach a directory that has replaced
+    this one, until the node has noticed that and closed the engine.
+    """
 
     # The process that has started RocksDB's threads. A forked child has none, so its flushes would wait forever.
     _process = 0
 
-    def __init__(self, path: str, *, read_only: bool = False) -> None:
+    def __init__(self, path: str, *, read_only: bool = False, files: RealFiles | None = None) -> None:
         RocksEngine._process = RocksEngine._process or os.getpid()
         if os.getpid() != RocksEngine._process:
             raise StorageError(f"{path}: this process was forked from one that uses the disk store: spawn it instead")
         self.path, self._is_read_only = path, read_only
+        self._files = files or RealFiles()
+        self._pinned_path = path
         self.damage: CorruptRecord | None = None
         self.full = ""
         self._is_stuck = False  # whether writes wait for a compaction that doesn't fit on the disk
@@ -101,16 +108,19 @@ class RocksEngine:
         """Open the database, creating it if necessary. Raises StorageError for any failure other than damage."""
         access = rocksdict.AccessType.read_only(False) if self._is_read_only else rocksdict.AccessType.read_write()
         open_files_max = max(reserve_descriptors(self, _DESCRIPTORS) // 2, 1)
-        options, files = opening_options(), RealFiles()
+        options = opening_options()
         options.set_max_open_files(open_files_max)
         try:
             if self._is_read_only:
                 self._links = _link_files(self.path)
             else:
-                files.make_directory(self.path)
-                files.sync_directory(os.path.dirname(self.path))
+                self._files.make_directory(self.path)
+                self._files.sync_directory(os.path.dirname(self.path))
+                self._files.hold(self.path)
+                self._pinned_path = self._files.pinned_path(self.path)
             # Unless the column family is named, rocksdict reopens it with saved options and a cache of its own.
-            open_database = partial(rocksdict.Rdict, self._links or self.path, options, {"default": options}, access)
+            path = self._links or self._pinned_path
+            open_database = partial(rocksdict.Rdict, path, options, {"default": options}, access)
             with ThreadPool(1, "aegis-store") as opener:
                 self._db = opener.submit(_call_with_low_priority, open_database, threading.get_ident()).result()
         except Exception as error:
@@ -128,9 +138,9 @@ class RocksEngine:
             sizes = self._level_0_sizes()
             is_overdue = len(sizes) >= _OVERDUE_FILES or sum(sizes.values()) * _OVERDUE_RATIO_DIVISOR >= self.size_bytes
             self._overdue_files = set(sizes) if is_overdue else set()
-            self._reclaimer = Reclaimer(self._db, self.path)
+            self._reclaimer = Reclaimer(self._db, self._pinned_path)
             if os.name == "posix":  # elsewhere, an open file can't be deleted
-                self._pacer = FilePacer(self.path, open_files_max)
+                self._pacer = FilePacer(self._pinned_path, open_files_max)
                 self._pacer.start()
 
     def _tune_options(self) -> None:
@@ -319,7 +329,7 @@ class RocksEngine:
 
     def _failure(self, error: Exception) -> StorageError:
         """Return the error to raise for one of RocksDB, and record damage or a full disk."""
-        text = str(error).replace(self._links or self.path, self.path)
+        text = str(error).replace(self._links or self._pinned_path, self.path)
         if _NO_DESCRIPTOR_ERROR_TEXT in text:
             return DiskFailed(f"{self._descriptor_shortage_text}, then start this node again")
         if _DISK_FULL_ERROR_TEXT in text:
@@ -334,9 +344,9 @@ class RocksEngine:
     def reset(self) -> None:
         """Move the files to `<path>.damaged`, replacing earlier ones there, and open an empty database."""
         self.close()
-        shutil.rmtree(f"{self.path}.damaged", ignore_errors=True)
+        self._files.remove_tree(f"{self.path}.damaged")
         try:
-            os.rename(self.path, f"{self.path}.damaged")
+            self._files.rename(self.path, f"{self.path}.damaged")
         except OSError as error:
             raise DiskFailed(f"{self.path} is damaged and can't be moved aside: {error}: check the disk") from error
         self.damage, self._background_error_count, self._is_stuck = None, 0, False
