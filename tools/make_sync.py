@@ -102,6 +102,7 @@ WORDS = (
     (r"\baegis\.(connect|open|restore|LocalCluster)\b", r"sync.\1"),
     (r"\basync (with|for|def)\b", r"\1"),
     (r"\s+A cancellation takes effect[^.]*\.", ""),
+    (r"\s+Raises ConfigError before the first\s+start\.", ""),  # the blocking database starts instead
     (r"\bawait ", ""),
     (r"\bawaited\b", "called"),
     (r"\bAwait `", "Call `"),
@@ -210,6 +211,9 @@ class Writer:
         made = f"{source.alias}.{original.name}({call_arguments(original)})"
         is_awaited = isinstance(original, ast.AsyncFunctionDef)
         result = f"{thread}().call({made})" if is_awaited else f"{twin}.around({made}, {thread}())"
+        if original.name == "open":
+            self.needed.add("from aegis_replication.sync._starting import StartingThread")
+            result = f"{twin}.around(database := {made}, StartingThread(database._start_on_demand))"
         return f"def {original.name}({signature(original)}) -> {twin}:\n{docstring(original, 1)}    return {result}"
 
     def class_(self, original: ast.ClassDef, source: "Source") -> str:

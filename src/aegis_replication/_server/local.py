@@ -94,6 +94,9 @@ def open(
     Without `path`, the data is kept in memory until the block ends. With `path`, every acknowledged write is durable in
     that directory and is recovered at the next start. Only one process at a time can use a directory.
 
+    Instead of using a block, you can call `start` and `close`. A database of the blocking API also starts by itself at
+    its first call, which then raises the errors of `start`.
+
     `config` is the configuration file of `aegis node start`, or the result of `load_config`. It supplies all omitted
     arguments, including `path`. Its settings for logging and the event loop are ignored.
 
@@ -236,6 +239,9 @@ class Database(LocalReads, Client):
         self._loop: asyncio.AbstractEventLoop | None = None  # on which the database was started; None: not yet
         self._node_ended: asyncio.Future[NodeFailed | None]  # set when the node has ended; made by `start`
         self._is_closed = False
+        self._has_started = False  # whether a start has ever succeeded
+        self._awaits_start_call = False  # whether the node was started on demand, and `start` hasn't been called since
+        self._process = os.getpid()
         self._lifecycle_lock = LifecycleLock()
 
     @property
@@ -277,19 +283,35 @@ class Database(LocalReads, Client):
         async with self._lifecycle_lock.held():
             if self._is_closed:
                 raise ConfigError("this database is closed: call open() again")
-            if self._member.is_running:
+            if not self._member.is_running:
+                await self._start()
+            elif not self._awaits_start_call:
                 raise ConfigError(
                     f"node {self._member.id} is already running: use either start() or a with block, and only once"
                 )
-            loop = asyncio.get_running_loop()
-            if self._loop is not loop or self._node_ended.done():
-                self._loop, self._node_ended = loop, loop.create_future()
-            await self._start_node()
-            await self._wait_for_overdue_expiry()
-            self._exchange.refuse(None)
-            if (failure := self._member.failure) is not None:  # it failed before `_on_node_failed` could fail calls
-                self._fail(failure)
+            self._awaits_start_call = False
         return self
+
+    async def _start_on_demand(self) -> None:
+        """Start the node before a blocking call, unless the database has been started or closed before."""
+        async with self._lifecycle_lock.held():
+            if not self._has_started and not self._is_closed:
+                await self._start()
+                self._awaits_start_call = True
+
+    async def _start(self) -> None:
+        """Start the node, and accept calls. The caller holds the lifecycle lock."""
+        if self._process != os.getpid():  # each forked worker would draw the same numbers, such as those in job ids
+            self._random.seed()
+        loop = asyncio.get_running_loop()
+        if self._loop is not loop or self._node_ended.done():
+            self._loop, self._node_ended = loop, loop.create_future()
+        await self._start_node()
+        await self._wait_for_overdue_expiry()
+        self._has_started = True
+        self._exchange.refuse(None)
+        if (failure := self._member.failure) is not None:  # it failed before `_on_node_failed` could fail calls
+            self._fail(failure)
 
     async def _wait_for_overdue_expiry(self) -> None:
         """If the node is the only voter, wait until the keys that expired meanwhile are deleted."""
@@ -349,6 +371,8 @@ class Database(LocalReads, Client):
     async def _shut_down(self) -> None:
         """Close the client, stop the node, and wake `wait_failed`."""
         is_over = self._loop is not None and self._loop.is_closed()  # such as that of an earlier asyncio.run
+        if not self._has_started:
+            self._exchange.refuse(partial(Unavailable, "this database is closed: call open() again"))
         try:
             if not is_over:
                 await super().close()

@@ -24,6 +24,7 @@ from aegis_replication.shard.catalog import Sharding
 from aegis_replication.shard.map import Strategy
 from aegis_replication.state_machine._user.api import StateMachine
 from aegis_replication.storage.base import StoreKind
+from aegis_replication.sync._starting import StartingThread
 from aegis_replication.sync._twin import GeneratedTwin
 from aegis_replication.sync.client import Client
 from aegis_replication.transport.kinds import TransportKind
@@ -57,8 +58,7 @@ class Database(Client):
                     print("leads in term", event.term)
 
         If more than `buffer` events are unread, the oldest are dropped, and EventsMissed says how many. Leaders,
-        members and snapshots of single shards are reported only with `shards=True`. Raises ConfigError before the first
-        start.
+        members and snapshots of single shards are reported only with `shards=True`.
         """
         return self._thread.call_function(self._inner.events, buffer=buffer, shards=shards)
 
@@ -252,6 +252,9 @@ def open(
     Without `path`, the data is kept in memory until the block ends. With `path`, every acknowledged write is durable in
     that directory and is recovered at the next start. Only one process at a time can use a directory.
 
+    Instead of using a block, you can call `start` and `close`. A database of the blocking API also starts by itself at
+    its first call, which then raises the errors of `start`.
+
     `config` is the configuration file of `aegis node start`, or the result of `load_config`. It supplies all omitted
     arguments, including `path`. Its settings for logging and the event loop are ignored.
 
@@ -302,7 +305,7 @@ def open(
     Raises ConfigError for invalid settings; starting the database raises StorageError if the directory can't be used.
     """
     return Database.around(
-        local.open(
+        database := local.open(
             path,
             config=config,
             node_id=node_id,
@@ -331,7 +334,7 @@ def open(
             value_bytes=value_bytes,
             **raft,
         ),
-        background_thread(),
+        StartingThread(database._start_on_demand),
     )
 
 

@@ -1,0 +1,45 @@
+"""Starting a blocking database at its first call."""
+
+from collections.abc import Callable, Coroutine
+from typing import Any, TypeVar
+
+from aegis_replication._base.loop_thread import BackgroundThreadProxy, LoopThread, background_thread
+
+T = TypeVar("T")
+
+
+class StartingThread(BackgroundThreadProxy):
+    """The thread of a database, which runs `start` before the first call.
+
+    The database passes it on to its collections, queues, locks and proxies, so their calls start it too. Until then it
+    belongs to no process, and a forked child can start it. `start` must serialize concurrent calls, and do nothing if
+    the database has been started or closed.
+    """
+
+    def __init__(self, start: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        super().__init__()
+        self._start = start
+        self._home: LoopThread | None = None  # the thread on which the database has started
+
+    def call(self, work: Coroutine[Any, Any, T], cancels: bool = True) -> T:
+        """Start the database if necessary, and run `work` as `LoopThread.call` does."""
+        return (self._home or self._start_before(work)).call(work, cancels)
+
+    def call_short(self, work: Coroutine[Any, Any, T]) -> T:
+        """Start the database if necessary, and run `work` as `LoopThread.call_short` does."""
+        return (self._home or self._start_before(work)).call_short(work)
+
+    def call_close(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run `work`, which closes something, without starting the database."""
+        (self._home or background_thread()).call_close(work)
+
+    def _start_before(self, work: Coroutine[Any, Any, Any]) -> LoopThread:
+        """Start the database, and return its thread. If that fails, discard `work`."""
+        try:
+            thread = background_thread()
+            thread.call(self._start())
+        except BaseException:
+            work.close()
+            raise
+        self._home = thread
+        return thread
