@@ -14,6 +14,7 @@ import msgspec
 import xxhash
 
 from aegis_replication._base.ids import SessionId
+from aegis_replication._base.interruptions import raise_unless_repeated
 from aegis_replication._base.renamed import Renamed
 from aegis_replication.errors import UNDECODABLE, IncompatibleVersion, InvalidCommand, ProtocolError, WrongIdentity
 from aegis_replication.log import Entry
@@ -26,6 +27,7 @@ from aegis_replication.state_machine.base import (
     Failure,
     SessionCommand,
     Steps,
+    UnconfirmedFailure,
     comparable_pieces,
     finish,
     restore_in_steps,
@@ -126,6 +128,7 @@ def has_result(machine: object, command: SessionCommand[Any]) -> bool:
 _HEAD_DECODER = msgspec.msgpack.Decoder(_Head)
 _PARTS_DECODER = msgspec.msgpack.Decoder(tuple[bytes, int, int, msgspec.Raw])
 _ALL_PARTS_DECODER = msgspec.msgpack.Decoder(list[tuple[bytes, int, int, msgspec.Raw]])
+_RAW_COMMANDS_DECODER = msgspec.msgpack.Decoder(list[msgspec.Raw])
 _SESSION_ROWS_DECODER = msgspec.msgpack.Decoder(list[_SessionRow])
 _SESSION_DECODER = msgspec.msgpack.Decoder(tuple[int, int, list[_ResultRow]])
 
@@ -235,6 +238,7 @@ class SessionMachine:
             if self._decode_at_stack_depth is not None and len(command) > _SHALLOW_COMMAND_BYTES_MAX:
                 self._decode_at_stack_depth(_STACK_DEPTH_MARGIN * b"\x91" + command)
         except Exception as error:  # of a user's types, too
+            raise_unless_repeated(error, self._decode_as_checked, command)
             raise InvalidCommand(
                 self._explain_unknown_command(command) or f"not a command of this {self.inner.kind} machine: {error}"
             ) from None
@@ -243,6 +247,12 @@ class SessionMachine:
         if body is not None:
             self.inner.check(body)
         return decoded
+
+    def _decode_as_checked(self, command: bytes) -> None:
+        """Repeat the decoding of `check`, which has it inline to spare every write a call."""
+        self._command_decoder.decode(command)
+        if self._decode_at_stack_depth is not None and len(command) > _SHALLOW_COMMAND_BYTES_MAX:
+            self._decode_at_stack_depth(_STACK_DEPTH_MARGIN * b"\x91" + command)
 
     def _explain_unknown_command(self, command: bytes) -> str:
         """Explain that a command is meant for another kind of machine; "" if it isn't."""
@@ -276,6 +286,7 @@ class SessionMachine:
         find, touch = self._sessions.get, self._sessions.move_to_end
         is_bounded, bytes_max = entry.format >= BOUNDED_BY_BYTES, self._result_bytes_max
         results: list[Any] = []
+        encoded: list[msgspec.Raw] = []  # filled by `_confirm`
         for name, sequence, floor, body in commands:
             if not name:
                 result = handlers[type(body)](body) if body is not None else _EMPTY_COMMAND_FAILURE
@@ -283,6 +294,8 @@ class SessionMachine:
                     result = yield from result
                 elif type(result) is BatchResult:
                     yield len(result.results)
+                elif type(result) is UnconfirmedFailure:
+                    result = self._confirm(result, entry, encoded, len(results))
                 results.append(result)
                 continue
             session = find(name)
@@ -310,6 +323,8 @@ class SessionMachine:
                         result = yield from result
                     elif type(result) is BatchResult:
                         yield len(result.results)
+                    elif type(result) is UnconfirmedFailure:
+                        result = self._confirm(result, entry, encoded, len(results))
                     if type(result) is Failure and result.status == REFUSED:
                         results.append(result)
                         continue
@@ -332,6 +347,12 @@ class SessionMachine:
             if is_bounded and self.result_bytes > self._all_result_bytes_max:
                 self._evict_until_within_limit()
         return results
+
+    def _confirm(self, failure: UnconfirmedFailure, entry: Entry, encoded: list[msgspec.Raw], position: int) -> Failure:
+        """Confirm the failure of the command at `position`. `encoded` caches the entry's commands between calls."""
+        if not encoded:
+            encoded += _RAW_COMMANDS_DECODER.decode(entry.payload)
+        return failure.confirm(lambda: self._command_decoder.decode(encoded[position]).body)
 
     def _decode(self, entry: Entry) -> list[tuple[bytes, int, int, Any]]:
         """Return the commands of an entry. Raises IncompatibleVersion if one is unknown here."""

@@ -280,6 +280,7 @@ class ObjectCalls:
     async def _deliver(self, what: str, update: Update, session: Session, deadline: float, link: Link) -> Answer:
         """Resend an update until its node reports the outcome. Another node could not deduplicate it."""
         why = ""
+        cause: AegisError | None = None
         for failures in range(RECONNECT_TRIES + 1):
             try:
                 if failures:
@@ -295,6 +296,7 @@ class ObjectCalls:
                 why = str(error)
             except (Unavailable, DeadlineExceeded, NodeFailed, ProtocolError) as error:
                 why = str(error).removeprefix(f"{what}: ")
+                cause = error
             except AegisError as error:
                 if not failures or isinstance(error, InvalidArgument):
                     raise
@@ -302,7 +304,7 @@ class ObjectCalls:
             if not session.is_open or self.exchange.is_closed or not await _pause(failures + 1, deadline):
                 break
         self._fail_over(link.address)
-        raise OutcomeUnknown(what, why)
+        raise OutcomeUnknown(what, why) from cause
 
 
 def _seconds_left(deadline: float, seconds_max: float) -> float:

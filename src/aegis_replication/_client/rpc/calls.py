@@ -264,7 +264,9 @@ REFUSED_BEFORE_LOGGING: Final = (wire.INVALID, wire.LIMIT_EXCEEDED, wire.UNAUTHE
 def refusal_error(call: Call, error: AegisError) -> AegisError:
     """Return the error for a refused call: `error`, or OutcomeUnknown if an earlier attempt may be applied."""
     if call.is_mutating and (call.may_have_applied or call.link is not None):
-        return OutcomeUnknown(call.what, str(error))
+        unknown = OutcomeUnknown(call.what, str(error))
+        unknown.__cause__ = error
+        return unknown
     return error
 
 

@@ -6,6 +6,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 
+from aegis_replication._base.interruptions import raise_unless_repeated
 from aegis_replication._core.objects.values import ARGUMENT_DEPTH_MAX, pack, unpack
 from aegis_replication.crdt import KINDS, CausalContext, Delta, List, ORMap, Replica, Text
 from aegis_replication.crdt._incremental import Steps, live_dots, state_of
@@ -128,18 +129,24 @@ def decode_call(encoded: bytes) -> Call:
     """Decode the result of `encode_call`. Raises InvalidCommand or LimitExceeded."""
     _check_size(encoded)
     try:
-        path, method, args, named = _DECODER.decode(encoded)
-        call = Call(
-            tuple([(unpack(key, ARGUMENT_DEPTH_MAX), kind) for key, kind in path]),
-            method,
-            tuple([unpack(each, ARGUMENT_DEPTH_MAX) for each in args]),
-            {name: unpack(each, ARGUMENT_DEPTH_MAX) for name, each in named.items()},
-        )
+        call = _decode_call(encoded)
     except (*UNDECODABLE, ValueError, TypeError) as error:
+        raise_unless_repeated(error, _decode_call, encoded)
         raise InvalidCommand(f"this version can't decode the call: {error}") from None
-    if len(path) > PATH_STEPS_MAX:
-        raise LimitExceeded("the path into a map", len(path), PATH_STEPS_MAX, "steps")
+    if len(call.path) > PATH_STEPS_MAX:
+        raise LimitExceeded("the path into a map", len(call.path), PATH_STEPS_MAX, "steps")
     return call
+
+
+def _decode_call(encoded: bytes) -> Call:
+    """Decode a call, and raise the errors of the decoders."""
+    path, method, args, named = _DECODER.decode(encoded)
+    return Call(
+        tuple([(unpack(key, ARGUMENT_DEPTH_MAX), kind) for key, kind in path]),
+        method,
+        tuple([unpack(each, ARGUMENT_DEPTH_MAX) for each in args]),
+        {name: unpack(each, ARGUMENT_DEPTH_MAX) for name, each in named.items()},
+    )
 
 
 def _check_size(encoded: bytes) -> None:

@@ -11,6 +11,7 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias, get_args
 import msgspec
 
 from aegis_replication._base.ids import OWN_GROUP, GroupId, NodeId
+from aegis_replication._base.interruptions import raise_unless_repeated
 from aegis_replication._base.typed_decoders import decoder_of
 from aegis_replication._core.consensus.cluster_settings import ClusterSettings
 from aegis_replication._core.consensus.messages import (
@@ -491,6 +492,7 @@ def decode_message(kind: int, body: bytes) -> tuple[GroupId, PeerMessage]:
     except ProtocolError:
         raise
     except Exception as error:  # struct.error, msgspec's errors, an overflow: the bytes are not the protocol's
+        raise_unless_repeated(error, _DECODERS[kind], body)
         raise ProtocolError(f"malformed packet of kind {kind}: {error}") from None
 
 

@@ -20,6 +20,7 @@ from typing import Final
 import xxhash
 
 from aegis_replication._base.ids import LogIndex, NodeId
+from aegis_replication._base.interruptions import report_to_program
 from aegis_replication._core.consensus.messages import ComparisonMessage, StateDigest, StateWanted
 from aegis_replication._core.consensus.peer_info import COMPARES_STATES
 from aegis_replication._core.consensus.raft import Raft
@@ -180,6 +181,7 @@ class StateComparison:
         except Exception as error:  # raised by a user's own machine, which may carry out its commands all the same
             self._answer(b"", now_ms, effects)
             self._warn_once(f"the state can't be compared with that of other replicas: {error!r}", effects)
+            report_to_program(error, "the state could not be compared with that of other replicas")
         is_active = self.requested_index or self.differing or self._current is not None
         self.advance_ms = -inf if is_active else self._due_ms
 

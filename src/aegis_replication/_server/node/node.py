@@ -15,6 +15,7 @@ import msgspec
 from aegis_replication import __version__
 from aegis_replication._base.clock import now_ms, now_seconds
 from aegis_replication._base.ids import DATA_GROUP, GroupId, NodeId
+from aegis_replication._base.interruptions import report_to_program
 from aegis_replication._base.renamed import Renamed
 from aegis_replication._base.thread_pool import ThreadPool, run_in_thread
 from aegis_replication._core.consensus.configuration import Configuration
@@ -370,6 +371,7 @@ class Node:
         log.critical("node=%s: stopped after a failure: %s", self.id, error, exc_info=is_bug)
         self._failure_future.set_result(error)
         self._loop.create_task(self.stop())
+        report_to_program(error, f"node {self.id} stopped")
 
     def _schedule_directory_check(self) -> None:
         """Check the data directory after a while. Writes do so too, but an idle node would keep serving reads."""

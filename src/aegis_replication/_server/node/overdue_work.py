@@ -53,8 +53,8 @@ class OverdueWork:
 
     @property
     def _can_progress(self) -> bool:
-        """Whether the node still runs, and its disk has space."""
-        return self._driver.scheduler.is_open and self._storage.room_bytes is None
+        """Whether the node and its work on snapshots still run, and its disk has space."""
+        return self._driver.scheduler.is_open and not self._snapshots.has_lost_work and self._storage.room_bytes is None
 
     async def _wait_while(self, is_busy: Callable[[], bool]) -> None:
         """Let the node work until `is_busy` returns False."""

@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from math import inf
 
 from aegis_replication._base.clock import now_seconds
+from aegis_replication._base.interruptions import pass_failure
 from aegis_replication._core.replica.events import DiskSpaceChanged
 from aegis_replication.errors import DiskFailed
 from aegis_replication.log import LogWrite
@@ -192,8 +193,8 @@ class LogWork:
             pause = _MAINTENANCE_PAUSE_SECONDS if self._storage.maintain() else 0.0
             flushed = [write for writes, is_durable in self._backlog.retry() if is_durable for write in writes]
             self._report_free_space()
-        except Exception as error:
-            self._on_failed(error)
+        except BaseException as error:
+            pass_failure(error, self._on_failed)
             return
         self._gather_seconds = (
             _MAINTENANCE_DELAY_SECONDS if pause else min(2 * self._gather_seconds, _MAINTENANCE_DELAY_SECONDS_MAX)

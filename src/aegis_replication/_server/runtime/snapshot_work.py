@@ -13,6 +13,7 @@ from typing import Any, ClassVar, Final, Protocol, TypeVar
 
 from aegis_replication._base.clock import now_seconds
 from aegis_replication._base.ids import CATALOG_GROUP, GroupId, NodeId
+from aegis_replication._base.interruptions import report_to_program
 from aegis_replication._base.thread_pool import ThreadPool, run_in_thread
 from aegis_replication._core.replica.effects import (
     DropSnapshots,
@@ -82,6 +83,10 @@ class SnapshotWork:
         self._node, self._storage, self._loop, self._on_result, self._observer = node, storage, loop, answer, observer
         self._unflushed_bytes_max, self._now = unflushed_bytes_max, clock
         self._tasks: dict[asyncio.Task[None], GroupId | None] = {}
+        self._dropped_tasks: set[asyncio.Task[None]] = set()  # cancelled because their group has left this node
+        # Whether a task has ended without its answer, so that the engine would wait forever. A signal handler's
+        # exception does that, and so does `asyncio.run`, which cancels all tasks before the program closes the node.
+        self.has_lost_work = False
         # Held while a state is saved. Many at once would block the event loop, each with a piece between two turns.
         self._save_lock = asyncio.Lock()
         # By group: chunks of a leader's snapshot that wait while an earlier one is being flushed. As long as a group is
@@ -93,7 +98,11 @@ class SnapshotWork:
         self._store_work: StoreWork | None = None
 
     def use_store(
-        self, state: DiskState, wake: Callable[[], None], on_failed: Callable[[Exception], None], delays: StoreDelays
+        self,
+        state: DiskState,
+        wake: Callable[[], None],
+        on_failed: Callable[[BaseException], None],
+        delays: StoreDelays,
     ) -> None:
         """Save checkpoints and exports of a disk store from now on, and maintain it until `stop`."""
         work = self._store_work = StoreWork(self._node, state, self._in_thread, wake, delays, self._now)
@@ -111,7 +120,18 @@ class SnapshotWork:
         """Run `work` as a task that ends when `group` is dropped, or at `stop`."""
         task = self._loop.create_task(work)
         self._tasks[task] = group
-        task.add_done_callback(self._tasks.pop)
+        task.add_done_callback(self._on_task_done)
+
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        """Forget a task, and note if it has ended before its work was done."""
+        del self._tasks[task]
+        if task.cancelled():
+            self.has_lost_work |= task not in self._dropped_tasks
+        elif (error := task.exception()) is not None:
+            self.has_lost_work = True
+            if isinstance(error, Exception):  # the loop itself raises SystemExit and KeyboardInterrupt
+                self._loop.call_exception_handler({"message": "work on a snapshot failed", "exception": error})
+        self._dropped_tasks.discard(task)
 
     async def _in_thread(
         self, work: Callable[..., Result], *arguments: object, threads: ThreadPool | None = None
@@ -176,6 +196,7 @@ class SnapshotWork:
             raise
         except Exception as error:  # a full disk must not end the node: its log is still whole
             self._observer.on_snapshot_failed(request, error)
+            report_to_program(error, f"node {self._node} could not save a snapshot")
             if writer is not None:
                 writer.abort()
             return SnapshotFailed(request.group, is_export)
@@ -269,6 +290,7 @@ class SnapshotWork:
     def _begin_to_delete(self, request: DropSnapshots) -> None:
         """Cancel the work on a group's snapshots, and begin to delete them."""
         cancelled = [task for task, group in self._tasks.items() if group == request.group]
+        self._dropped_tasks.update(cancelled)
         for task in cancelled:
             task.cancel()
         self.start_task(request.group, self._delete_snapshots(request.group, cancelled))

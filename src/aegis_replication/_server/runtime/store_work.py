@@ -8,6 +8,7 @@ from math import inf
 from typing import Final, NamedTuple
 
 from aegis_replication._base.ids import GroupId, NodeId
+from aegis_replication._base.interruptions import pass_failure
 from aegis_replication._core.replica.effects import SaveSnapshot
 from aegis_replication.storage._disk_store.node_state import DiskState
 from aegis_replication.storage.snapshot_writing import FileSnapshotWriter
@@ -87,7 +88,7 @@ class StoreWork:
         if self.state.exports.newest(group) is not None:
             self._export_expires_at[group] = self._now() + self._delays.export
 
-    async def run(self, on_failed: Callable[[Exception], None]) -> None:
+    async def run(self, on_failed: Callable[[BaseException], None]) -> None:
         """Maintain the state until cancelled, or until an error that is passed to `on_failed`."""
         state, absorb_at = self.state, 0.0
         try:
@@ -102,8 +103,8 @@ class StoreWork:
                     has_more = await self._replace_engine()
                 await self._delete_expired_export()
                 await asyncio.sleep(_BUSY_PAUSE_SECONDS if has_more else _IDLE_PAUSE_SECONDS)
-        except Exception as error:
-            on_failed(error)
+        except (Exception, SystemExit, KeyboardInterrupt) as error:
+            pass_failure(error, on_failed)
 
     async def _delete_expired_export(self) -> None:
         """Delete one exported snapshot that nobody has read lately. A backup in progress keeps its file open."""

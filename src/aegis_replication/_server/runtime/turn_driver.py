@@ -5,6 +5,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from aegis_replication._base.clock import now_seconds
+from aegis_replication._base.interruptions import pass_failure
 from aegis_replication._core.consensus.messages import AppendReply
 from aegis_replication._core.engine.turn import Turn
 from aegis_replication._core.replica.events import Event, Persisted, Received, StoreChanged
@@ -116,8 +117,8 @@ class TurnDriver:
         self._report_timer(late_ms)
         try:
             self.log_work.mark_when_quiet()
-        except Exception as error:
-            self._on_failed(error)
+        except BaseException as error:
+            pass_failure(error, self._on_failed)
             return
         # If a turn is scheduled, it serves. A second one would schedule another, and long work, which always has more
         # to do, would take two turns in each iteration of the event loop from then on.

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Final
 
 from aegis_replication._base.clock import now_seconds
+from aegis_replication._base.interruptions import pass_failure
 
 LIGHT_LOAD_TURNS: Final = 8
 """After a turn with several requests, turns are deferred until this many in a row have had a single request."""
@@ -73,18 +74,19 @@ class TurnScheduler:
 
     def run(self) -> None:
         """Take a turn, unless the node has stopped."""
-        self.is_scheduled = False
-        if self.iterations_to_skip:
-            self.iterations_to_skip -= 1
-            self.schedule()
-        elif self.is_open:
-            self.is_running = True
-            try:
+        try:
+            self.is_scheduled = False
+            if self.iterations_to_skip:
+                self.iterations_to_skip -= 1
+                self.schedule()
+            elif self.is_open:
+                self.is_running = True
                 self._take_turn()
-            except Exception as error:  # a failed disk or a broken invariant
-                self._on_failed(error)
-            finally:
                 self.is_running = False
+        except BaseException as error:  # a failed disk, a broken invariant, or the exception of a signal handler
+            # The turn may have applied half an entry. None may follow, not even while an exiting program closes it.
+            self.is_running = False
+            pass_failure(error, self._on_failed)
 
 
 class TurnTimer:

@@ -1,6 +1,7 @@
 """Users' classes as the key-value machine runs them, and the check of a node's list of classes."""
 
 from collections.abc import Collection, Iterable
+from functools import partial
 from typing import Any, Final, TypeAlias, TypeVar, Union
 
 import msgspec
@@ -11,7 +12,7 @@ from aegis_replication.state_machine._user.api import StateMachine
 from aegis_replication.state_machine._user.journal import IS_OTHER_THREAD, TrackedDict
 from aegis_replication.state_machine._user.machine import PIECE_BYTES, UserMachine, instantiate
 from aegis_replication.state_machine._user.shapes import DefaultFillingCodec
-from aegis_replication.state_machine.base import Machine
+from aegis_replication.state_machine.base import Machine, UnconfirmedFailure
 from aegis_replication.state_machine.key_value import key_value_of
 
 CLASSES_MAX: Final = 64
@@ -56,7 +57,10 @@ class ClassRunner(UserMachine):
             ) from None
         if self.with_records:
             self.check_logged(command, call)
-        return self._run(instance, index, self.handlers[type(command)], command)
+        result = self._run(instance, index, self.handlers[type(command)], command)
+        if type(result) is UnconfirmedFailure:
+            return self._run(instance, index, result.confirm, partial(self._decode_command, call))
+        return result
 
     def run_query(self, instance: Instance, index: int, call: bytes) -> Any:
         """Return the result of an encoded query on `instance`, or a Failure."""

@@ -11,9 +11,10 @@ from collections.abc import Callable, Iterable, Iterator
 from contextvars import ContextVar
 from enum import Enum
 from functools import cache
-from typing import Any
+from typing import Any, NamedTuple
 from weakref import ref
 
+from aegis_replication._base.interruptions import raise_unless_repeated
 from aegis_replication.state_machine._user.containers import ManagedDict, find_unpreserved_type, instead_of
 from aegis_replication.state_machine._user.ordered_sets import OrderedKeys
 from aegis_replication.state_machine._user.shapes import Codec
@@ -62,22 +63,17 @@ class Journal:
         if self.mode is CallMode.NOTHING:
             raise ReadOnly(f"{what} is replicated: change it by a @command that is proposed, not on one replica")
 
-    def commit(self) -> None:
-        """Settle all remembered values and forget the old ones. Raises TypeError for a value of the wrong type.
-
-        Then nothing is forgotten, and `rollback` can still undo all changes.
-        """
-        self._normalize_values()
-        self._end()
-
     def require_unchanged(self, query: str) -> None:
-        """Raise ReadOnly if `query` changed a value that it got. Then nothing is forgotten, as in `commit`."""
-        if self._normalize_values():
+        """Raise ReadOnly if `query` changed a value that it got. `rollback` can then still undo all changes."""
+        if self.settle():
             raise ReadOnly(f"{query} is a @query and changed what it got: make it a @command, or change a copy")
-        self._end()
+        self.end()
 
-    def _normalize_values(self) -> bool:
-        """Settle all remembered values; returns whether any was changed."""
+    def settle(self) -> bool:
+        """Settle all remembered values, and return whether any was changed. `rollback` can still undo all changes.
+
+        Raises TypeError for a value of the wrong type.
+        """
         is_changed = False
         for changed in self.tracked_dicts:
             is_changed |= changed.settle()
@@ -91,14 +87,46 @@ class Journal:
             changed.undo()
         for undo, _ in self.attributes.values():
             undo()
-        self._end()
+        self.end()
 
-    def _end(self) -> None:
+    def removals(self) -> "list[Removal]":
+        """Return the keys that the running command has removed from each dict."""
+        return [
+            Removal(each, list(each.removed_keys), each.insertions, each.insertions_before_removal)
+            for each in self.tracked_dicts
+            if each.removed_keys and each.insertions is not None
+        ]
+
+    def end(self) -> None:
         """Forget all old values: nothing runs any more."""
         for changed in self.tracked_dicts:
             changed.undo_records, changed.removed_keys = {}, {}
+            if changed.insertions is not None and len(changed.insertions) > 2 * len(changed):
+                changed.insertions = None  # most of its keys are gone, and it would keep them alive
         self.tracked_dicts, self.attributes = [], {}
         self.mode = CallMode.NOTHING
+
+
+class Removal(NamedTuple):
+    """The keys that a command has removed from one dict. A rollback puts them back at the end of the dict."""
+
+    owner: "TrackedDict"
+    keys: list[Any]
+    insertions: list[Any]  # see TrackedDict
+    insertions_before: int  # how many of these preceded the first removal
+
+    @property
+    def moved(self) -> tuple[int, list[Any]]:
+        """The dict's identity and the keys. Rollbacks for which these are equal leave the same order."""
+        return id(self.owner), self.keys
+
+    def restore_order(self) -> None:
+        """After the rollback, give the dict the order that it had before the command."""
+        ranks = {key: rank for rank, key in enumerate(self.insertions[: self.insertions_before])}
+        items = sorted(dict.items(self.owner), key=lambda item: ranks[item[0]])
+        dict.clear(self.owner)
+        dict.update(self.owner, items)
+        self.owner.insertions = None
 
 
 def warn_of_unpreserved_type(where: str, value: Any, *, has_parts: bool) -> None:
@@ -135,7 +163,16 @@ class FrozenItems:
 class TrackedDict(ManagedDict):
     """A dict attribute whose values can't change in place. It tells the journal of each key before that changes."""
 
-    __slots__ = ("_keys", "_name", "_value_codec", "journal", "removed_keys", "undo_records")
+    __slots__ = (
+        "_keys",
+        "_name",
+        "_value_codec",
+        "insertions",
+        "insertions_before_removal",
+        "journal",
+        "removed_keys",
+        "undo_records",
+    )
 
     def __init__(self, items: dict[Any, Any], name: str, keys: Codec, values: Codec, journal: Journal) -> None:
         super().__init__(items)
@@ -144,6 +181,10 @@ class TrackedDict(ManagedDict):
         self.undo_records: dict[Any, Any] = {}
         # The keys that it removed, each with the very object that was the key: an equal one may be of another type.
         self.removed_keys: dict[Any, Any] = {}
+        # The keys in the order of their insertion, including removed ones; the last occurrence of a key counts. A dict
+        # doesn't tell where a key was, and `Removal.restore_order` must know. None until a key is removed.
+        self.insertions: list[Any] | None = None
+        self.insertions_before_removal = 0  # their number when the running command first removed a key
 
     def touch(self, key: Any) -> None:
         """Save the undo record for `key`, which is about to change. Raises ReadOnly outside a command."""
@@ -183,6 +224,16 @@ class TrackedDict(ManagedDict):
         # stayed. Each of those would have to be put in anew, which takes a second for a million.
         for key, was in reversed(self.removed_keys.items()):
             dict.__setitem__(self, was, self._value_from_undo_record(self.undo_records[key]))
+            if self.insertions is not None:
+                self.insertions.append(was)
+
+    def _note_removal(self, key: Any, stored_key: Any) -> None:
+        """Remember that `key`, which the dict had as `stored_key` before the command, is about to be removed."""
+        if not self.removed_keys:
+            if self.insertions is None:
+                self.insertions = list(dict.keys(self))
+            self.insertions_before_removal = len(self.insertions)
+        self.removed_keys[key] = stored_key
 
     def _normalize_key(self, key: Any) -> Any:
         """Return a new key as it would come back from a snapshot.
@@ -217,6 +268,8 @@ class TrackedDict(ManagedDict):
         self.touch(key)
         if key not in self:
             key = self._normalize_key(key)
+            if self.insertions is not None:
+                self.insertions.append(key)
         dict.__setitem__(self, key, value)
 
     def __delitem__(self, key: Any) -> None:
@@ -226,15 +279,15 @@ class TrackedDict(ManagedDict):
         """Remove a key and return its value, as a dict does."""
         self.touch(key)
         if self.undo_records[key] is not ABSENT and key not in self.removed_keys:
-            self.removed_keys[key] = _find_equal_key(self, key)
+            self._note_removal(key, _find_equal_key(self, key))
         return dict.pop(self, key, *default)
 
     def popitem(self) -> tuple[Any, Any]:
         """Remove and return the last item, as a dict does."""
         for key in reversed(self):
             self.touch(key)
-            if self.undo_records[key] is not ABSENT:
-                self.removed_keys.setdefault(key, key)
+            if self.undo_records[key] is not ABSENT and key not in self.removed_keys:
+                self._note_removal(key, key)
             break
         return dict.popitem(self)
 
@@ -293,7 +346,8 @@ def _find_equal_key(keys: dict[Any, Any], key: Any) -> Any:
     asked = _KeyProbe(key)
     try:
         dict.__contains__(keys, asked)
-    except Exception:  # the key's __eq__ can't compare it with other types
+    except Exception as error:  # the key's __eq__ can't compare it with other types
+        raise_unless_repeated(error, dict.__contains__, keys, asked)
         return key
     return asked.matched_key
 

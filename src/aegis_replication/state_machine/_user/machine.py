@@ -1,17 +1,16 @@
 """The adapter that replicates a user's class, with rollback of failed commands and snapshots based on annotations."""
 
-import re
-import sys
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextvars import Context
 from functools import partial
 from inspect import getattr_static, signature
 from itertools import chain, islice
 from operator import setitem
-from typing import Any, Final, TypeAlias, Union
+from typing import Any, Final, NamedTuple, TypeAlias, Union
 
 import msgspec
 
+from aegis_replication._base.interruptions import can_be_interrupted, raise_unless_repeated, report_to_program
 from aegis_replication.errors import IncompatibleVersion, InvalidArgument, ProtocolError, WrongIdentity
 from aegis_replication.log import Entry
 from aegis_replication.state_machine._user.api import (
@@ -25,9 +24,16 @@ from aegis_replication.state_machine._user.api import (
     resolve_type_hints,
 )
 from aegis_replication.state_machine._user.containers import find_unpreserved_type, in_order, instead_of
+from aegis_replication.state_machine._user.failures import (
+    confirm_failure,
+    failure_from_exception,
+    roll_back,
+    run_with_full_stack,
+)
 from aegis_replication.state_machine._user.fields import format_field_paths, requires_all_fields
 from aegis_replication.state_machine._user.journal import (
     IS_OTHER_THREAD,
+    LOG,
     CallMode,
     FrozenItems,
     Journal,
@@ -37,10 +43,10 @@ from aegis_replication.state_machine._user.journal import (
 )
 from aegis_replication.state_machine._user.shapes import Codec, Unsupported, holds_text_set, key_and_value
 from aegis_replication.state_machine.base import (
-    FAILED,
     INVALID,
     Failure,
     Machine,
+    UnconfirmedFailure,
 )
 from aegis_replication.state_machine.commands import join_commands
 from aegis_replication.state_machine.durable_sessions import DurableSessionMachine
@@ -54,8 +60,6 @@ PIECE_BYTES: Final = 256 * 1024
 UPDATE_NODES_FIRST_ADVICE: Final = "update the nodes before their callers"
 
 _CURE: Final = "run the version that wrote it, or a newer one"
-_ERROR_TEXT_MAX: Final = 1_000
-_MEMORY_ADDRESS_PATTERN = re.compile(r" at 0x[0-9a-fA-F]+")
 _ENCODER = msgspec.msgpack.Encoder()
 _ARRAY_OF_TWO: Final = b"\x92"  # msgpack's fixarray
 _READ_ONLY: Final = ReplicationState(Journal(), frozenset(), lambda name: None)
@@ -78,6 +82,12 @@ class _Piece(msgspec.Struct, frozen=True, array_like=True):
 
     attribute: str
     data: bytes
+
+
+class _Raised(NamedTuple):
+    """The outcome of a query that has raised."""
+
+    error: BaseException
 
 
 _HEAD_DECODER = msgspec.msgpack.Decoder(_Head)
@@ -308,12 +318,19 @@ class UserMachine:
         """Return the function that carries out a command, or undoes it and returns a Failure if it raises."""
         journal, answer, values_of = self._journal, method.answer, _make_argument_getter(method)
 
+        def run_again(decode: Callable[[], Any]) -> None:
+            """Run the command as `handle` does, and leave its changes in the journal."""
+            call = decode()
+            journal.mode = CallMode.COMMAND
+            answer(Context().run(bound, *values_of(call)))
+            journal.settle()
+
         def handle(call: Any, *, has_full_stack: bool = False) -> Any:
             """Run the command and return its result; if it raises, undo its changes and return a Failure."""
             journal.mode = CallMode.COMMAND
             try:
                 result = answer(Context().run(bound, *values_of(call)))
-                journal.commit()  # after `answer` has copied the result, which may be a part of the state
+                journal.settle()  # after `answer` has copied the result, which may be a part of the state
             except MemoryError:  # only this node lacks memory: it must stop, or its state would differ
                 raise MemoryError(
                     f"{method.name} ran out of memory on this node. If it stops every node, change it to reject such "
@@ -323,15 +340,18 @@ class UserMachine:
                 journal.rollback()
                 # How much of the stack was left for this call differs between nodes, and from start to start.
                 return (
-                    _failure_from_exception(error)
+                    failure_from_exception(error)
                     if has_full_stack
                     else run_with_full_stack(lambda: handle(call, has_full_stack=True))
                 )
             except KeyboardInterrupt:  # meant for the program, not raised by the command
                 raise
             except BaseException as error:
-                journal.rollback()
-                return _failure_from_exception(error)
+                first = roll_back(journal, error)
+                if not can_be_interrupted():
+                    return failure_from_exception(error)
+                return UnconfirmedFailure(lambda decode: confirm_failure(journal, first, partial(run_again, decode)))
+            journal.end()  # outside the `try`, because it can't be rolled back halfway
             return result
 
         return handle
@@ -343,14 +363,42 @@ class UserMachine:
         if IS_OTHER_THREAD.get()():
             return self._query_copy(query, self.machine.__dict__)
         try:
-            asked = self._query_decoder.decode(query)
-            if self.with_records and (why := self.explain_unknown_fields(asked, query)):
-                return Failure(INVALID, f"{why}: {UPDATE_NODES_FIRST_ADVICE}")
+            asked, why = self._decode_query(query)
         except Exception as error:  # of a user's types, too
+            raise_unless_repeated(error, self._decode_query, query)
             why = misdirected(query, self._queries, self.kind) or f"not a query of {self.kind}: {error}"
             return Failure(INVALID, why)
-        handler = self._queries.get(type(asked))
-        return handler(asked) if handler is not None else Failure(INVALID, f"not a query of {self.kind}: nil")
+        if why:
+            return Failure(INVALID, f"{why}: {UPDATE_NODES_FIRST_ADVICE}")
+        if (handler := self._queries.get(type(asked))) is None:
+            return Failure(INVALID, f"not a query of {self.kind}: nil")
+        result = handler(asked)
+        return self._answer_failed_query(result, handler, query) if type(result) is _Raised else result
+
+    def _decode_query(self, query: bytes) -> tuple[Any, str]:
+        """Return a query decoded, and the result of `explain_unknown_fields`."""
+        asked = self._query_decoder.decode(query)
+        return asked, self.explain_unknown_fields(asked, query) if self.with_records else ""
+
+    def _answer_failed_query(self, first: _Raised, handler: Callable[[Any], Any], query: bytes) -> Any:
+        """Return the answer to a query that has raised. If a signal handler may have done that, the query runs again.
+
+        Unlike a command, a query need not be deterministic and leaves the state intact. So an exception that doesn't
+        recur is only reported, unless it is meant to end the program.
+        """
+        outcome = handler(self._query_decoder.decode(query)) if can_be_interrupted() else first
+        if type(outcome) is _Raised and type(outcome.error) is type(first.error):
+            return failure_from_exception(outcome.error)
+        errors = [first.error, outcome.error] if type(outcome) is _Raised else [first.error]
+        if type(outcome) is _Raised:  # a third run tells which of the two was interrupted
+            outcome = handler(self._query_decoder.decode(query))
+        for error in errors:
+            if type(outcome) is not _Raised or type(outcome.error) is not type(error):
+                if not isinstance(error, Exception):
+                    raise error
+                LOG.warning("a query of %s raised %r, but not when it was run again", self.kind, error)
+                report_to_program(error, f"a query of {self.kind} was interrupted")
+        return failure_from_exception(outcome.error) if type(outcome) is _Raised else outcome
 
     def _query_copy(self, query: bytes, state: Mapping[str, Any]) -> Any:
         """Run a query on a read-only object with `state`. Raises its errors, and KeyError if it needs the journal."""
@@ -360,20 +408,21 @@ class UserMachine:
         return answer(getattr(copy, name)(*values_of(asked)))
 
     def _query_handler(self, bound: Callable[..., Any], method: Method) -> Callable[[Any], Any]:
-        """Return the function that answers a query, with a Failure if it raises or changes something."""
+        """Return the function that runs a query."""
         journal, answer, values_of = self._journal, method.answer, _make_argument_getter(method)
 
         def handle(call: Any) -> Any:
-            """Run the query and return its result, or a Failure if it raises or changes the state."""
+            """Return the result of the query, or a _Raised if it raises or changes the state."""
             journal.mode = CallMode.QUERY
             try:
                 result = answer(Context().run(bound, *values_of(call)))
                 journal.require_unchanged(method.name)
             except KeyboardInterrupt:
+                journal.rollback()
                 raise
             except BaseException as error:
                 journal.rollback()
-                return _failure_from_exception(error)
+                return _Raised(error)
             return result
 
         return handle
@@ -459,33 +508,6 @@ def _snapshot_pieces(head: _Head, frozen: list[tuple[str, Iterator[bytes]]]) -> 
     for name, parts in frozen:
         for part in parts:
             yield _ENCODER.encode(_Piece(name, part))
-
-
-def run_with_full_stack(run: Callable[[], Any]) -> Any:
-    """Return what `run` returns. It may nest calls as deeply as Python allows in all, however deep the stack is now."""
-
-    def frames_left(depth: int) -> int:
-        """Recurse until Python refuses, and return the depth that was reached."""
-        try:
-            return frames_left(depth + 1)
-        except RecursionError:
-            return depth
-
-    limit = sys.getrecursionlimit()
-    sys.setrecursionlimit(2 * limit - frames_left(0))
-    try:
-        return run()
-    finally:
-        sys.setrecursionlimit(limit)
-
-
-def _failure_from_exception(error: BaseException) -> Failure:
-    """Return an error that a user's method raised as a result, the same on all replicas."""
-    try:
-        text = _MEMORY_ADDRESS_PATTERN.sub("", str(error))[:_ERROR_TEXT_MAX]  # an address would differ between replicas
-    except Exception:
-        text = "its text can't be made: __str__ raises, too"
-    return Failure(FAILED, [type(error).__name__, text.encode(errors="replace").decode()])
 
 
 def _build_attribute_handlers(

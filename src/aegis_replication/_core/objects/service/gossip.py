@@ -13,17 +13,21 @@ from typing import Final
 import msgspec
 
 from aegis_replication._base.ids import NodeId
+from aegis_replication._base.interruptions import raise_unless_repeated
 from aegis_replication._core.objects.records import BYTES_PER_COST, Piece, Run, Work
 from aegis_replication._core.objects.service.own_log import ObjectLog
 from aegis_replication._core.objects.store import ObjectStore
 from aegis_replication._core.objects.version_vectors import Number, Versions, advance, covers
-from aegis_replication.errors import UNDECODABLE, ActorReused, IncompatibleVersion, InvalidArgument
+from aegis_replication.errors import UNDECODABLE, ActorReused, AegisError, IncompatibleVersion, InvalidArgument
 
 ROUND_MS: Final = 1000.0
 SILENT_MS: Final = 3 * ROUND_MS  # nothing is pushed to a peer that has said nothing for so long
 _RETRY_MS: Final = (200.0, 400.0, 800.0, 800.0)  # after each Wanted without an answer; then the fetch is given up
 _COPY_TRIES: Final = 12  # for one piece of a copy, which would have to begin again
 _FORGET_MS: Final = 15 * ROUND_MS  # until a silent peer is forgotten, and a copy that nobody fetches
+_DATA_ERRORS: Final = (AegisError, TypeError, LookupError, AttributeError, ArithmeticError, AssertionError)
+"""The errors of a malformed change. It may be half merged, so a second attempt would prove nothing."""
+
 _UNREADABLE_PAUSE_MS: Final = 10 * ROUND_MS
 
 
@@ -308,6 +312,8 @@ class Gossip:
                 try:
                     stored = yield from store.merge_change(run.actor, number, change)
                 except Exception as error:  # a change that ended its receivers would take the keys down with them
+                    if not isinstance(error, _DATA_ERRORS):
+                        raise_unless_repeated(error, list, store.merge_change(run.actor, number, change))
                     self._refuse(source, peer, error)
                     return
                 if stored is None:

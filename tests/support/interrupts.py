@@ -1,0 +1,34 @@
+"""A stand-in for a signal handler, which raises an exception at a chosen line of the code under test."""
+
+import sys
+from collections.abc import Callable
+from types import FrameType
+from typing import Any
+
+
+class Interrupter:
+    """Raises `error` once, at the line with the number `target` among those that run within `call`."""
+
+    def __init__(self, error: BaseException | None = None, target: int = -1) -> None:
+        self.error = error
+        self.target = target
+        self.lines = 0
+        self.where = ""  # the file and line of the exception, once it has been raised
+
+    def call(self, function: Callable[..., Any], *arguments: Any) -> Any:
+        """Return `function(*arguments)`, and count its lines."""
+        outer = sys.gettrace()
+        if not self.where:
+            sys.settrace(self._trace)
+        try:
+            return function(*arguments)
+        finally:
+            sys.settrace(outer)
+
+    def _trace(self, frame: FrameType, event: str, argument: object) -> Any:
+        if event == "line":
+            self.lines += 1
+            if self.lines == self.target:
+                self.where = f"{frame.f_code.co_filename}:{frame.f_lineno}"
+                raise self.error
+        return self._trace

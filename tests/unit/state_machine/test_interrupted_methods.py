@@ -1,0 +1,182 @@
+"""A machine on the main thread's event loop tells the exception of a signal handler from that of a user's method."""
+
+import asyncio
+import dataclasses
+import itertools
+import random
+import uuid
+
+import msgspec
+import pytest
+
+import aegis_replication as aegis
+from aegis_replication.state_machine._user.machine import machine_for
+from aegis_replication.state_machine.base import Failure
+from aegis_replication.state_machine.commands import join_commands
+from tests.support.interrupts import Interrupter
+from tests.support.raft_replicas import entry as make_entry
+from tests.support.virtual_time import run
+
+TICKS = itertools.count()
+
+
+@dataclasses.dataclass
+class Job:
+    cost: int
+
+    def __post_init__(self) -> None:
+        self.cost = abs(self.cost)
+
+
+class Jobs(aegis.StateMachine):
+    waiting: dict[int, int]
+    done: list[Job]
+
+    def __init__(self) -> None:
+        self.waiting = dict.fromkeys(range(4), 0)
+        self.done = []
+
+    @aegis.command
+    def finish(self, job: Job) -> Job:
+        del self.waiting[next(iter(self.waiting))]
+        self.done.append(job)
+        return job
+
+    @aegis.command
+    def reject(self, reasons: list[str]) -> None:
+        del self.waiting[1]
+        raise ValueError(reasons.pop())
+
+    @aegis.command
+    def take(self, position: int, fails_for: list[int]) -> int:
+        """Whether this command fails depends on the order of the dict, which its rollback changes."""
+        key = list(self.waiting)[position % len(self.waiting)]
+        del self.waiting[key]
+        self.waiting[key + 1] = position
+        if key in fails_for:
+            raise (TimeoutError if key % 2 else SystemExit)("x" * key)
+        return key
+
+    @aegis.command
+    def add(self, key: int) -> None:
+        self.waiting[key] = 0
+
+    @aegis.command
+    def fail_with_changing_text(self, is_random: bool) -> None:
+        raise ValueError(uuid.uuid4() if is_random else f"at {next(TICKS) // 2} ms")
+
+    @aegis.query
+    def total(self, extra: Job) -> int:
+        return sum(job.cost for job in self.done) + extra.cost
+
+
+def encoded(machine, name, *arguments):
+    kinds = [*machine.inner.handlers, *machine.inner._queries]
+    (kind,) = [each for each in kinds if each.__struct_config__.tag == name]
+    return msgspec.Raw(msgspec.msgpack.encode(kind(*arguments)))
+
+
+def entry_of(machine, *calls):
+    commands = [msgspec.msgpack.encode((b"", 0, 0, encoded(machine, *call))) for call in calls]
+    return make_entry(1, 1, join_commands(commands), count=len(commands))
+
+
+def outcome(machine, entry):
+    return msgspec.msgpack.encode(machine.apply(entry)), list(machine.freeze())
+
+
+async def on_loop(function, *arguments):
+    return function(*arguments)
+
+
+def is_caused_by(error, cause):
+    return error is not None and (error is cause or is_caused_by(error.__cause__ or error.__context__, cause))
+
+
+@pytest.mark.parametrize("kind", [SystemExit, ValueError])
+@pytest.mark.parametrize("call", [("finish", Job(2)), ("reject", ["a", "b"])], ids=["succeeds", "fails"])
+def test_exception_at_any_line_of_a_command_is_raised_and_never_a_result(call, kind):
+    machine = machine_for(Jobs)
+    entry, initial = entry_of(machine, call), list(machine.freeze())
+    counter = Interrupter()
+
+    async def main():
+        counter.call(machine.apply, entry)
+        for line in range(1, counter.lines + 1):
+            machine.inner._journal.end()
+            machine.restore(initial)
+            interrupter = Interrupter(kind("signal"), line)
+            try:
+                results = interrupter.call(machine.apply, entry)
+            except BaseException as error:
+                results = error
+            assert not interrupter.where or (
+                isinstance(results, BaseException) and is_caused_by(results, interrupter.error)
+            ), interrupter.where
+
+    run(main())
+
+    assert counter.lines > 50
+
+
+@pytest.mark.parametrize("kind", [SystemExit, TimeoutError])
+def test_exception_at_any_line_of_a_query_reaches_the_program_and_is_never_the_answer(kind):
+    machine = machine_for(Jobs)
+    machine.apply(entry_of(machine, ("finish", Job(2))))
+    query, state = bytes(encoded(machine, "total", Job(1))), list(machine.freeze())
+    counter, reported = Interrupter(), []
+
+    async def main():
+        asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(context["exception"]))
+        answer = counter.call(machine.query, query)
+        for line in range(1, counter.lines + 1):
+            interrupter = Interrupter(kind("signal"), line)
+            try:
+                assert interrupter.call(machine.query, query) == answer
+            except kind as error:
+                reported.append(error)
+            assert not interrupter.where or reported.pop() is interrupter.error, interrupter.where
+            assert list(machine.freeze()) == state
+
+    run(main())
+
+
+def test_exception_while_a_command_is_checked_does_not_make_it_invalid():
+    machine = machine_for(Jobs)
+    command = msgspec.msgpack.encode((b"", 0, 0, encoded(machine, "finish", Job(1))))
+    counter = Interrupter()
+    counter.call(machine.check, command)
+
+    for line in range(1, counter.lines + 1):
+        with pytest.raises(TimeoutError):
+            run(on_loop(Interrupter(TimeoutError(), line).call, machine.check, command))
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_repeating_failed_commands_changes_no_result_and_no_order_of_keys(seed):
+    """The reference runs outside an event loop, where each command runs once, as in earlier releases."""
+    draw = random.Random(seed)
+    reference, machine = machine_for(Jobs), machine_for(Jobs)
+    calls = [("add", 1), ("reject", ["a", "b"])]
+    for _ in range(150):
+        calls += [("take", draw.randrange(9), draw.sample(range(12), 5)), ("add", draw.randrange(9))]
+    entry = entry_of(machine, *calls)
+
+    assert run(on_loop(outcome, machine, entry)) == outcome(reference, entry)
+
+
+@pytest.mark.parametrize("is_random", [False, True])
+def test_command_whose_message_has_a_time_or_a_random_id_just_fails(is_random):
+    machine = machine_for(Jobs)
+
+    results = run(on_loop(machine.apply, entry_of(machine, *[("fail_with_changing_text", is_random)] * 3)))
+
+    assert [(type(each), each.detail[0]) for each in results] == [(Failure, "ValueError")] * 3
+
+
+def test_removed_keys_are_not_remembered_without_bound():
+    machine = machine_for(Jobs)
+
+    machine.apply(entry_of(machine, *[call for key in range(9, 99) for call in [("add", key), ("finish", Job(1))]]))
+
+    assert len(machine.inner.machine.waiting.insertions or ()) <= 8
