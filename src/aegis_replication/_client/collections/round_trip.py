@@ -1,12 +1,16 @@
 """The comparison of a value with the one that readers would get from its encoding."""
 
 import math
+import sys
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence, Set
+from dataclasses import is_dataclass
 from datetime import datetime, time
 from decimal import Decimal
 from enum import Enum
 from functools import lru_cache
+from inspect import isfunction
+from operator import attrgetter
 from types import UnionType
 from typing import Any, Final, Union, get_origin
 
@@ -51,6 +55,12 @@ class RoundTrip:
         # Enums and named tuples of different classes may be equal.
         is_ambiguous = any(sum(issubclass(cls, Enum | tuple) for cls in union) > 1 for union in self._unions)
         self._trusts_equality = not is_ambiguous and not any(map(_has_own_equality, parts))
+        # A generated `__eq__` can't be told from one that a dataclass defines, so theirs is never used. For those whose
+        # fields can be compared with `==`, these functions return the fields, which is as fast.
+        classes = {_class_of(each) for each in parts if is_dataclass(_class_of(each))}
+        nested = {_class_of(each) for each in parts if _class_of(each) in classes and _nests_own_equality(each)}
+        flat = () if is_ambiguous else classes - nested
+        self._field_getters = {cls: attrgetter(*names) for cls in flat if (names := _compared_fields(cls))}
 
     def check(self, written: Any, read: Any) -> None:
         """Raise ValueChanged unless `read` is equivalent to `written`."""
@@ -59,6 +69,12 @@ class RoundTrip:
 
     def _compare(self, written: Any, read: Any, hint: Any) -> None:
         """Raise ValueChanged for the first difference. `hint` is the annotation of the enclosing field."""
+        if type(written) is type(read) and (fields_of := self._field_getters.get(type(read))) is not None:
+            try:
+                if fields_of(written) == fields_of(read):
+                    return
+            except Exception:  # a field is unset, or its comparison has no truth value
+                pass
         if (
             type(written) is tuple
             and type(read) is list
@@ -157,10 +173,14 @@ def _is_excluded(cls: type, name: str | int, value: Any) -> bool:
 def _has_own_equality(hint: Any) -> bool:
     """Return whether `hint` is a class with fields whose `==` may ignore some of them."""
     cls = get_origin(hint) or hint
-    if field_types(cls) is None or (code := getattr(cls.__eq__, "__code__", None)) is None:
+    if field_types(cls) is None or not isfunction(cls.__eq__):  # built in, as for tuples and msgspec's structs
         return False
-    is_generated = "__eq__" in vars(cls) and code.co_qualname.startswith("__create_fn__")  # by dataclasses
-    return not is_generated and code.co_qualname != "BaseModel.__eq__"
+    return not is_model(cls) or cls.__eq__ is not sys.modules["pydantic"].BaseModel.__eq__
+
+
+def _nests_own_equality(hint: Any) -> bool:
+    """Return whether a field of the class `hint` holds, at any depth, a class for which `_has_own_equality` is true."""
+    return any(_has_own_equality(part) for each in (field_types(hint) or {}).values() for part in parts_of(each))
 
 
 @lru_cache(maxsize=1024)
