@@ -39,7 +39,7 @@ from aegis_replication.state_machine._user.api import StateMachine
 from aegis_replication.state_machine._user.instance_classes import check_classes, classes_of, with_classes
 from aegis_replication.state_machine._user.machine import machine_for
 from aegis_replication.state_machine._user.member_programs import describe_commands
-from aegis_replication.state_machine.base import Machine
+from aegis_replication.state_machine.base import CommandMachine, DurableCommandMachine, Machine, contract_of
 from aegis_replication.storage.base import FORMAT_FIRST, FORMAT_SHARDED, Identity, Storage
 from aegis_replication.storage.directory import DirectoryStorage, check_identity, has_identity, holds_data
 from aegis_replication.storage.memory import MemoryStorage
@@ -306,7 +306,8 @@ async def _wait_for_cluster(config: NodeConfig, parts: NodeParts) -> wire.Hello:
 def _make_machine(given: MachineLike) -> Machine:
     """Return the machine for one start, made from a class, a function or an instance."""
     is_factory = callable(given) and not (isinstance(given, type) and issubclass(given, StateMachine))
-    return machine_for(given() if is_factory and not hasattr(given, "handlers") else given)
+    has_handlers = contract_of(given) in (CommandMachine, DurableCommandMachine)
+    return machine_for(given() if is_factory and not has_handlers else given)
 
 
 def _make_peer_transport(config: NodeConfig, parts: NodeParts, own: wire.Hello, port: Port | None) -> PeerTransport:

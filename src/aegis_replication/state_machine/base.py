@@ -6,8 +6,9 @@ adapt these to the first two: they decode entries and deduplicate retried comman
 """
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from functools import partial
-from typing import Any, Final, Generic, NamedTuple, Protocol, TypeAlias, TypeVar, runtime_checkable
+from contextlib import suppress
+from types import MappingProxyType
+from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, Protocol, TypeAlias, TypeVar, runtime_checkable
 
 from aegis_replication.log import Entry, EntryId
 
@@ -232,6 +233,70 @@ COMPARABLE_FORMAT: Final = 1
 """Number of the way in which `comparable_pieces` writes a state. Only replicas with the same number are compared."""
 
 
+class MachineBase:
+    """The optional parts of a machine, with their defaults. The package's own machines derive from this class.
+
+    A user's machine only has to follow one of the protocols above; `with_defaults` completes it.
+    """
+
+    inner: Any = None
+    """The machine that this one wraps, if any."""
+
+    kind: str = ""
+    handlers: Mapping[type, Callable[[Any], Any]] = MappingProxyType({})
+    """As in CommandMachine. A Machine has neither."""
+
+    comparable_format = 0
+    """A number that changes with the way in which this machine's `comparable_pieces` writes its state."""
+
+    with_records: Mapping[type, Any] = MappingProxyType({})
+    """The types of calls from which decoding may drop unknown fields. If there are any, `check_logged` is called."""
+
+    if TYPE_CHECKING:  # the required methods that the defaults use
+
+        def apply(self, entry: Entry) -> Sequence[Any]: ...
+        def freeze(self) -> Iterator[bytes]: ...
+        def restore(self, pieces: Iterable[bytes]) -> None: ...
+
+    def check_logged(self, decoded: Any, call: Any) -> None:
+        """Raise IncompatibleVersion if `decoded` lacks a field of the logged `call` that other replicas apply."""
+
+    def comparable_pieces(self) -> Iterator[bytes]:
+        """Return the pieces by which replicas are compared; by default those of `freeze`."""
+        return self.freeze()
+
+    def apply_in_steps(self, entry: Entry) -> Steps:
+        """Apply an entry of a Machine in steps; by default in a single one."""
+        yield from ()
+        return self.apply(entry)
+
+    def restore_in_steps(self, pieces: Iterable[bytes]) -> Iterator[None]:
+        """Restore a state in steps; by default in a single one."""
+        self.restore(pieces)
+        return iter(())
+
+
+class _DuckTypedMachine(MachineBase):
+    """A view of a machine that doesn't derive from MachineBase: its own attributes, and the defaults for the others."""
+
+    _NAMES: Final = ("apply", "freeze", "restore", *(name for name in vars(MachineBase) if not name.startswith("_")))
+
+    def __init__(self, machine: object) -> None:
+        for name in self._NAMES:
+            with suppress(AttributeError):
+                setattr(self, name, getattr(machine, name))
+
+
+def with_defaults(machine: object) -> MachineBase:
+    """Return `machine`, or a view of it that has all attributes of MachineBase."""
+    return machine if isinstance(machine, MachineBase) else _DuckTypedMachine(machine)
+
+
+def wrapped_by(machine: object) -> MachineBase:
+    """Return the machine that `machine` wraps, with defaults. If there is none, the result has only the defaults."""
+    return with_defaults(with_defaults(machine).inner)
+
+
 def comparable_pieces(machine: Machine | CommandMachine) -> Iterator[bytes]:
     """Return the state as of now, for comparing replicas, as bounded pieces that are built on demand.
 
@@ -240,14 +305,12 @@ def comparable_pieces(machine: Machine | CommandMachine) -> Iterator[bytes]:
     version of a user's class. What may differ without harm, such as the texts of errors, is left out. If the machine
     has no method `comparable_pieces`, these are the pieces of `freeze`.
     """
-    pieces: Callable[[], Iterator[bytes]] = getattr(machine, "comparable_pieces", machine.freeze)
-    return pieces()
+    return with_defaults(machine).comparable_pieces()
 
 
 def stepwise_apply(machine: Machine) -> Callable[[Entry], Steps]:
-    """Return the function that does what `apply_in_steps` does for `machine`, without a generator in between."""
-    steps: Callable[[Entry], Steps] | None = getattr(machine, "apply_in_steps", None)
-    return steps or partial(apply_in_steps, machine)
+    """Return the function that does what `apply_in_steps` does for `machine`, without a call in between."""
+    return with_defaults(machine).apply_in_steps
 
 
 def apply_in_steps(machine: Machine, entry: Entry) -> Steps:
@@ -256,10 +319,7 @@ def apply_in_steps(machine: Machine, entry: Entry) -> Steps:
     Until the last step the entry is only partly applied, so the state must not be read. If the machine has no method
     `apply_in_steps`, there is a single step.
     """
-    steps: Callable[[Entry], Steps] | None = getattr(machine, "apply_in_steps", None)
-    if steps is None:
-        return machine.apply(entry)
-    return (yield from steps(entry))
+    return (yield from with_defaults(machine).apply_in_steps(entry))
 
 
 def restore_in_steps(machine: Machine | CommandMachine, pieces: Iterable[bytes]) -> Iterator[None]:
@@ -268,11 +328,18 @@ def restore_in_steps(machine: Machine | CommandMachine, pieces: Iterable[bytes])
     The machine keeps its previous state until the last step. If the machine has no method `restore_in_steps`, there is
     a single step.
     """
-    steps: Callable[[Iterable[bytes]], Iterator[None]] | None = getattr(machine, "restore_in_steps", None)
-    if steps is None:
-        machine.restore(pieces)
-        return iter(())
-    return steps(pieces)
+    return with_defaults(machine).restore_in_steps(pieces)
+
+
+def contract_of(machine: object) -> type | None:
+    """Return the protocol that an object follows, or None if it is no machine.
+
+    One or two attributes decide. Users' machines may omit methods that they never need, or delegate them with
+    `__getattr__`, and `isinstance` with a protocol would reject both.
+    """
+    if with_defaults(machine).handlers is not MachineBase.handlers:
+        return DurableCommandMachine if hasattr(machine, "commit") else CommandMachine
+    return Machine if hasattr(machine, "apply") and hasattr(machine, "freeze") else None
 
 
 # --- steps ----------------------------------------------------------------------------------------------------------

@@ -50,8 +50,10 @@ from aegis_replication.state_machine.base import (
     STEP_KEYS,
     Failure,
     Machine,
+    MachineBase,
     Steps,
     first_step,
+    with_defaults,
 )
 from aegis_replication.state_machine.commands import (
     REPLY_BYTES_MAX,
@@ -137,7 +139,7 @@ _HEAD_DECODER = msgspec.msgpack.Decoder(_Head)
 _ROWS_DECODER = msgspec.msgpack.Decoder(list[tuple[bytes, bytes, int]])
 
 
-class KeyValueMachine:
+class KeyValueMachine(MachineBase):
     """A sorted map from bytes to bytes with versions. SessionMachine wraps it for use behind a group's log.
 
     `store` must be empty, and defaults to a new MemoryStore. Operations change it only through `_put`, `_delete` and
@@ -613,7 +615,7 @@ def key_value_of(machine: Machine) -> KeyValueMachine | None:
     """Return the key-value machine that `machine` wraps at any depth, or None if there is none."""
     inner: object = machine
     while inner is not None and not isinstance(inner, KeyValueMachine):
-        inner = getattr(inner, "inner", None)
+        inner = with_defaults(inner).inner
     return inner
 
 

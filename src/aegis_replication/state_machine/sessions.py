@@ -25,12 +25,14 @@ from aegis_replication.state_machine.base import (
     STEP_KEYS,
     CommandMachine,
     Failure,
+    MachineBase,
     SessionCommand,
     Steps,
     UnconfirmedFailure,
     comparable_pieces,
     finish,
     restore_in_steps,
+    with_defaults,
 )
 from aegis_replication.state_machine.base import STAMP_LOGICAL_BITS as STAMP_LOGICAL_BITS
 from aegis_replication.state_machine.commands import SESSION_BYTES, BatchResult, join_commands
@@ -171,7 +173,7 @@ class _Session:
         return self.bytes - sum([weight for sequence, weight in self.weights.items() if sequence < floor])
 
 
-class SessionMachine:
+class SessionMachine(MachineBase):
     """The Machine of a group. It decodes entries, deduplicates retries, and passes commands to `inner`.
 
     A command is an array [session, sequence, floor, body].
@@ -197,7 +199,7 @@ class SessionMachine:
         result_bytes_max: int = RESULT_BYTES_MAX,
         all_result_bytes_max: int = ALL_RESULT_BYTES_MAX,
     ) -> None:
-        self.inner = inner
+        self.inner: CommandMachine = inner
         self._result_bytes_max, self._all_result_bytes_max = result_bytes_max, all_result_bytes_max
         # The sum of `bytes` over all sessions.
         self.result_bytes = 0
@@ -222,7 +224,8 @@ class SessionMachine:
         # Decodes all commands of an entry in one call.
         self._decode_commands = msgspec.msgpack.Decoder(list[command]).decode
         # The check of a user's class that decoding has lost no field of a command, if its commands can have any.
-        self._check_logged = getattr(inner, "check_logged", None) if getattr(inner, "with_records", None) else None
+        complete = with_defaults(inner)
+        self._check_logged = complete.check_logged if complete.with_records else None
 
     @property
     def session_count(self) -> int:

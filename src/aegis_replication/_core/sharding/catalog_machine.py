@@ -13,6 +13,7 @@ from aegis_replication._core.sharding.merge_machine import MergingState
 from aegis_replication.errors import InvalidCommand
 from aegis_replication.log import Entry
 from aegis_replication.shard.catalog import Catalog
+from aegis_replication.state_machine.base import MachineBase
 from aegis_replication.state_machine.sessions import IDLE_MS, SESSIONS_MAX, SessionMachine
 from aegis_replication.state_machine.store import OrderedStore
 
@@ -33,7 +34,7 @@ def revision_command(old: Catalog, new: Catalog) -> Revise:
     return Revise(replace(new, revision=old.revision, placements=differing))
 
 
-class CatalogMachine:
+class CatalogMachine(MachineBase):
     """The CommandMachine that holds the catalog."""
 
     comparable_format = 1  # raise it when the catalog gets a field, which earlier releases leave out of their digests

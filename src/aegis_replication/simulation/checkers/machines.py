@@ -13,6 +13,7 @@ from aegis_replication.simulation.checkers.model import Answer, KeyValueModel, S
 from aegis_replication.state_machine.base import (
     DurableMachine,
     Machine,
+    MachineBase,
     Steps,
     apply_in_steps,
     finish,
@@ -115,11 +116,11 @@ class MachineChecker:
         )
 
 
-class CheckedMachine:
+class CheckedMachine(MachineBase):
     """Wraps a machine and reports each applied entry to the checker."""
 
     def __init__(self, inner: Machine, node: NodeId, checker: MachineChecker) -> None:
-        self.inner = inner
+        self.inner: Machine = inner
         self._node = node
         self._checker = checker
 

@@ -12,7 +12,7 @@ from aegis_replication.state_machine._user.instance_classes import runners_of
 from aegis_replication.state_machine._user.machine import UserMachine
 from aegis_replication.state_machine._user.shapes import key_and_value
 from aegis_replication.state_machine._user.type_forms import form_of
-from aegis_replication.state_machine.base import Machine
+from aegis_replication.state_machine.base import Machine, wrapped_by
 
 InitialValues: TypeAlias = dict[str, tuple[int, int]]
 """The digests of the type and of the initial value of each attribute, by names such as "Cart.token"."""
@@ -36,7 +36,7 @@ def initial_values(machine: Machine) -> InitialValues:
 
 def _user_machines(machine: Machine) -> list[UserMachine]:
     """Return the machines of the users' classes within `machine`."""
-    inner = getattr(machine, "inner", None)
+    inner = wrapped_by(machine)
     return [inner] if isinstance(inner, UserMachine) else list(runners_of(machine))
 
 

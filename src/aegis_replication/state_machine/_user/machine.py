@@ -44,9 +44,13 @@ from aegis_replication.state_machine._user.journal import (
 from aegis_replication.state_machine._user.shapes import Codec, Unsupported, holds_text_set, key_and_value
 from aegis_replication.state_machine.base import (
     INVALID,
+    CommandMachine,
+    DurableCommandMachine,
     Failure,
     Machine,
+    MachineBase,
     UnconfirmedFailure,
+    contract_of,
 )
 from aegis_replication.state_machine.commands import join_commands
 from aegis_replication.state_machine.durable_sessions import DurableSessionMachine
@@ -234,7 +238,7 @@ class _DictAttribute:
         return self._dict_class(items, self.where, self._keys, self._value_codec, journal)
 
 
-class UserMachine:
+class UserMachine(MachineBase):
     """The CommandMachine that runs the commands and queries of a user's StateMachine."""
 
     def __init__(self, machine: StateMachine, codec: type[Codec] = Codec) -> None:
@@ -568,9 +572,12 @@ def machine_for(machine: Any = None) -> Machine:
         return SessionMachine(KeyValueMachine())
     if isinstance(machine, StateMachine):
         return SessionMachine(UserMachine(machine))
-    if hasattr(machine, "handlers"):
-        return DurableSessionMachine(machine) if hasattr(machine, "commit") else SessionMachine(machine)
-    if hasattr(machine, "apply") and hasattr(machine, "freeze"):
+    contract = contract_of(machine)
+    if contract is DurableCommandMachine:
+        return DurableSessionMachine(machine)
+    if contract is CommandMachine:
+        return SessionMachine(machine)
+    if contract is Machine:
         whole: Machine = machine
         return whole
     raise InvalidArgument(

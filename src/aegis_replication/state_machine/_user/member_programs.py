@@ -30,7 +30,7 @@ from aegis_replication.state_machine._user.fields import mark_all_fields_require
 from aegis_replication.state_machine._user.instance_classes import classes_of, runners_of
 from aegis_replication.state_machine._user.machine import UPDATE_NODES_FIRST_ADVICE, UserMachine
 from aegis_replication.state_machine._user.type_forms import TypeForm, form_of, record_forms_in, type_from_form
-from aegis_replication.state_machine.base import COMPARABLE_FORMAT, Machine
+from aegis_replication.state_machine.base import COMPARABLE_FORMAT, Machine, wrapped_by
 from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES
 from aegis_replication.state_machine.sessions import SessionMachine
 
@@ -85,16 +85,15 @@ _DESCRIPTION_DECODER: Final = msgspec.msgpack.Decoder(tuple[str, list[Command]])
 
 def describe_commands(machine: Machine) -> bytes:
     """Describe the commands that `machine` reads, for handshakes; b"" if they can't be described."""
-    inner = getattr(machine, "inner", None)
-    handlers: Iterable[type] = getattr(inner, "handlers", ())
+    inner = wrapped_by(machine)
     try:
-        commands = [_describe_command(kind) for kind in handlers]
+        commands = [_describe_command(kind) for kind in inner.handlers]
     except (TypeError, RecursionError, AttributeError):
         return b""
     if not commands:
         return b""
     commands.sort(key=lambda command: str(command.tag))
-    description = zlib.compress(_encode((getattr(inner, "kind", ""), commands)), 9)
+    description = zlib.compress(_encode((inner.kind, commands)), 9)
     return description + _describe_classes(machine, _DESCRIPTION_BYTES_MAX - len(description))
 
 
@@ -119,10 +118,11 @@ def state_format(machine: Machine) -> int:
     Only replicas with the same number can be compared. The state of a user's class begins with the name of the class.
     An object in it is written with all fields that its class has, and a later version of the class may have more.
     """
-    inner = getattr(machine, "inner", None)
-    if version := getattr(inner, "comparable_format", 0):
+    inner = wrapped_by(machine)
+    if version := inner.comparable_format:
         return COMPARABLE_FORMAT + (version << 8)
-    if isinstance(state := getattr(inner, "machine", None), StateMachine):
+    if isinstance(inner, UserMachine):
+        state = inner.machine
         return COMPARABLE_FORMAT + (crc32(type(state).__name__.encode() + _record_forms_of(type(state))) << 8)
     return COMPARABLE_FORMAT + (crc32(b"".join(map(_record_forms_of, classes_of(machine)))) << 8)
 
@@ -205,12 +205,12 @@ class MemberPrograms:
     """The commands that each member of a group can decode. A leader checks them before logging a command."""
 
     def __init__(self, machine: Machine) -> None:
-        inner = getattr(machine, "inner", None)
+        inner = wrapped_by(machine)
         # The kind of this node's machine: the name of a user's class, or "key-value".
-        self.kind: str = getattr(inner, "kind", type(machine).__name__)
+        self.kind: str = inner.kind or type(machine).__name__
         # The description of this node's own program, and what that says; b"" and None if it can't be described.
         self._own_description = describe_commands(machine)
-        handlers: Iterable[type] = getattr(inner, "handlers", ()) if self._own_description else ()
+        handlers: Iterable[type] = inner.handlers if self._own_description else ()
         self._own_program = Program(self._own_description) if self._own_description else None
         # The type of each own command, by its tag, and a decoder for all of them.
         self._command_types_by_tag = {_describe_command(kind).tag: kind for kind in handlers}
