@@ -8,8 +8,9 @@ from typing import Any, NamedTuple, TypeAlias
 import msgspec
 
 from aegis_replication._base.ids import GroupId, NodeId
+from aegis_replication._core.consensus.changes import AddLearner
 from aegis_replication._core.protocol import wire
-from aegis_replication._core.protocol.admin import AdminRequest, encode_admin
+from aegis_replication._core.protocol.admin import AdminRequest, Jointly, encode_admin
 from aegis_replication.simulation.clock import Clock
 
 ATTEMPT_MS = 400.0
@@ -114,7 +115,10 @@ class Operator:
         if is_final and not self.tasks[0].must:
             self._finish(done=False)
             return
-        if is_final and "already a voter: demote" in str(detail):  # the reply was lost, and the node promoted since
+        request = self.tasks[0].requests[0]
+        change = request.change if isinstance(request, Jointly) else request
+        adds_learner = isinstance(change, AddLearner) and not change.promote
+        if is_final and adds_learner and detail[0] == "MemberExists":  # the reply was lost, and the node promoted since
             self._finish(done=True)
             return
         self._attempt_number += 1

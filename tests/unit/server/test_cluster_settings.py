@@ -8,7 +8,7 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication._base.typed_decoders import decoder_of
-from aegis_replication._core.protocol import admin
+from aegis_replication._core.protocol import admin, wire
 from aegis_replication._core.replica import administration
 from aegis_replication._server.observability.diagnosis import setting_differences
 from aegis_replication.errors import (
@@ -126,7 +126,8 @@ async def test_settings_change_requires_valid_values_admin_role_and_new_format()
 async def test_settings_change_asks_to_upgrade_an_older_leader(monkeypatch):
     older = decoder_of(admin.Members | admin.Transfer, "not a request about members", InvalidArgument)
     monkeypatch.setattr(administration, "decode_admin", older)
+    monkeypatch.setattr(wire, "FEATURES", wire.FEATURES & ~wire.TAKES_SNAPSHOTS)
 
-    async with aegis.open() as db:
+    async with aegis.open(format_highest=3) as db:
         with pytest.raises(ChangeRefused, match="upgrade it first"):
             await db.cluster_settings(value_bytes=2000)

@@ -1,9 +1,8 @@
 """The client's idempotent methods for listing and changing cluster membership."""
 
 import asyncio
-import re
 from collections.abc import Callable
-from typing import Final, TypeAlias
+from typing import TypeAlias
 
 from aegis_replication._base.ids import NodeId, parse_node_id
 from aegis_replication._client.arguments import seconds_until
@@ -40,7 +39,6 @@ from aegis_replication._core.protocol.admin import (
 from aegis_replication.errors import (
     AegisError,
     ChangePending,
-    ChangeRefused,
     DeadlineExceeded,
     InvalidArgument,
     Refused,
@@ -51,9 +49,6 @@ from aegis_replication.transport.addresses import parse_address
 
 OnProgress: TypeAlias = Callable[[MemberList], None]
 """A callback that receives the current members about every 0.1 s during a change."""
-
-_UNKNOWN_REQUEST: Final = re.compile(r"not a request about \w+: Invalid value ('\w+') - at `\$\[0\]`")
-"""The reply of a node whose release predates an ADMIN or MANAGE request."""
 
 
 class MembersClient(ClientBase):
@@ -229,10 +224,6 @@ class MembersClient(ClientBase):
             self._home.router.send(call)
             try:
                 return await call.future
-            except InvalidArgument as error:
-                if unknown := _UNKNOWN_REQUEST.search(str(error)):
-                    raise ChangeRefused(f"the leader doesn't support {unknown[1]} requests: upgrade it first") from None
-                raise
             except ChangePending:
                 if loop.time() + RETRY_SECONDS >= deadline:
                     raise

@@ -58,6 +58,7 @@ class Connection:
         except OSError as error:
             raise_if_from_signal_handler(error)
             raise Unavailable(f"no node responds at {address} ({error}): is it running there?") from None
+        self._address = address
         self._received = bytearray()
         self._request = 0
         hello = wire.Hello("client", wire.PROTOCOL_LOWEST, wire.PROTOCOL_HIGHEST, cluster)
@@ -122,9 +123,12 @@ class Connection:
                 raise_if_from_signal_handler(error)
                 if isinstance(error, ssl.SSLError) and isinstance(failure := explain_failure(error), Refused):
                     raise failure from None
-                raise Unavailable(f"the node didn't respond ({self._stream_error or error})") from None
+                raise Unavailable(
+                    f"the node at {self._address} didn't respond ({self._stream_error or error})"
+                ) from None
             if not data:
-                raise Unavailable(self._stream_error or "the node closed the connection")
+                why = self._stream_error and f" ({self._stream_error})"
+                raise Unavailable(f"the node at {self._address} closed the connection{why}")
             self._received += data
 
     def ask(
@@ -231,7 +235,7 @@ def ask_status(
     with Connection(address, timeout=timeout, cluster=cluster, tls=tls, login=login) as connection:
         status, answer = connection.ask(wire.STATUS, timeout=max(deadline - time.monotonic(), 0.001))
     if status != wire.OK or not isinstance(answer, dict):
-        raise ProtocolError(f"{address} answered status {status} to a status request")
+        raise ProtocolError(f"{address} replied {wire.status_name(status)} to a status request")
     return answer
 
 

@@ -12,12 +12,20 @@ from aegis_replication._client.rpc.links import Link
 from aegis_replication._client.rpc.session import Session
 from aegis_replication._client.rpc.timeouts import LeaderTimeout
 from aegis_replication._core.protocol import wire
-from aegis_replication._core.protocol.admin import Members, refusal
-from aegis_replication._core.protocol.management import Describe
+from aegis_replication._core.protocol.admin import ChangeSettings, Members, SetLease, refusal
+from aegis_replication._core.protocol.management import (
+    Describe,
+    EnableShards,
+    MergeShard,
+    SetPolicy,
+    SetReplicationFactor,
+    SplitShard,
+)
 from aegis_replication._core.protocol.status import StatusReport
 from aegis_replication.errors import (
     UNDECODABLE,
     AegisError,
+    ChangeRefused,
     CommandFailed,
     Compacted,
     DeadlineExceeded,
@@ -36,6 +44,7 @@ from aegis_replication.errors import (
 )
 from aegis_replication.state_machine._instances.messages import DeleteInstance, QueryInstance
 from aegis_replication.state_machine.commands import SESSION_BYTES, DeleteRange, Get, Operation, encode_command, keys_of
+from aegis_replication.state_machine.message import Message
 from aegis_replication.state_machine.queues import Claim
 from aegis_replication.transport.addresses import is_unreachable
 
@@ -213,6 +222,18 @@ _ERRORS: dict[int, Callable[[Any], AegisError]] = {
 }
 
 
+_FORMATS_OF_ORDERS: Final[dict[type, int]] = {
+    SetLease: 2,
+    SplitShard: 3,
+    SetPolicy: 3,
+    ChangeSettings: 4,
+    SetReplicationFactor: 4,
+    EnableShards: 6,
+    MergeShard: 7,
+}
+"""The requests to a leader that the first releases lacked, each with the entry format whose releases all know it."""
+
+
 def final_error(status: int, body: bytes) -> AegisError | None:
     """Return the error that ends a call which was refused with `status`; None if the call is to be sent again."""
     if status in _RETRIED_STATUSES:
@@ -220,20 +241,35 @@ def final_error(status: int, body: bytes) -> AegisError | None:
     make = _ERRORS.get(status)
     try:
         detail = msgspec.msgpack.decode(body)
-        return make(detail) if make is not None else ProtocolError(f"reply status {status} is unknown: {detail!r}")
+        return (
+            make(detail)
+            if make is not None
+            else ProtocolError(f"unexpected reply {wire.status_name(status)}: {detail!r}")
+        )
     except (*UNDECODABLE, LookupError, TypeError, ValueError, OverflowError) as error:
-        return ProtocolError(f"malformed reply of status {status}: {error}")
+        return ProtocolError(f"malformed reply {wire.status_name(status)}: {error}")
 
 
-def explain_old_node(error: AegisError, hello: wire.Hello) -> AegisError:
-    """Return `error`, or a clearer one if a node of an earlier release has failed to decode a request."""
-    if "key-value machine: Invalid value 64 " in str(error) or "key-value has no command Claim" in str(error):
-        return InvalidCommand(f"queues need entry format 5 on all members: upgrade {hello.node} and all other nodes")
-    if hello.features & wire.TRACKS_CHANGES or "key-value machine: Invalid value" not in str(error):
+def explain_old_node(error: AegisError, request: object, hello: wire.Hello) -> AegisError:
+    """Return the `error` of an INVALID reply, with advice if the node's release may predate `request`.
+
+    Such a node fails to decode the request, and says so in a decoder's terms. Its handshake tells only roughly which
+    requests it knows, so the advice keeps the node's text.
+    """
+    if hello.features & wire.TAKES_SNAPSHOTS:  # this bit is newer than all requests below
         return error
-    return InvalidCommand(
-        f"{hello.node} runs a version without ttls, watches, locks and other newer requests: upgrade all nodes"
-    )
+    if isinstance(request, Claim) and hello.format_highest < Claim.format_lowest:
+        return InvalidCommand(
+            f"queues need entry format {Claim.format_lowest} on all members: upgrade {hello.node} and all other nodes"
+        )
+    if hello.format_highest < _FORMATS_OF_ORDERS.get(type(request), 0):
+        return ChangeRefused(f"{hello.node} leads, and may be too old for this request: upgrade it first ({error})")
+    if isinstance(request, Message) and not hello.features & wire.TRACKS_CHANGES:
+        return InvalidCommand(
+            f"{hello.node} runs a version without ttls, watches, locks and other newer requests: if this call uses "
+            f"one, upgrade all nodes ({error})"
+        )
+    return error
 
 
 def backpressure_error(status: int, body: bytes) -> AegisError | None:

@@ -530,6 +530,17 @@ ANY_AGE_MS: Final = 2**32 - 1  # the bound of a read that takes any committed st
     LEASE_NOT_FOUND,  # text; the lease has ended or was never granted: had no effect
 ) = range(21)
 
+_STATUS_NAMES: Final = (
+    *("OK", "NOT_LEADER", "OVERLOADED", "INVALID", "FAILED", "SESSION_EXPIRED", "DROPPED", "UNKNOWN"),
+    *("NOT_AN_INTEGER", "REFUSED", "CHANGE_REFUSED", "DISK_FULL", "LIMIT_EXCEEDED", "MOVED", "UNAUTHENTICATED"),
+    *("DENIED", "WRONG_TYPE", "BEHIND", "OUTDATED", "COMPACTED", "LEASE_NOT_FOUND"),
+)
+
+
+def status_name(status: int) -> str:
+    """Return the name of a reply's status for messages, such as "NOT_LEADER"; the number if it is a later release's."""
+    return _STATUS_NAMES[status] if 0 <= status < len(_STATUS_NAMES) else f"status {status}"
+
 
 class Request(NamedTuple):
     """A decoded client packet. The meaning of `body` depends on the kind."""

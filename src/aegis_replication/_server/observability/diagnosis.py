@@ -219,9 +219,8 @@ def _mixed_python_warning(nodes: list[SurveyedNode]) -> str:
 
 
 def _unreachable_message(node: SurveyedNode) -> str:
-    """Return why a node gave no answer, with its address once."""
-    where = "" if node.address == "?" or node.address in str(node.error) else f" at {node.address}"
-    return f"{_display_name(node)}{where}: {node.error}"
+    """Return why a node gave no answer. The errors of connections name the address."""
+    return f"{_display_name(node)}: {node.error}"
 
 
 def _display_name(node: SurveyedNode) -> str:

@@ -104,7 +104,7 @@ def _enable_read_lease(address: str, tls: Tls | None) -> None:
             time.sleep(0.1)
             status, answer = connection.ask(wire.ADMIN, body)
         if status != wire.OK:
-            raise AegisError(f"leases can't be enabled: status {status}: {answer}")
+            raise AegisError(f"leases can't be enabled: the node replied {wire.status_name(status)}: {answer}")
     time.sleep(0.5)  # a few heartbeats
 
 

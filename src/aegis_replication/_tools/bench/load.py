@@ -196,7 +196,9 @@ class LoadGenerator:
                 connection.send(wire.COMMAND, prefix + commands.encode_open(client.session), group=shard.id)
             for connection in connections:
                 if (status := connection.reply()[0]) != wire.OK:
-                    raise SystemExit(f"{address} didn't open a session (status {status}): is it the leader?")
+                    raise SystemExit(
+                        f"{address} replied {wire.status_name(status)} instead of opening a session: is it the leader?"
+                    )
 
     def _run_until(self, until: float) -> None:
         wait, clock, links = self.poll.poll, time.perf_counter, self.links
@@ -285,7 +287,7 @@ class LoadGenerator:
         if status == wire.OUTDATED:
             raise SystemExit("a shard has split, which the load generator doesn't support: run it again, or with --api")
         if not self.result.errors:
-            self.result.first_error = f"status {status}: {msgspec.msgpack.decode(body)}"
+            self.result.first_error = f"{wire.status_name(status)}: {msgspec.msgpack.decode(body)}"
         self.result.errors += 1
         if self.result.errors > 100 * self.plan.clients:
             raise SystemExit(f"too many errors; the first one: {self.result.first_error}")
@@ -311,7 +313,7 @@ class LoadGenerator:
                 wire.COMMAND, self.plan.leaders.request_prefix(shard) + command, group=shard.id
             )
             if status != wire.OK:
-                raise SystemExit(f"the keys can't be filled: status {status}: {answer}")
+                raise SystemExit(f"the keys can't be filled: the node replied {wire.status_name(status)}: {answer}")
 
     def _read_back(self) -> None:
         """Count the keys that hold neither their last acknowledged value nor a later one that was sent."""
@@ -320,7 +322,7 @@ class LoadGenerator:
             query = commands.encode_query(commands.GetMany(tuple(keys)))
             status, answer = connection.ask(wire.QUERY, self.plan.leaders.request_prefix(shard) + query, group=shard.id)
             if status != wire.OK:
-                raise SystemExit(f"the keys can't be read back: status {status}: {answer}")
+                raise SystemExit(f"the keys can't be read back: the node replied {wire.status_name(status)}: {answer}")
             for key, item in zip(keys, answer):  # an answer with large values ends early
                 self.result.keys_read_back += 1
                 found = int.from_bytes(item[0][:8], "little") if item else -1

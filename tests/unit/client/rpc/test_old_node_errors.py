@@ -2,20 +2,55 @@
 
 import pytest
 
-from aegis_replication._client.rpc.calls import explain_old_node
+from aegis_replication._client.rpc.calls import explain_old_node, final_error
+from aegis_replication._core.consensus.cluster_settings import ClusterSettings
 from aegis_replication._core.protocol import wire
-from aegis_replication.errors import InvalidCommand
+from aegis_replication._core.protocol.admin import ChangeSettings, Transfer
+from aegis_replication.errors import ChangeRefused, InvalidCommand
+from aegis_replication.state_machine.commands import Get
+from aegis_replication.state_machine.queues import Claim
 
-REPLIES_OF_FORMAT_4 = [
-    "not a command of this key-value machine: Invalid value 64 - at `$[3][0]`",
-    "n3, which leads, runs a version whose key-value has no command Claim: start n3 with the caller's version first",
-]
+CLAIM = Claim(b"a", b"b", 1, 1000)
+SETTINGS = ChangeSettings(ClusterSettings())
+REPLY = InvalidCommand("any text")
 
 
-@pytest.mark.parametrize("text", REPLIES_OF_FORMAT_4, ids=["all nodes old", "leader old"])
-def test_claim_refused_by_an_old_node_advises_upgrading_all_nodes(text):
-    hello = wire.Hello("client", 1, 2, node="n3", features=wire.FEATURES)
+def hello_of(features, format_highest):
+    return wire.Hello("client", 1, 2, node="n3", features=features, format_highest=format_highest)
 
-    error = explain_old_node(InvalidCommand(text), hello)
 
-    assert str(error) == "queues need entry format 5 on all members: upgrade n3 and all other nodes"
+@pytest.mark.parametrize(
+    ("request_", "features", "kind", "advice"),
+    [
+        (CLAIM, wire.TRACKS_CHANGES, InvalidCommand, "queues need entry format 5 on all members: upgrade n3 and all"),
+        (SETTINGS, wire.TRACKS_CHANGES, ChangeRefused, "upgrade it first (any text)"),
+        (Get(b"k"), 0, InvalidCommand, "upgrade all nodes (any text)"),
+    ],
+)
+def test_request_refused_by_an_old_node_advises_an_upgrade(request_, features, kind, advice):
+    error = explain_old_node(REPLY, request_, hello_of(features, 3))
+
+    assert type(error) is kind
+    assert advice in str(error)
+
+
+@pytest.mark.parametrize(
+    ("request_", "features", "format_highest"),
+    [
+        (CLAIM, wire.FEATURES, 4),
+        (CLAIM, wire.TRACKS_CHANGES, 5),
+        (SETTINGS, wire.FEATURES, 2),
+        (Transfer(), 0, 1),
+        (Get(b"k"), wire.TRACKS_CHANGES, 3),
+    ],
+)
+def test_error_of_a_node_that_knows_the_request_is_unchanged(request_, features, format_highest):
+    assert explain_old_node(REPLY, request_, hello_of(features, format_highest)) is REPLY
+
+
+def test_errors_name_a_status_unless_it_is_unknown():
+    statuses = range(wire.LEASE_NOT_FOUND + 1)
+
+    assert [getattr(wire, wire.status_name(status)) for status in statuses] == [*statuses]
+    assert wire.status_name(len(statuses)) == f"status {len(statuses)}"
+    assert "malformed reply FAILED" in str(final_error(wire.FAILED, b"\xc0"))

@@ -118,6 +118,6 @@ class IndexSet:
         pass
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        if isinstance(error, PermissionDenied) and ROOT.decode() in str(error):
+        if isinstance(error, PermissionDenied):
             prefix = self.root[:-1].decode(errors="backslashreplace")
-            error.args = (f"{error}. The indexes of {self.schema!r} need that role on the prefix {prefix!r}",)
+            error.args = (f"{error}. The indexes of {self.schema!r} also need that role on the prefix {prefix!r}",)
