@@ -8,7 +8,7 @@ adapt these to the first two: they decode entries and deduplicate retried comman
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, Protocol, TypeAlias, TypeVar, runtime_checkable
+from typing import Any, Final, Generic, NamedTuple, Protocol, TypeAlias, TypeVar, runtime_checkable
 
 from aegis_replication.log import Entry, EntryId
 
@@ -252,11 +252,17 @@ class MachineBase:
     with_records: Mapping[type, Any] = MappingProxyType({})
     """The types of calls from which decoding may drop unknown fields. If there are any, `check_logged` is called."""
 
-    if TYPE_CHECKING:  # the required methods that the defaults use
+    def apply(self, entry: Entry) -> Sequence[Any]:
+        """Apply an entry, as in Machine. There is no default."""
+        raise NotImplementedError
 
-        def apply(self, entry: Entry) -> Sequence[Any]: ...
-        def freeze(self) -> Iterator[bytes]: ...
-        def restore(self, pieces: Iterable[bytes]) -> None: ...
+    def freeze(self) -> Iterator[bytes]:
+        """Return a copy of the state, as in Machine. There is no default."""
+        raise NotImplementedError
+
+    def restore(self, pieces: Iterable[bytes]) -> None:
+        """Replace the state, as in Machine. There is no default."""
+        raise NotImplementedError
 
     def check_logged(self, decoded: Any, call: Any) -> None:
         """Raise IncompatibleVersion if `decoded` lacks a field of the logged `call` that other replicas apply."""
@@ -279,7 +285,7 @@ class MachineBase:
 class _DuckTypedMachine(MachineBase):
     """A view of a machine that doesn't derive from MachineBase: its own attributes, and the defaults for the others."""
 
-    _NAMES: Final = ("apply", "freeze", "restore", *(name for name in vars(MachineBase) if not name.startswith("_")))
+    _NAMES: Final = tuple(name for name in vars(MachineBase) if not name.startswith("_"))
 
     def __init__(self, machine: object) -> None:
         for name in self._NAMES:

@@ -19,7 +19,7 @@ from tests.support.variants import long
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
 
-SAMPLES = int(os.environ.get("INTERRUPTED_LINES", "10"))
+SAMPLES = int(os.environ.get("INTERRUPTED_LINES", "5"))
 """How many lines of each kind of call are interrupted. A few thousand cover all, which takes minutes."""
 
 

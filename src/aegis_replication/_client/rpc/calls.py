@@ -11,6 +11,7 @@ from aegis_replication._base.ids import GroupId, NodeId
 from aegis_replication._client.rpc.links import Link
 from aegis_replication._client.rpc.session import Session
 from aegis_replication._client.rpc.timeouts import LeaderTimeout
+from aegis_replication._core.consensus.peer_info import TAKES_SNAPSHOTS
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.admin import ChangeSettings, Members, SetLease, refusal
 from aegis_replication._core.protocol.management import (
@@ -256,7 +257,7 @@ def explain_old_node(error: AegisError, request: object, hello: wire.Hello) -> A
     Such a node fails to decode the request, and says so in a decoder's terms. Its handshake tells only roughly which
     requests it knows, so the advice keeps the node's text.
     """
-    if hello.features & wire.TAKES_SNAPSHOTS:  # this bit is newer than all requests below
+    if hello.features & TAKES_SNAPSHOTS:  # this bit is newer than all requests below
         return error
     if isinstance(request, Claim) and hello.format_highest < Claim.format_lowest:
         return InvalidCommand(

@@ -10,7 +10,7 @@ from aegis_replication.errors import ChangeRefused, InvalidCommand
 from aegis_replication.state_machine.commands import Get
 from aegis_replication.state_machine.queues import Claim
 
-CLAIM = Claim(b"a", b"b", 1, 1000)
+CLAIM = Claim(b"owner", b"a", b"b", 1, 1000)
 SETTINGS = ChangeSettings(ClusterSettings())
 REPLY = InvalidCommand("any text")
 
