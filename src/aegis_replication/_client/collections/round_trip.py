@@ -64,17 +64,20 @@ class RoundTrip:
 
     def check(self, written: Any, read: Any) -> None:
         """Raise ValueChanged unless `read` is equivalent to `written`."""
-        if not (self._trusts_equality and _equal(written, read)) and not self._is_lossy:
+        is_equal = _equal(written, read) if self._trusts_equality else self._has_equal_fields(written, read)
+        if not is_equal and not self._is_lossy:
             self._compare(written, read, self._kind)
+
+    def _has_equal_fields(self, written: Any, read: Any) -> bool:
+        """Return whether the values are of one class in `_field_getters`, and their fields are equal."""
+        fields_of = self._field_getters.get(type(read))
+        try:
+            return fields_of is not None and type(written) is type(read) and bool(fields_of(written) == fields_of(read))
+        except Exception:  # a field is unset, or its comparison has no truth value
+            return False
 
     def _compare(self, written: Any, read: Any, hint: Any) -> None:
         """Raise ValueChanged for the first difference. `hint` is the annotation of the enclosing field."""
-        if type(written) is type(read) and (fields_of := self._field_getters.get(type(read))) is not None:
-            try:
-                if fields_of(written) == fields_of(read):
-                    return
-            except Exception:  # a field is unset, or its comparison has no truth value
-                pass
         if (
             type(written) is tuple
             and type(read) is list
@@ -84,6 +87,8 @@ class RoundTrip:
         hints = _field_hints(read.__class__)
         for step, before, after in self._pairs(written, read):
             if type(before) in _ATOMS and type(after) in _ATOMS and before == after:
+                continue
+            if self._has_equal_fields(before, after):
                 continue
             try:
                 self._compare(before, after, hints.get(step, hint))
