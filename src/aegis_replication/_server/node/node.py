@@ -61,6 +61,7 @@ from aegis_replication._server.runtime.backup_work import BackupWork
 from aegis_replication._server.runtime.snapshot_work import SnapshotWork
 from aegis_replication._server.runtime.store_work import StoreDelays
 from aegis_replication._server.runtime.turn_driver import TurnDriver
+from aegis_replication._server.runtime.turn_scheduler import TurnTimer
 from aegis_replication.errors import ConfigError, CorruptRecord, DiskFailed, IncompatibleVersion, ProtocolError
 from aegis_replication.events import Drained
 from aegis_replication.state_machine.base import Machine
@@ -530,6 +531,11 @@ class Node:
         turns, scheduler = self.turns, self._driver.scheduler
         has_current_rules = self.engine.home.raft.configurations.current is self._followed
         return turns if scheduler.is_open and not scheduler.is_running and has_current_rules else None
+
+    @property
+    def timer(self) -> TurnTimer:
+        """The timer that wakes this node while it is idle."""
+        return self._driver.timer
 
     def _apply_settings_and_access(self) -> None:
         """Enforce the newest settings and access rules. Reads that wait for this node must pass the new rules, too."""

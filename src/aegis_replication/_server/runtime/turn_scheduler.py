@@ -20,6 +20,9 @@ SAME_ITERATION_SECONDS: Final = 0.0001
 TOLERANCE_SECONDS: Final = 0.001
 """Rearming is expensive, so a timer that is due at most this much too late is left as it is."""
 
+CLOCKS_APART_SECONDS: Final = 0.05
+"""If a timer is overdue by more than this but not by the event loop's clock, that one has stopped or jumped."""
+
 
 class TurnScheduler:
     """Calls `take_turn` from the event loop, never recursively. An error in a turn is passed to `on_failed`."""
@@ -98,17 +101,27 @@ class TurnTimer:
         self._loop, self._on_due, self._now = loop, on_due, clock
         self._handle: asyncio.TimerHandle | None = None  # None while the timer isn't armed
         self._due_seconds = 0.0  # on the node's clock
+        self._due_on_loop = 0.0  # the same time on the event loop's clock
 
     def arm(self, due_seconds: float) -> None:
         """Schedule the call for `due_seconds`, unless the timer is armed for an earlier time."""
+        now = self._now()
         if self._handle is not None:
-            if self._due_seconds <= due_seconds + TOLERANCE_SECONDS:
+            if self._due_seconds <= due_seconds + TOLERANCE_SECONDS and not self.is_stuck(now):
                 return
             self._handle.cancel()
-        now = self._now()
         # A time that passed while the node waited for a flush doesn't make the call late: that wasn't the event loop.
         self._due_seconds = max(due_seconds, now)
+        self._due_on_loop = self._loop.time() + self._due_seconds - now
         self._handle = self._loop.call_later(self._due_seconds - now, self._fire)
+
+    def is_stuck(self, now_seconds: float) -> bool:
+        """Return whether the call is overdue, although the event loop sees no reason to make it.
+
+        A test that freezes `time.monotonic` causes this, also after it has restored the clock. So does a suspend.
+        """
+        is_overdue = now_seconds - self._due_seconds > CLOCKS_APART_SECONDS
+        return is_overdue and self._handle is not None and self._loop.time() < self._due_on_loop
 
     @property
     def overdue_seconds(self) -> float:

@@ -15,6 +15,9 @@ class Loop:
         self.now = 100.0
         self.calls: list[tuple[float, Callable[[], None]]] = []
 
+    def time(self) -> float:
+        return self.now
+
     def call_later(self, delay: float, call: Callable[[], None]) -> "Loop":
         self.calls.append((self.now + delay, call))
         return self
@@ -65,3 +68,17 @@ def test_deadline_already_past_when_armed_is_not_reported_as_late(loop: Loop) ->
     loop.calls.pop()[1]()
 
     assert late == [0.0]
+
+
+@pytest.mark.parametrize("was_frozen", [False, True])
+def test_overdue_timer_is_rearmed_only_if_the_loop_would_not_call_it(loop: Loop, was_frozen: bool) -> None:
+    node_clock = [100.0]
+    timer = TurnTimer(loop, lambda late_ms: None, lambda: node_clock[0])
+    loop.now = 1e9 if was_frozen else 100.0
+    timer.arm(101.0)
+    node_clock[0] = loop.now = 105.0
+
+    assert timer.is_stuck(105.0) == was_frozen
+    timer.arm(106.0)
+
+    assert [due for due, _ in loop.calls] == [106.0 if was_frozen else 101.0]
