@@ -10,7 +10,7 @@ from typing import Any, Final, Self
 
 import msgspec
 
-from aegis_replication._base.forks import call_after_fork, used_after_fork_error
+from aegis_replication._base.forks import call_after_fork, notice_fork, used_after_fork_error
 from aegis_replication._base.ids import DATA_GROUP, NodeId, Term
 from aegis_replication._client.arguments import TIMEOUT_SECONDS, seconds_of
 from aegis_replication._client.machines import marked_method
@@ -262,6 +262,7 @@ class RaftNode:
 
     async def _call(self, kind: int, body: bytes, what: str, seconds: float) -> bytes:
         """Send this node one request, and return the body of its OK reply. `what` names it in errors."""
+        notice_fork()
         connection = self._connection
         if connection is None or not self._member.is_running:
             raise self._not_running_error()

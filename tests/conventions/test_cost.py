@@ -13,10 +13,10 @@ ROOT = Path(__file__).parents[2]
 
 # Calls, turns and packets. Lower a number after an optimization; raise one only with a reason in the commit message.
 BUDGET = {
-    "1 write": (821, 4, 6),
-    "1 read": (330, 3, 4),
-    "64 writes": (7266, 4, 132),
-    "64 reads": (4492, 3, 130),
+    "1 write": (840, 4, 6),
+    "1 read": (344, 3, 4),
+    "64 writes": (7474, 4, 132),
+    "64 reads": (4695, 3, 130),
 }
 CALLS_ABOVE_MAX = 0.03
 CALLS_BELOW_MAX = 0.10  # a budget with more slack would hide the next regression

@@ -3,24 +3,24 @@
 import os
 import signal
 import socket
-import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from itertools import count, product
+from itertools import count
 from typing import Any
 
 import pytest
 
 from aegis_replication import sync
 from aegis_replication._client.rpc import direct
-from aegis_replication._client.rpc.blocking import Connection, SocketChannel
+from aegis_replication._client.rpc.channel import SocketChannel
 from aegis_replication._client.rpc.links import Link
 from aegis_replication._client.rpc.writer import Writer
 from aegis_replication._tools.harness.processes import LocalProcesses, local_sharding
 from aegis_replication.errors import NotAnInteger, OutcomeUnknown, PermissionDenied, Unavailable
 from tests.support.free_ports import free_ports
-from tests.support.interruptions import Interrupted, interrupted_at
+from tests.support.interruptions import Interrupted, interrupted_at, swallowed
+from tests.support.variants import long
 from tests.support.waiting import start_all, until
 
 pytestmark = pytest.mark.usefixtures("small_segments")
@@ -57,25 +57,24 @@ def is_direct(db: sync.Client, call: Callable[[], Any]) -> bool:
 
 def warm_up(db: sync.Client, key: str = "warm") -> Link:
     """Write `key` until a write is direct, and return a link with a channel."""
-    until("a write is direct", lambda: is_direct(db, lambda: db.put(key, "")))
+    until("a write is direct", lambda: any(is_direct(db, lambda: db.put(key, "")) for _ in range(20)))
     return next(link for link in db._inner._exchange.links.all() if link.channels)
 
 
 def socket_of(link: Link) -> socket.socket:
-    return link.channels[0]._connection.socket
+    return link.channels[None]._socket
 
 
 def after_next_send(monkeypatch: pytest.MonkeyPatch, action: Callable[[], Any]) -> None:
     """Call `action` when the next direct request has been answered, and lose that reply."""
 
-    def lose(connection: Connection) -> None:
-        monkeypatch.setattr(Connection, "raw_reply", raw_reply)
-        connection.raw_reply()
+    def lose(channel: SocketChannel, deadline: float) -> None:
+        monkeypatch.setattr(SocketChannel, "_reply", reply)
+        channel._reply(deadline)
         action()
-        raise Unavailable("lost")
 
-    raw_reply = Connection.raw_reply
-    monkeypatch.setattr(Connection, "raw_reply", lose)
+    reply = SocketChannel._reply
+    monkeypatch.setattr(SocketChannel, "_reply", lose)
 
 
 @pytest.mark.parametrize("has_mutant", [False, True])
@@ -110,31 +109,30 @@ def test_interrupt_at_any_point_leaves_no_reply_or_sequence_for_the_next_call(db
     assert point > 40
 
 
-@pytest.mark.parametrize(
-    ("kind", "method", "nth"),  # the first `sendall` and `recv` are those of the handshake
-    [(TimeoutError, "connect", 1), *product([TimeoutError, ValueError], ["sendall", "recv"], [1, 2])],
-)
-def test_exception_of_a_signal_handler_reaches_the_caller(db, monkeypatch, kind, method, nth):
-    def handle(*_):
-        raise kind("alarm")
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+@pytest.mark.parametrize("kind", [TimeoutError, *long(ValueError, RuntimeError)])
+def test_exception_of_a_signal_handler_reaches_the_caller_from_any_point(db, kind):
+    for call in (lambda: db.put("k", ""), lambda: db.get("k")):
+        assert not swallowed(call, kind, prepare=lambda: warm_up(db))
 
-    def call_and_signal(*args):
-        result = original(*args)
-        if threading.current_thread() is threading.main_thread() and next(calls) == nth:
-            signal.raise_signal(signal.SIGINT)
-        return result
 
-    warm_up(db).close_channel()
-    original, calls, totals = getattr(socket.socket, method), count(1), [0]
-    monkeypatch.setattr(socket.socket, method, call_and_signal)
-    previous = signal.signal(signal.SIGINT, handle)
-    try:
-        with pytest.raises(kind, match="alarm"):
-            totals.extend(db.increment("n") for _ in range(100))
-    finally:
-        signal.signal(signal.SIGINT, previous)
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+def test_exception_of_a_signal_handler_reaches_a_caller_that_opens_a_channel(db):
+    assert not swallowed(lambda: db.put("k", ""), TimeoutError, prepare=lambda: warm_up(db).close_channel())
 
-    assert db.increment("n", 0) - totals[-1] in (0, 1)
+
+def test_request_that_the_socket_takes_in_parts_arrives_whole(db, monkeypatch):
+    def send_a_little(held, data):
+        if next(turns) % 2:
+            raise BlockingIOError
+        return send(held, data[:1000])
+
+    held, send, turns = socket_of(warm_up(db)), socket.socket.send, count()
+    monkeypatch.setattr(socket.socket, "send", lambda each, data: (send_a_little if each is held else send)(each, data))
+
+    until("a write is direct", lambda: is_direct(db, lambda: db.put("large", "v" * 20_000)))
+
+    assert db.get("large").value == b"v" * 20_000
 
 
 def test_refusal_raises_its_usual_error_and_keeps_the_channel(db):
@@ -173,7 +171,7 @@ def test_idle_channel_is_closed_after_its_lifetime(db, monkeypatch):
 
     until("a channel is opened", lambda: db.get("n") or opened)
 
-    until("it is closed", lambda: opened[0]._connection.socket.fileno() == -1)
+    until("it is closed", lambda: opened[0]._socket.fileno() == -1)
 
 
 def test_close_during_a_direct_write_raises_outcome_unknown_and_closes_the_socket(db, monkeypatch):
@@ -197,16 +195,16 @@ def test_close_closes_the_idle_socket(db):
 
 
 def test_calls_go_through_the_loop_for_a_while_after_two_have_overlapped(db, monkeypatch):
-    def reply_after_another_call(connection):
-        monkeypatch.setattr(Connection, "raw_reply", raw_reply)
+    def reply_after_another_call(channel, deadline):
+        monkeypatch.setattr(SocketChannel, "_reply", reply)
         with ThreadPoolExecutor(1) as other:
             other.submit(db.get, "n").result()
-        return raw_reply(connection)
+        return reply(channel, deadline)
 
     warm_up(db)
-    raw_reply = Connection.raw_reply
-    monkeypatch.setattr(Connection, "raw_reply", reply_after_another_call)
-    until("a get is direct", lambda: db.get("n") or Connection.raw_reply is raw_reply)
+    reply = SocketChannel._reply
+    monkeypatch.setattr(SocketChannel, "_reply", reply_after_another_call)
+    until("a get is direct", lambda: db.get("n") or SocketChannel._reply is reply)
 
     assert not any(is_direct(db, lambda: db.get("n")) for _ in range(direct.CALLS_AFTER_OVERLAP))
     warm_up(db)

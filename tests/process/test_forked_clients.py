@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -11,6 +12,8 @@ from tests.support.free_ports import addresses
 from tests.support.variants import long
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs a fork that is safe with threads")
+
+ROOT = Path(__file__).parents[2]
 
 PROGRAM = """
 import asyncio, gc, os, sys
@@ -60,12 +63,16 @@ run(db.close())
 """
 
 
-def run_program(scheme: str, api: str, is_used: bool, *flags: str, **options: object) -> list[str]:
-    """Run PROGRAM against a new node, and return the lines that it prints."""
+def run_program(
+    scheme: str, api: str, is_used: bool, *flags: str, program: str = PROGRAM, **options: object
+) -> list[str]:
+    """Run `program` against a new node, and return the lines that it prints."""
     (listen,) = addresses(1)
-    words = ["-W", "ignore::DeprecationWarning", "-c", PROGRAM, f"{scheme}://{listen}", api, str(is_used), *flags]
+    words = ["-W", "ignore::DeprecationWarning", "-c", program, f"{scheme}://{listen}", api, str(is_used), *flags]
     with sync.open(listen=listen, **options):
-        done = subprocess.run([sys.executable, *words], capture_output=True, text=True, timeout=120, check=False)
+        done = subprocess.run(
+            [sys.executable, *words], cwd=ROOT, capture_output=True, text=True, timeout=120, check=False
+        )
     assert (done.returncode, done.stderr) == (0, "")
     return done.stdout.splitlines()
 
@@ -93,3 +100,140 @@ def test_grpc_client_works_in_children_unless_the_parent_has_used_grpc() -> None
 
     assert (unused, counts) == (["3 3"], "2 2")
     assert ["fork first" in line for line in refusals] == [True, True]
+
+
+WITHOUT_HOOKS = """
+import asyncio, os, sys, threading, traceback
+import aegis_replication as aegis
+from aegis_replication import sync
+from tests.support.forks import fork_in_c
+
+url, api = sys.argv[1:3]
+db = (sync if api == "sync" else aegis).connect(url, timeout=60)
+visits, jobs, mutex = db.crdt("visits", "PNCounter"), db.queue("jobs", int), db.lock("mutex")
+loops = {}
+
+def run(result):
+    if api == "sync":
+        return result
+    if os.getpid() not in loops:
+        loops[os.getpid()] = asyncio.new_event_loop()
+    return loops[os.getpid()].run_until_complete(result)
+
+def block(manager):
+    async def hold():
+        async with manager:
+            pass
+    if api == "async":
+        return run(hold())
+    with manager:
+        pass
+
+def from_threads():
+    threads = [threading.Thread(target=db.increment, args=["threads"]) for _ in range(4 if api == "sync" else 0)]
+    [thread.start() for thread in threads]
+    [thread.join() for thread in threads]
+
+def reuse_descriptors():
+    numbers = [int(name) for name in os.listdir("/proc/self/fd") if int(name) > 2]
+    sockets = [each for each in numbers if os.path.exists(f"/proc/self/fd/{each}")]
+    own = os.open(sys.executable, os.O_RDONLY)
+    [os.dup2(own, each) for each in sockets if each != own]
+    run(db.get("count"))
+    assert all(os.path.samestat(os.fstat(each), os.fstat(own)) for each in sockets)
+
+FIRST_CALLS = {
+    "put": lambda: run(db.put("key", "value")),
+    "get": lambda: run(db.get("count")),
+    "get_many": lambda: run(db.get_many(["count"])),
+    "list": lambda: run(db.list()),
+    "transact": lambda: run(db.transact(lambda tx: tx.put("key", "value"))),
+    "transaction": lambda: block(db.transaction()),
+    "snapshot": lambda: block(db.snapshot()),
+    "lease": lambda: block(db.lease()),
+    "lock": lambda: block(mutex),
+    "watch": lambda: block(db.watch("key")),
+    "crdt": lambda: run(visits.increment()),
+    "queue": lambda: run(jobs.put(1)),
+    "members": lambda: run(db.members()),
+    "status": lambda: run(db.status()),
+    "backup": lambda: run(db.backup(os.path.join(sys.argv[4], str(os.getpid())))),
+    "threads": from_threads,
+    "descriptors": reuse_descriptors,
+}
+
+for _ in range(20):  # enough for a socket of the caller's own
+    run(db.increment("count"))
+for call in [*FIRST_CALLS.values()][:-1]:
+    call()
+for name, call in {**FIRST_CALLS, "close": lambda: run(db.close())}.items():
+    if child := fork_in_c():
+        assert os.waitpid(child, 0)[1] == 0, name
+        run(db.increment("count"))
+        continue
+    try:
+        call()
+        if name != "close":
+            run(db.increment("count"))
+    except BaseException:
+        print(name, traceback.format_exc(), file=sys.stderr, flush=True)
+    os._exit(0)
+print(int(run(db.get("count")).value) - 20 - 2 * len(FIRST_CALLS) - 1, run(visits.value()), run(jobs.stats()).waiting)
+run(db.close())
+"""
+
+
+@pytest.mark.parametrize("api", ["sync", *long("async")])
+def test_any_first_call_works_in_a_child_that_was_forked_without_pythons_hooks(api: str, tmp_path: Path) -> None:
+    assert run_program("aegis", api, False, str(tmp_path), program=WITHOUT_HOOKS) == ["0 2 2"]
+
+
+EMBEDDED = """
+import asyncio, os, sys
+import aegis_replication as aegis
+from aegis_replication import sync
+from aegis_replication.state_machine.commands import Put
+from tests.support.forks import fork_in_c
+
+def in_child(call):
+    if child := fork_in_c():
+        assert os.waitpid(child, 0)[1] == 0
+        return
+    try:
+        print(call())
+    except aegis.errors.InvalidArgument as error:
+        print("refused" if f"opened in process {os.getppid()}" in str(error) and "listen=" in str(error) else error)
+    sys.stdout.flush()
+    os._exit(0)
+
+def held_files(call):
+    call()
+    links = [os.path.realpath(f"/proc/self/fd/{number}") for number in os.listdir("/proc/self/fd")]
+    return [link for link in links if link.startswith(sys.argv[1])]
+
+run = asyncio.new_event_loop().run_until_complete
+db, node = aegis.open(), aegis.RaftNode(aegis.RaftConfig(), cluster="forked")
+for step in db.start(), db.put("key", "value"), db.get("key"), node.start(), node.wait_leader(timeout=60):
+    run(step)
+in_child(lambda: run(db.get("key")))
+in_child(lambda: run(db.put("key", "other")))
+in_child(lambda: run(node.propose(Put(b"key", b"other"))))
+run(db.close())
+run(node.stop())
+
+with sync.open(sys.argv[1]) as db:
+    db.put("key", "value")
+    in_child(lambda: db.get("key"))
+    in_child(lambda: db.put("key", "other"))
+    in_child(lambda: held_files(db.close))
+    in_child(lambda: held_files(lambda: sync.open().start().put("own", "value")))
+    print(db.get("key").value.decode())
+"""
+
+
+def test_child_that_was_forked_without_pythons_hooks_is_refused_its_parents_node(tmp_path: Path) -> None:
+    command = [sys.executable, "-c", EMBEDDED, str(tmp_path)]
+
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=120, check=False)
+
+    assert (done.stdout.split(), done.stderr) == ([*["refused"] * 5, "[]", "[]", "value"], "")

@@ -47,6 +47,52 @@ def interrupted_at(point: int, error: type[BaseException] = Interrupted) -> Iter
         sys.setprofile(previous)
 
 
+def swallowed(call: Callable[[], object], kind: type[BaseException], prepare: Callable[[], object] = bool) -> set[str]:
+    """Raise `kind` at each point of `call` in turn, and return the places from which it doesn't reach the caller.
+
+    The points are those of `interrupted_at`, also in coroutines and in the standard library. `prepare` runs before each
+    attempt.
+    """
+    places: set[str] = set()
+
+    def on_event(frame: FrameType, event: str, _: object) -> None:
+        nonlocal left, place
+        is_start = event == "call" and not frame.f_code.co_flags & _RESUMABLE
+        if (is_start or event == "c_return") and frame.f_code is not swallowed.__code__:
+            left -= 1
+            if left == -1 and not _is_in_finalizer(frame):
+                place = f"{frame.f_code.co_qualname}, line {frame.f_lineno}"
+                raise error
+
+    point = 0
+    while True:
+        prepare()
+        left, place, error, reached = point, "", kind("from a signal handler"), None
+        previous = sys.getprofile()
+        sys.setprofile(on_event)
+        try:
+            call()
+        except BaseException as raised:
+            reached = raised
+        finally:
+            sys.setprofile(previous)
+        if place and reached is not error:
+            places.add(place)
+        if left >= 0:
+            assert reached is None, reached
+            assert point > 5, "the call has hardly any points"
+            return places
+        point += 1
+        error.__traceback__ = None  # its frames would keep the interrupted call alive
+
+
+def _is_in_finalizer(frame: FrameType | None) -> bool:
+    """Return whether `frame` runs in a finalizer or a weak reference's callback, whose exceptions Python drops."""
+    while frame is not None and frame.f_code.co_name not in ("__del__", "_remove", "remove"):
+        frame = frame.f_back
+    return frame is not None
+
+
 class SteppedThreads(LoopThread):
     """The running event loop as the background thread of blocking calls. Only one thread runs at a time.
 
@@ -84,6 +130,9 @@ class SteppedThreads(LoopThread):
             else:
                 turn.put(False)
         return result.result()
+
+    def _send_wake_byte(self) -> None:
+        self.loop.call_soon_threadsafe(self._start_jobs)
 
     def _main(self, work: Callable[[], Any], result: Future[Any], turn: SimpleQueue[bool]) -> None:
         self._local.turn = turn

@@ -10,7 +10,6 @@ import selectors
 import socket
 import sys
 from math import inf
-from types import SimpleNamespace
 from typing import Any
 
 from aegis_replication._base import clock, loop_thread, short_paths
@@ -85,7 +84,7 @@ def install() -> None:
         if name.startswith("aegis_replication.") and vars(module).get("now_seconds") is real_seconds:
             module.now_seconds = _node_seconds
     # Blocking calls take their short paths, and read the background loop's clock there.
-    short_paths.time = SimpleNamespace(monotonic=lambda: loop_thread.background_thread().loop.time())
+    short_paths.system_time = lambda: loop_thread.background_thread().loop.time()
     loop_thread.LoopThread._has_system_clock = property(
         lambda thread: thread is loop_thread._background_thread, lambda thread, value: None
     )

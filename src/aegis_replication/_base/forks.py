@@ -1,24 +1,54 @@
-"""Closing the descriptors that a forked child inherits from its parent's nodes and clients.
+"""Separating a forked child from the nodes and clients that it inherits from its parent.
 
 A fork copies every open descriptor. As long as a child kept its copies, a data directory would stay locked and a port
-taken after the parent has closed them, and the other end of a connection wouldn't learn that it has ended.
+taken after the parent has closed them, and the other end of a connection wouldn't learn that it has ended. If the child
+used them, the replies on a connection would go to whichever process reads first.
+
+So owners register here what a child must do, and `notice_fork` does it once. Python's fork hook calls that function,
+but a server that forks in C, such as uWSGI, runs no hooks. Therefore each call of a client or node begins with it too,
+and so does each registration, which would otherwise be taken for an inherited one.
 """
 
+import atexit
 import os
 import socket
 import threading
-from collections.abc import Callable, Iterable
-from typing import Any, TypeVar
+from _thread import RLock
+from collections.abc import Callable
+from os import getpid
+from typing import Any, TypeAlias, TypeVar
 from weakref import WeakKeyDictionary
 
 from aegis_replication.errors import InvalidArgument
 
 T = TypeVar("T")
 
-_files_to_close: set[int] = set()
-_after_fork_actions: "WeakKeyDictionary[Any, Callable[[Any], None]]" = WeakKeyDictionary()
+_Identity: TypeAlias = tuple[int, int]  # the device and inode of an open file or socket
+
+
+class _Registry:
+    """What one process has registered."""
+
+    def __init__(self, parent: "_Registry | None" = None) -> None:
+        self.pid = getpid()
+        self.parent = parent  # until all of its registrations have been executed
+        self.files: dict[int, _Identity | None] = {}
+        self.actions = WeakKeyDictionary[Any, Callable[[Any], None]]()
+        self.locks: dict[str, threading.Lock] = {}
+        self.separating = RLock()  # held while the parent's registrations are executed
+        self.is_separating = False
+        self.successors: dict[int, _Registry] = {}  # by pid, so that all threads of a child agree on one
+
+
+_registry = _Registry()
+_separated_pid = _registry.pid  # the process that has nothing left to do for `notice_fork`
 _inherited_state: list[object] = []
-_locks: dict[str, threading.Lock] = {}
+
+
+def notice_fork() -> None:
+    """Execute what the parent has registered, if this process is a forked child and hasn't done so yet."""
+    if _separated_pid != getpid():
+        _separate()
 
 
 def process_lock(name: str) -> threading.Lock:
@@ -27,22 +57,40 @@ def process_lock(name: str) -> threading.Lock:
     An inherited lock may be held by a thread of the parent. One that is created before gevent patches a worker would
     block all its greenlets.
     """
-    return _locks.get(name) or _locks.setdefault(name, threading.Lock())
+    notice_fork()
+    return _registry.locks.get(name) or _registry.locks.setdefault(name, threading.Lock())
+
+
+def call_after_fork(owner: T, action: Callable[[T], None]) -> None:
+    """Call `action(owner)` in each child of this process, as long as `owner` lives.
+
+    An action that is interrupted, as by a signal handler's exception, is repeated.
+    """
+    notice_fork()
+    _registry.actions[owner] = action
 
 
 def close_file_on_fork(descriptor: int) -> None:
     """Close the file `descriptor` in each forked child from now on, until `cancel_close_on_fork`."""
-    _files_to_close.add(descriptor)
+    notice_fork()
+    _registry.files[descriptor] = _identity_of(descriptor)
 
 
 def cancel_close_on_fork(descriptor: int) -> None:
     """Leave the file `descriptor` alone in children, since this process is about to close it."""
-    _files_to_close.discard(descriptor)
+    _registry.files.pop(descriptor, None)
 
 
-def call_after_fork(owner: T, action: Callable[[T], None]) -> None:
-    """Call `action(owner)` in each forked child, as long as `owner` lives."""
-    _after_fork_actions[owner] = action
+def close_socket_on_fork(held: socket.socket) -> None:
+    """Close a socket in each forked child, as long as it is open here."""
+    identity = _identity_of(held.fileno())
+    call_after_fork(held, lambda each: _close_copy(each.fileno(), identity))
+
+
+def close_transport_on_fork(transport: Any) -> None:
+    """Close the socket of an asyncio transport in each forked child, as long as it is open here."""
+    identity = _identity_of(_descriptor_of(transport))
+    call_after_fork(transport, lambda each: _close_copy(_descriptor_of(each), identity))
 
 
 def keep_inherited(state: object) -> None:
@@ -50,41 +98,77 @@ def keep_inherited(state: object) -> None:
     _inherited_state.append(state)
 
 
-def close_socket_on_fork(held: socket.socket) -> None:
-    """Close a socket in each forked child, as long as it is open here."""
-    call_after_fork(held, lambda each: redirect_to_devnull([each.fileno()]))
-
-
-def redirect_to_devnull(descriptors: Iterable[int]) -> None:
-    """Close this process's copies of open descriptors, and put the null device in their place.
-
-    So their numbers stay taken: objects that came along with the fork may still close them.
-    """
-    null = os.open(os.devnull, os.O_RDWR)
-    for descriptor in descriptors:
-        if descriptor >= 0:
-            os.dup2(null, descriptor, inheritable=False)
-    os.close(null)
-
-
 def used_after_fork_error(process: int) -> InvalidArgument:
     """Return the error of calls in a forked child to a client or node that its parent, `process`, has opened."""
     return InvalidArgument(
         f"this object was opened in process {process}, and this process was forked from it: open or connect again "
-        "after the fork"
+        "after the fork. Only one process can open a data directory: to share one among workers, open it in one "
+        "process with listen=, and let each worker connect() to that address"
     )
 
 
-def _after_fork() -> None:
-    """Close, in a child that was just forked, everything that was registered here."""
-    redirect_to_devnull(_files_to_close)
-    _files_to_close.clear()
-    _locks.clear()
-    actions = list(_after_fork_actions.items())
-    _after_fork_actions.clear()
-    for owner, action in actions:
+def _separate() -> None:
+    """Execute the parent's registrations. Other threads that notice the fork meanwhile wait until that is done."""
+    global _registry, _separated_pid
+    own = _registry
+    if own.pid != (pid := getpid()):
+        own = _registry = own.successors.setdefault(pid, _Registry(own))
+    with own.separating:
+        if own.is_separating:  # an action registers something for the next fork
+            return
+        try:
+            own.is_separating = True
+            while own.parent is not None:  # a parent that never noticed its own fork may have left some work, too
+                _execute(own.parent)
+                own.parent = own.parent.parent
+            _separated_pid = pid
+        finally:
+            own.is_separating = False
+
+
+def _execute(inherited: _Registry) -> None:
+    """Close the files and call the actions of an ancestor, the oldest first."""
+    for descriptor, identity in inherited.files.items():
+        _close_copy(descriptor, identity)
+    for owner, action in [*inherited.actions.items()]:
         action(owner)
+        del inherited.actions[owner]
+
+
+def _on_fork_hook() -> None:
+    """Separate a child that Python has just forked. In a new PID namespace, it may have its parent's process id."""
+    _registry.pid = 0
+    _separate()
+
+
+def _close_copy(descriptor: int, identity: _Identity | None) -> None:
+    """Close this process's copy of a descriptor, unless the child has closed it and reused its number meanwhile.
+
+    The null device takes its place, so that the number stays taken: objects that came along may still close it.
+    """
+    if identity is not None and _identity_of(descriptor) == identity:
+        null = os.open(os.devnull, os.O_RDWR)
+        os.dup2(null, descriptor, inheritable=False)
+        os.close(null)
+
+
+def _descriptor_of(transport: Any) -> int:
+    """Return the descriptor of a transport's socket; -1 if it has none, or is closed."""
+    held = transport.get_extra_info("socket")
+    return -1 if held is None else int(held.fileno())
+
+
+def _identity_of(descriptor: int) -> _Identity | None:
+    """Return what tells the file behind `descriptor` from others; None if the descriptor is closed."""
+    try:
+        status = os.fstat(descriptor)
+    except OSError as error:
+        if error.errno is None:  # not from the system, but from a signal handler
+            raise
+        return None
+    return status.st_dev, status.st_ino
 
 
 if hasattr(os, "register_at_fork"):  # not on Windows, which has no fork
-    os.register_at_fork(after_in_child=_after_fork)
+    os.register_at_fork(after_in_child=_on_fork_hook)
+atexit.register(notice_fork)  # in a child that has made no call, destructors would act on the parent's files

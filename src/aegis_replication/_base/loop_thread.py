@@ -3,6 +3,7 @@
 import asyncio
 import concurrent.futures
 import os
+import socket
 import sys
 import threading
 from _thread import LockType
@@ -13,9 +14,9 @@ from contextvars import ContextVar, copy_context
 from functools import partial
 from typing import Any, Final, Generic, TypeVar
 
-from aegis_replication._base.forks import process_lock, used_after_fork_error
+from aegis_replication._base.forks import notice_fork, process_lock, used_after_fork_error
 from aegis_replication._base.greenlets import greenlet_runner, threads_are_greenlets
-from aegis_replication._base.short_paths import running_loop
+from aegis_replication._base.short_paths import running_loop, system_time
 from aegis_replication.errors import OutcomeUnknown, Unavailable
 
 T = TypeVar("T")
@@ -40,7 +41,8 @@ class LoopThread:
         self._jobs: deque[_Job[Any]] = deque()  # not started yet; at most one for each thread
         self._is_notified = False  # whether the loop is about to call `_start_jobs`
         self._wake_chain = _WakeChain()
-        self._has_system_clock = False  # whether the loop's time is `time.monotonic`, as `loop_time` assumes
+        self._waker: socket.socket  # a byte that is sent here makes the loop call `_start_jobs`
+        self._has_system_clock = False  # whether the loop's time is `system_time`, as `loop_time` assumes
 
     @property
     def is_alive(self) -> bool:
@@ -66,16 +68,23 @@ class LoopThread:
 
     def _run(self) -> None:
         self._running_pid = os.getpid()
-        try:
-            with greenlet_runner() if threads_are_greenlets() else asyncio.Runner() as runner:
-                runner.run(self._run_until_stopped())
-        finally:
-            self._running_pid = None
+        woken, self._waker = socket.socketpair()
+        with woken, self._waker:
+            woken.setblocking(False)
+            self._waker.setblocking(False)
+            try:
+                with greenlet_runner() if threads_are_greenlets() else asyncio.Runner() as runner:
+                    runner.run(self._run_until_stopped(woken))
+            finally:
+                self._running_pid = None
 
-    async def _run_until_stopped(self) -> None:
-        """Keep the event loop running until `stop`."""
+    async def _run_until_stopped(self, woken: socket.socket) -> None:
+        """Keep the event loop running until `stop`, and start the queued jobs whenever `woken` is readable."""
         self.loop = asyncio.get_running_loop()
         self._has_system_clock = type(self.loop).time is asyncio.BaseEventLoop.time
+        if self._has_system_clock:
+            vars(self.loop)["time"] = system_time
+        self.loop.add_reader(woken, self._on_woken, woken)
         self._stop = asyncio.Event()
         self._ready.set()
         await self._stop.wait()
@@ -89,6 +98,7 @@ class LoopThread:
             work.close()
             raise RuntimeError("this call would deadlock: call it from another thread, or use the async API")
         if not self.is_alive:
+            notice_fork()
             stopped = Unavailable("the background thread has stopped: open or connect again")
             # Raised through `work`, which may have sent a write from this thread, and then has another error.
             work.throw(stopped if os.getpid() == self._pid else used_after_fork_error(self._pid))
@@ -98,8 +108,7 @@ class LoopThread:
             self._wake_loop()
             job.wait()
             if not self._wake_chain.wake_next() and self._jobs:
-                with suppress(RuntimeError):  # the loop has been closed since
-                    self._wake_loop()
+                self._wake_loop()
         except BaseException:
             with suppress(RuntimeError):  # the loop is closed
                 self.loop.call_soon_threadsafe(self._on_interrupted, job, cancels)
@@ -125,7 +134,26 @@ class LoopThread:
         """Wake the loop for the queued jobs. During a relay its last thread does that, so the jobs form one batch."""
         if not self._is_notified and not self._wake_chain.is_running:
             self._is_notified = True
-            self.loop.call_soon_threadsafe(self._start_jobs)
+            self._send_wake_byte()
+
+    def _send_wake_byte(self) -> None:
+        """Make the loop call `_start_jobs`, unless it has stopped.
+
+        `call_soon_threadsafe` ignores every OSError while it sends its byte. That is where a pending signal is most
+        likely to be handled, so a handler's TimeoutError would be lost.
+        """
+        try:
+            self._waker.send(b"\0")
+        except BlockingIOError:  # earlier bytes are still unread
+            pass
+        except OSError:
+            if self.is_alive:
+                raise
+
+    def _on_woken(self, woken: socket.socket) -> None:
+        """Take the bytes of `_send_wake_byte`, and start the queued jobs."""
+        woken.recv(4096)
+        self._start_jobs()
 
     def _start_jobs(self) -> None:
         """Start the queued jobs, each in the context of its thread."""
@@ -144,8 +172,7 @@ class LoopThread:
     def _replace_wake_chain(self) -> None:
         """Do whatever the relay has left undone, in case one of its threads has stalled, and begin a new relay."""
         relay, self._wake_chain = self._wake_chain, _WakeChain()
-        for blocker in relay.done_locks:
-            _release_if_locked(blocker)
+        relay.wake_all()
         self._start_jobs()
 
     def _on_interrupted(self, job: "_Job[Any]", cancels: bool) -> None:
@@ -164,6 +191,7 @@ class LoopThread:
         Finalizers may call this. On the loop's own thread, where the garbage collector may run them, it doesn't wait.
         """
         if not self.is_alive:
+            notice_fork()
             work.close()
         elif threading.current_thread() is self._thread:
             asyncio.run_coroutine_threadsafe(work, self.loop)
@@ -231,12 +259,13 @@ class _WakeChain:
     Threads that are woken together block again on the GIL, which doubles the number of context switches.
     """
 
-    __slots__ = ("_waiting", "done_locks", "is_running")
+    __slots__ = ("_waiting", "done_locks", "is_running", "_is_abandoned")
 
     def __init__(self) -> None:
         self.done_locks: list[LockType] = []  # all that were added
         self._waiting: deque[LockType] = deque()
         self.is_running = False  # whether a thread was woken and hasn't called `wake_next` yet
+        self._is_abandoned = False  # whether `wake_all` may have released any lock already
 
     def add(self, blocker: LockType) -> None:
         """Wake the thread that waits for `blocker`, after the threads that were added earlier."""
@@ -248,21 +277,29 @@ class _WakeChain:
     def wake_next(self) -> bool:
         """Wake the next thread, and return whether there was one."""
         self.is_running = False  # cleared first, so that a concurrent `add` leaves no thread behind
+        if not self._waiting:
+            return False
         try:
             blocker = self._waiting.popleft()
-        except IndexError:
+        except IndexError:  # the loop has taken the last one meanwhile
             return False
         self.is_running = True
-        _release_if_locked(blocker)
+        self._release(blocker)
         return True
 
+    def wake_all(self) -> None:
+        """Wake the threads that are left, whatever the others are doing."""
+        self._is_abandoned = True
+        for blocker in self.done_locks:
+            self._release(blocker)
 
-def _release_if_locked(blocker: LockType) -> None:
-    """Release `blocker` unless it is released already."""
-    try:
-        blocker.release()
-    except RuntimeError:
-        pass
+    def _release(self, blocker: LockType) -> None:
+        """Release `blocker` unless it is released already."""
+        try:
+            blocker.release()
+        except RuntimeError:
+            if not self._is_abandoned:  # so the error came from a signal handler
+                raise
 
 
 def page_items(items: Sequence[T]) -> Iterator[T]:

@@ -2,16 +2,23 @@
 
 Until it awaits `move_to_loop`, such a coroutine has no `running_loop()`, runs beside other threads, and can be
 interrupted at any bytecode. So it must await nothing else that suspends, and change no state that the loop owns.
+
+Nothing tells the exception of a signal handler from another one. So such code catches only what it can prove to be its
+own, and otherwise lets the exception reach the program.
 """
 
 import time
 import types
 from asyncio import _get_running_loop as running_loop
 from collections.abc import Generator
-from itertools import pairwise
-from traceback import walk_tb
+from functools import partial
+from typing import Final
 
-__all__ = ["loop_time", "move_to_loop", "raise_if_from_signal_handler", "running_loop"]
+__all__ = ["loop_time", "move_to_loop", "running_loop", "system_time"]
+
+# The clock of the background thread's loop. It is wrapped so that freezegun and mocks don't replace it: a timer that is
+# set while the clock stands at a date would never fire after the test has restored it.
+system_time: Final = partial(time.monotonic)
 
 
 @types.coroutine
@@ -24,12 +31,4 @@ def move_to_loop() -> Generator[None, None, None]:
 def loop_time() -> float:
     """Return the event loop's time, also on the thread of a blocking caller."""
     loop = running_loop()
-    return time.monotonic() if loop is None else loop.time()
-
-
-def raise_if_from_signal_handler(error: BaseException) -> None:
-    """Raise a caught `error` again if it came from a function that got its caller's frame, as signal handlers do."""
-    for (caller, _), (frame, _) in pairwise(walk_tb(error.__traceback__)):
-        for value in frame.f_locals.values():
-            if value is caller or (type(value) is tuple and any(each is caller for each in value)):
-                raise error
+    return system_time() if loop is None else loop.time()

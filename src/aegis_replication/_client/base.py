@@ -6,6 +6,7 @@ from random import Random
 from typing import Any
 from weakref import WeakValueDictionary
 
+from aegis_replication._base.forks import notice_fork
 from aegis_replication._base.short_paths import move_to_loop, running_loop
 from aegis_replication._client.arguments import Result, deadline_in, seconds_of, seconds_until
 from aegis_replication._client.rpc.address_book import AddressBook, ClusterIdentity
@@ -56,7 +57,11 @@ class ClientBase:
         self._claimers = WeakValueDictionary[tuple[bytes, int], Any]()  # kept alive by their callers and tasks
 
     def _seconds(self, timeout: float | None) -> float:
-        """Return the validated `timeout` of a call, or the client's default for None."""
+        """Return the validated `timeout` of a call, or the client's default for None.
+
+        Calls begin with this, so it also gives a forked child its own parts before a call refers to any.
+        """
+        notice_fork()
         return self.timeout if timeout is None else seconds_of(timeout)
 
     def _deadline(self, timeout: float | None) -> float:
@@ -93,8 +98,8 @@ class ClientBase:
         """Execute a command, and return its result. `name` overrides its description in errors."""
         if consistency is not None:
             check_write_level(consistency)
-        router, seconds = self._key_router, self._seconds(timeout)
-        if router is None:
+        seconds = self._seconds(timeout)
+        if (router := self._key_router) is None:
             router, seconds = await self._route(name or command, seconds)
         if running_loop() is None:
             group = self._direct_group(router, command)
@@ -115,8 +120,8 @@ class ClientBase:
 
     async def _read(self, query: KeyQuery, options: ReadOptions | None, timeout: float | None) -> Any:
         """Run a query, and return its result."""
-        router, seconds = self._key_router, self._seconds(timeout)
-        if router is None:
+        seconds = self._seconds(timeout)
+        if (router := self._key_router) is None:
             router, seconds = await self._route(query, seconds)
         if running_loop() is None:
             group = self._direct_group(router, query) if type(query) is Get else None

@@ -12,10 +12,11 @@ from typing import TYPE_CHECKING, Any, Self, TypeAlias, overload  # noqa: TID251
 import msgspec
 
 from aegis_replication._base.arguments import several
-from aegis_replication._base.forks import call_after_fork, keep_inherited
+from aegis_replication._base.forks import call_after_fork, keep_inherited, notice_fork
 from aegis_replication._base.ids import DATA_GROUP, GroupId, NodeId
 from aegis_replication._base.options import ObjectLevel, ReadLevel, ReadReplica, WriteLevel
 from aegis_replication._base.short_paths import move_to_loop
+from aegis_replication._base.thread_pool import run_in_thread
 from aegis_replication._client.admin.backup import BackupClient
 from aegis_replication._client.admin.enabling_shards import enable_shards
 from aegis_replication._client.admin.users import UsersClient
@@ -47,8 +48,8 @@ from aegis_replication._client.objects.signatures import Kind
 from aegis_replication._client.queues.layout import ROOT, QueueKeys
 from aegis_replication._client.queues.queue import Queue, queue_names
 from aegis_replication._client.queues.settings import QueueSettings, finish_claims
-from aegis_replication._client.rpc.blocking import SocketChannel
 from aegis_replication._client.rpc.calls import describe
+from aegis_replication._client.rpc.channel import SocketChannel
 from aegis_replication._client.rpc.endpoints import joined_addresses, parse_endpoints
 from aegis_replication._client.rpc.exchange import ASK_SECONDS
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS, read_options
@@ -168,11 +169,11 @@ class TcpDialer:
             kind=self.kind,
         )
 
-    def open_channel(self, login: Login, link: Link, seconds: float) -> Channel | None:
-        """Return a blocking socket to the node of `link`; None over gRPC, and under gevent, whose sockets differ."""
+    async def open_channel(self, login: Login, link: Link, seconds: float) -> Channel | None:
+        """Return a caller's socket to the node of `link`; None over gRPC, and under gevent, whose sockets differ."""
         if self.kind != "tcp" or "gevent.monkey" in sys.modules:
             return None
-        return SocketChannel(link, login, self._credentials, seconds)
+        return await run_in_thread(SocketChannel, link, login, self._credentials, seconds)
 
 
 class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
@@ -872,7 +873,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         If a node doesn't reply within `timeout`, its status has an `error` and nothing is raised. The default is 1
         second plus network latency, after up to 4 seconds for the client's first connection.
         """
-        seconds = max(self.timeout, ASK_SECONDS) if timeout is None else seconds_of(timeout)
+        seconds = max(self._seconds(None), ASK_SECONDS) if timeout is None else self._seconds(timeout)
         return await ask_statuses(self._exchange, seconds, is_adaptive=timeout is None)
 
     async def close(self) -> None:
@@ -881,6 +882,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         In-flight writes raise OutcomeUnknown; other pending calls raise Unavailable or DeadlineExceeded. Any event loop
         may close the client, and a cancelled `close` still closes it.
         """
+        notice_fork()
         exchange = self._exchange
         try:
             if exchange.has_loop and exchange.loop is asyncio.get_running_loop():

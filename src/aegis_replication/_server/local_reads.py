@@ -2,19 +2,22 @@
 
 A local read succeeds only where the node itself would need no message; all else is left to the ordinary path. The node
 changes its state only in turns, so a read from another thread is valid if no turn has overlapped it.
+
+On the main thread, a signal handler may raise at any point of a read, and its exception must reach the program. So an
+exception is dropped in favor of the ordinary path only if a turn explains it, or if a query raises it again.
 """
 
 import asyncio
 import time
 from collections.abc import Coroutine
 from contextvars import Context
-from threading import get_ident
+from threading import current_thread, get_ident, main_thread
 from typing import Any, Final
 
 from aegis_replication._base import clock
 from aegis_replication._base.greenlets import threads_are_greenlets
 from aegis_replication._base.loop_thread import LoopThread
-from aegis_replication._base.short_paths import move_to_loop, raise_if_from_signal_handler, running_loop
+from aegis_replication._base.short_paths import move_to_loop, running_loop
 from aegis_replication._client.instances import InstancesClient
 from aegis_replication._client.rpc.groups import key_values
 from aegis_replication._client.rpc.levels import READ_OPTIONS, ReadOptions
@@ -25,7 +28,7 @@ from aegis_replication._core.sharding.replica import ShardReplica
 from aegis_replication._server.embedded import EmbeddedNode
 from aegis_replication._server.node import Node
 from aegis_replication.state_machine._instances.messages import QueryInstance
-from aegis_replication.state_machine._user.journal import IS_OTHER_THREAD
+from aegis_replication.state_machine._user.journal import IS_OTHER_THREAD, ReadOnly
 from aegis_replication.state_machine._user.machine import UserMachine
 from aegis_replication.state_machine.base import REFUSED, Failure
 from aegis_replication.state_machine.commands import Get, GetMany, KeyValue, encode_query
@@ -38,6 +41,12 @@ _BUSY_SECONDS: Final = 0.002  # after a turn during its pause, a blocking caller
 _QUERY_BYTES_MAX: Final = 4096  # a larger query may exceed the limit of a request
 
 _NO_RESULT: Final = Failure(REFUSED, "not answered locally")
+_FAILED: Final = Failure(REFUSED, "the query has raised an error")
+
+# What Python raises for code that reads attributes and containers while a turn changes them.
+_TORN_STATE_ERRORS: Final = (AttributeError, IndexError, KeyError, TypeError)
+# A user's query also iterates and computes. It meets a turn only if it is so slow that the turn has stopped waiting.
+_TORN_QUERY_ERRORS: Final = (*_TORN_STATE_ERRORS, AssertionError, RuntimeError, ValueError, ZeroDivisionError)
 
 
 class LocalReads(InstancesClient):
@@ -96,18 +105,20 @@ class LocalReads(InstancesClient):
         self._seconds(timeout)
         staleness_ms = (options or READ_OPTIONS[self._exchange.consistency_level]).staleness_ms
         if (loop := running_loop()) is None:
-            if not threads_are_greenlets() and (body := self._try_read(query, keys, staleness_ms, None)):
+            body = None if threads_are_greenlets() else self._try_read(query, keys, staleness_ms, None)
+            if body:
                 if self._reads_left <= 0:
                     self._release_gil()
                 return body
             await move_to_loop()
-            return self._try_read(query, keys, staleness_ms, running_loop())
+            # A query that has failed isn't tried here again: the ordinary path must run it anyway, for its error.
+            return None if body is not None else self._try_read(query, keys, staleness_ms, running_loop()) or None
         body = self._try_read(query, keys, staleness_ms, loop)
         if body and (loop.time() > (due := self._pause_at) or self._reads_left <= 0):
             await asyncio.sleep(0)
             if self._pause_at <= due:  # all tasks share one interval, or many of them would delay heartbeats
                 self._pause_at, self._reads_left = loop.time() + PAUSE_EVERY_SECONDS, READS_PER_PAUSE
-        return body
+        return body or None
 
     def _release_gil(self) -> None:
         """Let other threads run. A turn needs the GIL after each system call, so a busy node gets it more often."""
@@ -121,7 +132,10 @@ class LocalReads(InstancesClient):
     def _try_read(
         self, query: Any, keys: list[bytes], staleness_ms: int | None, loop: asyncio.AbstractEventLoop | None
     ) -> bytes | None:
-        """Return the reply body from the node's state, or None. `loop` is the running one."""
+        """Return the reply body from the node's state; None if it can't be read now; b"" if a query has failed.
+
+        `loop` is the running event loop.
+        """
         node, encoded = self._member.node, encode_query(query)
         turn = node.last_turn
         if turn is None or len(encoded) > _QUERY_BYTES_MAX or not self._exchange.is_usable_on(loop):
@@ -142,13 +156,19 @@ class LocalReads(InstancesClient):
                 result = replica.machine.query(encoded)
             else:
                 result = _query_from_other_thread(node, turn, replica, encoded)
-            if type(result) is Failure or (type(replica) is ShardReplica and not replica.admit_local_read(generation)):
+            if type(result) is Failure:
+                return None if result is _NO_RESULT else b""
+            if type(replica) is ShardReplica and not replica.admit_local_read(generation):
                 return None
-        except (Exception, SystemExit) as error:  # of a user's query, or of a state that a turn is changing
-            raise_if_from_signal_handler(error)
+        except Exception as error:
+            if node.last_turn == turn or (_handles_signals() and type(error) not in _TORN_STATE_ERRORS):
+                raise
             return None
-        if node.last_turn != turn or clock.now_ms() >= until_ms:  # if a lease holds now, it held during the read
+        now_ms = clock.now_ms()
+        if node.last_turn != turn or now_ms >= until_ms:  # if a lease holds now, it held during the read
             return None
+        if is_on_node_loop and node.timer.is_stuck(now_ms / 1000.0):  # only the program's loop can be frozen
+            return None  # no key would expire, until the turn of a request sets the timer again
         node.notifications.requests += 1
         self._reads_left -= 1
         return encode_query(result)
@@ -176,4 +196,32 @@ def _query_from_other_thread(node: Node, turn: int, replica: Replica, query: byt
     context, thread = Context(), get_ident()
     context.run(IS_OTHER_THREAD.set, lambda: get_ident() == thread)
     with node.query_lock:
-        return context.run(replica.machine.query, query) if node.last_turn == turn else _NO_RESULT
+        if node.last_turn != turn:
+            return _NO_RESULT
+        applied = replica.commands.applied
+        try:
+            return context.run(replica.machine.query, query)
+        except ReadOnly:
+            return _FAILED
+        except KeyboardInterrupt:
+            raise
+        except BaseException as error:
+            if _handles_signals() and not _raises(type(error), context, replica, query):
+                has_changed = replica.commands.applied != applied or node.last_turn is None
+                if not has_changed or type(error) not in _TORN_QUERY_ERRORS:
+                    raise
+            return _FAILED
+
+
+def _raises(kind: type[BaseException], context: Context, replica: Replica, query: bytes) -> bool:
+    """Run a query again, and return whether it raises `kind`. If not, its first error wasn't its own."""
+    try:
+        context.run(replica.machine.query, query)
+    except kind:
+        return True
+    return False
+
+
+def _handles_signals() -> bool:
+    """Return whether signal handlers run on the calling thread."""
+    return current_thread() is main_thread()

@@ -7,7 +7,6 @@ to that one name. If no thread can be started, the caller makes the lookup itsel
 import asyncio
 import contextlib
 import errno
-import os
 import queue
 import socket
 import threading
@@ -15,7 +14,7 @@ from collections.abc import Callable, Iterator
 from ipaddress import ip_address
 from typing import Any, Final, TypeAlias
 
-from aegis_replication._base.forks import process_lock
+from aegis_replication._base.forks import call_after_fork, process_lock
 
 FALLBACK_SECONDS: Final = 0.25  # for a lookup, when an earlier one has found addresses that can be dialed
 LOOKUPS_MAX: Final = 256  # at a time, in this process
@@ -40,6 +39,7 @@ class Names:
     def __init__(self) -> None:
         self._running_lookups: dict[str, _Lookup] = {}
         self._cached_addresses: dict[str, tuple[str, ...]] = {}
+        call_after_fork(self, Names.reset_after_fork)
 
     @property
     def _lock(self) -> threading.Lock:
@@ -149,12 +149,10 @@ class Names:
     def reset_after_fork(self) -> None:
         """Forget the parent's lookups in a forked process, which doesn't have their threads."""
         self._running_lookups = {}
+        call_after_fork(self, Names.reset_after_fork)
 
 
 NAMES: Final = Names()
-
-if hasattr(os, "register_at_fork"):  # not on Windows
-    os.register_at_fork(after_in_child=NAMES.reset_after_fork)
 
 
 def is_ip_address(host: str) -> bool:

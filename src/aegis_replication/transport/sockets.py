@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from typing import Final, TypeVar, cast
 
-from aegis_replication._base.forks import call_after_fork, redirect_to_devnull
+from aegis_replication._base.forks import close_transport_on_fork
 
 T = TypeVar("T")
 
@@ -31,7 +31,7 @@ def tune_socket(transport: asyncio.Transport, *, dead_seconds: float) -> None:
     connection = transport.get_extra_info("socket")
     if connection is None:
         return
-    call_after_fork(transport, close_copy)
+    close_transport_on_fork(transport)
     options = [
         (socket.IPPROTO_TCP, "TCP_NODELAY", 1),
         (socket.SOL_SOCKET, "SO_KEEPALIVE", 1),
@@ -49,12 +49,6 @@ def tune_socket(transport: asyncio.Transport, *, dead_seconds: float) -> None:
                 connection.setsockopt(level, option, value)
             except OSError:  # the connection has ended already, or this kind of socket doesn't have the option
                 return
-
-
-def close_copy(transport: asyncio.BaseTransport) -> None:
-    """Close a forked child's copy of a connection. The parent's connection continues."""
-    if (connection := transport.get_extra_info("socket")) is not None:
-        redirect_to_devnull([connection.fileno()])
 
 
 def remote_address(transport: asyncio.Transport) -> str:

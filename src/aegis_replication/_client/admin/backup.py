@@ -12,7 +12,6 @@ from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP
 from aegis_replication._base.typed_decoders import decoder_of
 from aegis_replication._client.admin.file_work import in_thread
 from aegis_replication._client.admin.object_backup import ObjectBackup, fetch_objects
-from aegis_replication._client.arguments import seconds_of
 from aegis_replication._client.base import ClientBase
 from aegis_replication._core.protocol import wire
 from aegis_replication.errors import DeadlineExceeded, InvalidCommand, StorageError
@@ -65,7 +64,7 @@ class BackupClient(ClientBase):
         Raises StorageError if the file exists or can't be written. Raises Unavailable or DeadlineExceeded if no leader
         replies at the start within the client's default timeout, or if `timeout` expires.
         """
-        deadline = asyncio.get_running_loop().time() + seconds_of(timeout)
+        deadline = self._deadline(timeout)
         head = await self._save_backup(os.fspath(path), overwrite, on_progress, timeout)
         with suppress(DeadlineExceeded):
             async with _until(deadline):
@@ -91,7 +90,7 @@ class BackupClient(ClientBase):
 
     async def _write_backup(self, file: BackupWriter, on_progress: OnBackup | None, timeout: float) -> BackupHead:
         """Write a backup to `file`, and verify it."""
-        seconds = seconds_of(timeout)
+        seconds = self._seconds(timeout)
         deadline = asyncio.get_running_loop().time() + seconds
         left = await self._routes.fetch("make a backup", min(self.timeout, seconds))
         if self._routes.map is None:

@@ -4,6 +4,7 @@ from collections import deque
 from functools import partial
 from typing import Final
 
+from aegis_replication._base.forks import notice_fork
 from aegis_replication._base.options import WriteLevel
 from aegis_replication._client.arguments import Text, key_range, seconds_of, whole
 from aegis_replication._client.base import ClientBase
@@ -168,6 +169,7 @@ class CoordinationClient(ClientBase):
 
     def _lease(self, ttl_ms: int, label: str = "") -> Lease:
         """Return a new lease. `label` is used in errors."""
+        notice_fork()
         return Lease(partial(self._topology, label or "lease"), self._renewals, ttl_ms, label)
 
     def _lock(self, recipe: Recipe, name: Text, value: bytes, ttl: Ttl, timeout: float | None) -> Lock:

@@ -7,6 +7,7 @@ from typing import Final
 
 import msgspec
 
+from aegis_replication._base.forks import notice_fork
 from aegis_replication._base.ids import OWN_GROUP, NodeId
 from aegis_replication._client.rpc.address_book import known_addresses
 from aegis_replication._client.rpc.calls import Declined
@@ -136,6 +137,7 @@ class ObjectCalls:
         self, what: str, node: str | None, deadline: float, attempt: Callable[[Link], Awaitable[Answer]]
     ) -> Answer:
         """Repeat `attempt` until a node serves it. At `deadline` a node's refusal is raised, else the last error."""
+        notice_fork()
         if self._count >= CALLS_MAX:
             raise Overloaded(f"{CALLS_MAX:,} calls are already pending in this client: try again later")
         exchange = self.exchange

@@ -1,4 +1,4 @@
-"""Blocking requests to a single node, for `aegis status`, tools and direct calls. Don't use them on an event loop."""
+"""Blocking requests to a single node, for `aegis status` and tools. Don't use them on an event loop."""
 
 import contextlib
 import functools
@@ -6,21 +6,18 @@ import socket
 import ssl
 import time
 from collections.abc import Sequence
-from operator import attrgetter
 from typing import Any
 
 import msgspec
 
-from aegis_replication._base.forks import close_socket_on_fork, process_lock
-from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP, GroupId
+from aegis_replication._base.forks import process_lock
+from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP
 from aegis_replication._base.loop_thread import LoopThread
-from aegis_replication._base.short_paths import raise_if_from_signal_handler
 from aegis_replication._client.rpc.calls import final_error
-from aegis_replication._client.rpc.links import Link
 from aegis_replication._client.rpc.tokens import Login
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.management import Describe, ShardOverview, encode_management
-from aegis_replication.errors import AegisError, LimitExceeded, ProtocolError, Refused, Unavailable
+from aegis_replication.errors import LimitExceeded, ProtocolError, Refused, Unavailable
 from aegis_replication.transport.kinds import check_not_http2, kind_of, proxy_hint, without_scheme
 from aegis_replication.transport.names import NAMES
 from aegis_replication.transport.tls import Credentials, Tls, load_credentials, node_mismatch
@@ -56,10 +53,9 @@ class Connection:
                 self.socket = self._connect(NAMES.resolve_blocking(host.strip("[]"), timeout), int(port))
                 self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         except OSError as error:
-            raise_if_from_signal_handler(error)
             raise Unavailable(f"no node responds at {address} ({error}): is it running there?") from None
         self._address = address
-        self._received = bytearray()
+        self.received = bytearray()  # not yet split into packets
         self._request = 0
         hello = wire.Hello("client", wire.PROTOCOL_LOWEST, wire.PROTOCOL_HIGHEST, cluster)
         try:
@@ -71,9 +67,9 @@ class Connection:
             try:
                 packet = self._read_packet()
             except LimitExceeded:
-                check_not_http2(self._received)
+                check_not_http2(self.received)
                 raise ProtocolError(
-                    f"{address} doesn't speak the aegis protocol: check the port" + proxy_hint(self._received)
+                    f"{address} doesn't speak the aegis protocol: check the port" + proxy_hint(self.received)
                 ) from None
             self.hello = wire.decode_hello(packet[0], packet[1:])
             if self.hello.refusal:
@@ -85,7 +81,6 @@ class Connection:
                 self.socket.sendall(login.packet_for(self.hello))
         except OSError as error:
             self.close()
-            raise_if_from_signal_handler(error)
             raise Unavailable(f"the node at {address} closed the connection ({self._stream_error or error})") from None
         except BaseException:
             self.close()
@@ -112,15 +107,14 @@ class Connection:
     def _read_packet(self) -> bytes:
         """Return the next packet. Raises Unavailable when none comes until the deadline."""
         while True:
-            packets, _ = wire.split_packets(self._received, wire.Limits().packet_bytes)
+            packets, _ = wire.split_packets(self.received, wire.Limits().packet_bytes)
             if packets:
-                del self._received[: wire.LENGTH.size + len(packets[0])]
+                del self.received[: wire.LENGTH.size + len(packets[0])]
                 return packets[0]
             self.socket.settimeout(self._seconds_left)
             try:
                 data = self.socket.recv(1 << 16)
             except OSError as error:
-                raise_if_from_signal_handler(error)
                 if isinstance(error, ssl.SSLError) and isinstance(failure := explain_failure(error), Refused):
                     raise failure from None
                 raise Unavailable(
@@ -129,7 +123,7 @@ class Connection:
             if not data:
                 why = self._stream_error and f" ({self._stream_error})"
                 raise Unavailable(f"the node at {self._address} closed the connection{why}")
-            self._received += data
+            self.received += data
 
     def ask(
         self, kind: int, body: bytes = b"", *, group: int | None = None, timeout: float | None = None
@@ -171,40 +165,6 @@ class Connection:
 
     def __exit__(self, *_: object) -> None:
         self.close()
-
-
-class SocketChannel:
-    """A Channel over TCP. Raises what `Connection` raises, and Unavailable if it reaches another node than `link`."""
-
-    def __init__(self, link: Link, login: Login, credentials: Credentials | None, seconds: float) -> None:
-        self._connection = Connection(link.address, timeout=seconds, tls=credentials)
-        self._login, self._token = login, ""  # the token that was sent last
-        close_socket_on_fork(self._connection.socket)
-        identity = attrgetter("cluster", "node", "incarnation", "is_sharded")
-        hello = self._connection.hello
-        if identity(hello) != identity(link.connection.hello) or hello.origin not in (0, link.cluster_id):
-            self.close()
-            raise Unavailable(f"{link.address} no longer leads to {link.node}")
-
-    def ask(self, kind: int, group: GroupId, body: bytes, seconds: float) -> tuple[int, bytes] | None:
-        """Send a request, and return the status and body of its reply; None if none comes within `seconds`."""
-        connection = self._connection
-        try:
-            if self._token != self._login.token:
-                self._token = self._login.token
-                connection.socket.sendall(self._login.packet_for(connection.hello))
-            connection.send(kind, body, group=group, timeout=seconds)
-            return connection.raw_reply()
-        except (OSError, AegisError) as error:
-            raise_if_from_signal_handler(error)
-            return None
-
-    def close(self) -> None:
-        """Close the socket, if it was connected."""
-        if hasattr(self, "_connection"):
-            self._connection.close()
-
-    __del__ = close  # an interrupted caller may drop the channel
 
 
 def _open_bridge(address: str, credentials: Credentials | None, timeout: float) -> tuple[socket.socket, Any]:

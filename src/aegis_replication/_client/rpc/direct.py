@@ -4,9 +4,9 @@ Anything but an OK reply is handed to the group's router on the event loop, whic
 request. Concurrent calls go through the loop from the start, where they are batched.
 """
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeAlias
 from weakref import WeakSet
 
 from aegis_replication._base.short_paths import loop_time, move_to_loop
@@ -25,6 +25,8 @@ CALLS_BEFORE_CHANNEL_MAX: Final = 4096
 CALLS_AFTER_OVERLAP: Final = 1024  # left to the loop: between two batches, many threads have no call in flight either
 CHANNEL_SECONDS: Final = 60.0  # the lifetime of a channel, which has no keepalive; nodes allow 600 s of silence
 BODY_BYTES_MAX: Final = 32 * 1024  # a larger request may have to wait for the socket, and gains little
+
+OpenChannel: TypeAlias = Callable[[Link, float], Awaitable[Channel | None]]
 
 
 class _Attempt(NamedTuple):
@@ -46,8 +48,9 @@ class DirectCalls:
     `open_channel` returns a channel to a link's node within some seconds, or None. It may raise an AegisError.
     """
 
-    def __init__(self, exchange: Exchange, open_channel: Callable[[Link, float], Channel | None] | None) -> None:
-        self._exchange, self._open_channel = exchange, open_channel
+    def __init__(self, exchange: Exchange, open_channel: OpenChannel | None) -> None:
+        self._exchange = exchange
+        self._open_channel = open_channel
         # Whoever is alone here after adding itself owns the channels, the fields below and each `direct_writer`.
         self._callers = WeakSet[_Caller]()
         self._calls_left = self._calls_before_channel = CALLS_BEFORE_CHANNEL
@@ -68,8 +71,10 @@ class DirectCalls:
         deadline, body, attempt = loop_time() + seconds, encode_query(query), None
         self._callers.add(caller := _Caller())
         try:
-            if link := self._link_to(group, deadline):
+            if (link := self._link_to(group)) and link.channels:
                 attempt = self._ask(group, link, wire.QUERY, body, deadline)
+            elif link:
+                await self._open_if_due(group, link, deadline)
         finally:
             self._callers.discard(caller)
         if attempt and attempt.status == wire.OK:
@@ -87,15 +92,20 @@ class DirectCalls:
         deadline = loop_time() + seconds
         self._callers.add(caller := _Caller())
         try:
-            if not (link := self._link_to(group, deadline)):
+            if not (link := self._link_to(group)) or not link.channels:
+                if link:
+                    await self._open_if_due(group, link, deadline)
                 self._callers.discard(caller)
                 await move_to_loop()
                 return await group.write(command, consistency, seconds_until(deadline), name)
             session, body, attempt = group.direct_writer.session, b"", None
             if session.is_open and session.floor == session.next_sequence:  # so the loop doesn't use it
                 sequence = session.skip_sequence()
-                with suppress(TypeError, ValueError, OverflowError):  # the writer reports what can't be encoded
+                try:
                     body = encode_command(session.id, sequence, sequence, command)
+                except (TypeError, ValueError, OverflowError):  # the writer reports what can't be encoded
+                    if _can_encode(command):  # so the error came from a signal handler
+                        raise
                 attempt = self._ask(group, link, wire.COMMAND, body, deadline) if body else None
             if attempt and attempt.status == wire.OK:
                 return type(command).decode_result(attempt.reply)
@@ -114,26 +124,31 @@ class DirectCalls:
         finally:
             self._callers.discard(caller)
 
-    def _link_to(self, group: Group, deadline: float) -> Link | None:
-        """Return the link to the group's leader if this call may use a channel to it, which is opened if due."""
+    def _link_to(self, group: Group) -> Link | None:
+        """Return the link to the group's leader if this call may use or open a channel to it."""
         link = group.router.direct_leader()
-        if not (link and self._open_channel and len(self._callers) == 1 and self._exchange.is_usable_on(None)):
-            return None
-        if not link.channels:
-            self._calls_left -= 1
-            if self._calls_left > 0:
-                return None
-            self._calls_left, channel = self._calls_before_channel, None
-            with suppress(AegisError):
-                channel = self._open_channel(link, min(group.router.leader_timeout.seconds, seconds_until(deadline)))
-            if channel is None:
-                self._back_off()
-                return None
-            link.channel_ends_at, loop = loop_time() + CHANNEL_SECONDS, self._exchange.loop
-            self._keep(link, channel)
-            with suppress(RuntimeError):  # the loop has ended since
-                loop.call_soon_threadsafe(loop.call_at, link.channel_ends_at, link.close_channel)
-        return link
+        return link if len(self._callers) == 1 and self._exchange.is_usable_on(None) else None
+
+    async def _open_if_due(self, group: Group, link: Link, deadline: float) -> None:
+        """Open a channel for the next calls, if enough calls have had none. The call then continues on the loop.
+
+        The caller's thread doesn't connect: the standard library catches OSError and ValueError there, which would
+        hide the exception of a signal handler.
+        """
+        self._calls_left -= 1
+        if self._calls_left > 0 or self._open_channel is None:
+            return
+        self._calls_left = self._calls_before_channel
+        await move_to_loop()
+        channel = None
+        with suppress(AegisError):
+            channel = await self._open_channel(link, min(group.router.leader_timeout.seconds, seconds_until(deadline)))
+        if channel is None:
+            self._back_off()
+            return
+        link.channel_ends_at = loop_time() + CHANNEL_SECONDS
+        self._keep(link, channel)
+        self._exchange.loop.call_at(link.channel_ends_at, link.close_channel)
 
     def _ask(self, group: Group, link: Link, kind: int, body: bytes, deadline: float) -> _Attempt | None:
         """Send a request, and wait for as long as the leader may take. Return None if nothing was sent."""
@@ -141,9 +156,7 @@ class DirectCalls:
         body = locator.generation + body
         if len(body) > min(BODY_BYTES_MAX, link.connection.hello.limits.request_bytes - wire.REQUEST_HEAD.size):
             return None
-        try:
-            channel = link.channels.pop()
-        except IndexError:  # the loop has closed it
+        if (channel := link.take_channel()) is None:  # the loop has closed it
             return None
         answer = None
         try:
@@ -161,10 +174,19 @@ class DirectCalls:
 
     def _keep(self, link: Link, channel: Channel) -> None:
         """Keep a channel for the next call, unless the loop has meanwhile tried to close it."""
-        link.channels.append(channel)
+        link.keep_channel(channel)
         if not self._exchange.links.has(link) or loop_time() >= link.channel_ends_at:
             link.close_channel()
 
     def _back_off(self) -> None:
         """Leave more calls to the loop before the next channel is opened: the node may be far away, slow or full."""
         self._calls_left = self._calls_before_channel = min(2 * self._calls_before_channel, CALLS_BEFORE_CHANNEL_MAX)
+
+
+def _can_encode(command: Message) -> bool:
+    """Return whether `command` has only values that the wire format can hold."""
+    try:
+        encode_command(b"", 0, 0, command)
+    except (TypeError, ValueError, OverflowError):
+        return False
+    return True

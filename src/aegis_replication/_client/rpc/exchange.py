@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any, Final, TypeVar, cast
 from weakref import WeakKeyDictionary
 
-from aegis_replication._base.forks import call_after_fork, used_after_fork_error
+from aegis_replication._base.forks import call_after_fork, notice_fork, used_after_fork_error
 from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP, GroupId
 from aegis_replication._client.arguments import seconds_until
 from aegis_replication._client.rpc.address_book import AddressBook
@@ -86,11 +86,11 @@ class Exchange:
         self._after_ended: dict[Callable[[], None], None] = {}  # each is called once, after the next calls have ended
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due = 0.0
-        call_after_fork(self, Exchange._on_forked)
+        call_after_fork(self, partial(Exchange._on_forked, parent=os.getpid()))
 
-    def _on_forked(self) -> None:
+    def _on_forked(self, parent: int) -> None:
         """Refuse all calls in a forked child: the connections belong to its parent."""
-        self._refusal = partial(used_after_fork_error, os.getppid())
+        self._refusal = partial(used_after_fork_error, parent)
         self.has_loop = False
 
     def new_child(self) -> "Exchange":
@@ -116,6 +116,11 @@ class Exchange:
 
     def check_usable(self) -> asyncio.AbstractEventLoop:
         """Return the running event loop. Raises an AegisError if the client can't be used, or not on this loop."""
+        notice_fork()
+        return self._usable_loop()
+
+    def _usable_loop(self) -> asyncio.AbstractEventLoop:
+        """Do as `check_usable`, for a call that has looked for a fork already."""
         if self._refusal is not None:
             raise self._refusal()
         running = asyncio.get_running_loop()
@@ -140,7 +145,7 @@ class Exchange:
         Raises Unavailable if the client is closed, and Overloaded if too many calls are pending. Internal calls are
         exempt from that limit, because the other calls depend on them.
         """
-        running = self.check_usable()
+        running = self._usable_loop()
         if len(self.calls) >= CALLS_MAX and not is_internal:
             raise Overloaded(f"{CALLS_MAX:,} calls are already pending in this client: try again later")
         now = running.time()

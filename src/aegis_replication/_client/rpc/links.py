@@ -63,7 +63,9 @@ class Link:
         self.notice: wire.Hello | None = None  # the handshake in the latest settings notice
         self.is_unverified = False  # the client knows its cluster id, but the node has none yet
         self.setup_seconds = 0.0  # how long connecting took: two round trips or more
-        self.channels: list[Channel] = []  # at most one; a thread removes it in order to use or close it
+        # At most one, under the key None. A thread removes it in order to use or close it, which a dict does in one
+        # step and without an exception that could be mistaken for that of a signal handler.
+        self.channels: dict[None, Channel] = {}
         self.channel_ends_at = 0.0
 
     @property
@@ -78,10 +80,18 @@ class Link:
                 f"{self.address} belongs to {self.node}, not to {node}: check the address that {node} advertises"
             )
 
+    def take_channel(self) -> Channel | None:
+        """Remove and return the link's channel; None if it has none, or another thread has taken it."""
+        return self.channels.pop(None, None)
+
+    def keep_channel(self, channel: Channel) -> None:
+        """Make `channel` the link's channel."""
+        self.channels[None] = channel
+
     def close_channel(self) -> None:
         """Close the link's channel, unless a caller is using it."""
-        with suppress(IndexError):
-            self.channels.pop().close()
+        if (channel := self.take_channel()) is not None:
+            channel.close()
 
 
 class Links:

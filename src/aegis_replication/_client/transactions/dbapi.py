@@ -5,7 +5,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
-from aegis_replication._base.forks import call_after_fork, keep_inherited
+from aegis_replication._base.forks import call_after_fork, keep_inherited, notice_fork
 from aegis_replication._client.transactions.drivers import Session, open_session
 from aegis_replication._client.transactions.resources import checked_name
 from aegis_replication.errors import InvalidArgument
@@ -94,6 +94,7 @@ class DbApiResource:
 
     async def _open(self) -> Session:
         """Return a session on a new connection."""
+        notice_fork()  # before the session is stored among those that a child sets aside
         return await open_session(self.name, self._connect)
 
     async def _finish(self, action: str, xid: str) -> None:

@@ -5,7 +5,7 @@ Such a write isn't rolled back, and it aborts the attempt, so that the function 
 
 import warnings
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, Final
 
@@ -21,13 +21,14 @@ RUNNING: Final[ContextVar[list[Transaction] | None]] = ContextVar("aegis_attempt
 def running(work: Callable[..., Any], tx: Any) -> Iterator[None]:
     """Mark the block as the run of `work` in the async or blocking `tx`. Warn afterwards if it bypassed `tx`."""
     attempt: Transaction = async_form(tx)
-    token = RUNNING.set(attempts := [*(RUNNING.get() or ()), attempt])
+    outer = RUNNING.get()
+    RUNNING.set(attempts := [*(outer or ()), attempt])
     try:
         yield
     finally:
         attempts.clear()  # tasks that outlive the function must not keep its client alive
-        with suppress(ValueError):  # the garbage collector closes an abandoned coroutine in another context
-            RUNNING.reset(token)
+        if RUNNING.get() is attempts:  # the garbage collector closes an abandoned coroutine in another context
+            RUNNING.set(outer)
         if attempt._is_bypassed:
             what = f"transact: {name_of(work)} wrote through the client to a key that its transaction had read"
             warnings.warn(f"{what}, and a rollback doesn't undo that: {OWN_WRITE_ADVICE}", RuntimeWarning, stacklevel=4)

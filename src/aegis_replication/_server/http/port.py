@@ -12,7 +12,7 @@ import h11
 import msgspec
 from msgspec.structs import replace
 
-from aegis_replication._base.forks import call_after_fork
+from aegis_replication._base.forks import close_transport_on_fork
 from aegis_replication._base.ids import NodeId
 from aegis_replication._core.auth.rules import digest_of
 from aegis_replication._server.http.answer import HttpResponse, Page, Request, error
@@ -21,7 +21,7 @@ from aegis_replication.transport.addresses import Address, is_loopback, parse_ad
 from aegis_replication.transport.base import Origin
 from aegis_replication.transport.listening import Port, listen
 from aegis_replication.transport.reporting import Reporter
-from aegis_replication.transport.sockets import as_transport, close_copy, remote_address
+from aegis_replication.transport.sockets import as_transport, remote_address
 from aegis_replication.transport.tls import Credentials
 from aegis_replication.transport.tls_layer import certified_of, is_encrypted, subject_error_of, with_tls
 
@@ -121,7 +121,7 @@ class HttpPort:
 
     def _on_connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Serve a new connection, or turn it away if there are too many in all, or from its address."""
-        call_after_fork(writer.transport, close_copy)
+        close_transport_on_fork(writer.transport)
         connection = HttpConnection(self, reader, writer)
         alike = sum(each.remote == connection.remote for each in self.connections)
         limits = self.limits

@@ -5,8 +5,8 @@ import secrets
 import socket
 from typing import Final
 
-from aegis_replication._base.forks import call_after_fork, close_socket_on_fork
-from aegis_replication.transport.sockets import as_transport, close_copy
+from aegis_replication._base.forks import close_socket_on_fork, close_transport_on_fork
+from aegis_replication.transport.sockets import as_transport
 
 BUFFER_BYTES: Final = 64 * 1024  # that wait for one connection, above which nothing is read from the other
 
@@ -26,7 +26,7 @@ class Relay(asyncio.Protocol):
         """Begin to copy, if this is the second connection."""
         self.transport = transport = as_transport(transport)
         transport.set_write_buffer_limits(high=BUFFER_BYTES)
-        call_after_fork(transport, close_copy)
+        close_transport_on_fork(transport)
         if (first := self._other_side) is None:
             return
         first._other_side = self
