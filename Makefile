@@ -21,6 +21,7 @@ INSTALLED := $(VENV)/.installed
 POSTGRES_INSTALLED := $(VENV)/.postgres-installed
 ACCEPTANCE_INSTALLED := $(VENV)/.acceptance-installed
 DOCS_INSTALLED := $(VENV)/.docs-installed
+UWSGI_INSTALLED := $(VENV)/.uwsgi-installed
 BENCH_INSTALLED := $(VENV)/.bench-installed
 
 # Pinned here because it writes the pins of everything else.
@@ -73,7 +74,7 @@ $(BENCH_INSTALLED): requirements/bench.txt | $(INSTALLED)
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --require-hashes -r requirements/bench.txt
 	@touch $@
 
-install-extras: $(ACCEPTANCE_INSTALLED) $(DOCS_INSTALLED) $(POSTGRES_INSTALLED) ## add the packages of the site and of the other test targets to .venv
+install-extras: $(ACCEPTANCE_INSTALLED) $(DOCS_INSTALLED) $(POSTGRES_INSTALLED) $(UWSGI_INSTALLED) ## add the packages of the site and of the other test targets to .venv
 
 # --no-compile: only a small part of these packages is ever imported.
 $(ACCEPTANCE_INSTALLED): requirements/acceptance.txt | $(INSTALLED)
@@ -82,6 +83,11 @@ $(ACCEPTANCE_INSTALLED): requirements/acceptance.txt | $(INSTALLED)
 
 $(DOCS_INSTALLED): requirements/docs.txt | $(INSTALLED)
 	$(BIN)/python -m pip install --quiet --no-compile --disable-pip-version-check --require-hashes -r requirements/docs.txt
+	@touch $@
+
+# uWSGI has no wheels. The tests need only its Python plugin, and no optimization.
+$(UWSGI_INSTALLED): requirements/uwsgi.txt | $(INSTALLED)
+	UWSGI_PROFILE=pyonly CFLAGS=-O0 $(BIN)/python -m pip install --quiet --no-cache-dir --disable-pip-version-check --require-hashes -r requirements/uwsgi.txt
 	@touch $@
 
 $(POSTGRES_INSTALLED): requirements/postgres.txt | $(INSTALLED)
@@ -110,7 +116,7 @@ test-pythons: install ## `make test` on each supported Python, from PATH or else
 test-postgres: $(POSTGRES_INSTALLED) ## commits with two PostgreSQL servers, under kills and pauses
 	$(BIN)/pytest tests/postgres -n 2
 
-test-manual: install $(DOCS_INSTALLED) ## the tutorial and the examples for web frameworks; needs curl
+test-manual: install $(DOCS_INSTALLED) $(UWSGI_INSTALLED) ## the tutorial and the examples for web frameworks; needs curl and a C compiler
 	$(BIN)/pytest tests/manual
 
 test-grpc: install ## the tests with real processes, with nodes and clients that speak gRPC
@@ -213,6 +219,7 @@ lock: $(LOCK_VENV)/bin/uv ## resolve requirements/*.txt anew, with hashes (LOCK_
 	$(LOCK) $(LOCK_ARGS) --group docs -c requirements/dev.txt -o requirements/docs.txt
 	$(LOCK) $(LOCK_ARGS) --group bench -c requirements/docs.txt -c requirements/dev.txt -o requirements/bench.txt
 	$(LOCK) $(LOCK_ARGS) --group acceptance -c requirements/docs.txt -c requirements/dev.txt -o requirements/acceptance.txt
+	$(LOCK) $(LOCK_ARGS) --group uwsgi -o requirements/uwsgi.txt
 	$(LOCK) $(LOCK_ARGS) --group interop -o requirements/interop.txt
 	$(LOCK) $(LOCK_ARGS) --group postgres -c requirements/bench.txt -c requirements/docs.txt -o requirements/postgres.txt
 

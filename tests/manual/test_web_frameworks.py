@@ -1,5 +1,9 @@
 """The applications of docs/how-to/web-frameworks.md work against a node, and answer 503 without one."""
 
+import re
+from concurrent.futures import ThreadPoolExecutor
+from urllib.request import ProxyHandler, Request, build_opener
+
 import pytest
 
 from aegis_replication import sync
@@ -34,6 +38,10 @@ db.count()  # the pool's processes are forked from a connected client
 if __name__ == "__main__":
     for task_id, item in [("1", "tea"), ("1", "tea"), ("2", "cup")]:
         add_to_cart.apply_async(["ada", item], task_id=task_id)
+"""
+AT_IMPORT = """
+for number in range(100):  # enough for a socket of the caller's own
+    carts.put(f"default-{number}", ["bag"])
 """
 
 
@@ -75,3 +83,28 @@ def test_celery_task_that_is_delivered_twice_has_one_effect(project, carts):
     until("three deliveries have succeeded", lambda: log().count("succeeded") == 3)
 
     assert sorted(carts.get("ada")) == ["cup", "tea"]
+
+
+def test_workers_of_uwsgi_keep_their_calls_apart_after_calls_at_import(project, carts):
+    (command,) = re.findall(r"^uwsgi .*", project.copy_files("how-to/web-frameworks.md"), re.MULTILINE)
+    with (project.directory / "shared.py").open("a") as shared:
+        shared.write(AT_IMPORT)
+    (address,) = addresses(1)
+    log = project.start(command.replace("127.0.0.1:8000", address))
+    until("the workers have started", lambda: log().count("spawned uWSGI worker") == 4)
+
+    def put(user: str) -> bytes:
+        request = Request(f"http://{address}/carts/{user}", f"item={user}".encode(), method="PUT")
+        with build_opener(ProxyHandler({})).open(request, timeout=120) as reply:
+            return reply.read().strip()
+
+    users = [f"user-{number}" for number in range(200)]
+    with ThreadPoolExecutor(8) as browsers:
+        replies = list(browsers.map(put, users))
+    project.processes[0].terminate()
+
+    assert replies == [f'["{user}"]'.encode() for user in users]
+    assert carts.get_many(users) == [[user] for user in users]
+    assert project.processes[0].wait(120) == 0
+    assert len(set(re.findall(r"\[pid: (\d+)", log()))) > 1
+    assert not re.findall("Traceback|NO MERCY", log())
