@@ -22,6 +22,11 @@ def can_be_interrupted() -> bool:
     return is_on_loop and threading.current_thread() is threading.main_thread()
 
 
+def is_same_kind(one: BaseException | None, other: BaseException | None) -> bool:
+    """Return whether two runs have raised the same kind of error. Names count, since each run may create its class."""
+    return type(one).__name__ == type(other).__name__
+
+
 def raise_unless_repeated(error: BaseException, work: Callable[..., object], *arguments: object) -> None:
     """Return if `error`, which `work(*arguments)` has raised, is its own. Otherwise raise the handler's exception."""
     if not can_be_interrupted():
@@ -29,14 +34,13 @@ def raise_unless_repeated(error: BaseException, work: Callable[..., object], *ar
     try:
         work(*arguments)
     except Exception as second:
-        if type(second) is type(error):
+        if is_same_kind(second, error):
             return
         try:
             work(*arguments)
-        except type(error):  # the repetition was interrupted, and not the first run
-            raise second from None
-        except type(second):
-            pass
+        except Exception as third:
+            if is_same_kind(third, error):  # the repetition was interrupted, and not the first run
+                raise second from None
     raise error
 
 

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
-from aegis_replication._base.interruptions import raise_unless_repeated
+from aegis_replication._base.interruptions import is_same_kind, raise_unless_repeated
 from aegis_replication.state_machine._user.journal import Journal, Removal
 from aegis_replication.state_machine.base import FAILED, Failure
 
@@ -26,7 +26,7 @@ class Trial(NamedTuple):
 
     def fails_like(self, other: "Trial", *, compares_text: bool = True) -> bool:
         """Return whether both runs had the same outcome. Numbers in a message, which may be the time, are ignored."""
-        if type(self.error) is not type(other.error):
+        if not is_same_kind(self.error, other.error):
             return False
         if not compares_text:
             return True

@@ -10,7 +10,12 @@ from typing import Any, Final, NamedTuple, TypeAlias, Union
 
 import msgspec
 
-from aegis_replication._base.interruptions import can_be_interrupted, raise_unless_repeated, report_to_program
+from aegis_replication._base.interruptions import (
+    can_be_interrupted,
+    is_same_kind,
+    raise_unless_repeated,
+    report_to_program,
+)
 from aegis_replication.errors import IncompatibleVersion, InvalidArgument, ProtocolError, WrongIdentity
 from aegis_replication.log import Entry
 from aegis_replication.state_machine._user.api import (
@@ -391,13 +396,13 @@ class UserMachine(MachineBase):
         recur is only reported, unless it is meant to end the program.
         """
         outcome = handler(self._query_decoder.decode(query)) if can_be_interrupted() else first
-        if type(outcome) is _Raised and type(outcome.error) is type(first.error):
+        if type(outcome) is _Raised and is_same_kind(outcome.error, first.error):
             return failure_from_exception(outcome.error)
         errors = [first.error, outcome.error] if type(outcome) is _Raised else [first.error]
         if type(outcome) is _Raised:  # a third run tells which of the two was interrupted
             outcome = handler(self._query_decoder.decode(query))
         for error in errors:
-            if type(outcome) is not _Raised or type(outcome.error) is not type(error):
+            if type(outcome) is not _Raised or not is_same_kind(outcome.error, error):
                 if not isinstance(error, Exception):
                     raise error
                 LOG.warning("a query of %s raised %r, but not when it was run again", self.kind, error)
