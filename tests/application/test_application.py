@@ -14,7 +14,8 @@ from tests.support.variants import long
 SEARCHED_SEEDS = range(40)  # any change of the product changes the runs, so no single seed is known to detect a bug
 
 
-@pytest.mark.parametrize("seed", [0, 1, *long(*range(3, 9))])
+# With seed 2 of the next test, these have each combination of stores and sharding strategy.
+@pytest.mark.parametrize("seed", [0, *long(1, 3, 4, 5)])
 def test_application_keeps_its_guarantees(seed: int) -> None:
     outcome = run_seed(seed)
 
@@ -24,19 +25,15 @@ def test_application_keeps_its_guarantees(seed: int) -> None:
 
 @pytest.mark.long
 def test_seed_determines_the_run_in_any_process() -> None:
-    program = "from tests.application.scenario import run_seed; print(run_seed(5).checksum)"
+    program = "from tests.application.scenario import run_seed; print(run_seed(2).checksum)"
     environment = {**os.environ, "PYTHONHASHSEED": "58", "PYTHONPATH": str(Path(__file__).parents[2])}
 
     printed = subprocess.check_output([sys.executable, "-c", program], env=environment)
-
-    assert int(printed) == run_seed(5).checksum
-
-
-def test_seed_determines_the_run() -> None:
     first, second = run_seed(2), run_seed(2)
 
     assert not first.problems, first.report()
     assert first == second
+    assert int(printed) == first.checksum
 
 
 def test_failure_names_its_seed_and_command() -> None:
@@ -45,22 +42,21 @@ def test_failure_names_its_seed_and_command() -> None:
     assert outcome.report() == "a problem\nSeed 17 has failed. Repeat it: make application SEED=17"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("bug", "check"),
     [
         ("snapshot_reads_the_present", "views_are_consistent"),
-        *long(
-            ("fence_ignored", "writes_are_applied_once"),
-            ("unknown_counts_as_aborted", "writes_are_applied_once"),
-            ("follower_reads_its_own_state", "calls_are_linearizable"),
-            ("old_index_entries_stay", "lookups_find_the_matching_records"),
-            ("lost_claim_still_writes", "jobs_take_effect_once"),
-            ("job_claimed_twice", "claims_are_exclusive"),
-            ("lease_revoked_in_one_shard", "keys_end_with_their_lease_or_ttl"),
-            ("watch_resumes_at_the_present", "watches_deliver_each_change_once"),
-            ("merge_adds_up_revisions", "versions_stay_small"),
-            ("behind_node_answers", "object_reads_include_earlier_calls"),
-        ),
+        ("fence_ignored", "writes_are_applied_once"),
+        ("unknown_counts_as_aborted", "writes_are_applied_once"),
+        ("follower_reads_its_own_state", "calls_are_linearizable"),
+        ("old_index_entries_stay", "lookups_find_the_matching_records"),
+        ("lost_claim_still_writes", "jobs_take_effect_once"),
+        ("job_claimed_twice", "claims_are_exclusive"),
+        ("lease_revoked_in_one_shard", "keys_end_with_their_lease_or_ttl"),
+        ("watch_resumes_at_the_present", "watches_deliver_each_change_once"),
+        ("merge_adds_up_revisions", "versions_stay_small"),
+        ("behind_node_answers", "object_reads_include_earlier_calls"),
     ],
 )
 def test_check_detects_bug(bug: str, check: str) -> None:

@@ -45,5 +45,6 @@ def test_requests_stay_within_call_and_packet_budget(costs: dict[str, Any], work
     assert cost["calls"] >= calls * (1 - CALLS_BELOW_MAX), "the hot path is cheaper now: lower BUDGET"
 
 
+@pytest.mark.long
 def test_counts_are_identical_in_another_process(costs: dict[str, Any]) -> None:
     assert measure(hash_seed=2) == costs

@@ -16,6 +16,7 @@ PACKAGE = ROOT / "src" / "aegis_replication"
 CONTRACTS = ROOT / ".importlinter"
 
 
+@pytest.mark.long
 def test_all_import_contracts_are_kept() -> None:
     result = lint_imports(ROOT, ROOT / "src")
 

@@ -4,6 +4,8 @@ import ast
 import re
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs" / "how-to" / "troubleshooting.md").read_text(encoding="utf-8")
 VARIABLE = re.compile(r"\.\.\.|\bN\b|\bn\d\b|\d+")
@@ -20,6 +22,7 @@ def texts(source: str) -> list[str]:
     return joined + [node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str)]
 
 
+@pytest.mark.long
 def test_every_documented_message_exists_in_the_source() -> None:
     said = "\n".join(text for path in (ROOT / "src").rglob("*.py") for text in texts(path.read_text(encoding="utf-8")))
     messages = [

@@ -37,6 +37,7 @@ def wait_one_leader(cluster: LocalProcesses) -> None:
     raise AssertionError(f"hung: they follow {said}")
 
 
+@pytest.mark.long
 def test_restart_needs_neither_peers_nor_peer_address(cluster):
     """With the default address, the first node would be cut off, and with the second the majority would be lost."""
     for node in cluster.nodes.values():

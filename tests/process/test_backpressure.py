@@ -23,6 +23,7 @@ def resident_bytes(pid: int) -> int:
 
 
 @pytest.mark.linux
+@pytest.mark.long
 async def test_leader_with_hung_followers_bounds_memory_rejects_writes_and_recovers(cluster_of, monkeypatch):
     monkeypatch.setenv("AEGIS_RAFT__MAX_UNCOMMITTED_BYTES", str(LIMIT_BYTES))
     monkeypatch.setenv("AEGIS_RAFT__ELECTION_TIMEOUT_MIN", "60000")  # it is to lead while the test presses it

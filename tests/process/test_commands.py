@@ -333,6 +333,7 @@ def test_closed_pipe_ends_an_export_quietly(aegis, cluster):
 
 
 @pytest.mark.usefixtures("all_nodes_copied")
+@pytest.mark.long
 def test_demo_check_loses_no_acknowledged_write(tmp_path, monkeypatch, capfdbinary):
     """This loads some of the records; `make demo` loads all of them."""
     monkeypatch.setattr(check, "unicode_records", lambda: islice(unicode_records(), 10_000))

@@ -54,6 +54,7 @@ async def test_grpc_and_json_share_one_port_and_json_watches_stream(etcd):
         assert (await call("Status"))["leader"] == (await call("MemberList"))["members"][0]["ID"]
 
 
+@pytest.mark.long
 async def test_stream_limit_rejects_new_streams_but_not_unary_calls(etcd, monkeypatch):
     monkeypatch.setattr(grpc_front, "STREAMS_MAX", 1_100)
 

@@ -68,6 +68,7 @@ def test_nodes_flush_fully_and_keep_writes_through_a_kill(cluster_of, full_flush
     assert set(full_flushes.read_text().split()) == {"launch_node.py", "flush_helper.py"}
 
 
+@pytest.mark.long
 def test_lock_command_passes_a_signal_to_descendants_and_releases_the_lock(cluster_of, monkeypatch):
     cluster = cluster_of(count=1, prefix=("env",))
     start_all(cluster)

@@ -289,6 +289,7 @@ def aegis(cluster_of):
     return call
 
 
+@pytest.mark.long
 def test_membership_commands_are_idempotent(aegis):
     cluster = aegis.cluster
     new = cluster.add("n4")

@@ -132,6 +132,7 @@ async def test_verify_passes_with_floods_file_limits_read_errors_and_clock_drift
 
 
 @pytest.mark.usefixtures("all_nodes_copied")
+@pytest.mark.long
 async def test_writes_continue_when_the_leaders_links_are_blackholed(tmp_path):
     figures = await run_failover(FailoverBench(rounds=1, how="blackhole", seed=SEED), tmp_path / "cluster", say)
 

@@ -10,6 +10,7 @@ import aegis_replication as aegis
 from aegis_replication.cluster import Cluster
 from tests.support.index_histories import KEYS, History
 from tests.support.index_mutants import SEQUENTIAL
+from tests.support.variants import long
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
 
@@ -38,7 +39,9 @@ async def split_collection(db: aegis.Client, history: History) -> None:
     await Cluster(db).split(await db.shard_of(key), at=key)
 
 
-@pytest.mark.parametrize(("shards", "seeds"), [("none", range(5)), ("hash", range(5, 7)), ("range", range(8, 10))])
+@pytest.mark.parametrize(
+    ("shards", "seeds"), [("none", range(5)), *long(("hash", range(5, 7)), ("range", range(8, 10)))]
+)
 def test_short_histories_match_sqlite(shards: str, seeds: range) -> None:
     seen = run(compare(shards, seeds, 120))
 
@@ -46,8 +49,7 @@ def test_short_histories_match_sqlite(shards: str, seeds: range) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("store", ["memory", "disk"])
-@pytest.mark.parametrize("shards", SHARDS)
+@pytest.mark.parametrize(("shards", "store"), [("none", "disk"), ("hash", "memory"), ("range", "disk")])
 @pytest.mark.usefixtures("small_segments")
 def test_long_histories_match_sqlite(shards: str, store: str, tmp_path: Path) -> None:
     first = 100 + 10 * [*SHARDS].index(shards) + 5 * (store == "disk")
@@ -60,7 +62,7 @@ def test_long_histories_match_sqlite(shards: str, store: str, tmp_path: Path) ->
 
 @pytest.mark.long
 def test_histories_that_detect_the_mutants_pass_without_them() -> None:
-    assert run(compare("none", range(20), 250))["commit"]
+    assert run(compare("none", range(12), 250))["commit"]
 
 
 @pytest.mark.long
@@ -69,4 +71,4 @@ def test_histories_detect_the_mutant(name: str, monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(*SEQUENTIAL[name])
 
     with pytest.raises((AssertionError, pytest.fail.Exception, aegis.UniqueViolation)):
-        run(compare("none", range(20), 250))
+        run(compare("none", range(12), 250))

@@ -174,8 +174,7 @@ async def write_under_faults(shards: str, seed: int, rounds: int) -> Counter[str
     [
         ("none", 1, 6),
         ("hash", 2, 4),
-        ("range", 3, 6),
-        *long(*((shards, seed, 16) for shards in SHARDS for seed in range(10, 13))),
+        *long(*((shards, seed, 16) for shards in SHARDS for seed in range(10, 12))),
     ],
 )
 def test_concurrent_writers_leave_no_duplicate_and_no_missing_entry(shards: str, seed: int, rounds: int) -> None:

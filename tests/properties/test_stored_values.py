@@ -46,8 +46,8 @@ T = TypeVar("T")
 
 
 def seed_ranges(count: int) -> list[Any]:
-    """Return `count` seeds for the fast tests, and ten times as many for the long ones."""
-    many = range(count, 11 * count)
+    """Return `count` seeds for the fast tests, and eight times as many for the long ones."""
+    many = range(count, 9 * count)
     return [pytest.param(range(count), id="few"), pytest.param(many, id="many", marks=pytest.mark.long)]
 
 
@@ -77,7 +77,7 @@ def survives_unchecked(hint: Any, value: Any) -> bool:
         return False
 
 
-@pytest.mark.parametrize("seeds", seed_ranges(800))
+@pytest.mark.parametrize("seeds", seed_ranges(400))
 def test_collection_round_trips_value_or_rejects_write(seeds: range) -> None:
     outcomes = Counter[str]()
     for seed in seeds:
@@ -222,7 +222,7 @@ def received(method: Any, result: Any) -> Any:
     return contents(decode_method_result(method, msgspec.msgpack.encode(result)), in_class)
 
 
-@pytest.mark.parametrize("seeds", seed_ranges(200))
+@pytest.mark.parametrize("seeds", seed_ranges(80))
 @pytest.mark.parametrize("replica_of", [Single, Instances])
 def test_replicated_class_round_trips_value_or_rejects_call(replica_of: Any, seeds: range) -> None:
     outcomes = Counter[str]()

@@ -44,6 +44,7 @@ def test_lone_write_takes_two_round_trips_and_one_flush():
     assert result.commands_per_entry == pytest.approx(1.0, abs=0.05)
 
 
+@pytest.mark.long
 def test_sharded_cluster_serves_writes_after_losing_a_node_and_repeats_its_results():
     scenario = replace(SMALL, nodes=4, sharding=Sharding(shard_count=4), calls=2, seconds=0.02, loses_node=True)
 

@@ -53,6 +53,7 @@ def test_smoke_runs_reach_minimum_operation_and_election_counts() -> None:
     assert smoke.events > 1000 * smoke.seeds
 
 
+@pytest.mark.long
 def test_a_seed_gives_the_same_run_in_every_process() -> None:
     """The run depends neither on the hash seed nor on earlier runs."""
     seeds = [str(seed) for seed in reversed(SEEDS)]

@@ -314,12 +314,21 @@ def test_calls_succeed_without_delays(tmp_path: Path, count: int | None) -> None
     assert run(faults_of([*READS, *WRITES], tmp_path, count, "fresh", 0, None)) == []
 
 
+# Whether a client is fresh and whether it uses its default timeout are independent of each other. So each delay and
+# each kind of cluster runs with two opposite clients, instead of all four.
+CLIENTS = [("fresh", "used, default timeout"), ("used", "fresh, default timeout")]
+DELAYS = [(0.45, 1.1), (0.9, None), (0.45, 0.2), (0.45, 1.6), (0.9, 0.5), (0.3, 0.7), (1.5, None)]
+CALL_CASES = [
+    (count, client, *delay)
+    for row, delay in enumerate(DELAYS)
+    for column, count in enumerate([None, 3])
+    for client in CLIENTS[(row + column) % 2]
+]
+
+
 @pytest.mark.parametrize(
-    ("delay", "outage_at"),
-    [(0.9, None), (0.45, 1.1), long(0.45, 0.2), long(0.45, 1.6), long(0.9, 0.5), long(0.3, 0.7), long(1.5, None)],
+    ("count", "client", "delay", "outage_at"), [*CALL_CASES[:4], *(long(*case) for case in CALL_CASES[4:])]
 )
-@pytest.mark.parametrize("client", ["fresh", "used, default timeout", long("used"), long("fresh, default timeout")])
-@pytest.mark.parametrize("count", [None, 3])
 def test_calls_respect_their_timeout_and_report_their_outcome_correctly(
     tmp_path: Path, count: int | None, client: str, delay: float, outage_at: float | None
 ) -> None:

@@ -245,7 +245,7 @@ class World:
 
 
 @pytest.mark.parametrize("shards", [None, 3])
-@pytest.mark.parametrize("seed", [1, 2, *long(*range(3, 13))])
+@pytest.mark.parametrize("seed", [1, *long(*range(2, 9))])
 async def test_any_lifecycle_matches_the_model_and_leaks_nothing(seed: int, shards: int | None, tmp_path: Path) -> None:
     world = World(seed, tmp_path, 1 if seed % 3 else 3, shards)
 

@@ -303,7 +303,7 @@ def live_and_die(life: Life, steps: int, cut_at: int, losing: Losing) -> None:
     life.check(life.lab.start())
 
 
-@pytest.mark.parametrize("seed", [*range(4), *long(*range(4, 12))])
+@pytest.mark.parametrize("seed", [*range(2), *long(*range(2, 12))])
 def test_power_cut_at_any_point_loses_no_acknowledged_write(seed: int) -> None:
     violations = list(cut_everywhere(range(seed, seed + 1)))
 

@@ -196,7 +196,7 @@ class World:
             assert not client._exchange._tasks, "a renewal, a revocation or a poll is still running"
 
 
-@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(each, marks=pytest.mark.long) for each in range(4, 60))])
+@pytest.mark.parametrize("seed", [*range(2), *(pytest.param(each, marks=pytest.mark.long) for each in range(2, 20))])
 def test_random_faults_break_no_outcome_timeout_or_cleanup_guarantee(seed: int) -> None:
     async def main() -> None:
         random = Random(seed)

@@ -217,6 +217,7 @@ def test_concurrent_objects_with_same_name_and_different_types_both_survive():
     assert lab.do("a", ("x", "ORSet"), "add", 5) == wire.WRONG_TYPE
 
 
+@pytest.mark.long
 def test_crdt_simulation_passes_and_is_deterministic():
     report = run(0, crdt=True)
 

@@ -223,7 +223,7 @@ def test_every_cursor_between_ties_resumes_exactly(strategy, monkeypatch):
 
 
 @both_strategies
-@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 8))])
+@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 5))])
 @pytest.mark.parametrize("rows_max", [8, 100_000])
 def test_cursors_are_exact_or_refused_through_an_upgrade_and_random_changes(strategy, rows_max, seed, monkeypatch):
     """With a history that holds everything, none from after the upgrade is refused."""

@@ -58,6 +58,7 @@ def test_range_sharding_ignores_the_shard_count():
     assert starts(cluster) == [b""]
 
 
+@pytest.mark.long
 def test_the_largest_shard_count_is_reached_with_bounded_concurrency():
     cluster, ordered = ShardedEngines(1, replication_factor=1), []
 
