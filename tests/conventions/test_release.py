@@ -8,6 +8,7 @@ from itertools import chain
 from pathlib import Path
 
 import aegis_replication
+from aegis_replication.storage._disk_store import opening
 
 VERSION: str = aegis_replication.__version__
 ROOT = Path(__file__).parents[2]
@@ -65,6 +66,13 @@ def test_make_test_pythons_covers_the_classified_versions() -> None:
 
     assert f"\nPYTHONS ?= {' '.join(classified)}\n" in makefile
     assert PROJECT["project"]["requires-python"] == f">={classified[0]}"
+
+
+def test_extra_all_repeats_the_requirement_of_disk_for_the_pythons_that_have_its_wheel() -> None:
+    extras = PROJECT["project"]["optional-dependencies"]
+    major, minor = opening._NEWEST_PYTHON_WITH_WHEEL
+
+    assert f"{extras['disk'][0]}; python_version < '{major}.{minor + 1}'" in extras["all"]
 
 
 def test_make_help_lists_every_target() -> None:
