@@ -24,8 +24,8 @@ def exists(name: str) -> bool:
         if not hasattr(found, attribute):
             try:
                 import_module(f"{found.__name__}.{attribute}")
-            except ImportError:
-                return False
+            except ImportError as error:
+                return error.name == "rocksdict"  # the module exists, but this Python lacks its dependency
         found = getattr(found, attribute)
     return True
 
