@@ -46,7 +46,7 @@ if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:
 gc.set_threshold(50_000, 10, 10)
 
 # Folders whose files take long. They begin first, so that no worker is left alone with one of them at the end.
-FIRST = ("tests/process/", "tests/simulation/", "tests/properties/", "tests/simulation/stories/")
+FIRST = ("tests/process/", "tests/application/", "tests/aging/", "tests/simulation/", "tests/properties/")
 
 # These tests need other programs, and run only when their path is named.
 collect_ignore = ["browser", "deploy", "interop", "manual"]
