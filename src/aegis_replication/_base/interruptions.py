@@ -16,10 +16,15 @@ from collections.abc import Callable
 from aegis_replication.errors import AegisError
 
 
+def handles_signals() -> bool:
+    """Return whether signal handlers run on the calling thread."""
+    return threading.current_thread() is threading.main_thread()
+
+
 def can_be_interrupted() -> bool:
     """Return whether the caller runs on an event loop of the main thread. The simulator's loop doesn't count."""
     is_on_loop = isinstance(asyncio._get_running_loop(), asyncio.AbstractEventLoop)
-    return is_on_loop and threading.current_thread() is threading.main_thread()
+    return is_on_loop and handles_signals()
 
 
 def is_same_kind(one: BaseException | None, other: BaseException | None) -> bool:
@@ -29,7 +34,13 @@ def is_same_kind(one: BaseException | None, other: BaseException | None) -> bool
 
 def raise_unless_repeated(error: BaseException, work: Callable[..., object], *arguments: object) -> None:
     """Return if `error`, which `work(*arguments)` has raised, is its own. Otherwise raise the handler's exception."""
-    if not can_be_interrupted():
+    if can_be_interrupted():
+        raise_unless_own(error, work, *arguments)
+
+
+def raise_unless_own(error: BaseException, work: Callable[..., object], *arguments: object) -> None:
+    """Do as `raise_unless_repeated` for a client's work, which a blocking call does without an event loop."""
+    if not handles_signals():
         return
     try:
         work(*arguments)

@@ -11,11 +11,12 @@ import asyncio
 import time
 from collections.abc import Coroutine
 from contextvars import Context
-from threading import current_thread, get_ident, main_thread
+from threading import get_ident
 from typing import Any, Final
 
 from aegis_replication._base import clock
 from aegis_replication._base.greenlets import threads_are_greenlets
+from aegis_replication._base.interruptions import handles_signals
 from aegis_replication._base.loop_thread import LoopThread
 from aegis_replication._base.short_paths import move_to_loop, running_loop
 from aegis_replication._client.instances import InstancesClient
@@ -161,7 +162,7 @@ class LocalReads(InstancesClient):
             if type(replica) is ShardReplica and not replica.admit_local_read(generation):
                 return None
         except Exception as error:
-            if node.last_turn == turn or (_handles_signals() and type(error) not in _TORN_STATE_ERRORS):
+            if node.last_turn == turn or (handles_signals() and type(error) not in _TORN_STATE_ERRORS):
                 raise
             return None
         now_ms = clock.now_ms()
@@ -206,7 +207,7 @@ def _query_from_other_thread(node: Node, turn: int, replica: Replica, query: byt
         except KeyboardInterrupt:
             raise
         except BaseException as error:
-            if _handles_signals() and not _raises(type(error), context, replica, query):
+            if handles_signals() and not _raises(type(error), context, replica, query):
                 has_changed = replica.commands.applied != applied or node.last_turn is None
                 if not has_changed or type(error) not in _TORN_QUERY_ERRORS:
                     raise
@@ -220,8 +221,3 @@ def _raises(kind: type[BaseException], context: Context, replica: Replica, query
     except kind:
         return True
     return False
-
-
-def _handles_signals() -> bool:
-    """Return whether signal handlers run on the calling thread."""
-    return current_thread() is main_thread()

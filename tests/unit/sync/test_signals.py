@@ -2,6 +2,7 @@
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 
 import pytest
 
@@ -31,6 +32,12 @@ class Prices(sync.StateMachine):
         raise SystemExit(3)
 
 
+@dataclass
+class Item:
+    name: str
+    prices: list[float]
+
+
 class TimeLimitExceeded(Exception):
     """The exception of a task queue's signal handler."""
 
@@ -48,6 +55,10 @@ CALLS = {
     "batch": lambda db: db.batch().put("l", "v").delete("m").commit(),
     "transact": lambda db: db.transact(increment),
     "scan": lambda db: list(db.scan(prefix="k")),
+    "collection put": lambda db: db.collection("items/", Item).put("tea", Item("tea", [1.5])),
+    "collection get": lambda db: db.collection("items/", Item).get("tea"),
+    "page": lambda db: db.collection("items/", Item).list(),
+    "crdt": lambda db: db.crdt("visits", "PNCounter").increment(),
     "query": lambda db: db.machine(Prices).of("tea"),
     "command": lambda db: db.machine(Prices).set("tea", 3),
     "instance": lambda db: db.instance(Prices, "shop").of("tea"),
@@ -61,6 +72,7 @@ def db():
         db.put("k", "v")
         db.machine(Prices).set("tea", 3)
         db.instance(Prices, "shop").set("tea", 3)
+        CALLS["collection put"](db)
         yield db
 
 

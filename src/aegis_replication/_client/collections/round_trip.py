@@ -14,6 +14,7 @@ from operator import attrgetter
 from types import UnionType
 from typing import Any, Final, Union, get_origin
 
+from aegis_replication._base.interruptions import raise_unless_own
 from aegis_replication._client.collections.annotations import field_types, is_model, is_typed_dict, parts_of
 from aegis_replication._client.collections.field_errors import FieldError
 
@@ -215,7 +216,8 @@ def _equal(written: Any, read: Any) -> bool | None:
     """Return `written == read`, or None if that has no truth value, as for arrays."""
     try:
         return bool(written == read)
-    except Exception:
+    except Exception as error:
+        raise_unless_own(error, lambda: bool(written == read))
         return None
 
 

@@ -3,6 +3,7 @@
 from dataclasses import dataclass, field
 from typing import Any, TypedDict
 
+from aegis_replication._base.interruptions import raise_unless_own
 from aegis_replication._client.arguments import Text
 from aegis_replication._client.collections.codecs import Codec, T, json_codec, name_of
 from aegis_replication._client.collections.field_errors import FieldError
@@ -83,11 +84,16 @@ class Schema(Keyed[T, K]):
     def encode(self, whole_key: bytes, value: T) -> bytes:
         """Return the bytes to store for `value`. Raises InvalidValue if it is invalid, or would not be preserved."""
         try:
-            data: object = self._codec.encode(value)
-            if not isinstance(data, bytes):
-                raise TypeError(f"the codec's encode() returned {type(data).__name__} instead of bytes")
+            return self._encode(value)
         except Exception as error:
+            raise_unless_own(error, self._encode, value)
             raise self._invalid(whole_key, "the new value", error, "nothing was written") from error
+
+    def _encode(self, value: T) -> bytes:
+        """Return the codec's bytes for `value`."""
+        data: object = self._codec.encode(value)
+        if not isinstance(data, bytes):
+            raise TypeError(f"the codec's encode() returned {type(data).__name__} instead of bytes")
         return data
 
     def decode(self, whole_key: bytes, data: bytes) -> T:
@@ -95,6 +101,7 @@ class Schema(Keyed[T, K]):
         try:
             return self._codec.decode(data)
         except Exception as error:
+            raise_unless_own(error, self._codec.decode, data)
             raise self._invalid(whole_key, "the stored value", error, "overwrite it, or adapt the type") from error
 
     def holds(self, found: KeyValue, value: T) -> bool:

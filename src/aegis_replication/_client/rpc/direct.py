@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple, TypeAlias
 from weakref import WeakSet
 
+from aegis_replication._base.interruptions import raise_unless_own
 from aegis_replication._base.short_paths import loop_time, move_to_loop
 from aegis_replication._client.arguments import seconds_until
 from aegis_replication._client.rpc.calls import describe
@@ -103,9 +104,8 @@ class DirectCalls:
                 sequence = session.skip_sequence()
                 try:
                     body = encode_command(session.id, sequence, sequence, command)
-                except (TypeError, ValueError, OverflowError):  # the writer reports what can't be encoded
-                    if _can_encode(command):  # so the error came from a signal handler
-                        raise
+                except (TypeError, ValueError, OverflowError) as error:  # the writer reports what can't be encoded
+                    raise_unless_own(error, encode_command, session.id, sequence, sequence, command)
                 attempt = self._ask(group, link, wire.COMMAND, body, deadline) if body else None
             if attempt and attempt.status == wire.OK:
                 return type(command).decode_result(attempt.reply)
@@ -181,12 +181,3 @@ class DirectCalls:
     def _back_off(self) -> None:
         """Leave more calls to the loop before the next channel is opened: the node may be far away, slow or full."""
         self._calls_left = self._calls_before_channel = min(2 * self._calls_before_channel, CALLS_BEFORE_CHANNEL_MAX)
-
-
-def _can_encode(command: Message) -> bool:
-    """Return whether `command` has only values that the wire format can hold."""
-    try:
-        encode_command(b"", 0, 0, command)
-    except (TypeError, ValueError, OverflowError):
-        return False
-    return True

@@ -32,6 +32,7 @@ from typing import Any, ClassVar, Concatenate, Self, cast, get_origin, get_type_
 
 import msgspec
 
+from aegis_replication._base.interruptions import raise_unless_own
 from aegis_replication.errors import UNDECODABLE, InvalidArgument, InvalidCommand, UnreadableResult
 from aegis_replication.state_machine._user.containers import set_defaults
 from aegis_replication.state_machine._user.fields import keep_fields, unknown_fields
@@ -324,12 +325,17 @@ class Method:
     def decode_result(self, body: bytes) -> Any:
         """Return the result in the body of a reply. Raises UnreadableResult if it isn't of the annotated type."""
         try:
-            value = self.result.decode(body)
-            # Checked here, because a node that failed the command instead would diverge from older nodes.
-            return self.result.require_stable(value) if self.result.shape.has_post_init else value
+            return self._decode_result(body)
         except Exception as error:  # of a user's types, too
+            raise_unless_own(error, self._decode_result, body)
             cure = _POST_INIT_ADVICE.capitalize() if isinstance(error, ChangedByLoading) else ""
             raise UnreadableResult(self.name, str(error), is_applied=self.kind == COMMAND_KIND, cure=cure) from error
+
+    def _decode_result(self, body: bytes) -> Any:
+        """Return the result in the body of a reply. Raises the errors of its type."""
+        value = self.result.decode(body)
+        # Checked here, because a node that failed the command instead would diverge from older nodes.
+        return self.result.require_stable(value) if self.result.shape.has_post_init else value
 
 
 @cache

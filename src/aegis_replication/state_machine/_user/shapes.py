@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, get_args, get_origin
 import msgspec
 from msgspec import inspect
 
+from aegis_replication._base.interruptions import raise_unless_own
 from aegis_replication.state_machine._user.containers import in_order, instead_of, set_defaults
 from aegis_replication.state_machine._user.fields import format_field_paths, unknown_fields
 from aegis_replication.state_machine._user.type_forms import form_with_records
@@ -225,6 +226,7 @@ class Codec:
         try:
             return self._encode(value)
         except (msgspec.MsgspecError, OverflowError, ValueError, TypeError) as error:
+            raise_unless_own(error, self._encode, value)
             raise TypeError(str(error)) from None
 
     def decode(self, data: bytes) -> Any:
@@ -232,6 +234,7 @@ class Codec:
         try:
             return self._decode(data)
         except (msgspec.MsgspecError, ValueError) as error:
+            raise_unless_own(error, self._decode, data)
             raise TypeError(str(error)) from None
 
     def decode_for_state(self, data: bytes) -> Any:
