@@ -118,7 +118,8 @@ def test_a_blocking_function_runs_the_code_that_its_source_shows(function: Any) 
     code = function.__code__
 
     assert code.co_qualname == function.__qualname__
-    assert set(inspect.signature(function).parameters) == set(code.co_varnames)
+    parameters = list(inspect.signature(function).parameters)
+    assert set(parameters) == set(code.co_varnames[: len(parameters)])  # local variables follow the parameters
 
 
 def make_sync() -> ModuleType:

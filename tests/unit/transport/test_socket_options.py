@@ -13,7 +13,7 @@ TCP_NOTSENT_LOWAT = 25  # in linux/tcp.h
 @pytest.mark.linux
 def test_unsent_bytes_are_limited_even_if_python_does_not_name_the_option(monkeypatch):
     monkeypatch.delattr(socket, "TCP_NOTSENT_LOWAT", raising=False)
-    monkeypatch.setattr(sockets, "call_after_fork", lambda owner, action: None)
+    monkeypatch.setattr(sockets, "close_transport_on_fork", lambda transport: None)
 
     with socket.socket() as connection:
         sockets.tune_socket(SimpleNamespace(get_extra_info=lambda name: connection), dead_seconds=10)
