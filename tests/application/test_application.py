@@ -12,6 +12,8 @@ from tests.application.scenario import Outcome, run_seed
 from tests.support.variants import long
 
 SEARCHED_SEEDS = range(40)  # any change of the product changes the runs, so no single seed is known to detect a bug
+# Where the search begins, for bugs that few seeds detect. An outdated entry only makes the search longer.
+LIKELY_SEEDS = {"behind_node_answers": 7}
 
 
 # With seed 2 of the next test, these have each combination of stores and sharding strategy.
@@ -60,7 +62,9 @@ def test_failure_names_its_seed_and_command() -> None:
     ],
 )
 def test_check_detects_bug(bug: str, check: str) -> None:
+    seeds = dict.fromkeys([LIKELY_SEEDS.get(bug, 0), *SEARCHED_SEEDS])
+
     with BUGS[bug].applied():
-        problems = (problem for seed in SEARCHED_SEEDS for problem in run_seed(seed).problems)
+        problems = (problem for seed in seeds for problem in run_seed(seed).problems)
 
         assert any(problem.startswith(f"{check}:") for problem in problems)
