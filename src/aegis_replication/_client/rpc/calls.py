@@ -251,11 +251,12 @@ def final_error(status: int, body: bytes) -> AegisError | None:
         return ProtocolError(f"malformed reply {wire.status_name(status)}: {error}")
 
 
-def explain_old_node(error: AegisError, request: object, hello: wire.Hello) -> AegisError:
+def explain_old_node(error: AegisError, request: object, hello: wire.Hello, *, is_read: bool = False) -> AegisError:
     """Return the `error` of an INVALID reply, with advice if the node's release may predate `request`.
 
     Such a node fails to decode the request, and says so in a decoder's terms. Its handshake tells only roughly which
-    requests it knows, so the advice keeps the node's text.
+    requests it knows, so the advice keeps the node's text. `is_read` marks a query, because a read from any replica has
+    only a description as its `request`.
     """
     if hello.features & TAKES_SNAPSHOTS:  # this bit is newer than all requests below
         return error
@@ -265,7 +266,7 @@ def explain_old_node(error: AegisError, request: object, hello: wire.Hello) -> A
         )
     if hello.format_highest < _FORMATS_OF_ORDERS.get(type(request), 0):
         return ChangeRefused(f"{hello.node} leads, and may be too old for this request: upgrade it first ({error})")
-    if isinstance(request, Message) and not hello.features & wire.TRACKS_CHANGES:
+    if (is_read or isinstance(request, Message)) and not hello.features & wire.TRACKS_CHANGES:
         return InvalidCommand(
             f"{hello.node} runs a version without ttls, watches, locks and other newer requests: if this call uses "
             f"one, upgrade all nodes ({error})"

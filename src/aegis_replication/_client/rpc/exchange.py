@@ -288,7 +288,7 @@ class Exchange:
         """Fail a call if its refusal is final; otherwise pass it to its sender for a retry."""
         error = final_error(status, body)
         if error is not None and status == wire.INVALID:
-            error = explain_old_node(error, call.request, link.connection.hello)
+            error = explain_old_node(error, call.request, link.connection.hello, is_read=call.kind == wire.READ)
         elif status == wire.OUTDATED and not self.links.is_sharded:
             error = ProtocolError(f"{call.what}: a node has reported a split, but the cluster has no shards")
         call.link = None
