@@ -143,8 +143,8 @@ def test_interrupted_start_stops_a_blocking_mirror(served: sync.Client) -> None:
     mirror, call = served.mirror("cfg/"), LoopThread.call
     interruptions = [KeyboardInterrupt()]
 
-    def interrupted(thread: LoopThread, work: Any, **options: Any) -> None:
-        call(thread, work, **options)
+    def interrupted(thread: LoopThread, work: Any, *arguments: Any, **options: Any) -> None:
+        call(thread, work, *arguments, **options)
         if interruptions:
             raise interruptions.pop()
 
