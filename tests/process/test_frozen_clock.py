@@ -8,9 +8,10 @@ PROGRAM = """
 import asyncio, time
 from unittest import mock
 import aegis_replication as aegis
-from aegis_replication import sync
 
 frozen = mock.patch("time.monotonic", lambda: 1_577_836_800.0)
+with frozen:
+    from aegis_replication import sync
 
 async def read_until_expired():
     async with aegis.open() as db:

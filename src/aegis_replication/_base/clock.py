@@ -7,13 +7,8 @@ from functools import partial
 from typing import Final
 
 
-def _choose_clock() -> Callable[[], float]:
-    """Return the reader of a clock of this system that continues while the machine sleeps.
-
-    On Linux and macOS `time.monotonic` stands still then, and a leader that was suspended would believe in a lease that
-    ended long ago. On Windows it continues.
-    """
-    name = "CLOCK_MONOTONIC_RAW" if sys.platform == "darwin" else "CLOCK_BOOTTIME"
+def _reader_of(name: str) -> Callable[[], float]:
+    """Return the reader of the system's clock `name`, or else `time.monotonic`."""
     try:
         read = partial(time.clock_gettime, getattr(time, name))
         read()
@@ -22,8 +17,24 @@ def _choose_clock() -> Callable[[], float]:
     return read
 
 
+def _choose_clock() -> Callable[[], float]:
+    """Return the reader of a clock of this system that continues while the machine sleeps.
+
+    On Linux and macOS `time.monotonic` stands still then, and a leader that was suspended would believe in a lease that
+    ended long ago. On Windows it continues.
+    """
+    return _reader_of("CLOCK_MONOTONIC_RAW" if sys.platform == "darwin" else "CLOCK_BOOTTIME")
+
+
 now_seconds: Final[Callable[[], float]] = _choose_clock()
 """Return the seconds since some moment before this process began."""
+
+system_time: Final = _reader_of("CLOCK_UPTIME_RAW" if sys.platform == "darwin" else "CLOCK_MONOTONIC")
+"""Return what `time.monotonic` does, also while freezegun or a mock replaces that function.
+
+This is the clock of the background thread's loop. A timer that is set while a clock stands at a date would never fire
+after the test has restored the clock.
+"""
 
 
 def now_ms() -> float:

@@ -6,7 +6,7 @@ doesn't. Only work that has failed is repeated, so success costs nothing.
 
 The alternatives are worse. Blocking signals doesn't keep Python from running a handler for a signal that another thread
 has received. Wrapping the program's handlers misses those that it installs later. What still goes unnoticed is a
-handler that interrupts the repetition too, with the same exception.
+handler that interrupts the repetition too, or raises the same class of exception as the work itself does.
 """
 
 import asyncio
@@ -44,9 +44,11 @@ def raise_unless_own(error: BaseException, work: Callable[..., object], *argumen
         return
     try:
         work(*arguments)
-    except Exception as second:
+    except BaseException as second:
         if is_same_kind(second, error):
             return
+        if not isinstance(second, Exception):
+            raise
         try:
             work(*arguments)
         except Exception as third:

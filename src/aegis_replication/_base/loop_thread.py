@@ -14,9 +14,10 @@ from contextvars import ContextVar, copy_context
 from functools import partial
 from typing import Any, Final, Generic, TypeVar
 
+from aegis_replication._base.clock import system_time
 from aegis_replication._base.forks import notice_fork, process_lock, used_after_fork_error
 from aegis_replication._base.greenlets import greenlet_runner, threads_are_greenlets
-from aegis_replication._base.short_paths import running_loop, system_time
+from aegis_replication._base.short_paths import running_loop
 from aegis_replication.errors import OutcomeUnknown, Unavailable
 
 T = TypeVar("T")

@@ -7,18 +7,13 @@ Nothing tells the exception of a signal handler from another one. So such code c
 own, and otherwise lets the exception reach the program.
 """
 
-import time
 import types
 from asyncio import _get_running_loop as running_loop
 from collections.abc import Generator
-from functools import partial
-from typing import Final
 
-__all__ = ["loop_time", "move_to_loop", "running_loop", "system_time"]
+from aegis_replication._base.clock import system_time
 
-# The clock of the background thread's loop. It is wrapped so that freezegun and mocks don't replace it: a timer that is
-# set while the clock stands at a date would never fire after the test has restored it.
-system_time: Final = partial(time.monotonic)
+__all__ = ["loop_time", "move_to_loop", "running_loop"]
 
 
 @types.coroutine

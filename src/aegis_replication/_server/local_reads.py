@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from aegis_replication._base import clock
 from aegis_replication._base.greenlets import threads_are_greenlets
-from aegis_replication._base.interruptions import handles_signals
+from aegis_replication._base.interruptions import handles_signals, raise_unless_own
 from aegis_replication._base.loop_thread import LoopThread
 from aegis_replication._base.short_paths import move_to_loop, running_loop
 from aegis_replication._client.instances import InstancesClient
@@ -30,7 +30,7 @@ from aegis_replication._server.embedded import EmbeddedNode
 from aegis_replication._server.node import Node
 from aegis_replication.state_machine._instances.messages import QueryInstance
 from aegis_replication.state_machine._user.journal import IS_OTHER_THREAD, ReadOnly
-from aegis_replication.state_machine._user.machine import UserMachine
+from aegis_replication.state_machine._user.machine import NEEDS_NODE, UserMachine
 from aegis_replication.state_machine.base import REFUSED, Failure
 from aegis_replication.state_machine.commands import Get, GetMany, KeyValue, encode_query
 from aegis_replication.transport.base import IN_PROGRAM
@@ -41,7 +41,6 @@ _PAUSE_SECONDS: Final = 0.00001  # of a blocking caller; the system may round it
 _BUSY_SECONDS: Final = 0.002  # after a turn during its pause, a blocking caller pauses after every read for this long
 _QUERY_BYTES_MAX: Final = 4096  # a larger query may exceed the limit of a request
 
-_NO_RESULT: Final = Failure(REFUSED, "not answered locally")
 _FAILED: Final = Failure(REFUSED, "the query has raised an error")
 
 # What Python raises for code that reads attributes and containers while a turn changes them.
@@ -152,13 +151,13 @@ class LocalReads(InstancesClient):
             if replica.store is not None and (not (is_get and is_on_node_loop) or replica.store.uncached_rows(keys)):
                 return None  # only the node's thread may use a disk store, and it must not wait for the disk
             if is_get:
-                result = _NO_RESULT if replica.key_services is None else replica.machine.query(encoded)
+                result = NEEDS_NODE if replica.key_services is None else replica.machine.query(encoded)
             elif is_on_node_loop:
                 result = replica.machine.query(encoded)
             else:
                 result = _query_from_other_thread(node, turn, replica, encoded)
             if type(result) is Failure:
-                return None if result is _NO_RESULT else b""
+                return None if result is NEEDS_NODE else b""
             if type(replica) is ShardReplica and not replica.admit_local_read(generation):
                 return None
         except Exception as error:
@@ -193,12 +192,12 @@ def _query_from_other_thread(node: Node, turn: int, replica: Replica, query: byt
     """Run the query of a user's class while the next turn waits. Return a Failure if that isn't possible now."""
     has_classes = replica.key_services is not None or type(getattr(replica.machine, "inner", None)) is UserMachine
     if not has_classes or node.query_lock.locked():  # this thread may hold it, if a signal handler is calling
-        return _NO_RESULT
+        return NEEDS_NODE
     context, thread = Context(), get_ident()
     context.run(IS_OTHER_THREAD.set, lambda: get_ident() == thread)
     with node.query_lock:
         if node.last_turn != turn:
-            return _NO_RESULT
+            return NEEDS_NODE
         applied = replica.commands.applied
         try:
             return context.run(replica.machine.query, query)
@@ -207,17 +206,10 @@ def _query_from_other_thread(node: Node, turn: int, replica: Replica, query: byt
         except KeyboardInterrupt:
             raise
         except BaseException as error:
-            if handles_signals() and not _raises(type(error), context, replica, query):
-                has_changed = replica.commands.applied != applied or node.last_turn is None
-                if not has_changed or type(error) not in _TORN_QUERY_ERRORS:
+            try:
+                raise_unless_own(error, context.run, replica.machine.query, query)
+            except _TORN_QUERY_ERRORS as passing:
+                has_changed = replica.commands.applied != applied or (node.turns != turn and node.last_turn is None)
+                if not has_changed or type(passing) not in _TORN_QUERY_ERRORS:
                     raise
             return _FAILED
-
-
-def _raises(kind: type[BaseException], context: Context, replica: Replica, query: bytes) -> bool:
-    """Run a query again, and return whether it raises `kind`. If not, its first error wasn't its own."""
-    try:
-        context.run(replica.machine.query, query)
-    except kind:
-        return True
-    return False

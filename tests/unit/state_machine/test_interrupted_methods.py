@@ -63,7 +63,7 @@ class Jobs(aegis.StateMachine):
 
     @aegis.command
     def fail_with_changing_text(self, is_random: bool) -> None:
-        raise ValueError(uuid.uuid4() if is_random else f"at {next(TICKS) // 2} ms")
+        raise ValueError(uuid.uuid4() if is_random else "ab"[next(TICKS) % 5 < 2])
 
     @aegis.query
     def total(self, extra: Job) -> int:
@@ -95,13 +95,15 @@ def is_caused_by(error, cause):
 
 @pytest.mark.parametrize("kind", [SystemExit, ValueError])
 @pytest.mark.parametrize("call", [("finish", Job(2)), ("reject", ["a", "b"])], ids=["succeeds", "fails"])
-def test_exception_at_any_line_of_a_command_is_raised_and_never_a_result(call, kind):
+def test_exception_at_any_line_of_a_command_reaches_the_program_and_is_never_a_result(call, kind):
     machine = machine_for(Jobs)
     entry, initial = entry_of(machine, call), list(machine.freeze())
     counter = Interrupter()
 
     async def main():
-        counter.call(machine.apply, entry)
+        reported = []
+        asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(context["exception"]))
+        uninterrupted = counter.call(machine.apply, entry)
         for line in range(1, counter.lines + 1):
             machine.inner._journal.end()
             machine.restore(initial)
@@ -110,9 +112,11 @@ def test_exception_at_any_line_of_a_command_is_raised_and_never_a_result(call, k
                 results = interrupter.call(machine.apply, entry)
             except BaseException as error:
                 results = error
-            assert not interrupter.where or (
-                isinstance(results, BaseException) and is_caused_by(results, interrupter.error)
-            ), interrupter.where
+            if interrupter.error in reported:  # of the class that the command raises itself
+                assert results == uninterrupted, interrupter.where
+            elif interrupter.where:
+                assert isinstance(results, BaseException), interrupter.where
+                assert is_caused_by(results, interrupter.error), interrupter.where
 
     run(main())
 
@@ -166,12 +170,12 @@ def test_repeating_failed_commands_changes_no_result_and_no_order_of_keys(seed):
 
 
 @pytest.mark.parametrize("is_random", [False, True])
-def test_command_whose_message_has_a_time_or_a_random_id_just_fails(is_random):
+def test_command_whose_message_varies_just_fails(is_random):
     machine = machine_for(Jobs)
 
-    results = run(on_loop(machine.apply, entry_of(machine, *[("fail_with_changing_text", is_random)] * 3)))
+    results = run(on_loop(machine.apply, entry_of(machine, *[("fail_with_changing_text", is_random)] * 9)))
 
-    assert [(type(each), each.detail[0]) for each in results] == [(Failure, "ValueError")] * 3
+    assert [(type(each), each.detail[0]) for each in results] == [(Failure, "ValueError")] * 9
 
 
 def test_removed_keys_are_not_remembered_without_bound():

@@ -3,6 +3,7 @@
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from uuid import UUID
 
 import pytest
 
@@ -28,6 +29,13 @@ class Prices(sync.StateMachine):
         return self.prices[name]
 
     @sync.query
+    def refuse(self) -> int:
+        class Refused(Exception):
+            """Another class in each run."""
+
+        raise Refused
+
+    @sync.query
     def leave(self) -> int:
         raise SystemExit(3)
 
@@ -38,12 +46,39 @@ class Item:
     prices: list[float]
 
 
+class Shelves(sync.StateMachine):
+    """A class whose queries need the journal, and therefore the node's thread."""
+
+    shelves: dict[str, list[str]] = {}  # noqa: RUF012
+
+    @sync.command
+    def clear(self) -> None:
+        self.shelves.clear()
+
+    @sync.query
+    def size(self) -> int:
+        return len(self.shelves)
+
+
+@dataclass
+class Order:
+    ids: list[UUID]
+
+
 class TimeLimitExceeded(Exception):
     """The exception of a task queue's signal handler."""
 
 
 def increment(tx):
     tx.put("count", str(len(tx.get_many(["count", "k"]))))
+
+
+def failure_of(query, *arguments):
+    try:
+        query(*arguments)
+    except sync.CommandFailed as error:
+        return error
+    raise AssertionError("the query has succeeded")
 
 
 CALLS = {
@@ -60,6 +95,9 @@ CALLS = {
     "page": lambda db: db.collection("items/", Item).list(),
     "crdt": lambda db: db.crdt("visits", "PNCounter").increment(),
     "query": lambda db: db.machine(Prices).of("tea"),
+    "journaled query": lambda db: db.machine(Shelves).size(),
+    "failing query": lambda db: failure_of(db.machine(Prices).of, "coffee"),
+    "flat record": lambda db: db.collection("orders/", Order).put("1", Order([UUID(int=1)])),
     "command": lambda db: db.machine(Prices).set("tea", 3),
     "instance": lambda db: db.instance(Prices, "shop").of("tea"),
     "queue": lambda db: db.queue("jobs", int).put(1),
@@ -68,7 +106,7 @@ CALLS = {
 
 @pytest.fixture(scope="module")
 def db():
-    with sync.open(machines=[Prices], timeout=60) as db:
+    with sync.open(machines=[Prices, Shelves], timeout=60) as db:
         db.put("k", "v")
         db.machine(Prices).set("tea", 3)
         db.instance(Prices, "shop").set("tea", 3)
@@ -78,7 +116,8 @@ def db():
 
 @pytest.mark.parametrize("kind", [TimeoutError, *long(SystemExit, ValueError, RuntimeError, TimeLimitExceeded)])
 @pytest.mark.parametrize("name", CALLS)
-def test_exception_of_a_signal_handler_reaches_the_caller_from_any_point(db, name, kind):
+def test_exception_of_a_signal_handler_reaches_the_caller_from_any_point(db, name, kind, monkeypatch):
+    monkeypatch.setattr("aegis_replication._server.node.node._QUERY_WAIT_SECONDS", 60)  # no turn overlaps a query
     CALLS[name](db)
 
     assert not swallowed(lambda: CALLS[name](db), kind)
@@ -102,6 +141,14 @@ def test_failing_query_runs_at_most_twice_on_a_thread_that_handles_no_signals(db
     assert len(RUNS) <= 2
 
 
-def test_query_that_exits_raises_command_failed(db):
-    with pytest.raises(sync.CommandFailed, match="SystemExit"):
-        db.machine(Prices).leave()
+@pytest.mark.parametrize(("name", "error"), [("leave", "SystemExit"), ("refuse", "Refused")])
+def test_any_exception_of_a_query_is_command_failed(db, name, error):
+    assert error in str(failure_of(getattr(db.machine(Prices), name)))
+
+
+def test_query_that_needs_the_journal_is_answered_without_a_request(db):
+    db.machine(Shelves).clear()
+    before = db._inner._exchange._next_number
+
+    assert db.machine(Shelves).size() == 0
+    assert db._inner._exchange._next_number == before

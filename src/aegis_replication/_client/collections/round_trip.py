@@ -72,9 +72,12 @@ class RoundTrip:
     def _has_equal_fields(self, written: Any, read: Any) -> bool:
         """Return whether the values are of one class in `_field_getters`, and their fields are equal."""
         fields_of = self._field_getters.get(type(read))
+        if fields_of is None or type(written) is not type(read):
+            return False
         try:
-            return fields_of is not None and type(written) is type(read) and bool(fields_of(written) == fields_of(read))
-        except Exception:  # a field is unset, or its comparison has no truth value
+            return bool(fields_of(written) == fields_of(read))
+        except Exception as error:  # a field is unset, or its comparison has no truth value
+            raise_unless_own(error, lambda: bool(fields_of(written) == fields_of(read)))
             return False
 
     def _compare(self, written: Any, read: Any, hint: Any) -> None:

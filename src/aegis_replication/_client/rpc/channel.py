@@ -10,9 +10,9 @@ import ssl
 from operator import attrgetter
 from typing import Final
 
+from aegis_replication._base.clock import system_time
 from aegis_replication._base.forks import close_socket_on_fork
 from aegis_replication._base.ids import GroupId
-from aegis_replication._base.short_paths import system_time
 from aegis_replication._client.rpc.blocking import Connection
 from aegis_replication._client.rpc.links import Link
 from aegis_replication._client.rpc.tokens import Login

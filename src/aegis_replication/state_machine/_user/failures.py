@@ -9,13 +9,12 @@ import sys
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
-from aegis_replication._base.interruptions import is_same_kind, raise_unless_repeated
+from aegis_replication._base.interruptions import is_same_kind, raise_unless_repeated, report_to_program
 from aegis_replication.state_machine._user.journal import Journal, Removal
 from aegis_replication.state_machine.base import FAILED, Failure
 
 _ERROR_TEXT_MAX: Final = 1_000
 _MEMORY_ADDRESS_PATTERN = re.compile(r" at 0x[0-9a-fA-F]+")
-_NUMBER_PATTERN = re.compile(r"\d+")
 
 
 class Trial(NamedTuple):
@@ -24,13 +23,10 @@ class Trial(NamedTuple):
     error: BaseException | None  # None if the method returned
     removals: list[Removal]
 
-    def fails_like(self, other: "Trial", *, compares_text: bool = True) -> bool:
-        """Return whether both runs had the same outcome. Numbers in a message, which may be the time, are ignored."""
-        if not is_same_kind(self.error, other.error):
-            return False
-        if not compares_text:
-            return True
-        return _NUMBER_PATTERN.sub("", _text_of(self.error)) == _NUMBER_PATTERN.sub("", _text_of(other.error))
+    @property
+    def effect(self) -> object:
+        """All that other replicas would have to agree with: the result, and the keys that the rollback has moved."""
+        return type(self.error).__name__, _text_of(self.error), [each.moved for each in self.removals]
 
     def restore_order(self) -> None:
         """Give the dicts whose keys the rollback has moved the order that they had before this run."""
@@ -52,27 +48,30 @@ def confirm_failure(journal: Journal, first: Trial, run: Callable[[], object]) -
     a replica which has run the command once.
     """
     second = _repeat(journal, run)
-    has_same_removals = [each.moved for each in second.removals] == [each.moved for each in first.removals]
-    if not (has_same_removals and second.fails_like(first)):
+    if second.effect != first.effect:
         # A rollback moves removed keys to the end of their dict, so a command that takes the first key, for example,
         # may rightly do something else the second time. Repeat both runs from their exact states. That takes time in
         # proportion to the dict's size, which is why it isn't done at once.
         second.restore_order()
         first.restore_order()
         third = _repeat(journal, run)
-        _require_alike(first, third, compares_text=False)
+        _require_alike(first, third)
         fourth = _repeat(journal, run)
         fourth.restore_order()
-        has_stable_text = third.fails_like(fourth)  # not if it has a random id, for example
-        _require_alike(first, third, compares_text=has_stable_text)
-        _require_alike(second, fourth, compares_text=has_stable_text)
+        _require_alike(second, fourth)
+        # Another message is no reason to stop, since it may hold a time or an id. The later runs are the ones to trust.
+        if _text_of(third.error) == _text_of(fourth.error):
+            for each in (first, second):
+                if each.error is not None and _text_of(each.error) != _text_of(third.error):
+                    report_to_program(each.error, "a failing command was interrupted, or its message varies")
+        first = third
     assert first.error is not None, "only a command that has failed is repeated"
     return failure_from_exception(first.error)
 
 
-def _require_alike(trial: Trial, repetition: Trial, *, compares_text: bool) -> None:
-    """Unless both runs had the same outcome, raise the error that is more likely a signal handler's."""
-    if not trial.fails_like(repetition, compares_text=compares_text):
+def _require_alike(trial: Trial, repetition: Trial) -> None:
+    """Unless both runs had the same kind of outcome, raise the error that is more likely a signal handler's."""
+    if not is_same_kind(trial.error, repetition.error):
         is_exit = not isinstance(repetition.error, Exception | None)
         error = repetition.error if trial.error is None or is_exit else trial.error
         assert error is not None, "two runs that returned are alike"

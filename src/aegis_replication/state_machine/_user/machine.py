@@ -49,6 +49,7 @@ from aegis_replication.state_machine._user.journal import (
 from aegis_replication.state_machine._user.shapes import Codec, Unsupported, holds_text_set, key_and_value
 from aegis_replication.state_machine.base import (
     INVALID,
+    REFUSED,
     CommandMachine,
     DurableCommandMachine,
     Failure,
@@ -67,6 +68,9 @@ FORMAT_VERSION: Final = 1
 PIECE_BYTES: Final = 256 * 1024
 
 UPDATE_NODES_FIRST_ADVICE: Final = "update the nodes before their callers"
+
+NEEDS_NODE: Final = Failure(REFUSED, "not answered locally")
+"""The answer to a query on a caller's thread, if only the node's thread can run it."""
 
 _CURE: Final = "run the version that wrote it, or a newer one"
 _ENCODER = msgspec.msgpack.Encoder()
@@ -410,9 +414,12 @@ class UserMachine(MachineBase):
         return failure_from_exception(outcome.error) if type(outcome) is _Raised else outcome
 
     def _query_copy(self, query: bytes, state: Mapping[str, Any]) -> Any:
-        """Run a query on a read-only object with `state`. Raises its errors, and KeyError if it needs the journal."""
-        asked, copy = self._query_decoder.decode(query), object.__new__(type(self.machine))
+        """Run a query on a read-only object with `state`. Raises its errors. NEEDS_NODE: it needs the journal."""
+        asked = self._query_decoder.decode(query)
+        if type(asked) not in self._unjournaled_queries:
+            return NEEDS_NODE
         name, answer, values_of = self._unjournaled_queries[type(asked)]
+        copy = object.__new__(type(self.machine))
         copy.__dict__.update({**state, REPLICATION_ATTRIBUTE: _READ_ONLY})
         return answer(getattr(copy, name)(*values_of(asked)))
 
