@@ -13,6 +13,7 @@ from typing import Final, Self, Unpack
 
 from msgspec.structs import replace
 
+from aegis_replication._base.forks import used_after_fork_error
 from aegis_replication._base.ids import CATALOG_GROUP, NodeId
 from aegis_replication._base.ids import parse_node_id as make_node_id
 from aegis_replication._base.lifecycle import LifecycleLock, run_shielded
@@ -242,6 +243,8 @@ class Database(LocalReads, Client):
         self._has_started = False  # whether a start has ever succeeded
         self._awaits_start_call = False  # whether the node was started on demand, and `start` hasn't been called since
         self._process = os.getpid()
+        self._starting: asyncio.Task[None] | None = None  # a start on demand that is under way
+        self._starting_process = 0
         self._lifecycle_lock = LifecycleLock()
 
     @property
@@ -294,10 +297,23 @@ class Database(LocalReads, Client):
 
     async def _start_on_demand(self) -> None:
         """Start the node before a blocking call, unless the database has been started or closed before."""
+        if self._starting is not None and self._starting_process != os.getpid():
+            raise used_after_fork_error(self._starting_process)
         async with self._lifecycle_lock.held():
-            if not self._has_started and not self._is_closed:
-                await self._start()
+            if self._has_started or self._is_closed:
+                return
+            # A task of its own, which `close` cancels: a start can wait for ever, such as for a cluster to join.
+            self._starting_process = os.getpid()
+            self._starting = asyncio.create_task(self._start())
+            try:
+                await self._starting
                 self._awaits_start_call = True
+            except asyncio.CancelledError:
+                if not self._is_closed:
+                    raise
+                raise _closed_error() from None
+            finally:
+                self._starting = None
 
     async def _start(self) -> None:
         """Start the node, and accept calls. The caller holds the lifecycle lock."""
@@ -366,13 +382,15 @@ class Database(LocalReads, Client):
         are released.
         """
         self._is_closed = True
+        if self._starting is not None and self._starting_process == os.getpid():
+            self._starting.cancel()
         await self._lifecycle_lock.finish(self._shut_down)
 
     async def _shut_down(self) -> None:
         """Close the client, stop the node, and wake `wait_failed`."""
         is_over = self._loop is not None and self._loop.is_closed()  # such as that of an earlier asyncio.run
         if not self._has_started:
-            self._exchange.refuse(partial(Unavailable, "this database is closed: call open() again"))
+            self._exchange.refuse(_closed_error)
         try:
             if not is_over:
                 await super().close()
@@ -398,6 +416,11 @@ class Database(LocalReads, Client):
         failure = self._member.failure
         await self.close()
         raise_failure(failure, error)
+
+
+def _closed_error() -> Unavailable:
+    """Return the error of calls to a database that was closed before it had started."""
+    return Unavailable("this database is closed: call open() again")
 
 
 def _not_started_error() -> Unavailable:

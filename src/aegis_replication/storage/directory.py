@@ -340,8 +340,14 @@ def take_lock(files: Files, root: str, *, shared: bool = False) -> int:
     path = f"{root}/{LOCK_NAME}"
     own = f"{os.getpid()} {_PROCESS_TOKEN}"
     owner = None if shared else own.encode()
-    with contextlib.suppress(BlockingIOError):
+    try:
         return files.lock_directory(root, path, owner) if isinstance(files, RealFiles) else files.lock(path, owner)
+    except BlockingIOError as error:
+        if error.filename == root:  # the file was free, so it doesn't name the holder
+            raise DirectoryInUse(
+                f"{root} is in use by a node whose file '{LOCK_NAME}' was deleted, or by a program such as flock: stop "
+                "that process first, or let that program lock another file"
+            ) from None
     holder = ""
     with contextlib.suppress(FileNotFoundError), opened(files, path, "read") as handle:
         holder = files.pread(handle, 20, 0).decode("ascii", "replace").strip()
@@ -417,8 +423,17 @@ def has_identity(root: str | os.PathLike[str]) -> bool:
 
 
 def absolute_path(path: str | os.PathLike[str]) -> str:
-    """Return `path` independent of the working directory. Unlike `abspath`, keep "..", which may follow a link."""
-    return os.fspath(path) if os.path.isabs(path) else os.path.join(os.getcwd(), path)
+    """Return `path` independent of the working directory, which may be deleted later.
+
+    Unlike `abspath`, resolve only a leading "..": a later one may follow a link, but the working directory has none.
+    """
+    if os.path.isabs(path):
+        return os.fspath(path)
+    start = os.getcwd()
+    steps = os.fspath(path).split(os.sep)
+    while steps and steps[0] in (os.curdir, os.pardir):
+        start = os.path.normpath(os.path.join(start, steps.pop(0)))
+    return os.path.join(start, *steps)
 
 
 def parent_of(path: str) -> str:

@@ -330,19 +330,22 @@ class RealFiles:
         The lock on the file alone would admit a second process once somebody deletes that file. It is still needed:
         earlier releases take no other, and some file systems can't lock a directory. Readers accept a missing file,
         because a copy may have been made without it.
+
+        If only the directory is locked by another process, the BlockingIOError has `path` as its `filename`.
         """
         if sys.platform == "win32":
             return self.lock(lock_path, owner)  # a directory can't be opened there, nor an open file deleted
         handle = _open(path, _DIRECTORY_FLAGS, self._spare_handles)
         directory = self._directories[handle] = HeldDirectory(path, handle)
         try:
+            with contextlib.suppress(FileNotFoundError) if owner is None else contextlib.nullcontext():
+                directory.hold(lock_path, self.lock(lock_path, owner))
             try:
                 _take_lock(handle, shared=owner is None)
             except OSError as error:  # NFS, for example, locks exclusively only what is open for writing
                 if isinstance(error, BlockingIOError) or error.errno is None:
+                    error.filename = path
                     raise
-            with contextlib.suppress(FileNotFoundError) if owner is None else contextlib.nullcontext():
-                directory.hold(lock_path, self.lock(lock_path, owner))
         except BaseException:
             self.close(handle)
             raise

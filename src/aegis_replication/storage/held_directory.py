@@ -14,9 +14,13 @@ that is overwritten in place keeps its number, so that isn't noticed here.
 import contextlib
 import errno
 import os
+import sys
 from typing import Final, NamedTuple
 
 from aegis_replication._base.forks import cancel_close_on_fork, close_file_on_fork
+
+if sys.platform != "win32":
+    import fcntl
 
 OWN_DESCRIPTORS: Final = "/proc/self/fd"
 
@@ -45,6 +49,7 @@ class HeldDirectory:
         self._subdirectory = self._absolute_path
         self._checked_stamp: tuple[int, ...] | None = None
         self._displaced = ""
+        self._process = os.getpid()
         self.hold(path, descriptor)
 
     def _name_of(self, path: str) -> str | None:
@@ -139,9 +144,14 @@ class HeldDirectory:
             return None
 
     def close(self) -> None:
-        """Close all descriptors, and so release their locks."""
+        """Release the locks, and close all descriptors."""
         while self._held:
-            _close(self._held.popitem()[1].descriptor)
+            descriptor = self._held.popitem()[1].descriptor
+            # Closing alone leaves the lock to a child that was forked in C and hasn't closed its copy yet.
+            if sys.platform != "win32" and self._process == os.getpid():
+                with contextlib.suppress(OSError):
+                    fcntl.flock(descriptor, fcntl.LOCK_UN)
+            _close(descriptor)
 
 
 def _is_in_place(held: _Held) -> bool:

@@ -176,9 +176,47 @@ def test_directory_stays_locked_without_its_lock_file(data: Path, change: str) -
         CHANGES[change](data)
 
         for use in (opened, Inspection, lambda path: create_from_snapshots(str(path), IDENTITY, print)):
-            with pytest.raises(DirectoryInUse, match=r"Don't delete the file 'lock'.*workers.*reloader.*listen="):
+            with pytest.raises(DirectoryInUse, match="a node whose file 'lock' was deleted"):
                 use(data)
-        assert not (data / "lock").exists()
+
+
+def test_directory_in_use_names_the_remedies(data: Path) -> None:
+    with closing(opened(data)), pytest.raises(DirectoryInUse, match="this process"):
+        opened(data)
+    with (data / "lock").open() as other_node:
+        fcntl.flock(other_node, fcntl.LOCK_EX)
+        (data / "lock").write_text("7")
+        with pytest.raises(DirectoryInUse, match=r"process 7.*Don't delete.*workers.*reloader.*listen="):
+            opened(data)
+
+
+def test_directory_that_flock_has_locked_names_no_earlier_process(data: Path) -> None:
+    opened(data).close()
+    wrapper = os.open(data, os.O_RDONLY)
+    fcntl.flock(wrapper, fcntl.LOCK_EX)
+
+    with pytest.raises(DirectoryInUse, match="such as flock"):
+        opened(data)
+    os.close(wrapper)
+
+
+def test_close_releases_the_lock_although_a_child_has_the_descriptors(data: Path) -> None:
+    with closing(opened(data)) as storage:
+        copies = [os.dup(each.descriptor) for each in storage._held._held.values()]
+
+    opened(data).close()
+    for copy in copies:
+        os.close(copy)
+
+
+def test_storage_outlives_the_working_directory_from_which_it_was_named(data: Path, monkeypatch) -> None:
+    (release := data.parent / "release").mkdir()
+    monkeypatch.chdir(release)
+
+    with closing(opened(Path("..", data.name))) as storage:
+        release.rmdir()
+
+        storage.check_in_place()
 
 
 def test_reader_of_a_copy_without_a_lock_file_excludes_nodes(data: Path) -> None:

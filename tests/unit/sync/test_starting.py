@@ -1,5 +1,6 @@
 """Tests that a blocking database starts at its first call."""
 
+import asyncio
 import subprocess
 import sys
 import threading
@@ -11,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from aegis_replication import StateMachine, command, sync
-from aegis_replication.errors import ConfigError, DirectoryInUse, NodeFailed, Unavailable
+from aegis_replication.errors import ConfigError, DirectoryInUse, InvalidArgument, NodeFailed, Unavailable
 
 pytestmark = pytest.mark.usefixtures("small_segments")
 
@@ -127,3 +128,24 @@ def test_unstarted_database_starts_in_one_forked_worker_after_another(tmp_path: 
 
     assert ran.stdout.split()[::2] == ["1", "2", "3", "refused"], ran.stderr
     assert len(set(ran.stdout.split()[1::2])) == 4  # the workers' job ids differ
+
+
+def test_close_ends_a_first_call_whose_start_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def wait_for_ever() -> None:
+        is_starting.set()
+        await asyncio.Future()
+
+    db, is_starting = sync.open(), threading.Event()
+    monkeypatch.setattr(db._inner, "_wait_for_overdue_expiry", wait_for_ever)
+    with ThreadPoolExecutor(1) as thread:
+        first_call = thread.submit(db.get, "key")
+        is_starting.wait()
+        with monkeypatch.context() as forked:
+            forked.setattr(db._inner, "_starting_process", 1)
+            with pytest.raises(InvalidArgument, match="forked"):
+                db.get("key")
+
+        db.close()
+
+        with pytest.raises(Unavailable, match="closed"):
+            first_call.result()

@@ -401,10 +401,12 @@ def _lacks_descriptors() -> bool:
 def _call_with_low_priority(open_database: Callable[[], Any], caller: int) -> Any:
     """Lower this thread's CPU priority, which RocksDB's flush and compaction threads inherit, and open the database.
 
-    Only Linux has a priority per thread. It can't be raised again, so the application's threads are left alone: under
-    gevent this thread is one, and so is the `caller`, which runs this function if no thread can be started.
+    Only Linux has a priority per thread. It can't be raised again, so under gevent, where this thread is the
+    application's, it is left alone. The `caller` itself runs this function if no thread can be started.
     """
-    if sys.platform == "linux" and not threads_are_greenlets() and threading.get_ident() != caller:
+    if threading.get_ident() == caller:  # RocksDB would abort the process when it fails to start its own
+        raise RuntimeError("the disk store needs threads, and this process can start no more: raise its limit")
+    if sys.platform == "linux" and not threads_are_greenlets():
         with contextlib.suppress(OSError):
             os.nice(_NICENESS)
     return open_database()
