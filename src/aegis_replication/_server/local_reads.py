@@ -15,6 +15,7 @@ from threading import get_ident
 from typing import Any, Final
 
 from aegis_replication._base import clock
+from aegis_replication._base.forks import notice_fork
 from aegis_replication._base.greenlets import threads_are_greenlets
 from aegis_replication._base.interruptions import handles_signals, raise_unless_own
 from aegis_replication._base.loop_thread import LoopThread
@@ -102,7 +103,9 @@ class LocalReads(InstancesClient):
         self, query: Any, keys: list[bytes], options: ReadOptions | None, timeout: float | None
     ) -> bytes | None:
         """Return the reply body of a query on `keys`, or None. Pauses now and then, so that the node keeps running."""
-        self._seconds(timeout)
+        notice_fork()
+        if timeout is not None:
+            self._seconds(timeout)  # validates it
         staleness_ms = (options or READ_OPTIONS[self._exchange.consistency_level]).staleness_ms
         if (loop := running_loop()) is None:
             body = None if threads_are_greenlets() else self._try_read(query, keys, staleness_ms, None)

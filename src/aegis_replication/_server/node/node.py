@@ -121,6 +121,7 @@ class Node:
         self._loop: asyncio.AbstractEventLoop
         self._host: TurnHost
         self._driver: TurnDriver
+        self.timer: TurnTimer  # wakes this node while it is idle
         self._snapshot_work: SnapshotWork
         self._backup_work: BackupWork
         self._started_at = 0.0  # on the node's clock, in seconds
@@ -164,6 +165,7 @@ class Node:
             may_run_at_once=not self.options.transport_iterations,
             clock=now_seconds,
         )
+        self.timer = self._driver.timer
         self._snapshot_work = SnapshotWork(
             self.id,
             self.storage,
@@ -531,11 +533,6 @@ class Node:
         turns, scheduler = self.turns, self._driver.scheduler
         has_current_rules = self.engine.home.raft.configurations.current is self._followed
         return turns if scheduler.is_open and not scheduler.is_running and has_current_rules else None
-
-    @property
-    def timer(self) -> TurnTimer:
-        """The timer that wakes this node while it is idle."""
-        return self._driver.timer
 
     def _apply_settings_and_access(self) -> None:
         """Enforce the newest settings and access rules. Reads that wait for this node must pass the new rules, too."""
