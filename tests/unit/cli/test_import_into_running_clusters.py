@@ -37,7 +37,7 @@ pytestmark = pytest.mark.usefixtures("small_segments")
 RANGES = Sharding(strategy="range", replication_factor=1)
 CLUSTERS = [
     pytest.param(("memory", None), id="memory"),
-    pytest.param(("memory", 2), id="memory-hash"),
+    pytest.param(("memory", 2), id="memory-hash", marks=pytest.mark.long),
     pytest.param(("disk", None), id="disk", marks=pytest.mark.long),
     pytest.param(("disk", RANGES), id="disk-range", marks=pytest.mark.long),
 ]

@@ -327,7 +327,7 @@ CALL_CASES = [
 
 
 @pytest.mark.parametrize(
-    ("count", "client", "delay", "outage_at"), [*CALL_CASES[:4], *(long(*case) for case in CALL_CASES[4:])]
+    ("count", "client", "delay", "outage_at"), [*CALL_CASES[:2], *(long(*case) for case in CALL_CASES[2:])]
 )
 def test_calls_respect_their_timeout_and_report_their_outcome_correctly(
     tmp_path: Path, count: int | None, client: str, delay: float, outage_at: float | None

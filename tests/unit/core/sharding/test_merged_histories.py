@@ -24,6 +24,7 @@ from aegis_replication.state_machine.coordination import AsOf, LimitHistory, Sel
 from aegis_replication.state_machine.limits import REVISION_HIGHEST
 from aegis_replication.state_machine.message import contains
 from tests.support.merged_shards import apply, split, take_over
+from tests.support.variants import long
 
 KEYS = [bytes([letter]) for letter in b"abcdefghijklmnopqrstuvwx"]
 ALL = (b"", None)
@@ -329,7 +330,7 @@ def test_parts_beyond_the_limit_end_cursors_instead_of_skipping_changes(monkeypa
     assert shards.value_at(start, b"x") is None
 
 
-@pytest.mark.parametrize("merges", [52, 62, 63, 70])
+@pytest.mark.parametrize("merges", [63, *long(52, 62, 70)])
 def test_versions_that_entry_format_6_has_inflated_keep_rising_through_later_merges(merges):
     """The 63rd merge would pass REVISION_HIGHEST, which stopped earlier releases."""
     shards = Shards("range", format=FORMAT_SHARDING)
