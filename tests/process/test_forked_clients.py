@@ -237,3 +237,69 @@ def test_child_that_was_forked_without_pythons_hooks_is_refused_its_parents_node
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=120, check=False)
 
     assert (done.stdout.split(), done.stderr) == ([*["refused"] * 5, "[]", "[]", "value"], "")
+
+
+INHERITED_BLOCKS = """
+import asyncio, os, sys
+import aegis_replication as aegis
+from aegis_replication import sync
+
+def in_child(name, call):
+    if child := os.fork():
+        assert os.waitpid(child, 0)[1] == 0
+        return
+    try:
+        result = call()
+    except aegis.errors.InvalidArgument as error:
+        result = "refused" if "forked" in str(error) else error
+    print(name, result, flush=True)
+    os._exit(0)
+
+def run(block):
+    with block:
+        return "ran"
+
+db = sync.connect(sys.argv[1], timeout=60)
+jobs, slots, lease, mirror = db.queue("jobs", int), db.semaphore("slots", 2), db.lease(), db.mirror("row")
+with db.transaction() as tx:
+    tx.put("row", "parent")
+    in_child("write", lambda: tx.put("row", "child"))
+    in_child("commit", lambda: tx.__exit__(None, None, None) or db.get("row"))
+with slots as held, db.watch("row") as watch:
+    in_child("slot", lambda: run(slots))
+    in_child("watch", lambda: next(watch))
+    assert held.is_valid
+in_child("lease", lambda: run(lease))
+in_child("mirror", lambda: run(mirror))
+jobs.put(1)
+job = jobs.get()
+in_child("job", lambda: run(job) and jobs.stats().claimed)
+
+async def hold_blocks():
+    async with aegis.connect(sys.argv[1], timeout=60) as db, db.mirror("row") as rows:
+        in_child("async mirror", lambda: rows.is_current or rows["row"])
+        jobs = db.queue("jobs", int)
+        await jobs.put(2)
+        async with await jobs.get() as job:
+            leaving = lambda: job.__aexit__(SystemExit, SystemExit(), None)
+            in_child("async job", lambda: asyncio.events._set_running_loop(None) or asyncio.run(leaving()))
+            print("claimed", (await jobs.stats()).claimed)
+
+asyncio.run(hold_blocks())
+db.close()
+"""
+
+
+def test_open_blocks_stay_with_the_parent_and_other_objects_work_in_a_child() -> None:
+    assert run_program("aegis", "sync", False, program=INHERITED_BLOCKS) == [
+        "write refused",
+        "commit None",
+        "slot ran",
+        "watch refused",
+        "lease refused",
+        "mirror ran",
+        "job 0",
+        "async mirror refused",
+        "async job False",
+        "claimed 1",
+    ]

@@ -98,6 +98,23 @@ def keep_inherited(state: object) -> None:
     _inherited_state.append(state)
 
 
+def is_inherited(process: int) -> bool:
+    """Return whether an object belongs to an ancestor. `process` has entered its block; 0 means that none has yet.
+
+    Such an object must neither be used here, nor release anything when this process leaves the block.
+    """
+    return process != 0 and process != getpid()
+
+
+def require_own(process: int, what: str) -> None:
+    """Raise InvalidArgument if the object of the kind `what`, such as "lease", `is_inherited` from `process`."""
+    if process != 0 and process != getpid():
+        raise InvalidArgument(
+            f"this {what} belongs to process {process}, and this process was forked from it: create another {what} "
+            "after the fork"
+        )
+
+
 def used_after_fork_error(process: int) -> InvalidArgument:
     """Return the error of calls in a forked child to a client or node that its parent, `process`, has opened."""
     return InvalidArgument(

@@ -12,8 +12,11 @@ handler that interrupts the repetition too, or raises the same class of exceptio
 import asyncio
 import threading
 from collections.abc import Callable
+from typing import Final
 
 from aegis_replication.errors import AegisError
+
+_MARK: Final = "_aegis_is_interruption"
 
 
 def handles_signals() -> bool:
@@ -55,6 +58,16 @@ def raise_unless_own(error: BaseException, work: Callable[..., object], *argumen
             if is_same_kind(third, error):  # the repetition was interrupted, and not the first run
                 raise second from None
     raise error
+
+
+def note_interruption(error: BaseException) -> None:
+    """Mark an exception as that of a signal handler, for example because it has interrupted a blocking call."""
+    vars(error)[_MARK] = True
+
+
+def is_interruption(error: BaseException) -> bool:
+    """Return whether `note_interruption` has marked `error`. No retry may hide such an exception."""
+    return _MARK in vars(error)
 
 
 def pass_failure(error: BaseException, on_failed: Callable[[BaseException], None]) -> None:

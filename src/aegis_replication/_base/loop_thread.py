@@ -9,7 +9,7 @@ import threading
 from _thread import LockType
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from contextvars import ContextVar, copy_context
 from functools import partial
 from typing import Any, Final, Generic, TypeVar
@@ -17,8 +17,9 @@ from typing import Any, Final, Generic, TypeVar
 from aegis_replication._base.clock import system_time
 from aegis_replication._base.forks import notice_fork, process_lock, used_after_fork_error
 from aegis_replication._base.greenlets import greenlet_runner, threads_are_greenlets
+from aegis_replication._base.interruptions import handles_signals, note_interruption
 from aegis_replication._base.short_paths import running_loop
-from aegis_replication.errors import OutcomeUnknown, Unavailable
+from aegis_replication.errors import AegisError, OutcomeUnknown, Unavailable
 
 T = TypeVar("T")
 
@@ -36,6 +37,7 @@ class LoopThread:
         self._name = name
         self._pid = os.getpid()
         self._ready = threading.Event()
+        self._start_error: Exception | None = None  # why the loop couldn't be created
         self._stop: asyncio.Event
         self._thread = threading.Thread()  # replaced by each start
         self._running_pid: int | None = None  # the process in which the thread runs
@@ -56,6 +58,7 @@ class LoopThread:
         if sys.is_finalizing():
             raise Unavailable("the interpreter is shutting down: make this call earlier, at the latest with atexit")
         self._ready.clear()
+        self._start_error = None
         self._is_notified, self._wake_chain = False, _WakeChain()
         self._thread = threading.Thread(target=self._run, name=self._name, daemon=True)
         try:
@@ -66,18 +69,29 @@ class LoopThread:
                 "TasksMax). On Python 3.12.0 to 3.12.2, open or connect before the main thread returns"
             ) from error
         self._ready.wait()
+        if (error_of_loop := self._start_error) is not None:
+            raise Unavailable(
+                f"can't start the event loop of the thread {self._name} ({error_of_loop}): close some files, or raise "
+                "their limit (ulimit -n; systemd: LimitNOFILE)"
+            ) from error_of_loop
 
     def _run(self) -> None:
+        """Create the event loop, and run it until `stop`."""
         self._running_pid = os.getpid()
-        woken, self._waker = socket.socketpair()
-        with woken, self._waker:
-            woken.setblocking(False)
-            self._waker.setblocking(False)
+        with ExitStack() as sockets:
             try:
+                woken, self._waker = socket.socketpair()
+                for each in (woken, self._waker):
+                    sockets.enter_context(each).setblocking(False)
                 with greenlet_runner() if threads_are_greenlets() else asyncio.Runner() as runner:
                     runner.run(self._run_until_stopped(woken))
+            except Exception as error:
+                if self._ready.is_set():
+                    raise
+                self._start_error = error
             finally:
                 self._running_pid = None
+                self._ready.set()
 
     async def _run_until_stopped(self, woken: socket.socket) -> None:
         """Keep the event loop running until `stop`, and start the queued jobs whenever `woken` is readable."""
@@ -110,9 +124,10 @@ class LoopThread:
             job.wait()
             if not self._wake_chain.wake_next() and self._jobs:
                 self._wake_loop()
-        except BaseException:
+        except BaseException as interruption:
             with suppress(RuntimeError):  # the loop is closed
                 self.loop.call_soon_threadsafe(self._on_interrupted, job, cancels)
+            note_interruption(interruption)
             raise
         try:
             return job.result()
@@ -129,11 +144,16 @@ class LoopThread:
             except StopIteration as end:
                 result: T = end.value
                 return result
+            except Exception as error:
+                if not isinstance(error, AegisError):  # the short paths raise nothing else themselves
+                    note_interruption(error)
+                raise
         return self.call(work)
 
     def _wake_loop(self) -> None:
         """Wake the loop for the queued jobs. During a relay its last thread does that, so the jobs form one batch."""
-        if not self._is_notified and not self._wake_chain.is_running:
+        # A signal handler's call can't rely on the flag: it may have interrupted the call that was to send the byte.
+        if (not self._is_notified or handles_signals()) and not self._wake_chain.is_running:
             self._is_notified = True
             self._send_wake_byte()
 

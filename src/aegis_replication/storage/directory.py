@@ -355,7 +355,7 @@ def take_lock(files: Files, root: str, *, shared: bool = False) -> int:
     if holder == own:
         raise DirectoryInUse(
             f"{root} is in use by process {process}, which is this process: use the node that has already opened it, "
-            "or stop that node first"
+            "or close it first. A database stays open until close() or the end of the process, even without a reference"
         )
     raise DirectoryInUse(
         f"{root} is in use by process {process}: stop that process first, or give this node another directory. Don't "

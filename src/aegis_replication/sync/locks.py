@@ -1,11 +1,11 @@
 """Blocking leases, locks and elections. A background thread renews them, and a loss can't interrupt their block."""
 
 import asyncio
-import os
 import threading
 from collections.abc import Iterator
 from typing import Self
 
+from aegis_replication._base.forks import is_inherited
 from aegis_replication._base.loop_thread import LoopThread
 from aegis_replication._client.arguments import Text
 from aegis_replication._client.coordination import election, lease, lock
@@ -37,7 +37,7 @@ class Lease(Twin[lease.Lease]):
     @property
     def remaining(self) -> float:
         """The seconds for which the lease can be trusted without another renewal."""
-        return self._thread.call_function(lambda: self._inner.remaining) if self._process == os.getpid() else 0.0
+        return 0.0 if is_inherited(self._inner._process) else self._thread.call_function(lambda: self._inner.remaining)
 
     @paired_entry
     def __enter__(self) -> Self:
@@ -46,7 +46,7 @@ class Lease(Twin[lease.Lease]):
 
     @paired_exit
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        self._close(self._inner.__aexit__(kind, error, traceback))
+        self._thread.call_close(self._inner.__aexit__(kind, error, traceback))
 
     async def _grant_for_key(self, key: bytes) -> None:
         """Grant the lease in the shard of `key`. A write calls this on the event loop."""

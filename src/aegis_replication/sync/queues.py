@@ -57,8 +57,8 @@ class Job(Twin[job.Job[T]], Generic[T]):
 
     @paired_exit
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
-        self._close(self._inner._leave(error))
-        return isinstance(error, Exception)
+        self._thread.call_close(self._inner._leave(error))
+        return self._inner._suppresses(error)
 
 
 class Queue(Twin[queue.Queue[T]], Generic[T]):

@@ -1,10 +1,8 @@
 """Blocking watches and mirrors."""
 
-import os
 from collections.abc import ItemsView, Iterator, Mapping, ValuesView
 from typing import Any, Self
 
-from aegis_replication._base.forks import used_after_fork_error
 from aegis_replication._client.arguments import Text
 from aegis_replication._client.coordination import mirror, watch
 from aegis_replication._client.coordination.statements import paired_entry, paired_exit
@@ -28,11 +26,12 @@ class Watch(Twin[watch.Watch]):
 
     def get(self, *, timeout: float | None = None) -> Change | None:
         """Return the next change, or None after `timeout` seconds. Raises Unavailable if the watch is closed."""
-        return self._thread.call(self._inner.get(timeout=timeout))
+        # The change is taken on this thread, because the result of an interrupted call is dropped.
+        return self._inner._take() if self._thread.call(self._inner._wait_for_change(timeout)) else None
 
     def close(self) -> None:
         """Stop polling, and end the iteration. Any thread may call this method."""
-        self._close(self._inner.close())
+        self._thread.call_close(self._inner.close())
 
     def __enter__(self) -> Self:
         self._thread.call(self._inner.__aenter__())
@@ -61,41 +60,34 @@ class Mirror(Twin[mirror.Mirror], Mapping[Any, bytes]):
     @property
     def is_current(self) -> bool:
         """False while the cluster is unreachable or the keys are being reloaded, and after the block."""
-        return self._process == os.getpid() and self._inner.is_current
+        return self._inner.is_current
 
     def changed(self, *, timeout: float | None = None) -> bool:
         """Wait until the contents have changed since the previous call or the start. Return False on timeout."""
-        return self._thread.call(self._own().changed(timeout=timeout))
+        return self._thread.call(self._inner.changed(timeout=timeout))
 
     def items(self) -> ItemsView[bytes, bytes]:
         """Return a copy of the keys and values, in key order."""
-        return self._thread.call_function(self._own().items)
+        return self._thread.call_function(self._inner.items)
 
     def values(self) -> ValuesView[bytes]:
         """Return a copy of the values, in key order."""
-        return self._thread.call_function(self._own().values)
+        return self._thread.call_function(self._inner.values)
 
     def __getitem__(self, key: Text) -> bytes:
-        return self._own()[key]
+        return self._inner[key]
 
     def __iter__(self) -> Iterator[bytes]:
-        return iter(self._own())
+        return iter(self._inner)
 
     def __len__(self) -> int:
-        return len(self._own())
+        return len(self._inner)
 
     @paired_entry
     def __enter__(self) -> Self:
-        inner = self._own()
-        Block(self).enter(self._thread, inner.__aenter__, inner.__aexit__)
+        Block(self).enter(self._thread, self._inner.__aenter__, self._inner.__aexit__)
         return self
 
     @paired_exit
     def __exit__(self, *error: object) -> None:
-        self._close(self._inner.__aexit__())
-
-    def _own(self) -> mirror.Mirror:
-        """Return the async mirror. Raises InvalidArgument in a forked child, where nothing updates it."""
-        if self._process != os.getpid():
-            raise used_after_fork_error(self._process)
-        return self._inner
+        self._thread.call_close(self._inner.__aexit__())

@@ -184,3 +184,20 @@ def test_removed_keys_are_not_remembered_without_bound():
     machine.apply(entry_of(machine, *[call for key in range(9, 99) for call in [("add", key), ("finish", Job(1))]]))
 
     assert len(machine.inner.machine.waiting.insertions or ()) <= 8
+
+
+class Weights(aegis.StateMachine):
+    counts: dict[float, int] = {1.0: 1, 2.0: 2}  # noqa: RUF012
+
+    @aegis.command
+    def replace_first(self, weight: float) -> None:
+        del self.counts[next(iter(self.counts))]
+        self.counts[weight] = 1
+        raise ValueError("no")
+
+
+def test_failed_command_with_a_nan_key_has_the_same_effect_on_every_thread():
+    machine, reference = machine_for(Weights), machine_for(Weights)
+    entry = entry_of(machine, ("replace_first", float("nan")), ("replace_first", 3.0))
+
+    assert run(on_loop(outcome, machine, entry)) == outcome(reference, entry)

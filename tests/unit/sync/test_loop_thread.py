@@ -2,6 +2,7 @@
 
 import asyncio
 import concurrent.futures
+import errno
 import threading
 from collections.abc import Iterator
 from contextvars import ContextVar
@@ -10,6 +11,7 @@ import pytest
 
 from aegis_replication._base import loop_thread
 from aegis_replication._base.loop_thread import LoopThread
+from aegis_replication.errors import Unavailable
 
 HUNG_SECONDS = 60
 
@@ -90,3 +92,13 @@ def test_stopping_the_loop_cancels_pending_calls(thread):
         thread.stop()
 
         assert {type(call.exception(HUNG_SECONDS)) for call in calls} == {concurrent.futures.CancelledError}
+
+
+def test_start_without_descriptors_raises_unavailable(monkeypatch):
+    def refuse():
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    monkeypatch.setattr(loop_thread.socket, "socketpair", refuse)
+
+    with pytest.raises(Unavailable, match="ulimit -n"):
+        LoopThread("test").start()

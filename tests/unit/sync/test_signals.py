@@ -1,5 +1,6 @@
 """The exception of a signal handler reaches the caller from any point of a blocking call of an embedded database."""
 
+import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -8,6 +9,7 @@ from uuid import UUID
 import pytest
 
 from aegis_replication import sync
+from aegis_replication._base.loop_thread import LoopThread, _Job
 from tests.support.interruptions import swallowed
 from tests.support.variants import long
 
@@ -152,3 +154,79 @@ def test_query_that_needs_the_journal_is_answered_without_a_request(db):
 
     assert db.machine(Shelves).size() == 0
     assert db._inner._exchange._next_number == before
+
+
+@pytest.mark.parametrize(("kind", "is_in_call"), [(TimeoutError, False), (TimeLimitExceeded, True)])
+def test_transact_does_not_retry_the_exception_of_a_signal_handler(db, monkeypatch, kind, is_in_call):
+    def interrupt(*_):
+        monkeypatch.undo()
+        raise kind
+
+    def work(tx):
+        attempts.append(tx.get_many(["hot", "k"]))
+        if len(attempts) == 1:
+            with ThreadPoolExecutor(1) as other:
+                other.submit(db.increment, "hot").result()
+            monkeypatch.setattr(_Job, "wait", interrupt)
+            tx.count(prefix="k") if is_in_call else interrupt()
+
+    attempts = []
+    with pytest.raises(kind):
+        db.transact(work)
+
+    assert len(attempts) == 1
+
+
+def test_interrupted_get_of_a_watch_loses_no_change(db, monkeypatch):
+    def interrupt_when_done(job):
+        monkeypatch.undo()
+        job.wait()
+        raise TimeoutError
+
+    with db.watch("watched") as watch:
+        db.put("watched", "first")
+        monkeypatch.setattr(_Job, "wait", interrupt_when_done)
+        with pytest.raises(TimeoutError):
+            watch.get()
+        db.put("watched", "second")
+
+        assert watch.get().value == b"first"
+
+
+def test_signal_handler_can_make_a_call_before_the_interrupted_one_has_woken_the_loop(monkeypatch):
+    def call_first(thread):
+        monkeypatch.setattr(LoopThread, "_send_wake_byte", send)
+        results.append(thread.call(asyncio.sleep(0, "inner")))
+        send(thread)
+
+    send, results = LoopThread._send_wake_byte, []
+    monkeypatch.setattr(LoopThread, "_send_wake_byte", call_first)
+    thread = LoopThread("idle")
+    thread.start()
+
+    results.append(thread.call(asyncio.sleep(0, "outer")))
+    thread.stop()
+
+    assert results == ["inner", "outer"]
+
+
+def test_query_lock_that_was_never_released_delays_only_one_turn(db):
+    db.node.query_lock.acquire()
+
+    db.put("l", "v")
+
+    assert not db.node.query_lock.locked()
+
+
+def test_saved_exit_method_releases_no_slot_of_another_thread(db):
+    slots = db.semaphore("slots", 2)
+    acquire, release = slots.__enter__, slots.__exit__
+    own = acquire()
+    with ThreadPoolExecutor(1) as thread:
+        other = thread.submit(acquire).result()
+        thread.submit(release, None, None, None).result()
+
+    assert own.is_valid
+    release(None, None, None)
+    assert not own.is_valid
+    assert not other.is_valid

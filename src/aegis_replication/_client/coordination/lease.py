@@ -7,6 +7,7 @@ from copy import copy
 from typing import Any, Final, Self
 
 from aegis_replication._base import clock
+from aegis_replication._base.forks import is_inherited, require_own
 from aegis_replication._client.coordination.lease_requests import grant, new_lease_id, renew, revoke
 from aegis_replication._client.coordination.renewal import ENDED, Kept, Renewals
 from aegis_replication._client.rpc.calls import ShardSplit
@@ -37,7 +38,7 @@ class Lease:
         self._connect, self._renewals, self._name = connect, renewals, name or f"lease {self.id:016x}"
         self._validity = Validity(ttl_ms)
         self._topology: Topology | None = None
-        self._process = os.getpid()
+        self._process = os.getpid()  # from the creation on, because all children would share its id
         self._granting = asyncio.Lock()
         self._asked: dict[Shard, None] = {}  # the shards that may have the lease
         self._timer: asyncio.TimerHandle | None = None
@@ -65,7 +66,7 @@ class Lease:
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        if self._process != os.getpid():
+        if is_inherited(self._process):
             return
         body, self._body = self._body, None
         cancellation = error if isinstance(error, asyncio.CancelledError) else None
@@ -91,6 +92,7 @@ class Lease:
 
     async def _start(self, *, is_lazy: bool = False) -> Topology:
         """Start the lease. If `is_lazy` or there are several shards, each shard grants it at its first use there."""
+        require_own(self._process, "lease")
         if self._topology is not None:
             raise InvalidArgument("this lease has already been started: call lease() again")
         self._topology = await self._connect()

@@ -10,6 +10,7 @@ from typing import Any, ClassVar, Final, TypeAlias
 from weakref import WeakValueDictionary
 
 from aegis_replication._base.arguments import as_real_number
+from aegis_replication._base.forks import is_inherited
 from aegis_replication._client.coordination.lease import Lease
 from aegis_replication._client.coordination.statements import Statement, paired_entry, paired_exit
 from aegis_replication._client.coordination.watch import Watch
@@ -93,13 +94,14 @@ class NoReply(NotAcquired, Unavailable):
 class Entry:
     """One execution of a lock's block, entered by the task or thread `owner`."""
 
-    __slots__ = ("has_waited", "may_have_left", "owner", "statement")
+    __slots__ = ("has_waited", "is_doubtful", "may_have_left", "owner", "statement")
 
     def __init__(self, owner: object, statement: Statement) -> None:
         self.owner = owner
         self.statement = statement
         self.has_waited = False  # for another holder
         self.may_have_left = False  # whether `owner` has made one of the lock's unmatched exits during this block
+        self.is_doubtful = False  # whether another owner has made an unmatched exit through this block's statement
 
 
 class Held:
@@ -154,9 +156,10 @@ class Lock:
 
     async def _acquire(self, entry: Entry) -> Held:
         """Acquire the lock for `entry`. After a lost lease or a failed write, queue again with a new lease."""
-        if (earlier := self._entry_of(entry.owner)) is not None:
+        earlier = self._entry_of(entry.owner)
+        if earlier is not None and not is_inherited(self._holders[earlier].lease._process):
             if earlier.may_have_left:  # locks are not reentrant, so the unmatched exit was that of this block
-                self._unmatched_exits -= 1
+                self._unmatched_exits = max(self._unmatched_exits - 1, 0)
             elif not earlier.statement.is_over:
                 raise InvalidArgument(f"locks are not reentrant: leave the block first; in a thread pool, {_OWN_LOCK}")
             await self._release(earlier, asyncio.CancelledError())
@@ -184,8 +187,11 @@ class Lock:
         return held
 
     def _entry_of(self, owner: object) -> Entry | None:
-        """Return the running block that the task or thread `owner` has entered, if there is one."""
-        return next((each for each in self._holders if each.owner is owner), None)
+        """Return the running block that the task or thread `owner` has entered, if there is one.
+
+        A forked child may have two: its own, which is returned, and an earlier one of its parent.
+        """
+        return next((each for each in reversed(self._holders) if each.owner is owner), None)
 
     async def _leave(self, owner: object, entry: Entry | None, error: BaseException | None) -> None:
         """Release the block of a statement's `entry`, or else the one that `owner` has entered by an explicit call.
@@ -195,10 +201,15 @@ class Lock:
         """
         own = self._entry_of(owner)
         ended: list[Entry] = []
-        if entry is not None and entry in self._holders:
-            ended = [entry]
-        elif own is not None and not own.statement.is_pending:
-            ended = [own]
+        explicit = own if own is not None and not own.statement.is_pending else None
+        named = entry if entry in self._holders else None
+        if named and explicit and named is not explicit:
+            # Either `owner` closes another's exit stack, or threads share a saved exit method that `named` has adopted.
+            self._unmatched_exits += 1
+            explicit.may_have_left = True
+            named.is_doubtful = True
+        elif matched := named or explicit:
+            ended = [matched]
         elif entry is None and (own is not None or self._candidates()):
             self._unmatched_exits += 1
             if own is not None:
@@ -223,12 +234,14 @@ class Lock:
 
     def _candidates(self) -> list[Entry]:
         """Return the blocks to which an unmatched exit may belong."""
-        running = [each for each in self._holders if not each.statement.is_over]
-        return [each for each in running if each.may_have_left or not each.statement.is_pending]
+        running = [each for each in self._holders if each.is_doubtful or not each.statement.is_over]
+        return [each for each in running if each.may_have_left or each.is_doubtful or not each.statement.is_pending]
 
     async def _release(self, entry: Entry, error: BaseException | None) -> None:
         """Release the slot of `entry`, unless that has been done."""
         if (held := self._holders.pop(entry, None)) is not None:
+            if entry.is_doubtful and entry.statement.is_over:  # so that exit was its own after all
+                self._unmatched_exits = max(self._unmatched_exits - 1, 0)
             await held.lease.__aexit__(None, error, None)
 
     async def _attempt(self, lease: Lease, deadline: float | None, entry: Entry) -> Acquired | None:

@@ -1,11 +1,13 @@
 """Mirrors: local copies of a range of keys that keep themselves current."""
 
 import asyncio
+import os
 from collections.abc import Callable, ItemsView, Iterator, Mapping, ValuesView
 from contextlib import suppress
 from copy import copy
 from typing import Any, Self
 
+from aegis_replication._base.forks import is_inherited, require_own
 from aegis_replication._client.arguments import Text, seconds_of
 from aegis_replication._client.coordination.watch import Watch, starting
 from aegis_replication._client.rpc.exchange import Exchange
@@ -29,11 +31,12 @@ class Mirror(Mapping[Any, bytes]):
         self._is_current = False
         self._changed = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
+        self._process = 0  # that has entered the block
 
     @property
     def is_current(self) -> bool:
         """False while the cluster is unreachable or the keys are being reloaded, and after the block."""
-        return self._is_current
+        return self._is_current and not is_inherited(self._process)
 
     async def changed(self, *, timeout: float | None = None) -> bool:
         """Wait until the contents have changed since the previous call or the start. Return False on timeout."""
@@ -67,6 +70,7 @@ class Mirror(Mapping[Any, bytes]):
     async def __aenter__(self) -> Self:
         if self._task is not None:
             raise InvalidArgument("this mirror has already been started: call mirror() again")
+        self._process = os.getpid()
         async with starting("mirror", self._timeout):
             watch = await self._load()
         self._error = None
@@ -77,11 +81,12 @@ class Mirror(Mapping[Any, bytes]):
         return self
 
     async def __aexit__(self, *error: object) -> None:
-        if self._task is not None and self._task.cancel():
+        if self._task is not None and not is_inherited(self._process) and self._task.cancel():
             await asyncio.wait([self._task])
 
     def _contents(self) -> dict[bytes, bytes]:
-        """Return the items, or raise the error that stopped the mirror."""
+        """Return the items, or raise the error that stopped the mirror. In a forked child, nothing updates them."""
+        require_own(self._process, "mirror")
         if self._error is not None:
             raise copy(self._error)
         return self._items

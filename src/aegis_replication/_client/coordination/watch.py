@@ -1,6 +1,7 @@
 """Watches: streams of the changes in a range of keys."""
 
 import asyncio
+import os
 from collections import deque
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
@@ -8,6 +9,7 @@ from typing import Any, Final, Self
 
 from msgspec.structs import replace
 
+from aegis_replication._base.forks import is_inherited, require_own
 from aegis_replication._client.arguments import seconds_of
 from aegis_replication._client.rpc.calls import ShardSplit
 from aegis_replication._client.rpc.links import ignore_error
@@ -60,6 +62,7 @@ class Watch:
         self._terms: dict[int, int] = {}  # the highest seen, by shard id
         self._has_fetched = asyncio.Event()
         self._is_closed = False
+        self._process = 0  # that has started the watch
 
     @property
     def cursor(self) -> str:
@@ -75,28 +78,35 @@ class Watch:
 
     async def get(self, *, timeout: float | None = None) -> Change | None:
         """Return the next change, or None after `timeout` seconds. Raises Unavailable if the watch is closed."""
+        return self._take() if await self._wait_for_change(timeout) else None
+
+    async def _wait_for_change(self, timeout: float | None) -> bool:
+        """Wait until `_take` has a change. Return False on timeout. Raises Unavailable if the watch is closed."""
         limit = asyncio.timeout(None if timeout is None else seconds_of(timeout))
         try:
             async with limit:
-                return await anext(self)
-        except StopAsyncIteration:
-            raise Unavailable("this watch is closed: call watch() again, with since= to resume") from None
+                while not self._ready:
+                    if self._is_closed:
+                        raise Unavailable("this watch is closed: call watch() again, with since= to resume")
+                    await self._advance()
         except TimeoutError:
             if not limit.expired():
                 raise
-            return None
+            return False
+        return True
 
     async def close(self) -> None:
         """Stop polling, and end the iteration. Leaving the block calls this method."""
         self._is_closed = True
         self._ready.clear()
-        for fetch in self._fetches.values():
+        for fetch in () if is_inherited(self._process) else self._fetches.values():
             fetch.cancel()
 
     async def __aenter__(self) -> Self:
         if self._is_closed:
             raise InvalidArgument("this watch is closed: call watch() again, with since= to resume")
         if not self._feeds:
+            self._process = os.getpid()
             async with starting("watch", self._timeout):
                 topology = self._topology = await self._connect()
                 positions = await topology.each(self._start_in, self._span)
@@ -119,6 +129,7 @@ class Watch:
 
     def _take(self) -> Change | None:
         """Deliver the next buffered change, if there is one."""
+        require_own(self._process, "watch")
         try:
             change = self._ready.popleft()
         except IndexError:

@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import os
 from contextlib import suppress
 from contextvars import Context
 from traceback import format_exception_only
@@ -9,6 +10,7 @@ from typing import Any, Final, Generic, Self
 
 from msgspec.structs import replace
 
+from aegis_replication._base.forks import is_inherited, notice_fork
 from aegis_replication._client.arguments import Attempt, Write, deadline_in, seconds_until
 from aegis_replication._client.collections.codecs import T
 from aegis_replication._client.guards import Ttl, ttl_ms_of
@@ -55,6 +57,7 @@ class Job(Generic[T]):
         self._timer: asyncio.TimerHandle | None = None  # set during the block
         self._transaction: Attempt | None = None  # the last one that was told to end the job
         self._is_ended = False
+        self._process = 0  # that has entered the block; not necessarily the one that has claimed the job
 
     def __repr__(self) -> str:
         return f"<{self._label}, attempt {self.attempt}>"
@@ -73,16 +76,24 @@ class Job(Generic[T]):
     async def __aenter__(self) -> Self:
         if self._timer is not None:
             raise InvalidArgument(f"{self._label} is already in a with block: enter it only once")
+        notice_fork()
+        if not (exchange := self._queue.client._exchange).has_loop:  # this is the first call of a forked child
+            exchange.check_usable()
+        self._process = os.getpid()
         self._schedule_extension()
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
         await self._leave(error)
-        return isinstance(error, Exception)
+        return self._suppresses(error)
+
+    def _suppresses(self, error: BaseException | None) -> bool:
+        """Return whether the end of the block handles `error`."""
+        return isinstance(error, Exception) and not is_inherited(self._process)
 
     async def _leave(self, error: BaseException | None) -> None:
         """End the block, unless that has been done."""
-        if self._timer is None:
+        if self._timer is None or is_inherited(self._process):
             return
         self._timer.cancel()
         self._timer = None

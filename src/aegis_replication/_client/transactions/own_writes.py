@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, Final
 
+from aegis_replication._base.interruptions import handles_signals, note_interruption
 from aegis_replication._client.arguments import async_form, name_of
 from aegis_replication._client.transactions.transaction import OWN_WRITE_ADVICE, Transaction
 from aegis_replication.state_machine.commands import Command
@@ -25,6 +26,10 @@ def running(work: Callable[..., Any], tx: Any) -> Iterator[None]:
     RUNNING.set(attempts := [*(outer or ()), attempt])
     try:
         yield
+    except TimeoutError as error:
+        if attempt is not tx and handles_signals():  # in a blocking program, an alarm is its likely cause
+            note_interruption(error)
+        raise
     finally:
         attempts.clear()  # tasks that outlive the function must not keep its client alive
         if RUNNING.get() is attempts:  # the garbage collector closes an abandoned coroutine in another context

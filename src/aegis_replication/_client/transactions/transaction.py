@@ -1,6 +1,7 @@
 """Optimistic transactions: buffered writes commit atomically if the keys that were read are unchanged."""
 
 import asyncio
+import os
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 from copy import copy
@@ -11,6 +12,8 @@ from typing import Any, Final, Self, TypeAlias
 from msgspec.structs import astuple, replace
 
 from aegis_replication._base.arguments import several
+from aegis_replication._base.forks import is_inherited, require_own
+from aegis_replication._base.interruptions import is_interruption
 from aegis_replication._base.short_paths import loop_time, move_to_loop, running_loop
 from aegis_replication._client.arguments import Text, Write, comparison, key_range, range_to_delete, value_bytes, whole
 from aegis_replication._client.guards import Fence, Guards, LeaseLike, Ttl, ttl_ms_of
@@ -103,6 +106,7 @@ class Transaction:
         "_is_confined",
         "_keyspace",
         "_log_keys",
+        "_process",
         "_random",
         "_ranges",
         "_read",
@@ -139,6 +143,7 @@ class Transaction:
         self._ticket: Ticket | None = None
         self._reserved = NO_KEYS
         self._bypassed_keys: tuple[bytes, ...] = ()  # one for each attempt with `_is_bypassed`
+        self._process = 0  # that has entered or used the transaction first
         self._begin()
 
     def _begin(self) -> None:
@@ -476,7 +481,7 @@ class Transaction:
 
     async def rollback(self) -> None:
         """End the transaction without writing anything. Does nothing if it has already ended."""
-        if self._state is TransactionState.PREPARING:
+        if self._state is TransactionState.PREPARING and not is_inherited(self._process):
             self._state = TransactionState.ABORTED
             self._release()
             if self._enlistment:
@@ -488,7 +493,8 @@ class Transaction:
         `transact` calls this; call it only in a retry loop of your own. This transaction stays ended, so tasks or
         threads that still use it get TransactionEnded. Besides a Conflict, a UniqueViolation or an exception of your
         own code is retried if the transaction had read outdated values. Raises `error` if it has another cause, if the
-        timeout leaves no time, and always after a commit, including one of unknown outcome.
+        timeout leaves no time, and always after a commit, including one of unknown outcome. An exception with which a
+        signal handler has interrupted a blocking call is never retried.
         """
         attempt = copy(self)
         await attempt.restart_after(error)
@@ -513,6 +519,8 @@ class Transaction:
         if self._conflict is not None and isinstance(error, DeadlineExceeded | Unavailable | OutcomeUnknown):
             error.args = (f"{error} (attempt {self._tries + 1}, after a conflict on key {self._conflict.key[:60]!r})",)
         if self._state is not TransactionState.ABORTED or (self._is_bypassed and isinstance(error, Warning)):
+            raise error
+        if is_interruption(error):
             raise error
         if len(self._bypassed_keys) >= OWN_WRITE_ATTEMPTS_MAX:
             self._release()
@@ -598,18 +606,22 @@ class Transaction:
         return False
 
     async def __aenter__(self) -> Self:
+        self._process = self._process or os.getpid()
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if error is not None:
             await self.rollback()
-        elif self._state is TransactionState.PREPARING:
+        elif self._state is TransactionState.PREPARING and not is_inherited(self._process):
             await self.commit()
 
     # --- limits ---
 
     def _require_open(self) -> None:
         """Raise TransactionEnded after the commit or a rollback. The first call on the loop confines the writes."""
+        if self._process != os.getpid():
+            require_own(self._process, "transaction")  # a child's reads and writes would never reach the commit
+            self._process = os.getpid()
         if not self._is_confined and running_loop() is not None:
             self._is_confined = True
             self._written = self._written.copy()  # `_write_from_any_thread` may still change the original

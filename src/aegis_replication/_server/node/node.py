@@ -501,8 +501,8 @@ class Node:
     def _take_turn(self) -> None:
         """Handle time, disk and peer events, then client requests for a limited time, and execute the effects."""
         driver, turn, configurations = self._driver, self._driver.turn, self.engine.home.raft.configurations
-        if self.query_lock.locked() and self.query_lock.acquire(timeout=_QUERY_WAIT_SECONDS):
-            self.query_lock.release()
+        if self.query_lock.locked():
+            self._wait_for_query()
         self.turns += 1
         started_ms = now_seconds() * 1000.0
         turn.take_events(started_ms, time.time_ns() // 1_000_000)
@@ -526,6 +526,16 @@ class Node:
             self._machines_loaded.set_result(None)
         if self.options.transport_iterations and now_ms() - started_ms > _LONG_TURN_MS:
             self._driver.scheduler.iterations_to_skip = self.options.transport_iterations
+
+    def _wait_for_query(self) -> None:
+        """Wait briefly for the query that another thread runs. If it takes longer, no later turn waits for it.
+
+        Its lock may never be released: on Python 3.14, a signal handler can raise between `__enter__` and the block.
+        """
+        if self.query_lock.acquire(timeout=_QUERY_WAIT_SECONDS):
+            self.query_lock.release()
+        else:
+            self.query_lock = threading.Lock()
 
     @property
     def last_turn(self) -> int | None:

@@ -46,10 +46,11 @@ class ReadOnly(TypeError):
 class Journal:
     """The changes that the running command has made to one machine."""
 
-    __slots__ = ("tracked_dicts", "attributes", "mode")
+    __slots__ = ("tracked_dicts", "attributes", "mode", "can_repeat")
 
     def __init__(self) -> None:
         self.mode = CallMode.NOTHING
+        self.can_repeat = True  # False if a rollback would leave a change behind, which a repetition would double
         # Attributes that were or may have been changed. The first function of each puts the old value back, the second
         # one settles the new value and returns whether it differs.
         self.attributes: dict[str, tuple[Callable[[], Any], Callable[[], bool]]] = {}
@@ -105,6 +106,7 @@ class Journal:
                 changed.insertions = None  # most of its keys are gone, and it would keep them alive
         self.tracked_dicts, self.attributes = [], {}
         self.mode = CallMode.NOTHING
+        self.can_repeat = True
 
 
 class Removal(NamedTuple):
@@ -123,7 +125,7 @@ class Removal(NamedTuple):
     def restore_order(self) -> None:
         """After the rollback, give the dict the order that it had before the command."""
         ranks = {key: rank for rank, key in enumerate(self.insertions[: self.insertions_before])}
-        items = sorted(dict.items(self.owner), key=lambda item: ranks[item[0]])
+        items = sorted(dict.items(self.owner), key=lambda item: ranks.get(item[0], len(ranks)))
         dict.clear(self.owner)
         dict.update(self.owner, items)
         self.owner.insertions = None
@@ -267,7 +269,9 @@ class TrackedDict(ManagedDict):
     def __setitem__(self, key: Any, value: Any) -> None:
         self.touch(key)
         if key not in self:
-            key = self._normalize_key(key)
+            given, key = key, self._normalize_key(key)
+            if key is not given and key != given:  # a NaN, which `undo` won't find
+                self.journal.can_repeat = False
             if self.insertions is not None:
                 self.insertions.append(key)
         dict.__setitem__(self, key, value)

@@ -360,8 +360,9 @@ class UserMachine(MachineBase):
             except KeyboardInterrupt:  # meant for the program, not raised by the command
                 raise
             except BaseException as error:
+                can_repeat = journal.can_repeat
                 first = roll_back(journal, error)
-                if not can_be_interrupted():
+                if not (can_repeat and can_be_interrupted()):
                     return failure_from_exception(error)
                 return UnconfirmedFailure(lambda decode: confirm_failure(journal, first, partial(run_again, decode)))
             journal.end()  # outside the `try`, because it can't be rolled back halfway

@@ -265,7 +265,7 @@ def test_read_survivor_rejects_a_directory_in_use(made, tmp_path):
 
     async def main():
         async with open_database(tmp_path / "m1", node_id="m1", cluster="new"):
-            with pytest.raises(DirectoryInUse, match="stop that node first"):
+            with pytest.raises(DirectoryInUse, match="close it first"):
                 read_survivor(tmp_path / "m1")
 
     asyncio.run(main())
