@@ -255,8 +255,8 @@ def explain_old_node(error: AegisError, request: object, hello: wire.Hello, *, i
     """Return the `error` of an INVALID reply, with advice if the node's release may predate `request`.
 
     Such a node fails to decode the request, and says so in a decoder's terms. Its handshake tells only roughly which
-    requests it knows, so the advice keeps the node's text. `is_read` marks a query, because a read from any replica has
-    only a description as its `request`.
+    requests it knows, so the advice keeps the node's text. `is_read` marks a query, whose `request` may be only a
+    description.
     """
     if hello.features & TAKES_SNAPSHOTS:  # this bit is newer than all requests below
         return error

@@ -288,7 +288,8 @@ class Exchange:
         """Fail a call if its refusal is final; otherwise pass it to its sender for a retry."""
         error = final_error(status, body)
         if error is not None and status == wire.INVALID:
-            error = explain_old_node(error, call.request, link.connection.hello, is_read=call.kind == wire.READ)
+            is_read = call.kind in (wire.QUERY, wire.READ)
+            error = explain_old_node(error, call.request, link.connection.hello, is_read=is_read)
         elif status == wire.OUTDATED and not self.links.is_sharded:
             error = ProtocolError(f"{call.what}: a node has reported a split, but the cluster has no shards")
         call.link = None
