@@ -45,6 +45,8 @@ DECODERS ?=
 # How often `make aging` repeats each operation.
 REPETITIONS ?= 1000
 TESTS ?= tests
+# Which tests `make test-long` runs, as an expression of pytest's marks.
+MARKS ?= long
 # pytest's processes. Two of them mostly wait for the nodes that their tests start.
 WORKERS ?= 4
 # The versions that `make test-pythons` runs: those of the classifiers in pyproject.toml.
@@ -103,8 +105,8 @@ test test-long test-newest: export PYTHONHASHSEED ?= 0
 test: install ## the tests of every change; TESTS=tests/paper for a part
 	$(BIN)/pytest $(TESTS) -m 'not long' -n $(WORKERS) --dist loadgroup
 
-test-long: install ## the tests that take too long for `make test`
-	$(BIN)/pytest $(TESTS) -m long -n $(WORKERS) --dist loadgroup
+test-long: install ## the tests that take too long for `make test`; MARKS=variant for a part
+	$(BIN)/pytest $(TESTS) -m '$(MARKS)' -n $(WORKERS) --dist loadgroup
 
 test-pythons: install ## `make test` on each supported Python, from PATH or else from micromamba; PYTHONS=3.15 for some
 	@failed=; for version in $(PYTHONS); do \

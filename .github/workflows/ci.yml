@@ -62,3 +62,17 @@ jobs:
         run: ulimit -Sn 10240 && make test
         env:
           TMPDIR: /tmp # the default on macOS is too long for the paths of Unix sockets
+
+  variants:
+    name: the long tests that .ci/run leaves out
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.14"
+      - run: make test-long MARKS=variant

@@ -19,7 +19,7 @@ from aegis_replication._client.rpc.writer import Writer
 from aegis_replication._tools.harness.processes import LocalProcesses, local_sharding
 from aegis_replication.errors import NotAnInteger, OutcomeUnknown, PermissionDenied, Unavailable
 from tests.support.free_ports import free_ports
-from tests.support.interruptions import Interrupted, interrupted_at, swallowed
+from tests.support.interruptions import DROPS_COROUTINES, Interrupted, interrupted_at, swallowed
 from tests.support.variants import long
 from tests.support.waiting import start_all, until
 
@@ -94,7 +94,7 @@ def test_write_whose_reply_is_lost_is_applied_once(db, monkeypatch, has_mutant):
     assert db.increment("n") == (2 if has_mutant else 1)
 
 
-@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+@DROPS_COROUTINES
 def test_interrupt_at_any_point_leaves_no_reply_or_sequence_for_the_next_call(db):
     for point in count():
         link = warm_up(db)
@@ -109,14 +109,14 @@ def test_interrupt_at_any_point_leaves_no_reply_or_sequence_for_the_next_call(db
     assert point > 40
 
 
-@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+@DROPS_COROUTINES
 @pytest.mark.parametrize("kind", [TimeoutError, *long(ValueError, RuntimeError)])
 def test_exception_of_a_signal_handler_reaches_the_caller_from_any_point(db, kind):
     for call in (lambda: db.put("k", ""), lambda: db.get("k")):
         assert not swallowed(call, kind, prepare=lambda: warm_up(db))
 
 
-@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+@DROPS_COROUTINES
 def test_exception_of_a_signal_handler_reaches_a_caller_that_opens_a_channel(db):
     assert not swallowed(lambda: db.put("k", ""), TimeoutError, prepare=lambda: warm_up(db).close_channel())
 

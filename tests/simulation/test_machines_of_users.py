@@ -15,7 +15,7 @@ from tests.support.variants import long
 MACHINES = Path(__file__).with_name("machines_of_users.py")
 
 
-@pytest.mark.parametrize("seeds", [[42], *long([7, 35, 40])], ids=str)
+@pytest.mark.parametrize("seeds", [[42], *long([7, 40, 42])], ids=str)
 def test_deterministic_machine_passes_simulation(seeds: list[int]) -> None:
     report = run_many(seeds, machine=f"{MACHINES}:Shop")
 

@@ -13,9 +13,18 @@ from types import FrameType
 from typing import Any, Self
 from unittest.mock import patch
 
+import pytest
+
 from aegis_replication._base.loop_thread import LoopThread, _Job
 
 _RESUMABLE = inspect.CO_COROUTINE | inspect.CO_GENERATOR  # finalizers run them, and swallow exceptions
+
+DROPS_COROUTINES = pytest.mark.filterwarnings(
+    "ignore:coroutine .* was never awaited",
+    # Python 3.14 fails to issue that warning if the collector runs in a frame without builtins, as in a named tuple.
+    "ignore:Exception ignored while finalizing coroutine:pytest.PytestUnraisableExceptionWarning",
+)
+"""The mark of a test whose interruptions fall between the creation of a coroutine and its start."""
 
 
 class Interrupted(BaseException):

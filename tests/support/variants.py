@@ -6,5 +6,9 @@ import pytest
 
 
 def long(*values: object) -> list[Any]:
-    """Return `values` as parameters that `make test` leaves to `make test-long`. A tuple is several arguments."""
-    return [pytest.param(*each if isinstance(each, tuple) else [each], marks=pytest.mark.long) for each in values]
+    """Return `values` as parameters that `make test` leaves to `make test-long`. A tuple is several arguments.
+
+    `.ci/run` has no time for these either, and leaves them to a job of their own in the workflow.
+    """
+    marks = [pytest.mark.long, pytest.mark.variant]
+    return [pytest.param(*each if isinstance(each, tuple) else [each], marks=marks) for each in values]

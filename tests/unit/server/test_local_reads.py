@@ -30,9 +30,9 @@ from aegis_replication.simulation.checkers.linearizability import Operation, che
 from aegis_replication.state_machine.commands import Batch, Put
 from aegis_replication.state_machine.footprints import locks_of
 from aegis_replication.state_machine.key_value import key_value_of
-from tests.support.interruptions import Interrupted, interrupted_at
+from tests.support.interruptions import DROPS_COROUTINES, Interrupted, interrupted_at
 
-pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+pytestmark = DROPS_COROUTINES
 
 FAST: dict[str, Any] = {"election_timeout": (50, 100), "heartbeat_interval": 10, "timeout": 60}
 

@@ -12,9 +12,9 @@ import pytest
 from aegis_replication import TransactionEnded, sync
 from aegis_replication._client.transactions.transaction import Transaction
 from aegis_replication.simulation.checkers.linearizability import Operation, check
-from tests.support.interruptions import Interrupted, interrupted_at
+from tests.support.interruptions import DROPS_COROUTINES, Interrupted, interrupted_at
 
-pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+pytestmark = DROPS_COROUTINES
 
 
 @pytest.fixture

@@ -12,10 +12,10 @@ import pytest
 
 from aegis_replication import sync
 from aegis_replication.sync import _blocks
-from tests.support.interruptions import Interrupted, interrupted_at
+from tests.support.interruptions import DROPS_COROUTINES, Interrupted, interrupted_at
 
 # An interruption may drop a coroutine before it has been handed to the event loop.
-pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+pytestmark = DROPS_COROUTINES
 
 
 @pytest.fixture

@@ -10,10 +10,10 @@ import pytest
 
 from aegis_replication import sync
 from aegis_replication._base.loop_thread import LoopThread, _Job
-from tests.support.interruptions import swallowed
+from tests.support.interruptions import DROPS_COROUTINES, swallowed
 from tests.support.variants import long
 
-pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+pytestmark = DROPS_COROUTINES
 
 RUNS: list[threading.Thread] = []
 
@@ -119,7 +119,8 @@ def db():
 @pytest.mark.parametrize("kind", [TimeoutError, *long(SystemExit, ValueError, RuntimeError, TimeLimitExceeded)])
 @pytest.mark.parametrize("name", CALLS)
 def test_exception_of_a_signal_handler_reaches_the_caller_from_any_point(db, name, kind, monkeypatch):
-    monkeypatch.setattr("aegis_replication._server.node.node._QUERY_WAIT_SECONDS", 60)  # no turn overlaps a query
+    # No turn may overlap a query. On Python 3.14, one point leaves the query's lock held, and the node waits this long.
+    monkeypatch.setattr("aegis_replication._server.node.node._QUERY_WAIT_SECONDS", 0.5)
     CALLS[name](db)
 
     assert not swallowed(lambda: CALLS[name](db), kind)

@@ -20,11 +20,11 @@ import aegis_replication as aegis
 from aegis_replication import LocalCluster, sync
 from aegis_replication._base.loop_thread import RELAY_SECONDS
 from aegis_replication._client.coordination.lease_requests import lease_page
-from tests.support.interruptions import Interrupted, SteppedThreads, interrupted_at
+from tests.support.interruptions import DROPS_COROUTINES, Interrupted, SteppedThreads, interrupted_at
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
 
-pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")  # dropped by an interruption
+pytestmark = DROPS_COROUTINES
 
 NODES = ("n1", "n2", "n3")
 SLOTS = {"lock": 1, "semaphore": 2, "election": 1}
