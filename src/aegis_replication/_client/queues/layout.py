@@ -17,16 +17,27 @@ SUFFIX_BYTES: Final = 14  # of a job's key: the producer's sequence number (6), 
 
 
 class Body(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """The part of a job's or dead letter's value that follows the header."""
+    """The part of a job's or dead letter's value that follows the header.
+
+    Earlier releases ignore the fields after `error`, and drop them when they write the job.
+    """
 
     id: str
     data: bytes  # the encoded object
     is_unique: bool = False  # whether the producer has chosen the id, which then has a key while the job is queued
     error: str = ""  # of the last failed attempt
+    returns: int = 0  # how often in a row a stopping worker has returned the job
+    claimed_attempt: int = 0  # the attempt to which `claimed_at_ms` belongs, since a claim changes only the header
+    claimed_at_ms: int = 0
+
+    def claimed_since_ms(self, attempt: int) -> int | None:
+        """Return when `attempt` was claimed, or None if its claim has not been extended yet."""
+        return self.claimed_at_ms if self.claimed_at_ms and self.claimed_attempt == attempt else None
 
     def stored(self, attempt: int = 0, claimed_until_ms: int = 0) -> bytes:
-        """Return the whole value."""
-        return encode_job(attempt, claimed_until_ms, msgspec.msgpack.encode(self))
+        """Return the whole value. Unless a later field is set, it is no larger than in earlier releases."""
+        fields = self if self.returns or self.claimed_at_ms else (self.id, self.data, self.is_unique, self.error)
+        return encode_job(attempt, claimed_until_ms, msgspec.msgpack.encode(fields))
 
 
 def parse(found: KeyValue) -> tuple[int, Body]:
@@ -62,6 +73,10 @@ class QueueKeys:
     def unique(self, id: str) -> bytes:
         """Return the key that exists while a job of `put(id=)` is queued."""
         return self.prefix + b"id/" + _id_bytes(id)
+
+    def hint(self, job_key: bytes) -> bytes:
+        """Return the value of an id's key. Earlier releases leave it empty or outdated, so it is only a hint."""
+        return job_key.removeprefix(self.jobs)
 
     def dead(self, id: str | None) -> bytes:
         """Return the prefix of the dead letters with `id`, or of all."""
