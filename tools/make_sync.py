@@ -249,10 +249,11 @@ class Writer:
         name = method.name
         if name == "__aenter__":
             call = "call_short" if name in SHORT.get(owner, ()) else "call"
-            return (
-                f"    def __enter__(self) -> Self:\n        self._thread.{call}(self._inner.__aenter__())\n"
-                "        return self"
-            )
+            lines = [f"self._thread.{call}(self._inner.__aenter__())", "return self"]
+            if owner == "Transaction":
+                self.needed.add("from aegis_replication._client.transactions.enclosing import note_entry")
+                lines.insert(1, "note_entry(self._inner)  # the call may have run in a copy of the context")
+            return "\n        ".join(["    def __enter__(self) -> Self:", *lines])
         if name == "__aexit__":
             self.need(source, method)
             head = f"    def __exit__(self, {signature(method)}) -> None:\n"

@@ -6,7 +6,7 @@ from typing import Any
 from aegis_replication._client.batch import WriteBatch
 from aegis_replication._client.collections.indexes import writes
 from aegis_replication._client.coordination.watch import Watch
-from aegis_replication._client.queues.job import JobCommit
+from aegis_replication._client.queues.claim import JobCommit
 from aegis_replication._client.sharding import snapshot
 from aegis_replication._client.sharding.topology import Topology
 from aegis_replication._core.sharding import merge_machine

@@ -1,6 +1,7 @@
 """Blocking queues and jobs. A background thread extends the claim of a job while its block runs."""
 
 import asyncio
+import threading
 from collections.abc import Iterator
 from typing import Any, Generic, Self
 
@@ -10,6 +11,7 @@ from aegis_replication._client.collections.codecs import T
 from aegis_replication._client.coordination.statements import paired_entry, paired_exit
 from aegis_replication._client.guards import Ttl
 from aegis_replication._client.queues import job, queue
+from aegis_replication._client.queues.failures import stops_worker
 from aegis_replication._client.queues.queue import DeadLetter, QueueStats
 from aegis_replication.sync._blocks import Block
 from aegis_replication.sync._twin import Twin
@@ -19,15 +21,22 @@ from aegis_replication.sync.transactions import Transaction
 class Job(Twin[job.Job[T]], Generic[T]):
     """A job that `Queue.get` has claimed, with its `value`, its `id` and the number of this `attempt`, from 1.
 
-    `with job` extends the claim until the block ends, and then acknowledges the job. If the block raises an
-    Exception, the job is retried with backoff, and the exception is logged and suppressed. So is a failure to
-    acknowledge; call `ack` in the block to see it. Ctrl-C returns the job at once, and propagates.
+    `with job` raises ClaimLost unless the job is still claimed. It extends the claim until the block ends, and then
+    acknowledges the job. The event `lost` is set when an extension finds the job taken over or cancelled.
+
+    If the block raises, the job is retried with backoff, and the exception is logged and suppressed. So is a failure to
+    acknowledge; call `ack` in the block to see it. Ctrl-C, and SystemExit on the main thread, return the job without
+    using the attempt, and propagate.
+
+    A transaction around the block is rolled back if the block raises, and must commit before the job is acknowledged.
     """
 
     def __init__(self, inner: job.Job[T], thread: LoopThread) -> None:
         super().__init__(inner, thread)
         self.value, self.id, self.attempt = inner.value, inner.id, inner.attempt
         self._block: Block | None = None  # the latest one
+        self.lost = threading.Event()
+        inner._on_lost = self.lost.set
 
     def __repr__(self) -> str:
         return repr(self._inner)
@@ -40,6 +49,21 @@ class Job(Twin[job.Job[T]], Generic[T]):
         """Queue the job again after `delay` seconds, by default the backoff; after its last attempt, bury it."""
         self._thread.call(self._inner.retry(delay=delay, timeout=timeout))
 
+    def postpone(self, delay: Ttl, *, timeout: float | None = None) -> None:
+        """Queue the job again after `delay` seconds, without using this attempt. Raises ClaimLost as `ack` does."""
+        self._thread.call(self._inner.postpone(delay, timeout=timeout))
+
+    def bury(self, error: str | BaseException, *, timeout: float | None = None) -> None:
+        """Make the job a dead letter with `error`, whatever attempts are left. Raises ClaimLost as `ack` does."""
+        self._thread.call(self._inner.bury(error, timeout=timeout))
+
+    def extend(self, visibility: Ttl | None = None, *, timeout: float | None = None) -> None:
+        """Make the claim last `visibility` seconds from now. Raises ClaimLost as `ack` does.
+
+        The default is the queue's visibility, or the one last given for this job. A block extends the claim by itself.
+        """
+        self._thread.call(self._inner.extend(visibility, timeout=timeout))
+
     @paired_entry
     def __enter__(self) -> Self:
         block = Block(self)
@@ -50,15 +74,16 @@ class Job(Twin[job.Job[T]], Generic[T]):
 
         async def release() -> None:
             if self._block is block:  # a transaction that is retried enters the job again
-                await self._inner._leave(asyncio.CancelledError())
+                await self._inner._leave(asyncio.CancelledError(), is_stop=True)
 
         block.enter(self._thread, acquire, release)
         return self
 
     @paired_exit
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
-        self._thread.call_close(self._inner._leave(error))
-        return self._inner._suppresses(error)
+        is_stop = stops_worker(error)
+        self._thread.call_close(self._inner._leave(error, is_stop=is_stop))
+        return self._inner._suppresses(error, is_stop=is_stop)
 
 
 class Queue(Twin[queue.Queue[T]], Generic[T]):
@@ -120,3 +145,11 @@ class QueueTransaction(Twin[queue.QueueTransaction[T]], Generic[T]):
     def retry(self, job: Job[Any], *, delay: Ttl | None = None) -> None:
         """Queue `job` again as `Job.retry` does."""
         self._thread.call(self._inner.retry(async_form(job), delay=delay))
+
+    def postpone(self, job: Job[Any], delay: Ttl) -> None:
+        """Queue `job` again as `Job.postpone` does."""
+        self._thread.call(self._inner.postpone(async_form(job), delay))
+
+    def bury(self, job: Job[Any], error: str | BaseException) -> None:
+        """Make `job` a dead letter as `Job.bury` does."""
+        self._thread.call(self._inner.bury(async_form(job), error))

@@ -12,6 +12,7 @@ from aegis_replication._client.arguments import Text
 from aegis_replication._client.guards import Fence, LeaseLike, Ttl
 from aegis_replication._client.sharding import snapshot
 from aegis_replication._client.transactions import transaction
+from aegis_replication._client.transactions.enclosing import note_entry
 from aegis_replication._client.transactions.resources import Resource
 from aegis_replication._client.transactions.transaction import Found
 from aegis_replication._core.transactions.atomic_commit import TransactionState
@@ -268,6 +269,7 @@ class Transaction(GeneratedTwin):
 
     def __enter__(self) -> Self:
         self._thread.call_short(self._inner.__aenter__())
+        note_entry(self._inner)  # the call may have run in a copy of the context
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:

@@ -240,7 +240,7 @@ async def test_ack_in_the_block_waits_for_an_extension_and_is_not_repeated(clust
 
     with patch("aegis_replication._client.queues.job.log") as log:
         async with await queue.get() as job:
-            extension = asyncio.create_task(job._rewrite(2**50, now() + 5))
+            extension = asyncio.create_task(job._extend_from(2**50, now(), now() + 5))
             await asyncio.sleep(0)
             await job.ack()
         await extension
@@ -266,7 +266,7 @@ async def test_job_is_acknowledged_after_an_extension_of_unknown_outcome(cluster
     await queue.put(1)
 
     async with await queue.get() as job:
-        extension = asyncio.create_task(job._rewrite(2**50, now() + 1))
+        extension = asyncio.create_task(job._extend_from(2**50, now(), now() + 1))
         await asyncio.sleep(0)
         for call in db._exchange.calls.values():
             call.link, call.may_have_applied = None, True  # its reply is ignored
@@ -438,7 +438,7 @@ async def test_cancelled_block_returns_its_job_to_the_front_and_close_ends_the_i
     await db.close()
 
     await worker
-    assert seen == [(1, 1), (1, 2), (2, 1)]
+    assert seen == [(1, 1), (1, 1), (2, 1)]
     with pytest.raises(aegis.Unavailable, match="closed"):
         await queue.get()
 

@@ -33,7 +33,7 @@ def test_claim_is_extended_while_the_thread_blocks_and_returned_at_ctrl_c(aegis_
             assert [next(changes).kind for _ in ("claim", "extension")] == ["put", "put"]
             raise KeyboardInterrupt
 
-    assert db.queue("q", int).get(timeout=20).attempt == 2
+    assert db.queue("q", int).get(timeout=20).attempt == 1
 
 
 def test_close_ends_the_iteration_of_a_blocking_worker(aegis_cluster_sync):

@@ -1,12 +1,13 @@
 """The Claim requests that the callers of `get` in one client share."""
 
 import asyncio
+import logging
 from collections import deque
-from collections.abc import Coroutine, Iterable
-from contextlib import nullcontext, suppress
+from collections.abc import Callable, Coroutine, Iterable
+from contextlib import nullcontext
 from contextvars import Context
 from math import ceil, inf
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -14,6 +15,7 @@ from aegis_replication._client.arguments import deadline_in
 from aegis_replication._client.base import ClientBase
 from aegis_replication._client.queues.layout import QueueKeys, parse, span_of
 from aegis_replication._client.rpc.calls import Call, ShardSplit
+from aegis_replication._client.rpc.links import ignore_error
 from aegis_replication._client.rpc.router import Router
 from aegis_replication._client.rpc.timeouts import RETRY_SECONDS
 from aegis_replication._client.sharding.topology import Topology
@@ -26,6 +28,16 @@ from aegis_replication.state_machine.queues import JOBS_PER_CLAIM_MAX, Claim, Cl
 REQUEST_SECONDS_MIN: Final = 0.5  # a shorter timeout limits only the wait, so that it can get a job that is due
 _CLOSED: Final = "this client is closed: create a new one"
 OUTAGE: Final = (Retryable, DeadlineExceeded, OutcomeUnknown)
+
+log = logging.getLogger("aegis.queue")
+
+
+class Delivery(NamedTuple):
+    """A job that `claimer` has claimed. The claim began after the loop's time `requested_at`."""
+
+    job: KeyValue
+    requested_at: float
+    claimer: "Claimer"
 
 
 class ClientClosed(Unavailable):
@@ -41,17 +53,20 @@ class Claimer:
 
     def __init__(self, client: ClientBase, keys: QueueKeys, visibility_ms: int) -> None:
         self._client, self._keys, self._visibility_ms = client, keys, visibility_ms
-        self._callers: dict[asyncio.Future[KeyValue], float] = {}  # with their deadlines
+        self._callers: dict[asyncio.Future[Delivery], float] = {}  # with their deadlines
         self._next_round: asyncio.Future[AegisError | None] | None = None  # ends with the outage that it met, if any
         self._rounds: asyncio.Task[None] | None = None
         self._waits: dict[Shard, asyncio.Task[None]] = {}
         self._held: dict[Call, Router] = {}  # the requests of `_waits`
         self._releases: set[asyncio.Task[None]] = set()
+        self._outage_began_at: float | None = None
+        self.running: dict[object, Callable[[], Coroutine[Any, Any, None]]] = {}  # the jobs in blocks, with refunds
+        self.is_closing = False
 
-    async def get(self, seconds: float | None) -> KeyValue | None:
+    async def get(self, seconds: float | None) -> Delivery | None:
         """Return a claimed job, or None after `seconds`. With 0, try once, and raise the error of an outage."""
         loop = self._client._exchange.check_usable()
-        caller: asyncio.Future[KeyValue] = loop.create_future()
+        caller: asyncio.Future[Delivery] = loop.create_future()
         self._callers[caller] = inf if seconds is None else loop.time() + seconds
         try:
             if seconds is None:
@@ -76,13 +91,22 @@ class Claimer:
                 self._withdraw()
 
     async def finish(self) -> None:
-        """Before the client closes, fail the callers, and release the jobs that are on their way to them."""
+        """Before the client closes, fail the callers, and undo the attempts of the jobs that no block has finished."""
+        self.is_closing = True
+        for refund in self.running.values():
+            self.release_later(refund())
         self._fail(ClientClosed(_CLOSED))
         self._withdraw()
         if self._rounds is not None:
             await asyncio.wait([self._rounds, *self._waits.values()])
         if self._releases:
             await asyncio.wait(self._releases)
+
+    def release_later(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run `work`, which returns a job, before the next round and before the client closes."""
+        self._releases.add(task := self._spawn(work))
+        task.add_done_callback(self._releases.discard)
+        task.add_done_callback(ignore_error)  # the claim lapses
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run `work` until the client closes, outside the transactions and leases of the current caller."""
@@ -110,14 +134,25 @@ class Claimer:
                 await self._round()
             except OUTAGE as error:
                 outage = Unavailable(f"{error.what}: {error.why}") if isinstance(error, OutcomeUnknown) else error
-                if self._client._key_router is None:  # no node has ever answered: more likely a wrong address
-                    self._fail(error)
+                self._note_outage(outage)
             except Exception as error:
                 self._fail(error)
+            else:
+                self._note_outage(None)
             ended.set_result(outage)
             if outage and self._seconds_left() > 0:
                 await asyncio.sleep(RETRY_SECONDS)
                 self._request_round()
+
+    def _note_outage(self, error: AegisError | None) -> None:
+        """Log the first round that has failed while callers wait, and the first that succeeds after it."""
+        if error is None and self._outage_began_at is not None:
+            seconds, self._outage_began_at = deadline_in(0) - self._outage_began_at, None
+            log.warning("%s: the cluster answers again, %.0f s after the last warning", self._keys.label, seconds)
+        elif error is not None and self._outage_began_at is None and self._seconds_left() > 0:
+            self._outage_began_at = deadline_in(0)
+            advice = "; no node has answered yet, so check the address" if self._client._key_router is None else ""
+            log.warning("%s: waiting for the cluster%s: %s", self._keys.label, advice, error)
 
     async def _round(self) -> None:
         """Claim the available jobs for the callers, in key order, and begin to wait if there are too few."""
@@ -162,6 +197,7 @@ class Claimer:
             start, end = max(start, shard.start), min(end, shard.end or end)
         claim, group = Claim(self._keys.jobs, start, end, count, self._visibility_ms, wait_ms), topology.group(shard)
         seconds = topology.seconds + 2 * wait_ms / 1000  # a new leader begins the wait anew
+        requested_at = deadline_in(0)
         with group.spare_writer() if wait_ms else nullcontext(group.writer) as writer:
             call = writer.write(claim, seconds, topology.name)
             self._held |= {call: group.router} if wait_ms else {}
@@ -169,7 +205,7 @@ class Claimer:
                 claimed: Claimed = Claim.decode_result(await call.future)
             finally:
                 self._held.pop(call, None)
-        self._deliver(claimed.jobs)
+        self._deliver([Delivery(job, requested_at, self) for job in claimed.jobs])
         return bool(claimed.jobs)
 
     def _withdraw(self) -> None:
@@ -181,22 +217,20 @@ class Claimer:
             if call.link is not None and not call.future.done():
                 router.send(call)
 
-    def _deliver(self, jobs: Iterable[KeyValue]) -> None:
+    def _deliver(self, deliveries: Iterable[Delivery]) -> None:
         """Give each job to the next caller, or release it if there is none."""
-        for job in jobs:
+        for delivery in deliveries:
             if caller := next((each for each in self._callers if not each.done()), None):
                 del self._callers[caller]
-                caller.set_result(job)
+                caller.set_result(delivery)
             elif not self._client._exchange.is_closed:
-                self._releases.add(task := self._spawn(self._release(job)))
-                task.add_done_callback(self._releases.discard)
+                self.release_later(self._release(delivery.job))
 
     async def _release(self, job: KeyValue) -> None:
         """Undo the claim of `job`, including its attempt. If that fails, the claim lapses."""
         attempt, body = parse(job)
-        with suppress(AegisError):
-            undo = CompareAndSet(job.key, body.stored(attempt - 1), None, job.version)
-            await self._client._write(undo, "quorum", None)
+        undo = CompareAndSet(job.key, body.stored(attempt - 1), None, job.version)
+        await self._client._write(undo, "quorum", None)
 
     def _fail(self, error: Exception) -> None:
         """Raise `error` in all callers."""

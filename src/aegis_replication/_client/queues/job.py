@@ -1,63 +1,65 @@
-"""A claimed job: the extension of its claim, and the writes that end it."""
+"""A claimed job: the calls that end it, and its `with` block."""
 
 import asyncio
-import logging
 import os
-from contextlib import suppress
-from contextvars import Context
-from traceback import format_exception_only
 from typing import Any, Final, Generic, Self
 
 from msgspec.structs import replace
 
 from aegis_replication._base.forks import is_inherited, notice_fork
-from aegis_replication._client.arguments import Attempt, Write, deadline_in, seconds_until
+from aegis_replication._client.arguments import deadline_in, seconds_until
 from aegis_replication._client.collections.codecs import T
 from aegis_replication._client.guards import Ttl, ttl_ms_of
 from aegis_replication._client.outcomes import settled_as
-from aegis_replication._client.queues.claimer import OUTAGE
-from aegis_replication._client.queues.layout import parse
-from aegis_replication._client.queues.settings import RELEASE_SECONDS, QueueSettings
+from aegis_replication._client.queues.claim import AGE_AT_ENTRY, JobClaim, JobCommit
+from aegis_replication._client.queues.claimer import OUTAGE, Delivery, log
+from aegis_replication._client.queues.failures import ERROR_CHARACTERS_MAX, error_text, stops_worker
+from aegis_replication._client.queues.layout import Body, parse
+from aegis_replication._client.queues.settings import RELEASE_SECONDS, VISIBILITY_MS_MIN, QueueSettings
+from aegis_replication._client.transactions.enclosing import enclosing_transactions
+from aegis_replication._client.transactions.transaction import Transaction
 from aegis_replication._core.transactions.atomic_commit import TransactionState
-from aegis_replication.errors import (
-    AegisError,
-    ClaimLost,
-    InvalidArgument,
-    LimitExceeded,
-    NotEverywhere,
-    OutcomeUnknown,
-    Unavailable,
-    readable,
-)
-from aegis_replication.state_machine.commands import Batch, BatchResult, CompareAndSet, Delete, KeyValue, Put, Swap
+from aegis_replication.errors import AegisError, ClaimLost, Conflict, InvalidArgument, LimitExceeded, readable
+from aegis_replication.state_machine.commands import Batch, Delete, KeyValue, Put
 
-ERROR_CHARACTERS_MAX: Final = 1_000
 BACKOFF_MS_MAX: Final = 3_600_000
 
-log = logging.getLogger("aegis.queue")
+RETURNS_UNQUESTIONED: Final = 2
+"""How often in a row a job is returned at once to its place in the queue.
+
+After that, the job itself is the likely cause: it exceeds a timeout around its block, or calls `sys.exit`. Returned to
+the front without using an attempt, it would then keep all other jobs waiting for ever.
+"""
+
+_UNCANCEL_POLL_SECONDS: Final = 0.01  # asyncio has no callback for `Task.uncancel`
+
+Writes = list[Put | Delete]
 
 
-class Job(Generic[T]):
+class Job(JobClaim, Generic[T]):
     """A job that `Queue.get` has claimed, with its `value`, its `id` and the number of this `attempt`, from 1.
 
-    `async with job` extends the claim until the block ends, and then acknowledges the job. If the block raises an
-    Exception, the job is retried with backoff, and the exception is logged and suppressed. So is a failure to
-    acknowledge; call `ack` in the block to see it. A cancellation or Ctrl-C returns the job at once, and propagates.
+    `async with job` raises ClaimLost unless the job is still claimed. It extends the claim until the block ends, and
+    then acknowledges the job. The event `lost` is set when an extension finds the job taken over or cancelled.
+
+    If the block raises, the job is retried with backoff, and the exception is logged and suppressed. So is a failure to
+    acknowledge; call `ack` in the block to see it. A cancellation of the task or Ctrl-C returns the job without using
+    the attempt, and propagates.
+
+    A transaction around the block is rolled back if the block raises, and must commit before the job is acknowledged.
     """
 
     value: T
 
-    def __init__(self, queue: QueueSettings, claimed: KeyValue) -> None:
-        self._queue, self._key, self._version = queue, claimed.key, claimed.version
-        self.attempt, self._body = parse(claimed)
-        self.id, self._label = self._body.id, f"job {self._body.id!r} of {queue.keys.label}"
-        self._extend_at = deadline_in(queue.visibility_ms / 3000)
-        self._writing = asyncio.Lock()  # held by each write to the key, since an extension changes the version
-        self._unsettled: OutcomeUnknown | None = None  # of an extension
-        self._timer: asyncio.TimerHandle | None = None  # set during the block
-        self._transaction: Attempt | None = None  # the last one that was told to end the job
-        self._is_ended = False
-        self._process = 0  # that has entered the block; not necessarily the one that has claimed the job
+    def __init__(self, queue: QueueSettings, delivery: Delivery) -> None:
+        super().__init__(queue, delivery)
+        self._claimer = delivery.claimer
+        self._transaction: Transaction | None = None  # the last one that was told to end the job
+        self._is_in_block = False
+        # Of the latest block:
+        self._process = 0  # not necessarily the one that has claimed the job
+        self._enclosing: list[Transaction] = []
+        self._cancellations = 0  # of its task, at the entry
 
     def __repr__(self) -> str:
         return f"<{self._label}, attempt {self.attempt}>"
@@ -73,58 +75,208 @@ class Job(Generic[T]):
         """
         await self._fail(None, delay, self._queue.client._deadline(timeout))
 
+    async def postpone(self, delay: Ttl, *, timeout: float | None = None) -> None:
+        """Queue the job again after `delay` seconds, without using this attempt. Raises ClaimLost as `ack` does."""
+        deadline = self._queue.client._deadline(timeout)
+        await self._end(await self._postponement(delay, deadline), deadline)
+
+    async def bury(self, error: str | BaseException, *, timeout: float | None = None) -> None:
+        """Make the job a dead letter with `error`, whatever attempts are left. Raises ClaimLost as `ack` does."""
+        await self._end(self._burial(error, self.attempt), self._queue.client._deadline(timeout))
+
+    async def extend(self, visibility: Ttl | None = None, *, timeout: float | None = None) -> None:
+        """Make the claim last `visibility` seconds from now. Raises ClaimLost as `ack` does.
+
+        The default is the queue's visibility, or the one last given for this job. A block extends the claim by itself.
+        """
+        deadline, previous_ms = self._queue.client._deadline(timeout), self._visibility_ms
+        if visibility is not None:
+            self._visibility_ms = ttl_ms_of(visibility, VISIBILITY_MS_MIN, "visibility")
+        try:
+            await self._extend(deadline)
+        except BaseException:
+            self._visibility_ms = min(previous_ms, self._visibility_ms)  # either may be in force
+            raise
+        finally:
+            if self._timer is not None:
+                self._stop_extending()
+                self._start_extending()
+
+    # --- the block ---
+
     async def __aenter__(self) -> Self:
-        if self._timer is not None:
+        if self._is_in_block:
             raise InvalidArgument(f"{self._label} is already in a with block: enter it only once")
         notice_fork()
         if not (exchange := self._queue.client._exchange).has_loop:  # this is the first call of a forked child
             exchange.check_usable()
+        self._is_in_block = True
+        try:
+            if cancellations := _cancellations():
+                await asyncio.sleep(0)  # one may be on its way, and would look like the job's own
+            if self._is_ended or self.lost.is_set() or self._is_older_than(AGE_AT_ENTRY):
+                await self._confirm()
+        except BaseException:
+            self._is_in_block = False
+            raise
+        self._was_entered = True
         self._process = os.getpid()
-        self._schedule_extension()
+        self._enclosing = enclosing_transactions()
+        self._cancellations = cancellations
+        if self._transaction is not None and self._transaction.state is TransactionState.ABORTED:
+            self._transaction = None  # that of an earlier block
+        self._claimer.running[self] = self._refund
+        self._start_extending()
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
-        await self._leave(error)
-        return self._suppresses(error)
+        is_stop = error is not None and stops_worker(error, is_cancelled=_cancellations() > self._cancellations)
+        await self._leave(error, is_stop=is_stop)
+        return self._suppresses(error, is_stop=is_stop)
 
-    def _suppresses(self, error: BaseException | None) -> bool:
-        """Return whether the end of the block handles `error`."""
-        return isinstance(error, Exception) and not is_inherited(self._process)
-
-    async def _leave(self, error: BaseException | None) -> None:
-        """End the block, unless that has been done."""
-        if self._timer is None or is_inherited(self._process):
-            return
-        self._timer.cancel()
-        self._timer = None
-        deadline = deadline_in(max(self._queue.visibility_ms / 1000, self._queue.client.timeout))
-        if isinstance(error, Exception):
-            log.error("%s: attempt %d has failed", self._label, self.attempt, exc_info=error)
-        is_pending = self._transaction is not None and self._transaction.state is TransactionState.PREPARING
-        if self._is_ended or (is_pending and error is None):  # a transaction around the block commits after it
-            return
+    async def _confirm(self) -> None:
+        """Extend a claim that may have lapsed. Raises ClaimLost if that fails."""
+        if self._is_ended or self.lost.is_set():
+            raise self._lose()
         try:
-            if error is None:
-                await self._end(self._removal(), deadline)
-            elif isinstance(error, Exception):
-                await self._fail(error_text(error), None, deadline)
-            else:
-                await self._rewrite(0, deadline_in(RELEASE_SECONDS))
+            await self._extend(self._queue.client._deadline(None))
+        except OUTAGE as error:
+            raise ClaimLost(
+                f"{self._label} may have lapsed, and its claim couldn't be extended ({error}): skip it, and it will be "
+                "delivered again"
+            ) from error
+
+    def _suppresses(self, error: BaseException | None, *, is_stop: bool) -> bool:
+        """Return whether the end of the block handles `error`."""
+        return error is not None and not is_stop and not is_inherited(self._process)
+
+    async def _leave(self, error: BaseException | None, *, is_stop: bool) -> None:
+        """End the block, unless that has been done."""
+        if not self._is_in_block or is_inherited(self._process):
+            return
+        self._is_in_block = False
+        self._claimer.running.pop(self, None)
+        self._stop_extending()
+        if error is None:
+            await self._finish()
+            return
+        if not is_stop:
+            attempts = self._queue.attempts
+            log.error("%s: attempt %d of %d has failed", self._label, self.attempt, attempts, exc_info=error)
+        for transaction in self._transactions():  # also at a stop, which the program may catch before the commit
+            await transaction.rollback()
+        await (self._stop(error) if is_stop else self._conclude(error_text(error)))
+
+    def _transactions(self) -> list[Transaction]:
+        """Return the transactions around the block, and the latest attempt of the one that was told to end the job."""
+        return [*self._enclosing, self._transaction._latest_attempt()] if self._transaction else self._enclosing
+
+    async def _finish(self) -> None:
+        """After a block without an exception, acknowledge the job once all of its transactions have committed."""
+        if self._is_ended:
+            return
+        states = [each.state for each in self._transactions()]
+        for transaction, state in zip(self._enclosing, states, strict=False):
+            if transaction._endings is not None and state is TransactionState.PREPARING:
+                transaction._endings.append(self._after_transaction)
+                return
+        if all(state is TransactionState.COMMITTED for state in states):
+            await self._conclude(None)
+        elif TransactionState.ABORTED in states or TransactionState.UNKNOWN in states:
+            is_known = TransactionState.ABORTED in states
+            await self._fail_attempt(f"its transaction {'did not commit' if is_known else 'may not have committed'}")
+        # Otherwise the program commits later, and that ends the job.
+
+    async def _after_transaction(self, error: BaseException | None) -> None:
+        """Continue `_finish` when a transaction around the block has ended."""
+        if self._is_ended or self._is_in_block or self.lost.is_set():
+            return
+        if isinstance(error, asyncio.CancelledError | KeyboardInterrupt | SystemExit):
+            await self._stop(error)
+        elif error is None:
+            await self._finish()
+        elif not isinstance(error, Conflict):  # `transact`, or a loop of the program, may enter the block again
+            log.warning("%s stays claimed, because its transaction has raised %s", self._label, error_text(error))
+
+    async def _fail_attempt(self, error: str) -> None:
+        """Log a failure that no exception of the block shows, and retry the job."""
+        log.error("%s: attempt %d of %d has failed: %s", self._label, self.attempt, self._queue.attempts, error)
+        await self._conclude(error)
+
+    async def _conclude(self, error: str | None) -> None:
+        """Acknowledge the job, or fail its attempt with `error`, unless it has ended. Log if that is impossible."""
+        if self._is_ended:
+            return
+        deadline = deadline_in(max(self._visibility_ms / 1000, self._queue.client.timeout))
+        try:
+            await (self._end(self._removal(), deadline) if error is None else self._fail(error, None, deadline))
         except AegisError as failure:
             log.warning("%s may run again: %s", self._label, failure)
 
-    # --- the end of the claim ---
+    # --- a worker that stops ---
 
-    def _removal(self) -> list[Put | Delete]:
-        """Return the writes that accompany the deletion of the job's key when it leaves the queue."""
+    async def _stop(self, error: BaseException) -> None:
+        """Return the job without using its attempt, because `error` stops the worker."""
+        if self._is_ended or self._queue.client._exchange.is_closed:
+            return
+        task = asyncio.current_task()
+        if self._body.returns >= RETURNS_UNQUESTIONED and task is not None and task.cancelling() > self._cancellations:
+            self._claimer.release_later(self._stop_unless_uncancelled(task))
+        else:
+            await self._give_back(type(error).__name__)
+
+    async def _stop_unless_uncancelled(self, task: "asyncio.Task[Any]") -> None:
+        """Fail the attempt if the cancellation of `task` is withdrawn, as by a timeout. Otherwise return the job."""
+        deadline = deadline_in(RELEASE_SECONDS)
+        while task.cancelling() > self._cancellations:
+            if task.done() or self._claimer.is_closing or deadline <= deadline_in(0):
+                await self._give_back("CancelledError")
+                return
+            await asyncio.wait([task], timeout=_UNCANCEL_POLL_SECONDS)
+        await self._fail_attempt("it was cancelled by a timeout, task group or lock around its block")
+
+    async def _give_back(self, cause: str) -> None:
+        """Make the job available again: at its place, or behind the due jobs if it has been returned too often."""
+        body, deadline = self._unclaimed(returns=self._body.returns + 1), deadline_in(RELEASE_SECONDS)
+        try:
+            if body.returns <= RETURNS_UNQUESTIONED:
+                await self._rewrite(body, self.attempt - 1, 0, deadline)
+                self._is_ended = True
+                advice = ""
+            else:
+                await self._end(await self._move(body, self.attempt - 1, 0, deadline), deadline)
+                advice = (
+                    f". That has happened {body.returns} times: if the job is the cause, move the timeout into its "
+                    "block, or catch SystemExit there"
+                )
+            log.warning("%s was returned to the queue, because %s stopped its worker%s", self._label, cause, advice)
+        except AegisError as failure:
+            log.warning("%s couldn't be returned to the queue, and has used an attempt: %s", self._label, failure)
+
+    async def _refund(self) -> None:
+        """Undo the attempt, because the client closes during the block. The block may run on, so the claim stays."""
+        if not (self._is_ended or is_inherited(self._process)):
+            self._stop_extending()
+            now_ms, _ = await self._read_clock(deadline := deadline_in(RELEASE_SECONDS))
+            await self._rewrite(self._body, self.attempt - 1, now_ms + self._visibility_ms, deadline)
+            log.warning("%s returns when its claim lapses: the client has closed during its block", self._label)
+
+    # --- the writes that accompany the deletion of the job's key ---
+
+    def _removal(self) -> Writes:
+        """Return the writes that remove the job from the queue."""
         return [Delete(self._queue.keys.unique(self.id))] if self._body.is_unique else []
 
-    def _burial(self, error: str, attempts: int) -> list[Put | Delete]:
+    def _burial(self, error: str | BaseException, attempts: int) -> Writes:
         """Return the writes that make the job a dead letter."""
+        if not isinstance(error, str | BaseException):
+            raise InvalidArgument(f"error = {error!r:.60}: give text or an exception")
+        text = readable(error)[:ERROR_CHARACTERS_MAX] if isinstance(error, str) else error_text(error)
         key = self._queue.keys.dead(self.id) + self._key.removeprefix(self._queue.keys.jobs)
-        return [*self._removal(), Put(key, replace(self._body, error=error).stored(attempts))]
+        self._letter = key, text
+        return [*self._removal(), Put(key, self._unclaimed(error=text, returns=0).stored(attempts))]
 
-    async def _retrial(self, error: str | None, delay: Ttl | None, deadline: float) -> list[Put | Delete]:
+    async def _retrial(self, error: str | None, delay: Ttl | None, deadline: float) -> Writes:
         """Return the writes that queue the job again, or bury it after its last attempt."""
         queue = self._queue
         backoff_ms = min(queue.backoff_ms << min(self.attempt - 1, 32), max(BACKOFF_MS_MAX, queue.backoff_ms))
@@ -132,121 +284,44 @@ class Job(Generic[T]):
         error = self._body.error if error is None else error
         if self.attempt >= queue.attempts:
             return self._burial(error or "retry() was called in the last attempt", self.attempt)
-        key = await queue.clock.new_key(delay_ms, deadline)
-        return [Put(key, replace(self._body, error=error).stored(self.attempt))]
+        return await self._move(self._unclaimed(error=error), self.attempt, delay_ms, deadline)
+
+    async def _postponement(self, delay: Ttl, deadline: float) -> Writes:
+        """Return the writes that queue the job again without using its attempt."""
+        return await self._move(self._unclaimed(returns=0), self.attempt - 1, ttl_ms_of(delay, 0, "delay"), deadline)
+
+    async def _move(self, body: Body, attempts: int, delay_ms: int, deadline: float) -> Writes:
+        """Return the writes that give the job a new due time."""
+        keys, key = self._queue.keys, await self._queue.clock.new_key(delay_ms, deadline)
+        put = Put(key, body.stored(attempts))
+        return [put, Put(keys.unique(self.id), keys.hint(key))] if body.is_unique else [put]
+
+    def _unclaimed(self, **changes: Any) -> Body:
+        """Return the job's body with `changes`, and without the time of a claim."""
+        return replace(self._body, claimed_attempt=0, claimed_at_ms=0, **changes)
 
     async def _fail(self, error: str | None, delay: Ttl | None, deadline: float) -> None:
         """End a failed attempt."""
         await self._end(await self._retrial(error, delay, deadline), deadline)
 
-    async def _end(self, writes: list[Put | Delete], deadline: float) -> None:
+    async def _end(self, writes: Writes, deadline: float) -> None:
         """Delete the job's key together with `writes`. An error text that makes the value too large is left out."""
         commit = JobCommit(self._queue.client._write, [self])
         with settled_as(lambda result: None):
             try:
                 await commit(Batch(tuple(writes)), None, seconds_until(deadline), name=self._label)
             except LimitExceeded:
-                value = replace(self._body, error="").stored(min(self.attempt, self._queue.attempts))
-                writes = [Put(each.key, value) if isinstance(each, Put) else each for each in writes]
-                await commit(Batch(tuple(writes)), None, seconds_until(deadline), name=self._label)
+                await commit(Batch(tuple(map(self._bare, writes))), None, seconds_until(deadline), name=self._label)
 
-    def _lost(self) -> ClaimLost:
-        """Return the error for a write whose receipt is outdated."""
-        why = "was already acknowledged or retried" if self._is_ended else "was taken over after its claim had lapsed"
-        advice = "" if self._is_ended else ": process it in a with block, or raise visibility="
-        return ClaimLost(f"{self._label} {why}; nothing was written{advice}")
-
-    # --- the extension of the claim ---
-
-    def _schedule_extension(self) -> None:
-        """Extend the claim when a third of it has passed."""
-        exchange = self._queue.client._exchange
-        self._timer = exchange.loop.call_at(self._extend_at, lambda: exchange.spawn(self._extend()), context=Context())
-
-    async def _extend(self) -> None:
-        """Extend the claim, and schedule the next extension unless the block or the claim has ended."""
-        queue, timer = self._queue, self._timer
-        deadline, self._extend_at = queue.client._deadline(None), deadline_in(queue.visibility_ms / 3000)
-        try:
-            with suppress(*OUTAGE):
-                now_ms = await queue.clock.now_ms(deadline, queue.visibility_ms / 6000)
-                if self._timer is not None:
-                    await self._rewrite(now_ms + queue.visibility_ms, deadline)
-        except AegisError:  # the write that ends the job reports it
-            return
-        if timer is not None and self._timer is timer and not queue.client._exchange.is_closed:
-            self._schedule_extension()
-
-    async def _rewrite(self, claimed_until_ms: int, deadline: float) -> None:
-        """Change the end of the claim, and with it the receipt. Raises ClaimLost."""
-        await self._acquire(deadline)
-        try:
-            swap = CompareAndSet(self._key, self._body.stored(self.attempt, claimed_until_ms), None, self._version)
-            if not (done := await self._queue.client._write(swap, "quorum", seconds_until(deadline), name=self._label)):
-                raise self._lost()
-            self._version = done.version
-        except OutcomeUnknown as error:
-            self._unsettled = error
-            raise
-        finally:
-            self._writing.release()
-
-    async def _acquire(self, deadline: float) -> None:
-        """Acquire `_writing`, and make sure that `_version` is the current receipt."""
-        if not (self._writing.locked() or self._unsettled):  # the usual case needs no timer
-            await self._writing.acquire()
-            return
-        try:
-            async with asyncio.timeout_at(deadline):
-                await self._writing.acquire()
-                try:
-                    if self._unsettled and (settled := await self._unsettled.settle(timeout=seconds_until(deadline))):
-                        self._version = settled.result.version
-                    self._unsettled = None
-                except BaseException:
-                    self._writing.release()
-                    raise
-        except (TimeoutError, OutcomeUnknown):
-            raise Unavailable(f"{self._label}: its extension got no reply; nothing was written: try again") from None
+    def _bare(self, write: Put | Delete) -> Put | Delete:
+        """Return `write` with the smallest value that holds the job."""
+        if isinstance(write, Delete) or (self._body.is_unique and write.key == self._queue.keys.unique(self.id)):
+            return write
+        attempts, body = parse(KeyValue(write.key, write.value, 0))
+        return Put(write.key, body.bare().stored(attempts))
 
 
-class JobCommit:
-    """A Write for a batch that also deletes the keys of `jobs`, and raises ClaimLost unless they are still claimed."""
-
-    def __init__(self, write: Write, jobs: list[Job[Any]]) -> None:
-        self._write, self.jobs = write, jobs
-
-    async def __call__(self, command: Any, consistency: str | None, timeout: float | None, *, name: str) -> BatchResult:
-        deadline, held = self.jobs[0]._queue.client._deadline(timeout), list[Job[Any]]()
-        try:
-            for job in sorted(self.jobs, key=lambda job: job._key):
-                await job._acquire(deadline)
-                held.append(job)
-            deletions = [CompareAndSet(job._key, None, None, job._version) for job in held]
-            is_alone = not (deletions[1:] or command.operations or command.conditions)  # a batch would cost more
-            batch = deletions[0] if is_alone else Batch((*deletions, *command.operations), command.conditions)
-            with settled_as(self._note):
-                result = self._note(await self._write(batch, consistency, seconds_until(deadline), name=name))
-        except NotEverywhere:  # it is committed
-            self._note(BatchResult(True))
-            raise
-        finally:
-            for job in held:
-                job._writing.release()
-        if result.failed is None or (position := result.failed - len(command.conditions)) < 0:
-            return result
-        if position < len(held):
-            raise held[position]._lost()
-        return replace(result, failed=result.failed - len(held))
-
-    def _note(self, result: BatchResult | Swap) -> BatchResult:
-        """Mark the jobs as ended if the write was applied, and return its result as that of a batch."""
-        for job in self.jobs:
-            job._is_ended |= result.succeeded
-        return BatchResult(result.succeeded, (), None if result else 0) if isinstance(result, Swap) else result
-
-
-def error_text(error: BaseException) -> str:
-    """Return the type and message of `error`, as a job records them."""
-    text = "".join(format_exception_only(error)).strip().removeprefix(f"{type(error).__module__}.")
-    return readable(text)[:ERROR_CHARACTERS_MAX]
+def _cancellations() -> int:
+    """Return how often the current task has been cancelled."""
+    task = asyncio.current_task()
+    return 0 if task is None else task.cancelling()

@@ -34,6 +34,10 @@ class Body(msgspec.Struct, frozen=True, gc=False, array_like=True):
         """Return when `attempt` was claimed, or None if its claim has not been extended yet."""
         return self.claimed_at_ms if self.claimed_at_ms and self.claimed_attempt == attempt else None
 
+    def bare(self) -> "Body":
+        """Return the body as it was put, for a job that is too large for anything else."""
+        return Body(self.id, self.data, self.is_unique)
+
     def stored(self, attempt: int = 0, claimed_until_ms: int = 0) -> bytes:
         """Return the whole value. Unless a later field is set, it is no larger than in earlier releases."""
         fields = self if self.returns or self.claimed_at_ms else (self.id, self.data, self.is_unique, self.error)

@@ -16,8 +16,10 @@ from aegis_replication._client.collections.codecs import T
 from aegis_replication._client.collections.schema import Schema
 from aegis_replication._client.guards import Ttl, ttl_ms_of
 from aegis_replication._client.outcomes import settled_as
-from aegis_replication._client.queues.claimer import OUTAGE, REQUEST_SECONDS_MIN, ClientClosed
-from aegis_replication._client.queues.job import Job, JobCommit, error_text, log
+from aegis_replication._client.queues.claim import AGE_AT_GET, JobCommit
+from aegis_replication._client.queues.claimer import OUTAGE, REQUEST_SECONDS_MIN, ClientClosed, log
+from aegis_replication._client.queues.failures import error_text
+from aegis_replication._client.queues.job import Job
 from aegis_replication._client.queues.layout import SUFFIX_BYTES, Body, names_prefix, parse, span_of
 from aegis_replication._client.queues.settings import QueueSettings
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS
@@ -108,23 +110,45 @@ class Queue(Generic[T]):
         deadline = deadline_in(seconds) if seconds else None
         while claimed := await self._settings.claimer.get(seconds_until(deadline) if deadline else seconds):
             job: Job[T] = Job(self._settings, claimed)
-            error = f"attempt {job.attempt - 1} was not finished: its worker stopped or hung"
-            if is_spent := job.attempt > self._settings.attempts:
-                error += f"; before that: {job._body.error}" * bool(job._body.error)
-            else:
-                try:
-                    job.value = self._schema.decode(self._keys.prefix, job._body.data)
+            try:
+                if await self._prepare(job, deadline):
                     return job
-                except InvalidValue as invalid:  # a worker of another version may be able to decode it
-                    error = f"it can't be decoded: {error_text(invalid.__cause__ or invalid)}"
-            log.error("%s %s: %s", job._label, "becomes a dead letter" if is_spent else "has failed", error)
-            limit = self._client._deadline(deadline and max(seconds_until(deadline), REQUEST_SECONDS_MIN))
-            with suppress(ClaimLost, *OUTAGE):  # the next worker tries again
-                writes = job._burial(error, job.attempt - 1) if is_spent else await job._retrial(error, None, limit)
-                await job._end(writes, limit)
+            except (ClaimLost, *OUTAGE):  # the next worker tries again
+                pass
             if deadline and deadline <= deadline_in(0):
                 break
         return None
+
+    async def _prepare(self, job: Job[T], deadline: float | None) -> bool:
+        """Decode a claimed job and return True. If it can't run, bury or retry it instead."""
+
+        def limit() -> float:
+            return self._client._deadline(deadline and max(seconds_until(deadline), REQUEST_SECONDS_MIN))
+
+        if job.attempt > self._settings.attempts:
+            error = (
+                f"attempt {job.attempt - 1} was not finished: its claim lapsed, because the worker died, stalled, "
+                "couldn't reach the cluster, or didn't start the job in time"
+            )
+            error += f"; before that: {job._body.error}" * bool(job._body.error)
+            await job._end(job._burial(error, job.attempt - 1), limit())
+            return False
+        try:
+            job.value = self._schema.decode(self._keys.prefix, job._body.data)
+        except InvalidValue as invalid:  # a worker of another version may be able to decode it
+            error = f"it can't be decoded: {error_text(invalid.__cause__ or invalid)}"
+            log.error("%s has failed: %s", job._label, error)
+            await job._fail(error, None, limit())
+            return False
+        if job._is_older_than(AGE_AT_GET):  # the reply may have waited, as for a process that was suspended
+            try:
+                await job._extend(limit())
+            except (*OUTAGE, asyncio.CancelledError):
+                if not self._client._exchange.is_closed:
+                    undo = job._rewrite(job._body, job.attempt - 1, 0, self._client._deadline(None))
+                    job._claimer.release_later(undo)
+                raise
+        return True
 
     def __aiter__(self) -> Self:
         return self
@@ -247,6 +271,14 @@ class QueueTransaction(Generic[T]):
         """Queue `job` again as `Job.retry` does."""
         self._end(job, await self._checked(job)._retrial(None, delay, self._deadline()))
 
+    async def postpone(self, job: Job[Any], delay: Ttl) -> None:
+        """Queue `job` again as `Job.postpone` does."""
+        self._end(job, await self._checked(job)._postponement(delay, self._deadline()))
+
+    async def bury(self, job: Job[Any], error: str | BaseException) -> None:
+        """Make `job` a dead letter as `Job.bury` does."""
+        self._end(job, self._checked(job)._burial(error, job.attempt))
+
     def _deadline(self) -> float:
         """Return the deadline of the transaction's next request."""
         return self._queue._client._deadline(self._transaction._time_left())
@@ -264,7 +296,7 @@ class QueueTransaction(Generic[T]):
         if not isinstance(commit := transaction._write_commit, JobCommit):
             commit = transaction._write_commit = JobCommit(transaction._write_batch, [])
         if job in commit.jobs:
-            raise InvalidArgument(f"this transaction already ends {job._label}: call ack() or retry() once")
+            raise InvalidArgument(f"this transaction already ends {job._label}: end a job only once")
         commit.jobs.append(job)
         job._transaction = transaction
         for each in writes:

@@ -1,6 +1,7 @@
 """Optimistic transactions: buffered writes commit atomically if the keys that were read are unchanged."""
 
 import asyncio
+import builtins
 import os
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Sequence
@@ -20,6 +21,7 @@ from aegis_replication._client.guards import Fence, Guards, LeaseLike, Ttl, ttl_
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS
 from aegis_replication._client.spans import at_most, range_query, scan_pages, scan_query
 from aegis_replication._client.transactions.decisions import LogKeys
+from aegis_replication._client.transactions.enclosing import Ending, note_entry
 from aegis_replication._client.transactions.enlistment import Enlistment
 from aegis_replication._client.transactions.ranges import Keyspace, Ranges
 from aegis_replication._client.transactions.resources import Resource
@@ -92,11 +94,13 @@ class Transaction:
     """
 
     __slots__ = (
+        "__weakref__",
         "_ahead",
         "_begun_at",
         "_bypassed_keys",
         "_conflict",
         "_deadline",
+        "_endings",
         "_enlistment",
         "_expiring",
         "_get_many",
@@ -114,6 +118,7 @@ class Transaction:
         "_seconds",
         "_state",
         "_submitted_at",
+        "_successor",
         "_ticket",
         "_tries",
         "_write_batch",
@@ -144,6 +149,8 @@ class Transaction:
         self._reserved = NO_KEYS
         self._bypassed_keys: tuple[bytes, ...] = ()  # one for each attempt with `_is_bypassed`
         self._process = 0  # that has entered or used the transaction first
+        self._endings: builtins.list[Ending] | None = None  # None outside the transaction's block
+        self._successor: Transaction | None = None  # the result of `next_attempt`
         self._begin()
 
     def _begin(self) -> None:
@@ -497,7 +504,16 @@ class Transaction:
         signal handler has interrupted a blocking call is never retried.
         """
         attempt = copy(self)
+        attempt._endings = attempt._successor = None
         await attempt.restart_after(error)
+        self._successor = attempt
+        return attempt
+
+    def _latest_attempt(self) -> "Transaction":
+        """Return the attempt that decides the outcome of this transaction."""
+        attempt = self
+        while attempt._successor is not None:
+            attempt = attempt._successor
         return attempt
 
     async def restart_after(self, error: Exception) -> None:
@@ -607,13 +623,27 @@ class Transaction:
 
     async def __aenter__(self) -> Self:
         self._process = self._process or os.getpid()
+        self._endings = self._endings or []
+        note_entry(self)
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        if error is not None:
-            await self.rollback()
-        elif self._state is TransactionState.PREPARING and not is_inherited(self._process):
-            await self.commit()
+        try:
+            if error is not None:
+                await self.rollback()
+            elif self._state is TransactionState.PREPARING and not is_inherited(self._process):
+                await self.commit()
+        except BaseException as failure:
+            await self._run_endings(failure)
+            raise
+        await self._run_endings(error)
+
+    async def _run_endings(self, error: BaseException | None) -> None:
+        """Mark the block as left, and do the work that has waited for that."""
+        endings, self._endings = self._endings, None
+        if endings and not is_inherited(self._process):
+            for ending in endings:
+                await ending(error)
 
     # --- limits ---
 
