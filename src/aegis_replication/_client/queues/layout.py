@@ -2,55 +2,17 @@
 
 from typing import Final
 
-import msgspec
-
 from aegis_replication._client.arguments import Text
 from aegis_replication._core.coordination.client.cursors import Span
-from aegis_replication.errors import UNDECODABLE, InvalidArgument
-from aegis_replication.state_machine.commands import KeyValue, encoded_text, prefix_end, text_key
-from aegis_replication.state_machine.queues import decode_job, encode_job
+from aegis_replication.errors import InvalidArgument
+from aegis_replication.state_machine._queue_layout import ROOT as ROOT
+from aegis_replication.state_machine._queue_layout import SUFFIX_BYTES as SUFFIX_BYTES
+from aegis_replication.state_machine._queue_layout import Body as Body
+from aegis_replication.state_machine._queue_layout import parse as parse
+from aegis_replication.state_machine.commands import encoded_text, prefix_end, text_key
 
-ROOT: Final = "queues"
 ID_BYTES_MAX: Final = 256
 NAME_BYTES_MAX: Final = 512  # a leader doesn't hold claims with much longer keys
-SUFFIX_BYTES: Final = 14  # of a job's key: the producer's sequence number (6), and its random name (8)
-
-
-class Body(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """The part of a job's or dead letter's value that follows the header.
-
-    Earlier releases ignore the fields after `error`, and drop them when they write the job.
-    """
-
-    id: str
-    data: bytes  # the encoded object
-    is_unique: bool = False  # whether the producer has chosen the id, which then has a key while the job is queued
-    error: str = ""  # of the last failed attempt
-    returns: int = 0  # how often in a row a stopping worker has returned the job
-    claimed_attempt: int = 0  # the attempt to which `claimed_at_ms` belongs, since a claim changes only the header
-    claimed_at_ms: int = 0
-
-    def claimed_since_ms(self, attempt: int) -> int | None:
-        """Return when `attempt` was claimed, or None if its claim has not been extended yet."""
-        return self.claimed_at_ms if self.claimed_at_ms and self.claimed_attempt == attempt else None
-
-    def bare(self) -> "Body":
-        """Return the body as it was put, for a job that is too large for anything else."""
-        return Body(self.id, self.data, self.is_unique)
-
-    def stored(self, attempt: int = 0, claimed_until_ms: int = 0) -> bytes:
-        """Return the whole value. Unless a later field is set, it is no larger than in earlier releases."""
-        fields = self if self.returns or self.claimed_at_ms else (self.id, self.data, self.is_unique, self.error)
-        return encode_job(attempt, claimed_until_ms, msgspec.msgpack.encode(fields))
-
-
-def parse(found: KeyValue) -> tuple[int, Body]:
-    """Return the attempt and body of a job or dead letter. A value that no queue has written counts as its data."""
-    attempt, _, body = decode_job(found.value)
-    try:
-        return attempt, msgspec.msgpack.decode(body, type=Body)
-    except UNDECODABLE:
-        return attempt, Body(found.key[-SUFFIX_BYTES:].hex(), body)
 
 
 def span_of(prefix: bytes) -> Span:
