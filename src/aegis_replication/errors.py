@@ -146,7 +146,7 @@ class LeaseLost(AegisError):
 
 
 class ClaimLost(AegisError):
-    """A job can't be acknowledged or retried, because another worker has taken it over or it has already ended.
+    """A job can't be started, extended or ended: it was taken over by another worker, cancelled, or ended already.
 
     Nothing was written, not even by the transaction that was to end the job. `transact` doesn't retry it.
     """

@@ -2,62 +2,25 @@
 
 import asyncio
 import gc
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
 
 import aegis_replication as aegis
-from aegis_replication import ClaimLost, DeadLetter, LocalCluster, QueueStats
+from aegis_replication import ClaimLost, DeadLetter, QueueStats
 from aegis_replication._client.queues import settings
 from aegis_replication._client.rpc.leadership import Leadership
 from aegis_replication._client.rpc.writer import Writer
-from aegis_replication.shard.catalog import Sharding
 from aegis_replication.state_machine.queues import Claim
-from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
-from tests.support.virtual_time import run
-
-ONE_GROUP = {"one group": {}}
-RANGES = {"range": {"shards": Sharding("range", replication_factor=1)}}
-LAYOUTS = ONE_GROUP | {"hash": {"shards": 2}}
+from tests.support.queue_stories import LAYOUTS, RANGES, _nodes_in_virtual_time, _virtual_wall_clock, now, story  # noqa: F401
 
 
 @dataclass
 class Mail:
     to: str
-
-
-@pytest.fixture(autouse=True)
-def _virtual_wall_clock(monkeypatch):
-    """Make the nodes' wall clock follow virtual time, years away from the client's."""
-    clock = SimpleNamespace(time=lambda: 10**9 + now(), time_ns=lambda: int(clock.time() * 1e9))
-    monkeypatch.setattr("aegis_replication._server.node.node.time", SimpleNamespace(**vars(time) | vars(clock)))
-
-
-def story(size=1, layouts=ONE_GROUP):
-    """Run a test with a cluster and its client, once for each of `layouts`."""
-
-    async def main(test, options):
-        async with LocalCluster(size, seed=1, **options) as cluster, asyncio.timeout(2_000):
-            await (db := cluster.client()).count()
-            await test(cluster, db)
-
-    def decorate(test):
-        @pytest.mark.parametrize("layout", layouts)
-        def run_story(layout):
-            run(main(test, layouts[layout]))
-
-        return run_story
-
-    return decorate
-
-
-def now():
-    return asyncio.get_running_loop().time()
 
 
 @contextmanager

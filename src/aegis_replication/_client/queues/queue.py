@@ -123,6 +123,7 @@ class Queue(Generic[T]):
         """Decode a claimed job and return True. If it can't run, bury or retry it instead."""
 
         def limit() -> float:
+            """Return the deadline of a write."""
             return self._client._deadline(deadline and max(seconds_until(deadline), REQUEST_SECONDS_MIN))
 
         if job.attempt > self._settings.attempts:

@@ -1,0 +1,358 @@
+"""Tests of a job's block: valid claims, failures, stopping workers, and what is logged."""
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+
+import aegis_replication as aegis
+from aegis_replication import ClaimLost, DeadLetter
+from tests.support.queue_stories import LAYOUTS, _nodes_in_virtual_time, _virtual_wall_clock, now, story  # noqa: F401
+
+LOG: list[str] = []
+
+
+@pytest.fixture(autouse=True)
+def _recorded_log(caplog, monkeypatch):
+    LOG.clear()
+    monkeypatch.setattr(
+        caplog.handler, "emit", lambda record: record.name == "aegis.queue" and LOG.append(record.getMessage())
+    )
+
+
+def logged(text):
+    return sum(text in line for line in LOG)
+
+
+async def letters(queue):
+    return [each async for each in queue.dead_letters()]
+
+
+async def work_slowly(queue):
+    async for job in queue:
+        async with job:
+            await asyncio.sleep(1_000)
+
+
+async def cancel(task):
+    task.cancel()
+    await asyncio.wait([task])
+    assert task.cancelled()
+
+
+@story()
+async def test_block_does_not_start_for_a_job_that_was_taken_over_or_has_ended(cluster, db):
+    queue = db.queue("q", int, visibility=1)
+    await queue.put(1)
+    late, current = await queue.get(), await queue.get()
+    await current.ack()
+
+    for job, why in [(late, "taken over.*call extend"), (late, "taken over"), (current, "already acknowledged")]:
+        with pytest.raises(ClaimLost, match=why):
+            await job.__aenter__()
+    assert (late.lost.is_set(), current.lost.is_set()) == (True, False)
+
+
+@story()
+async def test_block_renews_a_lapsed_claim_that_nobody_has_taken(cluster, db):
+    queue = db.queue("q", int, visibility=1)
+    await queue.put(1)
+    job = await queue.get()
+    await asyncio.sleep(5)
+
+    async with job:
+        taken = await queue.get(timeout=0)
+
+    assert (taken, await db.count()) == (None, 0)
+
+
+@story(3)
+async def test_block_does_not_start_if_an_old_claim_cannot_be_renewed(cluster, db):
+    queue = db.queue("q", int, visibility=1)
+    await queue.put(1)
+    job = await queue.get()
+    cluster.partition(["n1"], ["n2"], ["n3"])
+    await asyncio.sleep(1)
+
+    with pytest.raises(ClaimLost, match="couldn't be extended"):
+        await job.__aenter__()
+    cluster.heal()
+
+    async with job:
+        pass
+    assert await db.count() == 0
+
+
+@story()
+async def test_get_skips_a_job_that_was_taken_over_while_its_reply_waited(cluster, db):
+    queue = db.queue("q", int, visibility=1)
+    await queue.put(1)
+    claimer = queue._settings.claimer
+    get = claimer.get
+
+    async def get_and_stall(seconds):
+        claimer.get = get
+        delivery = await get(seconds)
+        await (await queue.get()).ack()
+        return delivery
+
+    claimer.get = get_and_stall
+
+    assert await queue.get(timeout=10) is None
+
+
+@story()
+async def test_block_learns_that_its_claim_is_lost(cluster, db):
+    queue = db.queue("q", int, visibility=3)
+    await queue.put(1)
+
+    async with await queue.get() as job:
+        await db.delete_range(prefix="queues/")
+        await asyncio.wait_for(job.lost.wait(), 2)
+
+    assert (job.lost.is_set(), logged("continues without a claim"), logged("with block")) == (True, 1, 0)
+
+
+@story(layouts=LAYOUTS)
+async def test_extend_keeps_a_claim_without_a_block(cluster, db):
+    queue = db.queue("q", int, visibility=1)
+    await queue.put(1)
+    job, began = await queue.get(), now()
+
+    await job.extend(20)
+    assert await queue.get(timeout=15) is None
+    await job.extend()
+
+    assert ((await queue.get()).attempt, round(now() - began)) == (2, 35)
+    with pytest.raises(ClaimLost):
+        await job.extend()
+    with pytest.raises(aegis.InvalidArgument, match="visibility = "):
+        await job.extend(0)
+
+
+@story(layouts={"small values": {"value_bytes": 1024}})
+async def test_job_at_the_size_limit_is_extended_returned_and_retried(cluster, db):
+    queue = db.queue("q", str, visibility=1, backoff=0)
+    for size in range(1024, 0, -1):
+        with suppress(aegis.LimitExceeded):
+            await queue.put("x" * size, id="a")
+            break
+    worker = asyncio.create_task(work_slowly(queue))
+    await asyncio.sleep(1)
+
+    assert await queue.get(timeout=5) is None
+    await cancel(worker)
+    async with await queue.get(timeout=0):
+        raise LookupError
+    assert (await queue.get(timeout=1)).attempt == 2
+
+
+@story()
+async def test_stray_cancelled_error_fails_the_attempt_and_not_the_worker(cluster, db):
+    queue = db.queue("q", int, attempts=2, backoff=0)
+    await queue.put(1, id="a")
+    asyncio.current_task().cancel()  # an earlier cancellation that was never withdrawn
+    with suppress(asyncio.CancelledError):
+        await asyncio.sleep(0)
+
+    while job := await queue.get(timeout=1):
+        async with job:
+            raise asyncio.CancelledError
+
+    assert await letters(queue) == [DeadLetter("a", 1, 2, "CancelledError")]
+
+
+@story(layouts=LAYOUTS)
+async def test_cancelled_workers_use_no_attempt_however_often(cluster, db):
+    queue = db.queue("q", int, attempts=1)
+    await queue.put(1, id="a")
+
+    for _ in range(10):
+        async with cluster.client() as deployed:
+            worker = asyncio.create_task(work_slowly(deployed.queue("q", int, attempts=1)))
+            await asyncio.sleep(1)
+            await cancel(worker)
+
+    assert ((await queue.get(timeout=0)).attempt, logged("was returned")) == (1, 10)
+    assert await queue.put(2, id="a") is None
+
+
+@story()
+async def test_closing_the_client_during_a_block_uses_no_attempt_and_keeps_the_claim(cluster, db):
+    queue, deployed = db.queue("q", int, attempts=1), cluster.client()
+    await queue.put(1)
+    worker = asyncio.create_task(work_slowly(deployed.queue("q", int, attempts=1)))
+    await asyncio.sleep(1)
+
+    await deployed.close()
+    await cancel(worker)
+
+    assert await queue.get(timeout=20) is None
+    assert (await queue.get(timeout=20)).attempt == 1
+
+
+@story()
+async def test_job_that_always_exceeds_a_timeout_around_its_block_becomes_a_dead_letter(cluster, db):
+    queue, runs = db.queue("q", int, attempts=2, backoff=0), 0
+    await queue.put(1)
+
+    while job := await queue.get(timeout=5):
+        with suppress(TimeoutError):
+            async with asyncio.timeout(1), job:
+                runs += 1
+                await asyncio.sleep(2)
+
+    (letter,) = await letters(queue)
+    assert (runs, "timeout" in letter.error) == (4, True)
+
+
+@story()
+async def test_job_that_stops_each_worker_lets_other_jobs_pass(cluster, db):
+    queue, seen = db.queue("q", str), []
+    await queue.put("fatal")
+    await queue.put("plain")
+
+    for _ in range(4):
+        with suppress(KeyboardInterrupt):
+            async with await queue.get() as job:
+                seen.append(job.value)
+                if job.value == "fatal":
+                    raise KeyboardInterrupt
+
+    assert (seen, logged("happened 3 times")) == (["fatal"] * 3 + ["plain"], 1)
+
+
+@story(layouts=LAYOUTS)
+async def test_postponed_job_keeps_its_attempt_and_id(cluster, db):
+    queue, began = db.queue("q", int, attempts=1), now()
+    await queue.put(1, id="a")
+
+    for is_in_transaction in (False, True, False):
+        async with await queue.get() as job:
+            await (
+                db.transact(lambda tx: queue.within(tx).postpone(job, 60)) if is_in_transaction else job.postpone(60)
+            )
+
+    assert ((await queue.get()).attempt, round(now() - began), await queue.put(2, id="a")) == (1, 180, None)
+    assert LOG == []
+
+
+@story(layouts=LAYOUTS)
+async def test_buried_job_is_a_dead_letter_at_once_and_is_logged_when_that_commits(cluster, db):
+    queue = db.queue("q", int)
+    await queue.put(1, id="a")
+    await queue.put(2, id="b")
+    first, second = await queue.get(), await queue.get()
+
+    with pytest.raises(aegis.InvalidArgument, match="error = "):
+        await first.bury(None)
+    await first.bury("no such customer")
+    for commits in (False, True):
+        async with db.transaction() as tx:
+            await queue.within(tx).bury(second, LookupError("gone"))
+            if not commits:
+                await tx.rollback()
+
+    assert await letters(queue) == [
+        DeadLetter("a", 1, 1, "no such customer"),
+        DeadLetter("b", 2, 1, "LookupError: gone"),
+    ]
+    assert (logged("is now a dead letter"), await db.count()) == (2, 2)
+
+
+@story()
+async def test_dead_letter_names_the_errors_of_a_task_group_and_is_logged_once(cluster, db):
+    queue = db.queue("q", int, attempts=2, backoff=0)
+    await queue.put(1)
+
+    while job := await queue.get(timeout=1):
+        async with job:
+            raise ExceptionGroup("outer", [KeyError(17), ExceptionGroup("inner", [OSError("down"), OSError("down")])])
+
+    assert [each.error for each in await letters(queue)] == ["KeyError: 17; OSError: down"]
+    assert (logged("of 2 has failed"), logged("is now a dead letter")) == (2, 1)
+
+
+@story()
+async def test_job_is_retried_if_its_acknowledging_transaction_fails_inside_the_block(cluster, db):
+    queue = db.queue("q", int, backoff=0)
+    await queue.put(10)
+
+    while job := await queue.get(timeout=1):
+        async with job:
+            with suppress(aegis.Conflict):
+                async with db.transaction() as tx:
+                    await tx.increment("total", job.value)
+                    await queue.within(tx).ack(job)
+                    if job.attempt == 1:
+                        await db.put("total", "0")
+
+    assert ((await db.get("total")).value, await db.count(), logged("did not commit")) == (b"10", 1, 1)
+
+
+@story()
+async def test_job_is_acknowledged_if_the_retry_of_its_transaction_has_nothing_to_do(cluster, db):
+    queue = db.queue("q", int)
+    await queue.put(1)
+
+    async def work(tx):
+        if not await tx.get("done"):
+            await queue.within(tx).ack(job)
+            await cluster.client().put("done", "1")
+
+    async with await queue.get() as job:
+        await db.transact(work)
+
+    assert (await db.count(), LOG) == (1, [])
+
+
+@story()
+async def test_failed_job_keeps_the_other_jobs_of_its_transaction_from_being_acknowledged(cluster, db):
+    queue = db.queue("q", int, backoff=0)
+    for number in range(3):
+        await queue.put(number)
+
+    async def run(job):
+        async with job:
+            await tx.put(str(job.value), "done")
+            await asyncio.sleep(job.value)
+            assert job.value != 1
+
+    async with db.transaction() as tx, asyncio.TaskGroup() as group:
+        for job in [await queue.get() for _ in range(3)]:
+            group.create_task(run(job))
+
+    assert ((await queue.stats()).waiting, await db.count()) == (3, 3)
+
+
+@story()
+async def test_worker_that_was_started_in_a_finished_transaction_acknowledges_its_jobs(cluster, db):
+    queue = db.queue("q", int)
+
+    async def work():
+        async with await queue.get():
+            pass
+
+    async with db.transaction() as tx:
+        worker = asyncio.create_task(work())
+        await tx.rollback()
+    await queue.put(1)
+    await worker
+
+    assert await db.count() == 0
+
+
+@story()
+async def test_worker_waits_for_a_cluster_that_it_has_never_reached_and_logs_each_outage_once(cluster, db):
+    queue = cluster.client(timeout=2).queue("q", int)
+
+    for outages in (1, 2):
+        await cluster.kill("n1")
+        worker = asyncio.create_task(anext(queue))
+        await asyncio.sleep(60)
+        await cluster.start("n1")
+        await db.queue("q", int).put(1)
+        await (await worker).ack()
+
+        assert (logged("waiting for the cluster"), logged("answers again")) == (outages, outages)
+    assert logged("check the address") == 1
