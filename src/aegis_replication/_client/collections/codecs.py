@@ -1,21 +1,28 @@
 """The encodings of a collection's values: JSON through msgspec or pydantic, or a codec of the user's."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from functools import lru_cache, partial
 from importlib import import_module
 from inspect import signature
-from typing import Any, Protocol, TypeVar, get_args
+from types import UnionType
+from typing import Annotated, Any, Final, Protocol, TypeVar, Union, get_args, get_origin
 
 import msgspec
 
-from aegis_replication._client.collections.annotations import is_typed_dict
+from aegis_replication._client.collections.annotations import field_types, is_typed_dict, parts_of, unaliased
 from aegis_replication._client.collections.field_errors import FieldError, from_msgspec, from_pydantic
 from aegis_replication._client.collections.nested_rules import NestedRules, has_nested_rules, is_constraint
 from aegis_replication._client.collections.round_trip import RoundTrip
 from aegis_replication.errors import InvalidArgument
 
 T = TypeVar("T")
+
+_UNION_ADVICE: Final = (
+    "use one class whose new fields have defaults, or pydantic models for these classes and for any class that "
+    "contains their union, or msgspec structs with tag=True, which can't read values that were stored without a tag"
+)
 
 
 class Codec(Protocol[T]):
@@ -37,10 +44,11 @@ def json_codec(kind: Any) -> Codec[Any]:
     try:
         return _cached_codec(kind, str(kind))
     except (TypeError, NameError, RuntimeError) as error:
-        reason = str(error).partition("\n")[0]
-        raise InvalidArgument(
-            f"{name_of(kind)} can't be stored as JSON ({reason}): change it, or give codec="
-        ) from None
+        reason, advice = str(error).partition("\n")[0], "change it, or give codec="
+        with suppress(TypeError, RecursionError):  # an annotation is invalid, and `error` already says so
+            if names := _ambiguous_classes(kind):
+                reason, advice = f"a reader can't choose between {' and '.join(names)}", _UNION_ADVICE
+        raise InvalidArgument(f"{name_of(kind)} can't be stored as JSON ({reason}): {advice}") from None
 
 
 def name_of(kind: Any) -> str:
@@ -166,6 +174,41 @@ def _needs_pydantic(kind: Any, outer: tuple[Any, ...] = ()) -> bool:
     parts = (kind.__value__,) if hasattr(kind, "__value__") else get_args(kind)  # a type alias may be recursive
     inner = (_needs_pydantic(each, (*outer, kind)) for each in parts if each not in outer)
     return is_own or is_constraint(kind) or any(inner)
+
+
+def _ambiguous_classes(kind: Any) -> list[str]:
+    """Return the names of the members of a union in `kind` that msgspec can't tell apart, if there is such a union.
+
+    msgspec chooses among JSON objects only by the tag of a struct, and ignores `Literal` fields. Trying each class in
+    turn would accept more unions, but could read a value as the wrong class, because unknown fields are ignored.
+    """
+    for part in [] if _needs_pydantic(kind) else parts_of(kind, in_models=False):
+        classes = [each for each in dict.fromkeys(_union_members(part)) if _is_json_object(each)]
+        if len(classes) > 1 and not all(map(_is_tagged_struct, classes)):
+            return [each.__name__ for each in classes]
+    return []
+
+
+def _union_members(hint: Any) -> list[Any]:
+    """Return the alternatives of `hint`, without aliases, metadata and type arguments."""
+    hint = unaliased(hint)
+    if get_origin(hint) is Annotated:
+        return _union_members(get_args(hint)[0])
+    if get_origin(hint) in (Union, UnionType):
+        return [member for each in get_args(hint) for member in _union_members(each)]
+    return [get_origin(hint) or hint]
+
+
+def _is_json_object(cls: Any) -> bool:
+    """Return whether `cls` is a class whose values are stored as JSON objects."""
+    if not isinstance(cls, type) or issubclass(cls, tuple):
+        return False
+    return issubclass(cls, Mapping) or field_types(cls) is not None
+
+
+def _is_tagged_struct(cls: type) -> bool:
+    """Return whether `cls` is a msgspec struct with a tag."""
+    return issubclass(cls, msgspec.Struct) and cls.__struct_config__.tag is not None
 
 
 def _check_class(kind: Any, value: object) -> None:
