@@ -103,5 +103,5 @@ class Guards:
         if isinstance(failed, Condition) and failed in self.fences:
             raise LeaseLost(
                 f"{failed.key!r} is no longer held with token {failed.expect_version}; nothing was written: acquire "
-                "the lock again"
+                "the lock again, and commit before its block ends"
             )

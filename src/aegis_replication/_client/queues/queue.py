@@ -259,8 +259,12 @@ class QueueTransaction(Generic[T]):
     async def put(self, value: T, *, delay: Ttl = 0, id: str | None = None) -> str | None:
         """Add a job as `Queue.put` does. `delay` counts from this call."""
         name, put = await self._queue._new_job(self._queue._body(value, id), delay, self._deadline())
-        if id is not None and not await self._transaction.cas(self._queue._keys.unique(id), b"", expect_version=0):
-            return None
+        if id is not None:
+            unique = self._queue._keys.unique(id)
+            if await self._transaction.get(unique) is not None:
+                return None
+            self._transaction._require_capacity(2)  # the id must not be buffered without its job
+            await self._transaction.put(unique, b"")
         await self._transaction.put(put.key, put.value)
         return name
 
@@ -294,6 +298,8 @@ class QueueTransaction(Generic[T]):
         """Make the commit delete the key of `job`, and apply `writes`."""
         transaction = self._transaction
         transaction._require_open()
+        # A caller may catch LimitExceeded, and the commit would then delete the job without writing its successor.
+        transaction._require_capacity(len(writes))
         if not isinstance(commit := transaction._write_commit, JobCommit):
             commit = transaction._write_commit = JobCommit(transaction._write_batch, [])
         if job in commit.jobs:

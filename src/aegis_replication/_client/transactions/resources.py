@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple, Protocol, Self
 
 from aegis_replication._base.thread_pool import ThreadPool, run_in_thread
 from aegis_replication._client.rpc.links import ignore_error
-from aegis_replication.errors import DeadlineExceeded, InvalidArgument
+from aegis_replication.errors import AegisError, DeadlineExceeded, InvalidArgument
 
 _NAME: Final = r"[A-Za-z0-9_.-]{1,64}"
 _XID: Final = rf"aegis:([0-9a-f]{{16}}):([0-9a-f]{{12}}):([0-9a-f]{{24}}):({_NAME})"
@@ -116,7 +116,11 @@ class ResourceCalls:
         self._worker = Worker()
 
     async def call(self, method: str, seconds: float, *arguments: Xid | str) -> Any:
-        """Return the result of `method`; None if the resource lacks it. Raises DeadlineExceeded after `seconds`."""
+        """Return the result of `method`; None if the resource lacks it.
+
+        Raises DeadlineExceeded after `seconds`, and AegisError if the method raises CancelledError although the calling
+        task has not been cancelled.
+        """
         function = getattr(self.resource, method, None)
         if function is None:
             return None
@@ -133,3 +137,12 @@ class ResourceCalls:
                 f"{method}() of resource {self.name} timed out after {seconds:.3g} s: check that resource, or give a "
                 "longer timeout"
             ) from None
+        except asyncio.CancelledError as error:
+            if (task := asyncio.current_task()) is None or task.cancelling():
+                raise
+            # The method has waited for a future that somebody else cancelled. Passed on, the error would end the
+            # caller's task silently, and hide the transaction's outcome or the exception of its block.
+            raise AegisError(
+                f"{method}() of resource {self.name} raised CancelledError, although its caller was not cancelled: "
+                "check that resource"
+            ) from error

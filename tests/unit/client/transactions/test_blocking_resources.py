@@ -3,12 +3,13 @@
 import sqlite3
 import threading
 from collections.abc import Iterator
+from concurrent.futures import CancelledError
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-from aegis_replication import InvalidArgument, Sharding, sync
+from aegis_replication import AegisError, InvalidArgument, Sharding, sync
 from aegis_replication.transaction import CommitIncomplete, DbApiResource, RecoveryReport
 from tests.support.fake_resources import FakeResource, fail
 from tests.support.variants import long
@@ -35,6 +36,19 @@ def test_blocking_resource_methods_run_on_one_worker_thread() -> None:
 
         assert threads == 2 * threads[:1] != []
         assert db.recover_resources([Blocking()]) == RecoveryReport()
+
+
+def test_cancelled_future_in_a_blocking_resource_aborts_the_transaction() -> None:
+    class Pooled(FakeResource):
+        def prepare(self, xid: str) -> None:
+            raise CancelledError
+
+    with sync.LocalCluster(1) as cluster:
+        db = cluster.client()
+        with pytest.raises(AegisError, match=r"prepare\(\) of resource a raised CancelledError"):
+            db.transact(lambda tx: [tx.put("k", "1"), tx.enlist(Pooled("a"))])
+
+        assert db.get("k") is None
 
 
 def test_dbapi_resource_requires_a_connection_factory_with_two_phase_commit() -> None:
