@@ -225,7 +225,7 @@ class Writer:
         methods = [method for method in original.body if isinstance(method, ast.FunctionDef | ast.AsyncFunctionDef)]
         parts = [head + "\n" + docstring(original, 1).rstrip("\n"), self.beginning(name, methods, source)]
         for method in methods:
-            is_inherited = "Client" in bases and method.name in ("__aenter__", "__aexit__")
+            is_inherited = "Client" in bases and method.name == "__aexit__"
             if not is_inherited and (text := self.method(name, method, source)):
                 parts.append(text)
         return "\n\n".join(parts)
@@ -247,6 +247,10 @@ class Writer:
     def method(self, owner: str, method: Function, source: "Source") -> str | None:
         """Return the blocking twin of a method of the class `owner`; None if it has none."""
         name = method.name
+        if name == "__aenter__" and owner in ("Database", "LocalCluster"):
+            self.needed.add("from aegis_replication.sync._starting import enter_or_close")
+            entry = "enter_or_close(self._thread, self._inner)"
+            return f"    def __enter__(self) -> Self:\n        {entry}\n        return self"
         if name == "__aenter__":
             call = "call_short" if name in SHORT.get(owner, ()) else "call"
             lines = [f"self._thread.{call}(self._inner.__aenter__())", "return self"]

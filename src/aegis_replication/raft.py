@@ -199,6 +199,7 @@ class RaftNode:
 
         Raises Unavailable after `timeout` seconds or if the node is stopped, and NodeFailed if it has failed.
         """
+        notice_fork()
         try:
             async with asyncio.timeout(seconds_of(timeout)):
                 while self._member.is_running:

@@ -202,7 +202,8 @@ def in_child(call):
     try:
         print(call())
     except aegis.errors.InvalidArgument as error:
-        print("refused" if f"opened in process {os.getppid()}" in str(error) and "listen=" in str(error) else error)
+        is_named = f"process {os.getppid()}" in str(error) and ("listen=" in str(error) or "stream" in str(error))
+        print("refused" if is_named else error)
     sys.stdout.flush()
     os._exit(0)
 
@@ -218,6 +219,13 @@ for step in db.start(), db.put("key", "value"), db.get("key"), node.start(), nod
 in_child(lambda: run(db.get("key")))
 in_child(lambda: run(db.put("key", "other")))
 in_child(lambda: run(node.propose(Put(b"key", b"other"))))
+events = db.events()
+for call in db.wait_failed, db.start, db.node.wait_failed, node.wait_leader, node.start, events.__anext__:
+    in_child(lambda: run(call()))
+in_child(db.events)
+in_child(lambda: next(events))
+in_child(lambda: db.node.is_leader or db.node.leader or node.is_leader or node.leader)
+in_child(lambda: asyncio.run(db.close()) or asyncio.run(node.stop()) or asyncio.run(node.node.stop()))
 run(db.close())
 run(node.stop())
 
@@ -236,7 +244,8 @@ def test_child_that_was_forked_without_pythons_hooks_is_refused_its_parents_node
 
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=120, check=False)
 
-    assert (done.stdout.split(), done.stderr) == ([*["refused"] * 5, "[]", "[]", "value"], "")
+    of_async_api = [*["refused"] * 11, "None", "None"]
+    assert (done.stdout.split(), done.stderr) == ([*of_async_api, "refused", "refused", "[]", "[]", "value"], "")
 
 
 INHERITED_BLOCKS = """
@@ -269,6 +278,8 @@ with slots as held, db.watch("row") as watch:
     in_child("slot", lambda: run(slots))
     in_child("watch", lambda: next(watch))
     assert held.is_valid
+with db.collection("numbers", int).mirror() as numbers:
+    in_child("contains", lambda: "one" in numbers)
 in_child("lease", lambda: run(lease))
 in_child("mirror", lambda: run(mirror))
 jobs.put(1)
@@ -296,6 +307,7 @@ def test_open_blocks_stay_with_the_parent_and_other_objects_work_in_a_child() ->
         "commit None",
         "slot ran",
         "watch refused",
+        "contains refused",
         "lease refused",
         "mirror ran",
         "job 0",

@@ -115,6 +115,13 @@ def require_own(process: int, what: str) -> None:
         )
 
 
+def require_own_node(process: int) -> None:
+    """Raise InvalidArgument if a node `is_inherited` from `process`."""
+    if is_inherited(process):
+        notice_fork()
+        raise used_after_fork_error(process)
+
+
 def used_after_fork_error(process: int) -> InvalidArgument:
     """Return the error of calls in a forked child to a client or node that its parent, `process`, has opened."""
     return InvalidArgument(

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import logging
+import os
 import threading
 import weakref
 from collections.abc import Callable, Coroutine, Sequence
@@ -11,6 +12,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from aegis_replication._base.forks import is_inherited, notice_fork, require_own_node
 from aegis_replication._base.ids import CATALOG_GROUP, NodeId
 from aegis_replication._base.lifecycle import LifecycleLock, run_shielded
 from aegis_replication._core.replica.effects import RoleChanged
@@ -64,6 +66,7 @@ class EmbeddedNode:
         self._is_started = self._is_draining = False
         self._lifecycle_lock = LifecycleLock()
         self._loop: asyncio.AbstractEventLoop | None = None  # of the last start
+        self._process = 0  # in which the node holds its storage; 0 while it doesn't
 
     @property
     def id(self) -> NodeId:
@@ -85,8 +88,17 @@ class EmbeddedNode:
 
     @property
     def is_running(self) -> bool:
-        """Whether the node was started, and neither was asked to stop nor has failed."""
-        return self._is_started and not self._is_draining and self.node.failure is None
+        """Whether the node was started in this process, and neither was asked to stop nor has failed."""
+        return self._is_started and not self._is_draining and self.node.failure is None and not self.is_inherited
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether this process was forked while the node ran. Stopping the node does nothing then."""
+        return is_inherited(self._process)
+
+    def require_own(self) -> None:
+        """Raise InvalidArgument if the node `is_inherited`."""
+        require_own_node(self._process)
 
     @property
     def failure(self) -> NodeFailed | None:
@@ -106,6 +118,7 @@ class EmbeddedNode:
             for other in list(_started_nodes):
                 if other._has_loop_ended:
                     other._abandon()
+            self.require_own()
             if self.is_running:
                 raise ConfigError(f"node {self.id} is already running: stop it first")
             if self in _started_nodes:  # it has failed
@@ -119,6 +132,7 @@ class EmbeddedNode:
                 raise
             self._node, self._is_started, self._loop = node, True, asyncio.get_running_loop()
             _started_nodes.add(self)
+            self._process = os.getpid()
             node.on_failed(self._on_failed)
             if node.engine.bootstrap_guard and any(self.config.peers.values()) and not node.options.joins:
                 self._late_join = asyncio.create_task(self._join_running_peers(node))
@@ -202,12 +216,16 @@ class EmbeddedNode:
 
     async def _end(self, stop: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Cancel a late join, and run `stop` under the lifecycle lock."""
+        if self.is_inherited:
+            notice_fork()
+            return
         if self._late_join is not None and not self._has_loop_ended:
             self._late_join.cancel()
         await self._lifecycle_lock.finish(stop)
 
     async def kill(self) -> None:
         """End the node as if its process were killed: nothing more is written, not even what a stop would write."""
+        self.require_own()
         if self._is_started and not isinstance(self.node.storage, MemoryStorage):
             self.node.storage.fail("killed")
         try:
@@ -238,6 +256,7 @@ class EmbeddedNode:
             await self._stop_http()
             self._opened.pop_all()  # the node has closed them
             _started_nodes.discard(self)
+            self._process = 0
 
     async def _stop_http(self) -> None:
         """Close the HTTP port, if there is one."""
@@ -254,6 +273,7 @@ class EmbeddedNode:
         """Release the directory and ports of a node that can't be stopped because its event loop has ended."""
         if self in _started_nodes:
             _started_nodes.discard(self)
+            self._process = 0
             self._is_started = False
             self._opened.close()
 

@@ -13,7 +13,7 @@ from typing import Final, Self, Unpack
 
 from msgspec.structs import replace
 
-from aegis_replication._base.forks import used_after_fork_error
+from aegis_replication._base.forks import notice_fork, used_after_fork_error
 from aegis_replication._base.ids import CATALOG_GROUP, NodeId
 from aegis_replication._base.ids import parse_node_id as make_node_id
 from aegis_replication._base.lifecycle import LifecycleLock, run_shielded
@@ -275,6 +275,7 @@ class Database(LocalReads, Client):
         """Wait until the node stops. Return the error if it failed, or None if the database was closed."""
         if self._loop is None:
             raise _not_started_error()
+        self._member.require_own()
         return await asyncio.shield(self._node_ended)
 
     async def start(self) -> Self:
@@ -381,6 +382,9 @@ class Database(LocalReads, Client):
         All acknowledged writes are on the node's disk. A cancellation takes effect after the directory and the ports
         are released.
         """
+        if self._member.is_inherited:
+            notice_fork()
+            return
         self._is_closed = True
         if self._starting is not None and self._starting_process == os.getpid():
             self._starting.cancel()
@@ -577,6 +581,8 @@ class LocalCluster:
     @property
     def nodes(self) -> dict[NodeId, Node]:
         """The running nodes, by name."""
+        for member in self._members.values():
+            member.require_own()
         return {name: member.node for name, member in self._members.items() if member.is_running}
 
     @property

@@ -1,11 +1,28 @@
-"""Starting a blocking database at its first call."""
+"""Starting a blocking database or cluster: at its first call, or at the entry of its block."""
 
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
 from aegis_replication._base.loop_thread import BackgroundThreadProxy, LoopThread, background_thread
+from aegis_replication._server.local import Database, LocalCluster
+from aegis_replication.errors import AegisError
 
 T = TypeVar("T")
+
+
+def enter_or_close(thread: LoopThread, inner: Database | LocalCluster) -> None:
+    """Enter the block of `inner`. If a signal handler interrupts that, close it, and wait until it is closed.
+
+    Python calls no `__exit__` then, and the program may have no reference with which to close it. Cancelling the start
+    isn't enough: it may have succeeded already, and otherwise releases the directory only some time later.
+    """
+    try:
+        thread.call(inner.__aenter__())
+    except AegisError:  # the start has failed and may be repeated, or an earlier start still runs
+        raise
+    except BaseException:
+        thread.call_close(inner.close())
+        raise
 
 
 class StartingThread(BackgroundThreadProxy):

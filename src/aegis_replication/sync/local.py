@@ -24,7 +24,7 @@ from aegis_replication.shard.catalog import Sharding
 from aegis_replication.shard.map import Strategy
 from aegis_replication.state_machine._user.api import StateMachine
 from aegis_replication.storage.base import StoreKind
-from aegis_replication.sync._starting import StartingThread
+from aegis_replication.sync._starting import StartingThread, enter_or_close
 from aegis_replication.sync._twin import GeneratedTwin
 from aegis_replication.sync.client import Client
 from aegis_replication.transport.kinds import TransportKind
@@ -84,6 +84,10 @@ class Database(Client):
         All acknowledged writes are on the node's disk.
         """
         self._thread.call_close(self._inner.close())
+
+    def __enter__(self) -> Self:
+        enter_or_close(self._thread, self._inner)
+        return self
 
 
 class LocalCluster(GeneratedTwin):
@@ -145,7 +149,7 @@ class LocalCluster(GeneratedTwin):
         self._thread = background_thread()
 
     def __enter__(self) -> Self:
-        self._thread.call(self._inner.__aenter__())
+        enter_or_close(self._thread, self._inner)
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:

@@ -2,7 +2,7 @@
 
 import asyncio
 import threading
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from typing import Self
 
 from aegis_replication._base.forks import is_inherited
@@ -99,10 +99,37 @@ class Election(Twin[election.Election]):
 
     def observe(self) -> Iterator[Leader | None]:
         """Yield the current leader, and then each change, also after an outage. None means that there is no leader."""
-        leaders = self._inner.observe()
+        return _Leaders(self._inner, self._thread)
+
+
+class _Leaders(Iterator[Leader | None]):
+    """The iterator of `Election.observe`. Unlike a generator, it continues after a signal handler's exception."""
+
+    def __init__(self, inner: election.Election, thread: LoopThread) -> None:
+        self._election = inner
+        self._thread = thread
+        self._leaders: AsyncIterator[Leader | None] | None = None
+        self._last: object = object()  # differs from every result
+        self._is_closed = False
+
+    def __next__(self) -> Leader | None:
+        if self._is_closed:
+            raise StopIteration
+        # An interruption ends the async generator, or drops its result. So it is kept only after a success. A new one
+        # begins with the current leader, which may have been delivered already.
+        leaders = self._leaders or self._election.observe()
+        self._leaders = None
 
         async def following() -> Leader | None:
-            return await anext(leaders)
+            while (leader := await anext(leaders)) == self._last:
+                pass
+            return leader
 
-        while True:
-            yield self._thread.call(following())
+        self._last = leader = self._thread.call(following())
+        self._leaders = leaders
+        return leader
+
+    def close(self) -> None:
+        """End the iteration, as a generator's method does. The event loop closes the dropped async generator."""
+        self._is_closed = True
+        self._leaders = None

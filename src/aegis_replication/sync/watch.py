@@ -3,7 +3,8 @@
 from collections.abc import ItemsView, Iterator, Mapping, ValuesView
 from typing import Any, Self
 
-from aegis_replication._client.arguments import Text
+from aegis_replication._base.clock import system_time
+from aegis_replication._client.arguments import Text, seconds_of
 from aegis_replication._client.coordination import mirror, watch
 from aegis_replication._client.coordination.statements import paired_entry, paired_exit
 from aegis_replication._core.coordination.client.feed import Change
@@ -26,8 +27,14 @@ class Watch(Twin[watch.Watch]):
 
     def get(self, *, timeout: float | None = None) -> Change | None:
         """Return the next change, or None after `timeout` seconds. Raises Unavailable if the watch is closed."""
-        # The change is taken on this thread, because the result of an interrupted call is dropped.
-        return self._inner._take() if self._thread.call(self._inner._wait_for_change(timeout)) else None
+        deadline = None if timeout is None else system_time() + seconds_of(timeout)
+        # The change is taken on this thread, because the result of an interrupted call is dropped. Another thread may
+        # take it first, and then this one waits again.
+        while (change := self._inner._take()) is None:
+            seconds = None if deadline is None else deadline - system_time()
+            if not self._thread.call(self._inner._wait_for_change(seconds)):
+                break
+        return change
 
     def close(self) -> None:
         """Stop polling, and end the iteration. Any thread may call this method."""
@@ -64,7 +71,10 @@ class Mirror(Twin[mirror.Mirror], Mapping[Any, bytes]):
 
     def changed(self, *, timeout: float | None = None) -> bool:
         """Wait until the contents have changed since the previous call or the start. Return False on timeout."""
-        return self._thread.call(self._inner.changed(timeout=timeout))
+        # The notification is taken on this thread, because the result of an interrupted call is dropped.
+        if has_changed := self._thread.call(self._inner._wait_for_change(timeout)):
+            self._inner._changed.clear()
+        return has_changed
 
     def items(self) -> ItemsView[bytes, bytes]:
         """Return a copy of the keys and values, in key order."""

@@ -1,8 +1,10 @@
 """The exception of a signal handler reaches the caller from any point of a blocking call of an embedded database."""
 
 import asyncio
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import dataclass
 from uuid import UUID
 
@@ -10,6 +12,8 @@ import pytest
 
 from aegis_replication import sync
 from aegis_replication._base.loop_thread import LoopThread, _Job
+from aegis_replication._server.node import event_streams
+from aegis_replication.events import Drained
 from tests.support.interruptions import DROPS_COROUTINES, swallowed
 from tests.support.variants import long
 
@@ -178,20 +182,98 @@ def test_transact_does_not_retry_the_exception_of_a_signal_handler(db, monkeypat
     assert len(attempts) == 1
 
 
-def test_interrupted_get_of_a_watch_loses_no_change(db, monkeypatch):
-    def interrupt_when_done(job):
-        monkeypatch.undo()
-        job.wait()
-        raise TimeoutError
+def interrupt_when_done(call):
+    """Run `call`, and raise a handler's exception in it as soon as its work on the event loop has finished."""
 
+    def wait(job):
+        patches.undo()
+        job.wait()
+        raise TimeLimitExceeded
+
+    with pytest.MonkeyPatch.context() as patches, pytest.raises(TimeLimitExceeded):  # noqa: PT012
+        patches.setattr(_Job, "wait", wait)
+        call()
+
+
+def test_interrupted_get_of_a_watch_loses_no_change(db):
     with db.watch("watched") as watch:
         db.put("watched", "first")
-        monkeypatch.setattr(_Job, "wait", interrupt_when_done)
-        with pytest.raises(TimeoutError):
-            watch.get()
+        interrupt_when_done(watch.get)
         db.put("watched", "second")
 
         assert watch.get().value == b"first"
+
+
+@pytest.mark.parametrize("timeout", [None, 60])
+def test_get_of_a_watch_waits_again_if_another_reader_takes_the_change(db, monkeypatch, timeout):
+    def take_when_done(job):
+        monkeypatch.undo()
+        job.wait()
+        assert watch.get().value == b"first"
+        db.put("shared", "second")
+
+    with db.watch("shared") as watch:
+        db.put("shared", "first")
+        monkeypatch.setattr(_Job, "wait", take_when_done)
+
+        assert watch.get(timeout=timeout).value == b"second"
+
+
+def test_interrupted_changed_of_a_mirror_keeps_the_notification(db):
+    with db.mirror("mirrored") as mirror:
+        db.put("mirrored", "value")
+        interrupt_when_done(mirror.changed)
+
+        assert mirror.changed(timeout=10)
+        assert not mirror.changed(timeout=0.001)
+
+
+def test_observe_continues_after_an_interruption_without_repeating_a_leader(db, monkeypatch):
+    def interrupt(job):
+        monkeypatch.undo()
+        raise TimeLimitExceeded
+
+    election = db.election("observed")
+    with closing(election.observe()) as leaders:
+        assert next(leaders) is None
+        with election.campaign("first"):
+            interrupt_when_done(lambda: next(leaders))
+            assert next(leaders).value == b"first"
+            monkeypatch.setattr(_Job, "wait", interrupt)
+            with pytest.raises(TimeLimitExceeded):
+                next(leaders)
+        assert next(leaders) is None
+    assert list(leaders) == []
+
+
+@pytest.mark.parametrize("make", [sync.open, lambda path: sync.LocalCluster(1, directory=path)], ids=["db", "cluster"])
+@pytest.mark.usefixtures("small_segments")
+def test_interrupted_entry_releases_the_directory(tmp_path, make):
+    interrupt_when_done(make(tmp_path).__enter__)
+
+    with make(tmp_path) as opened:
+        db = opened if isinstance(opened, sync.Database) else opened.client()
+        assert db.increment("count") == 1
+
+
+def test_node_does_not_wait_for_a_reader_that_is_suspended_at_any_point_of_an_event_stream():
+    def push_from_another_thread(frame, event, _):
+        if frame.f_globals is vars(event_streams):
+            pushed.append(Drained(True))
+            node.submit(stream.push, pushed[-1:]).result(10)
+
+    stream, pushed = event_streams.EventStream(1000), []
+    with ThreadPoolExecutor(1) as node:
+        previous = sys.getprofile()
+        sys.setprofile(push_from_another_thread)
+        try:
+            first = next(stream)
+        finally:
+            sys.setprofile(previous)
+    stream.close()
+
+    assert len(pushed) > 5
+    assert [first, *stream] == pushed
 
 
 def test_signal_handler_can_make_a_call_before_the_interrupted_one_has_woken_the_loop(monkeypatch):

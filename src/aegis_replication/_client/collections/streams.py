@@ -89,9 +89,10 @@ class CollectionMirror(Keyed[T, K], Mapping[K, T]):
 
     def __contains__(self, key: object) -> bool:
         try:
-            return self._schema.keys.encode(key) in self._mirror
+            name = self._schema.keys.encode(key)
         except InvalidArgument:
             return False
+        return name in self._mirror
 
     def __iter__(self) -> Iterator[K]:
         return map(self._schema.short_key, self._mirror)

@@ -40,6 +40,12 @@ class Mirror(Mapping[Any, bytes]):
 
     async def changed(self, *, timeout: float | None = None) -> bool:
         """Wait until the contents have changed since the previous call or the start. Return False on timeout."""
+        if has_changed := await self._wait_for_change(timeout):
+            self._changed.clear()
+        return has_changed
+
+    async def _wait_for_change(self, timeout: float | None) -> bool:
+        """Wait as `changed` does, but leave the notification in place."""
         self._check_running()
         try:
             async with asyncio.timeout(None if timeout is None else seconds_of(timeout)):
@@ -47,7 +53,6 @@ class Mirror(Mapping[Any, bytes]):
         except TimeoutError:
             return False
         self._check_running()
-        self._changed.clear()
         return True
 
     def __getitem__(self, key: Text) -> bytes:
@@ -114,9 +119,10 @@ class Mirror(Mapping[Any, bytes]):
         except BaseException:
             await watch.close()
             raise
-        if items != self._items:
-            self._changed.set()
+        has_changed = items != self._items
         self._items, self._is_current = items, True
+        if has_changed:  # only now, because a blocking reader may clear the event and read at any time
+            self._changed.set()
         return watch
 
     async def _run(self, watch: Watch | None, exchange: Exchange) -> None:

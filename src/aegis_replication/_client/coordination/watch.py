@@ -78,11 +78,12 @@ class Watch:
 
     async def get(self, *, timeout: float | None = None) -> Change | None:
         """Return the next change, or None after `timeout` seconds. Raises Unavailable if the watch is closed."""
-        return self._take() if await self._wait_for_change(timeout) else None
+        seconds = None if timeout is None else seconds_of(timeout)
+        return self._take() if await self._wait_for_change(seconds) else None
 
-    async def _wait_for_change(self, timeout: float | None) -> bool:
+    async def _wait_for_change(self, seconds: float | None) -> bool:
         """Wait until `_take` has a change. Return False on timeout. Raises Unavailable if the watch is closed."""
-        limit = asyncio.timeout(None if timeout is None else seconds_of(timeout))
+        limit = asyncio.timeout(seconds)
         try:
             async with limit:
                 while not self._ready:

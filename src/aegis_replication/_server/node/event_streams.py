@@ -1,16 +1,22 @@
 """Event streams, through which a program observes a node.
 
-Each stream has its own buffer, and the node never waits for a reader.
+Each stream has its own buffer, and the node never waits for a reader. It doesn't even share a lock with one: a signal
+handler can suspend a reader at any point, and its exception can leave a lock held. The two sides share only a deque and
+a set, whose operations are atomic.
 """
 
 import asyncio
+import os
+import sys
 import threading
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from typing import Final, Self
 from weakref import WeakSet
 
+from aegis_replication._base.forks import require_own
 from aegis_replication._base.ids import DATA_GROUP, FIRST_SHARD, GroupId, NodeId, Term
 from aegis_replication._base.short_paths import running_loop
 from aegis_replication._core.replica.effects import RoleChanged
@@ -39,47 +45,59 @@ class EventStream:
 
     def __init__(self, buffer: int, *, shards: bool = False) -> None:
         """With `shards` the stream also gets the routine events of single shards."""
-        self._buffer_size, self._has_shards = buffer, shards
-        self._condition = threading.Condition()  # held for a few instructions only
-        self._events: deque[NodeEvent] = deque()
-        self._dropped_count = 0  # events dropped since the reader was last told of any
+        self._has_shards = shards
+        self._process = os.getpid()
         self._is_closed = False
-        self._waiter: asyncio.Future[None] | None = None  # set while a task waits for the next event
+        self._wakers: set[Callable[[], object]] = set()  # one for each thread or task that is reading
+        # Events are numbered, so the reader can tell from a gap how many were dropped.
+        self._events: deque[tuple[int, NodeEvent]] = deque(maxlen=min(buffer, sys.maxsize))
+        self._pushed_count = 0
+
+        # Only readers use these.
+        self._reader_lock = threading.RLock()
+        self._next_number = 0
+        self._taken: tuple[int, NodeEvent] | None = None  # out of the buffer, but not delivered yet
+        self._is_awaited = False
 
     def push(self, events: Iterable[NodeEvent]) -> None:
         """Add events and wake the reader. If the buffer is full, the oldest events are dropped."""
-        with self._condition:
-            if self._is_closed:
-                return
-            for event in events:
-                if not self._has_shards and _is_routine_shard_event(event):
-                    continue
-                if len(self._events) == self._buffer_size:
-                    self._events.popleft()
-                    self._dropped_count += 1
-                self._events.append(event)
-            self._wake_reader()
+        if self._is_closed:
+            return
+        for event in events:
+            if self._has_shards or not _is_routine_shard_event(event):
+                self._events.append((self._pushed_count, event))
+                self._pushed_count += 1
+        self._wake_readers()
 
     def close(self) -> None:
         """Add no more events. The reader still gets those that are buffered."""
-        with self._condition:
-            self._is_closed = True
-            self._wake_reader()
+        self._is_closed = True
+        self._wake_readers()
 
-    def _wake_reader(self) -> None:
-        """Let the thread or the task that waits for the next event continue. The caller holds the condition."""
-        self._condition.notify_all()
-        waiter, self._waiter = self._waiter, None
-        if waiter is not None:
-            with suppress(RuntimeError):  # the reader's loop is closed: nobody reads any more
-                waiter.get_loop().call_soon_threadsafe(_wake_waiter, waiter)
+    def _wake_readers(self) -> None:
+        """Let the threads or the task that wait for the next event continue."""
+        for wake in self._wakers.copy():
+            with suppress(RuntimeError):  # the thread has been woken already, or the task's loop is closed
+                wake()
 
-    def _next_event(self) -> NodeEvent | None:
-        """Remove and return the next event; None if there is none yet."""
-        if self._dropped_count:
-            missed, self._dropped_count = self._dropped_count, 0
-            return EventsMissed(missed)
-        return self._events.popleft() if self._events else None
+    def _next_event(self, end: type[Exception]) -> NodeEvent | None:
+        """Remove and return the next event; None if there is none yet. Raises `end` if there will be none."""
+        require_own(self._process, "event stream")
+        is_closed = self._is_closed  # read first, because the node may add its last events and close meanwhile
+        with self._reader_lock:
+            if self._taken is None and self._events:
+                self._taken = self._events.popleft()
+            if self._taken is not None:
+                number, event = self._taken
+                if missed := number - self._next_number:
+                    self._next_number = number
+                    return EventsMissed(missed)
+                self._taken = None
+                self._next_number = number + 1
+                return event
+        if is_closed:
+            raise end
+        return None
 
     def __aiter__(self) -> Self:
         """Return the stream itself."""
@@ -87,23 +105,21 @@ class EventStream:
 
     async def __anext__(self) -> NodeEvent:
         """Wait for the next event without blocking the event loop. Only one task may wait at a time."""
-        while True:
-            with self._condition:
-                if (event := self._next_event()) is not None:
-                    return event
-                if self._is_closed:
-                    raise StopAsyncIteration
-                if self._waiter is not None:
-                    raise InvalidArgument(
-                        "another task is already waiting on this stream: subscribe once for each task"
-                    )
-                waiter = self._waiter = asyncio.get_running_loop().create_future()
-            try:
-                await waiter
-            finally:
-                with self._condition:
-                    if self._waiter is waiter:
-                        self._waiter = None
+        require_own(self._process, "event stream")
+        if self._is_awaited:
+            raise InvalidArgument("another task is already waiting on this stream: subscribe once for each task")
+        pushed = asyncio.Event()
+        wake = partial(asyncio.get_running_loop().call_soon_threadsafe, pushed.set)
+        try:
+            self._is_awaited = True
+            self._wakers.add(wake)
+            while (event := self._next_event(StopAsyncIteration)) is None:
+                await pushed.wait()
+                pushed.clear()
+            return event
+        finally:
+            self._is_awaited = False
+            self._wakers.discard(wake)
 
     def __iter__(self) -> Self:
         """Return the stream itself."""
@@ -113,12 +129,16 @@ class EventStream:
         """Wait for the next event, and block the thread meanwhile."""
         if running_loop() is not None:
             raise InvalidArgument("this would block the event loop: use `async for`")
-        with self._condition:
-            while (event := self._next_event()) is None:
-                if self._is_closed:
-                    raise StopIteration
-                self._condition.wait()
+        pushed = threading.Lock()  # released by each push; a `threading.Event` would share a lock with the node
+        pushed.acquire()
+        wake = pushed.release
+        try:
+            self._wakers.add(wake)
+            while (event := self._next_event(StopIteration)) is None:
+                pushed.acquire()
             return event
+        finally:
+            self._wakers.discard(wake)
 
 
 def _is_routine_shard_event(event: NodeEvent) -> bool:
@@ -129,12 +149,6 @@ def _is_routine_shard_event(event: NodeEvent) -> bool:
         isinstance(event, LeadershipGained | LeadershipLost | LeaderChanged | MembersChanged)
         and event.group >= FIRST_SHARD
     )
-
-
-def _wake_waiter(waiter: "asyncio.Future[None]") -> None:
-    """End the wait of a task for the next event."""
-    if not waiter.done():
-        waiter.set_result(None)
 
 
 class EventStreams:

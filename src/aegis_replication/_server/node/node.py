@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import logging
+import os
 import platform
 import threading
 import time
@@ -14,6 +15,7 @@ import msgspec
 
 from aegis_replication import __version__
 from aegis_replication._base.clock import now_ms, now_seconds
+from aegis_replication._base.forks import is_inherited, require_own_node
 from aegis_replication._base.ids import DATA_GROUP, GroupId, NodeId
 from aegis_replication._base.interruptions import report_to_program
 from aegis_replication._base.renamed import Renamed
@@ -113,6 +115,7 @@ class Node:
         self._machines = dict(machines)
         self._random = random or Random()
         self._phase = Phase.NEW
+        self._process = os.getpid()  # a forked child has only a copy of the node's state, which nothing updates
 
         # Made by `start`.
         self.engine: ReplicationEngine
@@ -281,8 +284,11 @@ class Node:
     async def stop(self) -> None:
         """Stop taking part, and return when everything is closed. What was acknowledged is on the disk already.
 
-        Several callers may wait at once, and one that is cancelled doesn't keep the node from stopping.
+        Several callers may wait at once, and one that is cancelled doesn't keep the node from stopping. In a forked
+        child, this does nothing.
         """
+        if is_inherited(self._process):
+            return
         if self._phase is Phase.RUNNING:
             self._phase, self._driver.scheduler.is_open = Phase.STOPPED, False
             self._stop_task = self._loop.create_task(self._stop())
@@ -315,6 +321,7 @@ class Node:
         Waits for `timeout` seconds at most; the default is three maximum election timeouts. If nobody has taken over by
         then, the others elect a leader once this node is gone.
         """
+        require_own_node(self._process)
         if self._phase is not Phase.RUNNING:
             return True
         if self.has_successors:
@@ -359,6 +366,7 @@ class Node:
 
     async def wait_failed(self) -> BaseException:
         """Wait until the node has to stop by itself, and return the reason."""
+        require_own_node(self._process)
         return await asyncio.shield(self._failure_future)
 
     def abort(self, error: BaseException) -> None:
@@ -583,13 +591,13 @@ class Node:
 
     @property
     def is_leader(self) -> bool:
-        """Whether this node leads its home group, as far as it knows."""
-        return self._phase is Phase.RUNNING and self.replica().raft.is_leader
+        """Whether this node leads its home group, as far as it knows. It is false in a forked child."""
+        return self._phase is Phase.RUNNING and self.replica().raft.is_leader and not is_inherited(self._process)
 
     @property
     def leader(self) -> NodeId | None:
-        """The leader of the home group, as far as this node knows."""
-        return self.replica().raft.leader
+        """The leader of the home group, as far as this node knows. It is None in a forked child."""
+        return None if is_inherited(self._process) else self.replica().raft.leader
 
     def observe(self, observer: Callable[[Any], None]) -> None:
         """Call `observer` with every RoleChanged from now on."""
@@ -602,6 +610,7 @@ class Node:
         The node never waits for a reader: beyond `buffer` unread events the oldest are dropped, and EventsMissed says
         how many. Leaders, members and snapshots of single shards are reported only with `shards=True`.
         """
+        require_own_node(self._process)
         return self.notifications.streams.subscribe(buffer, shards=shards)
 
     @property
