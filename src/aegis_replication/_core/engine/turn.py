@@ -87,7 +87,7 @@ class Turn:
                 return
 
     def redirect_pending_requests(self, why: str) -> None:
-        """Ask clients to resend all pending reads, and all requests that the engine hasn't received yet."""
+        """Ask clients to resend their pending reads, their held commands, and what the engine hasn't received yet."""
         replies = []
         for request in self.from_clients:
             # To an update of an object, DROPPED would say that no earlier copy of it has counted either.
@@ -95,7 +95,8 @@ class Turn:
             replies.append(reply_with((request.connection, request.number), status, why))
         self.from_clients = []
         for replica in self.engine.replicas.values():
-            replies += [reply_with(caller, wire.DROPPED, why) for caller in replica.reads.drop_all()]
+            held = [] if replica.key_services is None else replica.key_services.drop_held(replies)
+            replies += [reply_with(caller, wire.DROPPED, why) for caller in (*replica.reads.drop_all(), *held)]
         self._host.send_replies(replies)
 
     def replace_engine(self, engine: ReplicationEngine, host: Host) -> None:

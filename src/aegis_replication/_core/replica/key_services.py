@@ -143,6 +143,12 @@ class KeyServices:
         waiters = [waiter for queue in self._queues for waiter in queue.take_all()]
         return [*self.reservations.fail_pending(replies), *(waiter.caller for waiter in waiters)]
 
+    def drop_held(self, replies: list[Reply]) -> Sequence[Caller]:
+        """Like `fail_pending`, but also keep the commands that are on their way through the log from waiting later."""
+        if self.waits is not None:
+            self.waits.refuses_until = self._replica.last_admitted
+        return self.fail_pending(replies)
+
     def close(self, replies: list[Reply]) -> None:
         """Remove the replies to the leader's own commands, because `after_apply` won't be called again."""
         self.ticker.discard_replies(replies)

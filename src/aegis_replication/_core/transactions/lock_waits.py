@@ -67,6 +67,9 @@ class LockWaits:
         self.intents = intents
         self.due_ms = inf  # no timer is needed: the resolver wakes a replica that has waiters
         self.waiters: list[Waiter] = []
+        # The commands up to this entry were authorized by earlier access rules. If a lock blocks one, it doesn't wait:
+        # its client sends it again, and it is checked again.
+        self.refuses_until = 0
         # What all waiters touch, and the bytes of their requests.
         self._requested_locks = LockSet()
         self._size_bytes = 0
@@ -111,7 +114,7 @@ class LockWaits:
         for caller, result, command in zip(callers, results, _BATCH_DECODER.decode(entry.payload), strict=True):
             if type(result) is Vote:
                 self.votes[result.verdict] += 1
-            elif is_locked(result):
+            elif is_locked(result) and entry.index > self.refuses_until:
                 asked: Any = _COMMAND_DECODER.decode(command).body
                 if self._add(Waiter(caller, bytes(command), locks_of(asked), is_prepare=type(asked) is Prepare)):
                     continue

@@ -553,7 +553,7 @@ class Node:
         return turns if scheduler.is_open and not scheduler.is_running and has_current_rules else None
 
     def _apply_settings_and_access(self) -> None:
-        """Enforce the newest settings and access rules. Reads that wait for this node must pass the new rules, too."""
+        """Enforce the newest settings and access rules. Requests that wait here must pass the new rules, too."""
         self._followed = self.engine.home.raft.configuration
         if self._settings.cluster_settings is not self._followed.settings:
             self._settings.apply()
