@@ -8,7 +8,7 @@ from aegis_replication.simulation import run
 from aegis_replication.simulation.queues import Worker
 from aegis_replication.state_machine.commands import Batch
 
-SEED = 3
+SEED = 2
 
 
 def test_a_run_with_queues_violates_no_invariant() -> None:
@@ -17,6 +17,7 @@ def test_a_run_with_queues_violates_no_invariant() -> None:
     assert report.is_good, "\n".join(map(str, report.failures))
     assert report.faults["job_redelivered"]
     assert report.faults["claim_lost"]
+    assert report.faults["outage_in_claim"]
 
 
 @pytest.mark.long

@@ -1,12 +1,13 @@
 """The scenario "queue": producers and workers beside transactions, moves and splits."""
 
+from functools import partial
 from random import Random
 from typing import Any, ClassVar, Final
 
 import msgspec
 
 from aegis_replication._base.ids import GroupId
-from aegis_replication.errors import InvariantBroken
+from aegis_replication.errors import InvariantBroken, Unavailable
 from aegis_replication.shard.map import Shard
 from aegis_replication.simulation.checkers.model import Answer, entry_decoder
 from aegis_replication.simulation.checkers.transactions import TransactionLedger, _Body
@@ -26,15 +27,24 @@ _CLAIMED_UNTIL: Final = slice(5, 13)
 
 _OVERTAKEN_MS_MAX: Final = 400
 """The leader chooses a claim's `start` before the entry is applied, so it may miss a job that has just appeared."""
-FAULT_COUNTERS: Final = ("job_abandoned", "job_redelivered", "job_retried", "worker_stalled", "claim_lost")
+FAULT_COUNTERS: Final = (
+    "job_abandoned",
+    "job_redelivered",
+    "job_retried",
+    "worker_stalled",
+    "claim_lost",
+    "outage_in_claim",
+)
 
 PREFIXES: Final = (b"queues/{mail}/job/", b"queues/{sms}/job/")
+_WITNESS_PREFIX: Final = b"queues/{outage}/job/"
 COUNTER_PREFIX: Final = b"done/"
 LONG_WAIT_MS: Final = 1_500
 _WORKER_COUNT: Final = 4
 _STEP_MS: Final = 25.0
 _PRODUCING_MS: Final = 1_000.0  # after healing
 _WAKE_TIMEOUT_MS: Final = 400.0
+_VISIBILITY_MS_MAX: Final = 400
 _DRAIN_TIMEOUT_MS: Final = 30_000.0
 _CLOCK_RATE_MIN: Final = 0.8  # of stamps, on a slow clock that they are ahead of
 
@@ -61,6 +71,10 @@ class QueueModel(CoordinationModel):
             and not self._is_locked(key)
         )
 
+    def has_claim(self, key: bytes) -> bool:
+        """Return whether a job has a claim. If that has lapsed, the leader still skips the job after an outage."""
+        return any(self.items[key][0][_CLAIMED_UNTIL])
+
     def execute(self, body: Any) -> Answer:
         """Return the answer to a command that is to have its effect now."""
         if not isinstance(body, Claim):
@@ -77,8 +91,10 @@ class QueueModel(CoordinationModel):
         return [self._now_ms, [[put.key, *self.items[put.key]] for put in puts]]
 
     def _check_overtaken(self, skipped: Claim) -> None:
-        """Raise InvariantBroken if claims keep skipping an available job in the range of `skipped`."""
+        """Raise InvariantBroken if claims keep skipping an unclaimed job in the range of `skipped`."""
         for key in self.available_jobs(skipped):
+            if self.has_claim(key):
+                continue
             since_ms = self._overtaken_ms.setdefault((key, self.items[key][1]), self._now_ms)
             if self._now_ms > since_ms + _OVERTAKEN_MS_MAX:
                 raise InvariantBroken("jobs are claimed in order", f"claims have skipped {key!r} since {since_ms}")
@@ -143,7 +159,7 @@ class Worker(_QueueClient):
         parts = self._parts(prefix)
         for shard, start, end in parts:
             wait_ms = LONG_WAIT_MS if self.is_patient else random.choice((0, 100, 100, LONG_WAIT_MS))
-            count, visibility_ms = random.choice((1, 1, 3)), random.choice((60, 400))
+            count, visibility_ms = random.choice((1, 1, 3)), random.choice((60, _VISIBILITY_MS_MAX))
             claim = Claim(prefix, start, end, count, visibility_ms, wait_ms if shard is parts[-1][0] else 0)
             claimed = (yield from self._ask_each({shard: claim})).get(shard)
             if claimed is not None and claimed.jobs:
@@ -171,6 +187,46 @@ class Worker(_QueueClient):
         faults["claim_lost"] += isinstance(result, commands.BatchResult) and not result
 
 
+class OutageWitness(_QueueClient):
+    """A client that claims a job of its own queue, stops all nodes until the claim has lapsed, and claims it again."""
+
+    returned_after_ms: float | None = None  # from the end of the outage to the second claim
+
+    def _next_script(self) -> Script:
+        """Run the experiment once, and remove the job."""
+        cluster, key = self._cluster, job_key(_WITNESS_PREFIX, 0)
+        yield from self._write(commands.Put(key, encode_job(0, 0, b"")))
+        yield from self._claim()
+        cluster.faults["outage_in_claim"] += 1
+        stop = self._random.choice((cluster.crash, cluster.pause))
+        for node in [node for node, host in cluster.hosts.items() if host.state == "up"]:
+            cluster.clock.after(0.0, partial(stop, node))
+        yield 2.0 * _VISIBILITY_MS_MAX
+        cluster.revive()
+        revived_ms = cluster.clock.now_ms
+        yield from self._claim()
+        returned_after_ms = cluster.clock.now_ms - revived_ms
+        yield from self._write(commands.Delete(key))
+        self.returned_after_ms = returned_after_ms
+        self.stopped = True
+
+    def _write(self, operation: commands.Operation) -> Script:
+        """Commit `operation`, with as many attempts as it needs."""
+        while not (yield from self._commit(commands.batch([operation]))):
+            yield _STEP_MS
+            self._follow_splits(())
+
+    def _claim(self) -> Script:
+        """Claim the job as soon as the leader permits."""
+        while True:
+            shard, start, end = self._parts(_WITNESS_PREFIX)[0]
+            claim = Claim(_WITNESS_PREFIX, start, end, 1, _VISIBILITY_MS_MAX, self._random.choice((0, 100)))
+            if any(claimed.jobs for claimed in (yield from self._ask_each({shard: claim})).values()):
+                return
+            yield _STEP_MS
+            self._follow_splits(())
+
+
 def make_queue_run(seed: int, options: Options) -> Run:
     """Return the run of a seed. A third of the seeds use the disk store."""
     uses_disk = Random(f"{seed}/store").random() < 1 / 3
@@ -181,7 +237,7 @@ class QueueRun(TransactionRun):
     """One seed with a producer and four workers on two queues. Splits also fall between jobs."""
 
     counted = (*TransactionRun.counted, *FAULT_COUNTERS)
-    model, more_sessions = QueueModel, TransactionRun.more_sessions + _WORKER_COUNT + 1
+    model, more_sessions = QueueModel, TransactionRun.more_sessions + _WORKER_COUNT + 2
     upgrade_chance = 0.0
 
     def __init__(self, seed: int, options: Options) -> None:
@@ -207,32 +263,48 @@ class QueueRun(TransactionRun):
         for worker in self._workers:
             worker.stopped = True
             worker.crash()
+        self._check_outage()
         self.wait_resolved()
+
+    def _check_outage(self) -> None:
+        """Raise InvariantBroken unless a job that is claimed during an outage returns, but not at once."""
+        cluster = self.cluster
+        witness = OutageWitness(max(cluster.clients) + 1, cluster, self.ledger, cluster.period_ms)
+        witness.is_patient = True
+        cluster.clients[witness.index] = witness
+        witness.begin()
+        try:
+            cluster.wait_until(lambda: witness.stopped, "claim", within_ms=_DRAIN_TIMEOUT_MS)
+        except Unavailable:
+            raise InvariantBroken("liveness", "a job whose claim lapsed in an outage doesn't return") from None
+        if (after_ms := witness.returned_after_ms or 0.0) < _CLOCK_RATE_MIN * _VISIBILITY_MS_MAX:
+            detail = f"a job with a visibility of {_VISIBILITY_MS_MAX} ms was taken over {after_ms:.0f} ms after it"
+            raise InvariantBroken("an outage doesn't use up a claim", detail)
 
     def _drain_queues(self) -> None:
         """Run until no job is left. Raises InvariantBroken if that takes too long, or a waiting worker misses a job."""
         clock, started_ms = self.cluster.clock, self.cluster.clock.now_ms
-        missed_since_ms: dict[tuple[bytes, int], float] = {}
+        missed_since_ms: dict[tuple[bytes, int, bool], float] = {}
         while not self._producer.stopped or self._producer.script or self._items(PREFIXES):
             if clock.now_ms > started_ms + _DRAIN_TIMEOUT_MS:
                 raise InvariantBroken("liveness", f"healed, but jobs remain: {[*self._items(PREFIXES)]}")
             self.cluster.run(_STEP_MS)
             self._producer.stopped = clock.now_ms > started_ms + _PRODUCING_MS
             missed_since_ms = {job: missed_since_ms.get(job, clock.now_ms) for job in self._jobs_with_waiters()}
-            for (key, _), since_ms in missed_since_ms.items():
-                if clock.now_ms > since_ms + _WAKE_TIMEOUT_MS:
+            for (key, _, has_claim), since_ms in missed_since_ms.items():
+                if clock.now_ms > since_ms + _WAKE_TIMEOUT_MS + has_claim * _VISIBILITY_MS_MAX:
                     detail = f"a worker has waited since {since_ms:.0f} ms although {key!r} is available"
                     raise InvariantBroken("an available job wakes a waiter", detail)
 
-    def _jobs_with_waiters(self) -> list[tuple[bytes, int]]:
-        """Return the key and version of each job that is certainly available to a pending Claim."""
+    def _jobs_with_waiters(self) -> list[tuple[bytes, int, bool]]:
+        """Return the key, version and `has_claim` of each job that is certainly available to a pending Claim."""
         jobs, now_ms = [], self.cluster.clock.now_ms
         for asked in [each.asked for worker in self._workers for each in worker.pending.values()]:
             checker = self.cluster.watch.machines[asked.group]
             if isinstance(asked.body, Claim) and isinstance(model := checker.model, QueueModel):
                 passed_ms = now_ms - self._first_seen_ms.setdefault((asked.group, checker.last_checked_index), now_ms)
                 keys = model.available_jobs(asked.body, _CLOCK_RATE_MIN * passed_ms)
-                jobs += [(key, model.items[key][1]) for key in keys]
+                jobs += [(key, model.items[key][1], model.has_claim(key)) for key in keys]
         return jobs
 
     def _items(self, prefix: bytes | tuple[bytes, ...]) -> dict[bytes, bytes]:

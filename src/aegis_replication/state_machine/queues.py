@@ -93,11 +93,26 @@ class Claim(Message, frozen=True, tag=64):
 
 
 class JobScan:
-    """One pass over the jobs of [start, end) as of `now_ms`. The next write to the machine invalidates it."""
+    """One pass over the jobs of [start, end) as of `now_ms`. The next write to the machine invalidates it.
 
-    def __init__(self, machine: TrackingMachine, prefix: bytes, start: bytes, end: bytes, now_ms: int) -> None:
+    After an outage, the leader passes `spares_after_ms`. The scan then also skips the lapsed claims that ended after
+    that time, and no claimed job lies between the jobs of one `take`.
+    """
+
+    def __init__(
+        self,
+        machine: TrackingMachine,
+        prefix: bytes,
+        start: bytes,
+        end: bytes,
+        now_ms: int,
+        spares_after_ms: int | None = None,
+    ) -> None:
         self._rows, self._is_locked = machine.store.items(start, end), machine.is_key_locked
         self._prefix, self._now_ms = prefix, now_ms
+        self._is_sparing = spares_after_ms is not None
+        self._lapsed_ms = now_ms if spares_after_ms is None else min(now_ms, spares_after_ms)
+        self.spared_ms = 0  # the latest end of a lapsed claim that was skipped
         self.position = start  # the lower keys have been examined
         self.cost = 0
         self.is_finished = False  # whether all due jobs have been examined
@@ -118,8 +133,13 @@ class JobScan:
                 self.position = key + b"\0"
                 self.cost += 1 + (len(key) + len(value)) // _BYTES_PER_COST
                 attempt, claimed_until_ms, body = decode_job(value)
-                if claimed_until_ms > self._now_ms:
-                    self.lapse_ms = min(self.lapse_ms, claimed_until_ms)
+                if claimed_until_ms > self._lapsed_ms:
+                    if claimed_until_ms > self._now_ms:
+                        self.lapse_ms = min(self.lapse_ms, claimed_until_ms)
+                    else:
+                        self.spared_ms = max(self.spared_ms, claimed_until_ms)
+                    if jobs and self._is_sparing:
+                        break
                 elif self._is_locked(key):
                     self.lapse_ms = min(self.lapse_ms, self._now_ms + _LOCKED_RETRY_MS)
                 else:

@@ -9,6 +9,7 @@ from aegis_replication._core.protocol.replies import Caller, Reply, reply_with
 from aegis_replication._core.replica.claims import Claims
 from aegis_replication._core.replica.commands import format_refusal
 from aegis_replication._core.replica.effects import Effects
+from aegis_replication._core.replica.outages import Outages
 from aegis_replication._core.replica.reads import Reads
 from aegis_replication._core.replica.services import Service
 from aegis_replication._core.replica.ticking import ReplicaView, Ticker
@@ -65,7 +66,8 @@ class KeyServices:
         self.reservations = Reservations(replica)
         self.services: dict[int, Service] = {wire.RESERVE: self.reservations}
         self.gates: list[Gate] = []  # each new command passes them in this order
-        self.claims = Claims(replica, machine)
+        self.outages = Outages(replica, machine, self.ticker)
+        self.claims = Claims(replica, machine, self.outages)
         self._queues: list[WaitQueue] = [self.claims]  # not a gate, which would cost each write a call
         self.due_ms = inf  # when `after_apply` must be called at the latest
         self._overtaken = 0  # the number of replies that those of woken polls will be moved ahead of
@@ -100,6 +102,8 @@ class KeyServices:
     def after_apply(self, effects: Effects) -> None:
         """Resume the requests that the applied entries or the time have released, and set `due_ms`."""
         self.due_ms = inf
+        if self._replica.now_ms >= self.outages.sample_ms:
+            self.outages.sample()
         for queue in self._queues:
             if queue.waiters:
                 for waiter in queue.take_ready(effects.replies):

@@ -88,9 +88,14 @@ class Ticker:
                 interval_ms=raft.config.heartbeat_interval_ms,
                 stall_ms_max=raft.config.election_timeout_min_ms,
             )
-        is_paused = self.is_stopped or replica.full or replica.commands.pauses or raft.configuration.needs_lift
-        clock.advance(replica.now_ms, takes_renewals=raft.may_propose and not is_paused)
+        clock.advance(replica.now_ms, takes_renewals=raft.may_propose and not self.is_paused)
         return clock
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether a merge, a full disk, a backup or a restore keeps this replica from taking writes."""
+        replica = self._replica
+        return bool(self.is_stopped or replica.full or replica.commands.pauses or replica.raft.configuration.needs_lift)
 
     def advance(self) -> None:
         """Queue a Tick if one is due and the previous one has been applied, and set `due_ms`."""

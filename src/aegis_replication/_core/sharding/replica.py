@@ -220,6 +220,7 @@ class ShardReplica(Replica):
         if state.generation != self._generation:
             self._generation, self._splitter, self.has_split = state.generation, None, True
             self.key_services.ticker.is_stopped = state.merges.is_frozen
+            self.key_services.outages.on_resharded()
             self._refuse_pending_commands(effects)
             self._refuse_pending_reads(effects)
         if state.split_off is None and self._split_off is not None:

@@ -4,6 +4,7 @@ from math import inf
 from typing import Any
 
 from aegis_replication._core.replica.claims import Claims
+from aegis_replication._core.replica.outages import Outages
 from aegis_replication.simulation.mutants.mutant import MutantGroup, around, instead
 from aegis_replication.state_machine import queues
 from aegis_replication.state_machine.queues import JobScan
@@ -17,6 +18,11 @@ bugs.add(
     around(queues, "decode_job", lambda decode, value: (decode(value)[0], 0, decode(value)[2])),
 )
 bugs.add("new_job_wakes_nobody", "the leader ignores writes of jobs", instead(Claims, "_on_written", lambda *_: None))
+bugs.add(
+    "outage_uses_up_claim",
+    "a job is taken over although an outage has kept its worker from extending the claim",
+    instead(Outages, "grace", lambda outages, visibility_ms: None),
+)
 
 
 @bugs.around(JobScan, "take")
@@ -41,8 +47,9 @@ def lapsed_job_overlooked(assign: Any, claims: Claims, jobs: Any, stamp_ms: int,
 
 
 @bugs.around(Claims, "_log")
-def first_job_overtaken(log: Any, claims: Claims, jobs: Any, name: object, start: bytes, replies: Any) -> None:
+def first_job_overtaken(log: Any, claims: Claims, jobs: Any, name: object, found: Any, replies: Any) -> None:
     """The leader starts a claim after its first job if another one is available."""
     machine = claims._machine
+    start = found[0][0] if found else jobs.cursor
     later = JobScan(machine, jobs.prefix, start + b"\0", jobs.end, machine.now_ms).take(1)
-    log(claims, jobs, name, later[0][0] if later else start, replies)
+    log(claims, jobs, name, later or found, replies)

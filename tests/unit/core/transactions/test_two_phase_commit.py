@@ -455,3 +455,15 @@ async def test_a_read_over_several_shards_continues_after_a_full_reply(cluster, 
     found = await db.transaction().get_many([large[0], cluster.c, *large[1:], cluster.b])
 
     assert [item and item.value[:1] for item in found] == [b"\0", b"c", b"\1", b"\2", None]
+
+
+@story
+async def test_a_write_that_waits_for_a_lock_is_dropped_when_access_changes(cluster, db):
+    await die_before(cluster, Commit)
+    write = await begun(db.put(cluster.a, "1"))
+    [services] = [each for shard in (2, 3, 4) if (each := cluster.replica(shard).key_services).waits.waiters]
+    [waiter] = services.waits.waiters
+
+    assert services.drop_held([]) == [waiter.caller]
+    assert not services.waits.waiters
+    write.cancel()
