@@ -223,3 +223,40 @@ groups:
           description: >-
             Read the log of the backup's timer or CronJob. The rule expects a daily backup, and ignores a cluster during
             its first 26 hours. Nodes forget the time when they restart, so the rule also looks at their earlier samples.
+
+      - alert: AegisQueueDeadLetters
+        expr: sum by (job, root, queue) (aegis_queue_dead_jobs) > 0
+        for: 1m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "{{ $labels.job }}: queue '{{ $labels.queue }}' has {{ $value }} dead letters"
+          description: >-
+            These jobs have used up their attempts, and are no longer delivered. `aegis queue dead NAME` shows their
+            errors. Remove the cause and run `aegis queue retry NAME`, or drop them with `aegis queue purge NAME`. An
+            empty name stands for the queues that the scrape may not or cannot name: see "Monitor a queue" in
+            docs/how-to/queues.md.
+
+      - alert: AegisQueueBacklog
+        expr: max by (job, root, queue) (aegis_queue_oldest_due_seconds) > 900
+        for: 5m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "{{ $labels.job }}: a job of queue '{{ $labels.queue }}' has been due for {{ $value | humanizeDuration }}"
+          description: >-
+            If aegis_queue_claimed_jobs is 0, no worker runs or reaches the cluster: start one, or read its log.
+            Otherwise the workers are too few or too slow for the producers. An empty name stands for the queues that
+            the scrape may not or cannot name: see "Monitor a queue" in docs/how-to/queues.md.
+
+      - alert: AegisQueueJobStuck
+        expr: max by (job, root, queue) (aegis_queue_longest_claim_seconds) > 3600
+        for: 5m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "{{ $labels.job }}: a job of queue '{{ $labels.queue }}' has run for {{ $value | humanizeDuration }}"
+          description: >-
+            Its worker is alive and keeps extending the claim, so no other worker gets the job. If it hangs, restart
+            that worker, and give the job's code a timeout. An empty name stands for the queues that the scrape may not
+            or cannot name: see "Monitor a queue" in docs/how-to/queues.md.

@@ -176,3 +176,28 @@ tests:
       - expr: count by (job) (ALERTS{alertname="AegisBackupOverdue"})
         eval_time: 33h
         exp_samples: [{labels: '{job="forgotten"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      # Two shards hold parts of the queue "mail", which has all three troubles. The queue "sms" is only busy.
+      - series: 'aegis_queue_dead_jobs{job="orders", instance="n1", root="queues", queue="mail"}'
+        values: "2x10"
+      - series: 'aegis_queue_dead_jobs{job="orders", instance="n2", root="queues", queue="mail"}'
+        values: "1x10"
+      - series: 'aegis_queue_oldest_due_seconds{job="orders", instance="n1", root="queues", queue="mail"}'
+        values: "900+60x10"
+      - series: 'aegis_queue_longest_claim_seconds{job="orders", instance="n2", root="queues", queue="mail"}'
+        values: "3600+60x10"
+      - series: 'aegis_queue_dead_jobs{job="orders", instance="n1", root="queues", queue="sms"}'
+        values: "0x10"
+      - series: 'aegis_queue_oldest_due_seconds{job="orders", instance="n1", root="queues", queue="sms"}'
+        values: "60x10"
+      - series: 'aegis_queue_longest_claim_seconds{job="orders", instance="n1", root="queues", queue="sms"}'
+        values: "600x10"
+    promql_expr_test:
+      - expr: count by (alertname, queue) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="AegisQueueDeadLetters", queue="mail"}', value: 1}
+          - {labels: '{alertname="AegisQueueBacklog", queue="mail"}', value: 1}
+          - {labels: '{alertname="AegisQueueJobStuck", queue="mail"}', value: 1}

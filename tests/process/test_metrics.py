@@ -53,6 +53,7 @@ async def test_cluster_exports_all_documented_metrics_with_correct_values(cluste
     async with connect(f"aegis://{cluster.endpoints}", timeout=HUNG_SECONDS) as database:
         for number in range(50):
             await database.put(f"nobody-may-see/{number}", b"nobody-may-see")
+        await database.queue("mail", str).put("nobody-may-see")
         await asyncio.to_thread(cluster.wait_caught_up)
     for node in cluster.nodes.values():  # the port counts its own answers: from the second one on there is something
         await asyncio.to_thread(scrape, node)

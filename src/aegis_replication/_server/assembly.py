@@ -381,7 +381,7 @@ def make_http_port(
             Source,
             client_metrics,
             http_metrics,
-            metrics_page,
+            node_metrics_page,
             peer_metrics,
             tls_metrics,
         )
@@ -401,7 +401,8 @@ def make_http_port(
     dialer = TcpDialer(node.options.cluster, credentials, kind=dialed_by(kind))
     monitor = ClusterMonitor(node, dialer, needs_token=lambda: bool(node.guard.users) and not is_certified)
     made.background_job = monitor.run
-    made.pages = pages(node, metrics_page(sources)) | {"/ui": lambda request: document(), "/ui/state": monitor.state}
+    metrics = node_metrics_page(node, sources)
+    made.pages = pages(node, metrics) | {"/ui": lambda request: document(), "/ui/state": monitor.state}
     return made
 
 

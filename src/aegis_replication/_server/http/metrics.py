@@ -1,6 +1,8 @@
 """The metrics page, in the Prometheus text format or as OpenMetrics, and the metrics of a node's ports."""
 
+import asyncio
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from math import inf
 from typing import Final, TypeAlias
 
@@ -12,9 +14,13 @@ from prometheus_client.openmetrics.exposition import generate_latest as generate
 from prometheus_client.registry import Collector
 
 from aegis_replication._base.histogram import Histogram
+from aegis_replication._core.auth.rules import digest_of
 from aegis_replication._server.http.answer import HttpResponse, Page, Request
 from aegis_replication._server.http.port import HttpPort
+from aegis_replication._server.node.node import Node
+from aegis_replication._server.node.queue_survey import QueueSurvey
 from aegis_replication._server.observability.metrics import METRICS, Metric, MetricSample
+from aegis_replication.transport.base import Origin
 from aegis_replication.transport.keepalive import WatchedProtocol
 from aegis_replication.transport.tcp_clients import TcpClientPort
 from aegis_replication.transport.tcp_peers import TcpPeerTransport
@@ -28,7 +34,7 @@ Source: TypeAlias = Callable[[], Iterable[MetricSample]]
 """A function that returns current metric samples."""
 
 
-def metrics_page(sources: Sequence[Source]) -> Page:
+def metrics_page(sources: Sequence[Source]) -> Callable[[Request], HttpResponse]:
     """Return the page with the samples of all `sources` and the process metrics."""
     registry = CollectorRegistry()
     registry.register(_Collector(sources))
@@ -39,6 +45,22 @@ def metrics_page(sources: Sequence[Source]) -> Page:
         if "application/openmetrics-text" in request.accept:
             return HttpResponse(200, generate_open_metrics(registry), OPEN_METRICS)  # type: ignore[no-untyped-call]
         return HttpResponse(200, generate_latest(registry), PROMETHEUS_CONTENT_TYPE)
+
+    return page
+
+
+def node_metrics_page(node: Node, sources: Sequence[Source]) -> Page:
+    """Return a page like `metrics_page` that also has the metrics of the node's queues."""
+    surveying = asyncio.Lock()  # concurrent scrapes would each add a step to every iteration of the event loop
+
+    async def page(request: Request) -> HttpResponse:
+        """Survey the queues, and return all metrics."""
+        async with surveying:
+            await (survey := QueueSurvey(node)).run()
+        origin = Origin(request.address, request.certified, request.subject_error)
+        rights = node.guard.identify(origin, request.token and digest_of(request.token)) if node.has_started else None
+        queues = partial(survey.samples, lambda prefix: rights is not None and rights.read.has(prefix))
+        return metrics_page([*sources, queues])(request)
 
     return page
 

@@ -8,7 +8,7 @@ Reading order:
 1. `startup`, `node`, `overdue_work`: the construction of the engine, the node's life cycle, and the work before a stop.
 2. `turn_host`: the I/O of a turn. `_server.runtime` decides when turns run, and does the disk work between them.
 3. `client_ports`, `guard`, `audit`: client connections and access control.
-4. `notifications`, `event_streams`, `probes`, `metrics`: what operators and programs can observe.
+4. `notifications`, `event_streams`, `probes`, `metrics`, `queue_survey`: what operators and programs can observe.
 
 Invariants:
 

@@ -11,7 +11,7 @@ from aegis_replication._base.histogram import Histogram
 
 
 class Metric(msgspec.Struct, frozen=True, gc=False):
-    """A metric definition. Counters never decrease, buckets are fixed, and no label names a key or client."""
+    """A metric definition. Counters never decrease, buckets are fixed, and each label has a bounded set of values."""
 
     name: str
     kind: Literal["gauge", "counter", "histogram"]
@@ -79,6 +79,12 @@ METRICS: Final = (
     _gauge("history_size_bytes", "size of the history", "group"),
     _gauge("leases", "active leases", "group"),
     _gauge("expiry_lag_seconds", "delay of the most overdue key expiry", "group"),
+    _gauge("queue_waiting_jobs", "unclaimed jobs, including delayed ones; leader only", "root", "queue"),
+    _gauge("queue_claimed_jobs", "claimed jobs; leader only", "root", "queue"),
+    _gauge("queue_dead_jobs", "dead letters; leader only", "root", "queue"),
+    _gauge("queue_oldest_due_seconds", "time since the first waiting job became due; leader only", "root", "queue"),
+    _gauge("queue_longest_claim_seconds", "age of the oldest claim that was extended; leader only", "root", "queue"),
+    _gauge("queue_partial", "1 if the scrape has read only a part of the queue; leader only", "root", "queue"),
     _gauge("shard_copies", "reachable voters", "group"),
     _gauge("shard_missing_copies", "replication factor minus reachable voters", "group"),
     _gauge("shard_keys", "keys in the shard", "group"),
