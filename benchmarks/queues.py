@@ -1,6 +1,6 @@
 """What a work queue costs, beside plain puts and watches, beside SAQ on Redis and beside PgQueuer on PostgreSQL.
 
-    python benchmarks/queues.py [--parts rates workers latency backlog] [--systems 0 8 saq pgqueuer] [-o json]
+    python benchmarks/queues.py [--parts rates workers latency backlog stats] [--systems 0 8 saq pgqueuer] [-o json]
 
 A system is three of our nodes with that many shards, or a queue library with one server that has no replica. All run
 on loopback and flush each write to the same disk. Figures are medians of rounds in which all workloads of a part take
@@ -11,6 +11,8 @@ turns. Jobs are put one at a time, and their handlers do nothing.
     latency  the time from the start of a put to a waiting worker, against the time to a plain put's watch event
     backlog  `rates` behind --jobs waiting jobs, and again after these were deleted, against a new cluster. Only our
              nodes, on the disk store. Batches write and delete the keys that puts and acknowledgements would
+    stats    only on request: the CPU time of `stats()` with --jobs due, delayed or dead jobs, against 10,000, on both
+             stores. One node runs in this process, so that the time includes its work
 
 SAQ runs without its periodic upkeep and keeps no results. PgQueuer claims as many jobs at once as there are workers,
 and acknowledges them in the background, in batches. The targets apply without shards.
@@ -31,6 +33,7 @@ from contextlib import AsyncExitStack
 from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
+from itertools import product
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -58,6 +61,8 @@ RATIOS = [  # the measured workload, the workload that it is compared with, and 
     ("after finished jobs", "without finished jobs", 0.7),
 ]
 LATENCY_RATIO_MAX = 2.0
+STATS_RATIO_MAX = 3.0
+STATS_BASE_JOBS = 10_000
 
 Handler: TypeAlias = Callable[[], object]
 """Is called when a worker receives a job."""
@@ -152,7 +157,7 @@ class Ours(System):
     async def finish_all(self, loaded: list[bytes]) -> None:
         """Delete the loaded jobs key by key, and finish the other jobs."""
         await self._in_batches("deleting", loaded, lambda batch, key: batch.delete(key))
-        stats = await self.queue.stats()
+        stats = await self.queue.stats(exact=True)
         expect(stats.claimed == stats.dead == 0, f"jobs were left unfinished: {stats}")
         await self.work(stats.waiting, CALLERS)
 
@@ -306,6 +311,48 @@ async def measure_backlog(name: str, options: argparse.Namespace) -> Figures:
         return rates | await compare("after finished jobs", "without finished jobs")
 
 
+async def stats_seconds(db: aegis.Client, state: str, sizes: Iterable[int], rounds: int) -> list[float]:
+    """Grow a queue to each of `sizes` jobs in `state`, and return the median CPU seconds of `stats()` at each size."""
+    queue = db.queue(state, str)
+    await queue.put(TEXT, delay=86_400 if state == "delayed" else 0)
+    if state == "dead" and (job := await queue.get()):
+        await job.bury("refused")
+    [model] = await db.list(prefix=f"queues/{{{state}}}/")
+    medians = []
+    loaded = 1
+    for size in sizes:
+        for first in range(loaded, size, LOAD_BATCH):
+            batch = db.batch()
+            for number in range(first, min(first + LOAD_BATCH, size)):
+                batch.put(model.key + number.to_bytes(4), model.value)
+            await batch.commit()
+        loaded = size
+        counted = await queue.stats(exact=True)
+        expect(counted.waiting + counted.dead == size, f"expected {size} {state} jobs, but got {counted}")
+        seconds = []
+        for _ in range(5 * rounds):
+            begun = time.process_time()
+            await queue.stats()
+            seconds.append(time.process_time() - begun)
+        medians.append(statistics.median(seconds))
+    return medians
+
+
+async def measure_stats(options: argparse.Namespace) -> list[dict[str, Any]]:
+    """Return a row for each store and state of jobs, with the cost of `stats()` for a small and a large queue."""
+    rows = []
+    sizes = sorted((STATS_BASE_JOBS, options.jobs))
+    for store, state in product(("memory", "disk"), ("due", "delayed", "dead")):
+        say(f"stats: {state} jobs, {store} store")
+        async with AsyncExitStack() as stack:
+            db = await stack.enter_async_context(aegis.open(new_directory(stack), store=store, timeout=TIMEOUT_SECONDS))
+            small, large = await stats_seconds(db, state, sizes, options.rounds)
+        row = {"store": store, "jobs": state, "small_ms": round(1000 * small, 2), "large_ms": round(1000 * large, 2)}
+        ratio = large / small
+        rows.append(row | {"ratio": round(ratio, 3), "at_most": STATS_RATIO_MAX, "holds": ratio <= STATS_RATIO_MAX})
+    return rows
+
+
 async def delays(put: Callable[[int], Awaitable[None]], receive: Any, samples: int) -> list[float]:
     """Return the seconds from the start of each of `samples` puts until `receive` calls its handler."""
     arrivals: asyncio.Queue[float] = asyncio.Queue()
@@ -337,7 +384,7 @@ async def measure_latency(systems: dict[str, System], options: argparse.Namespac
 async def measure(options: argparse.Namespace) -> tuple[Figures, Figures]:
     """Return the rates and the latencies of the selected parts."""
     parts, rates, latencies = {*options.parts}, Figures(), Figures()
-    if parts != {"backlog"}:
+    if parts - {"backlog", "stats"}:
         async with AsyncExitStack() as stack:
             systems = {name: await start(stack, name, options.store) for name in options.systems}
             rates |= await measure_rates(systems, options) if "rates" in parts else {}
@@ -397,7 +444,7 @@ def main() -> None:
     """Measure as the command line says, and print the figures."""
     parts = ["rates", "workers", "latency", "backlog"]
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--parts", nargs="+", choices=parts, default=parts)
+    parser.add_argument("--parts", nargs="+", choices=[*parts, "stats"], default=parts)
     parser.add_argument("--systems", nargs="+", choices=list(LABELS), default=["0", "saq", "pgqueuer"])
     parser.add_argument("--store", choices=("auto", "memory", "disk"), default="auto", help="except for backlog")
     parser.add_argument("--jobs", type=int, default=1_000_000, help="the size of the backlog")
@@ -407,12 +454,14 @@ def main() -> None:
     options = parser.parse_args()
     if min(options.jobs, options.rounds, options.seconds) <= 0:
         parser.error("--jobs, --rounds and --seconds must be above 0")
-    if {*options.parts} != {"backlog"}:
+    if {*options.parts} - {"backlog", "stats"}:
         check_peers(options.systems)
-    elif not any(map(str.isdigit, options.systems)):
+    elif "backlog" in options.parts and not any(map(str.isdigit, options.systems)):
         parser.error("backlog measures only our nodes: add 0 or 8 to --systems")
     rates, latencies = run(measure(options), "auto")
     tables = {"rates": rate_rows(rates), "latencies": latency_rows(latencies)}
+    if "stats" in options.parts:
+        tables["stats"] = run(measure_stats(options), "auto")
     if options.output == "json":
         print(msgspec.json.format(msgspec.json.encode(tables)).decode())
         return

@@ -74,8 +74,10 @@ _HOMES = {
     # queues
     "Queue": "_client.queues.queue",
     "QueueTransaction": "_client.queues.queue",
-    "QueueStats": "_client.queues.queue",
-    "DeadLetter": "_client.queues.queue",
+    "QueueStats": "_client.queues.inspection",
+    "JobInfo": "_client.queues.inspection",
+    "JobPage": "_client.queues.inspection",
+    "DeadLetter": "_client.queues.inspection",
     "Job": "_client.queues.job",
     "ClaimLost": "errors",
     # custom state machines

@@ -52,10 +52,12 @@ from aegis_replication._client.coordination.lock import Lock as Lock
 from aegis_replication._client.coordination.mirror import Mirror as Mirror
 from aegis_replication._client.coordination.watch import Watch as Watch
 from aegis_replication._client.objects.handle import ObjectHandle as ObjectHandle
+from aegis_replication._client.queues.inspection import DeadLetter as DeadLetter
+from aegis_replication._client.queues.inspection import JobInfo as JobInfo
+from aegis_replication._client.queues.inspection import JobPage as JobPage
+from aegis_replication._client.queues.inspection import QueueStats as QueueStats
 from aegis_replication._client.queues.job import Job as Job
-from aegis_replication._client.queues.queue import DeadLetter as DeadLetter
 from aegis_replication._client.queues.queue import Queue as Queue
-from aegis_replication._client.queues.queue import QueueStats as QueueStats
 from aegis_replication._client.queues.queue import QueueTransaction as QueueTransaction
 from aegis_replication._client.sharding.snapshot import Snapshot as Snapshot
 from aegis_replication._core.consensus.config import RaftConfig as RaftConfig

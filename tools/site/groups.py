@@ -39,7 +39,8 @@ GROUPS = {
     },
     "Queue": {
         "Add and claim jobs": "put get within",
-        "Monitor the queue": "stats",
+        "Inspect the queue": "stats find list_jobs jobs",
+        "Remove jobs": "cancel clear",
         "Handle failed jobs": "dead_letters retry_dead purge_dead",
     },
     "cluster.Cluster": {

@@ -41,7 +41,7 @@ _COMMANDS = {
     "tx": ("tx:app", "Inspect and resolve cross-shard transactions."),
     "auth": ("auth:app", "Manage users, tokens and roles."),
     "kv": ("kv:app", "Read and write keys."),
-    "queue": ("queues:app", "List work queues; show, retry and purge their dead letters."),
+    "queue": ("queues:app", "List work queues; show and cancel jobs; retry and purge dead letters."),
     "lock": ("locks:app", "Run a command while holding a lock."),
     "elect": ("locks:elect_app", "Campaign in an election, or observe it."),
     "lease": ("leases:app", "Grant, renew, revoke and list leases."),

@@ -37,6 +37,8 @@ from aegis_replication import Interval as Interval
 from aegis_replication import InvalidArgument as InvalidArgument
 from aegis_replication import InvalidCommand as InvalidCommand
 from aegis_replication import InvalidValue as InvalidValue
+from aegis_replication import JobInfo as JobInfo
+from aegis_replication import JobPage as JobPage
 from aegis_replication import JumpHash as JumpHash
 from aegis_replication import KeyValue as KeyValue
 from aegis_replication import Leader as Leader

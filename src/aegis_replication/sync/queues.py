@@ -12,7 +12,7 @@ from aegis_replication._client.coordination.statements import paired_entry, pair
 from aegis_replication._client.guards import Ttl
 from aegis_replication._client.queues import job, queue
 from aegis_replication._client.queues.failures import stops_worker
-from aegis_replication._client.queues.queue import DeadLetter, QueueStats
+from aegis_replication._client.queues.inspection import DeadLetter, JobInfo, JobPage, QueuedState, QueueStats
 from aegis_replication.sync._blocks import Block
 from aegis_replication.sync._twin import Twin
 from aegis_replication.sync.transactions import Transaction
@@ -114,9 +114,44 @@ class Queue(Twin[queue.Queue[T]], Generic[T]):
         """Return this queue as part of `transaction`, so that its writes commit with the transaction or not at all."""
         return QueueTransaction(self._inner.within(async_form(transaction)), self._thread)
 
-    def stats(self, *, timeout: float | None = None) -> QueueStats:
-        """Count the jobs. This reads all that are due, page by page; `timeout` applies to each request."""
-        return self._thread.call(self._inner.stats(timeout=timeout))
+    def stats(self, *, exact: bool = False, timeout: float | None = None) -> QueueStats:
+        """Count the jobs: up to 10,000 each of due, delayed and dead ones, or all with `exact=True`."""
+        return self._thread.call(self._inner.stats(exact=exact, timeout=timeout))
+
+    def find(self, id: str, *, timeout: float | None = None) -> JobInfo[T] | None:
+        """Return the queued job with `id`, or else its latest dead letter, or None. This doesn't claim the job."""
+        return self._thread.call(self._inner.find(id, timeout=timeout))
+
+    def list_jobs(
+        self,
+        *,
+        state: QueuedState | None = None,
+        limit: int = 1_000,
+        cursor: bytes | None = None,
+        timeout: float | None = None,
+    ) -> JobPage[T]:
+        """Return one page of the queued jobs, or of those in `state`. Pass the page's `cursor` to get the next one."""
+        return self._thread.call(self._inner.list_jobs(state=state, limit=limit, cursor=cursor, timeout=timeout))
+
+    def jobs(
+        self,
+        *,
+        state: QueuedState | None = None,
+        page_size: int | None = None,
+        max_items: int | None = None,
+        timeout: float | None = None,
+    ) -> Iterator[JobInfo[T]]:
+        """Iterate over the pages of `list_jobs`, each of up to `page_size` jobs. It ends after `max_items` jobs."""
+        jobs = self._inner.jobs(state=state, page_size=page_size, max_items=max_items, timeout=timeout)
+        return self._thread.iterate(jobs)
+
+    def cancel(self, id: str, *, timeout: float | None = None) -> bool:
+        """Remove the waiting or claimed job with `id`, and return whether there was one. Dead letters remain."""
+        return self._thread.call(self._inner.cancel(id, timeout=timeout))
+
+    def clear(self, *, timeout: float | None = None) -> int:
+        """Cancel all waiting and claimed jobs, and return their number. Dead letters remain."""
+        return self._thread.call(self._inner.clear(timeout=timeout))
 
     def dead_letters(self, *, timeout: float | None = None) -> Iterator[DeadLetter[T]]:
         """Iterate over the dead letters in order of their ids. `timeout` applies to each page."""

@@ -1,4 +1,4 @@
-"""`aegis queue` lists queues, and shows, retries and purges dead letters."""
+"""`aegis queue` lists queues, shows and cancels jobs, and shows, retries and purges dead letters."""
 
 import io
 import sys
@@ -34,6 +34,7 @@ def test_list_counts_the_waiting_claimed_and_dead_jobs_of_each_queue(aegis: Any,
     rows, table = aegis("queue", "list", "-o", "json").json, aegis("queue").out
 
     assert all(row.pop("oldest_age_s") >= 0 for row in rows)
+    assert [(row.pop("longest_claim_s"), row.pop("exact")) for row in rows] == [(None, True)] * 2
     assert rows == [
         {"queue": "mail", "waiting": 3, "claimed": 2, "dead": 1},
         {"queue": "reports", "waiting": 1, "claimed": 0, "dead": 0},
@@ -120,3 +121,55 @@ def test_read_role_inspects_queues_but_cannot_change_them(
 
     assert (aegis("queue", "retry", "mail").code, aegis("queue", "purge", "mail", "--yes").code) == (8, 8)
     assert (aegis("queue", "-o", "json").json[0]["dead"], dead_ids(aegis)) == (1, ["a"])
+
+
+def test_jobs_lists_by_state_and_continues_at_its_cursor(aegis: Any, served: sync.Client) -> None:
+    mail = served.queue("mail", str, visibility=3600)
+    for id in "abc":
+        mail.put(id, id=id)
+    mail.get()
+
+    first = aegis("queue", "jobs", "mail", "--limit", "2", "-o", "json")
+    cursor = first.err.partition("--cursor ")[2].partition(",")[0]
+    rest = aegis("queue", "jobs", "mail", "--cursor", cursor, "-o", "json")
+
+    assert [(row["id"], row["state"]) for row in first.json] == [("a", "claimed"), ("b", "waiting")]
+    assert ([row["value"] for row in rest.json], rest.err) == (['"c"'], "")
+    table = aegis("queue", "jobs", "mail", "--state", "claimed").out
+    assert [line.split()[:3] for line in table.splitlines()[1:]] == [["a", "claimed", "1"]]
+    assert [aegis("queue", "jobs", "mail", *bad).code for bad in (("--cursor", "x"), ("--limit", "0"))] == [2, 2]
+
+
+def test_show_and_cancel_address_one_job(aegis: Any, served: sync.Client) -> None:
+    add_dead_letter(served, "dead")
+    id = served.queue("mail", int).put(7, delay=3600)
+
+    shown = aegis("queue", "show", "mail", id, "-o", "json").json
+
+    assert (shown["state"], shown["value"], shown["claimed_for_s"]) == ("delayed", "7", None)
+    assert "ConnectionError: refused" in aegis("queue", "show", "mail", "dead").out
+    assert [aegis("queue", "cancel", "mail", each).code for each in (id, id, "dead")] == [0, 4, 4]
+    assert aegis("queue", "show", "mail", id).code == 4
+
+
+def test_clear_deletes_jobs_only_after_confirmation(aegis: Any, served: sync.Client) -> None:
+    add_dead_letter(served, "dead")
+    mail = served.queue("mail", bytes)
+    mail.put(b"v", id="a")
+
+    assert (aegis("queue", "clear", "mail").code, [each.id for each in mail.jobs()]) == (2, ["a"])
+    assert aegis("queue", "clear", "mail", "--yes", "-o", "json").json == {"queue": "mail", "cancelled_jobs": 1}
+    assert (mail.list_jobs().items, mail.find("dead").state) == ((), "dead")
+
+
+def test_list_marks_lower_bounds_and_counts_all_with_exact(
+    aegis: Any, served: sync.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("aegis_replication._client.queues.inspection.COUNTED_MAX", 2)
+    for number in range(3):
+        served.queue("mail", int).put(number)
+
+    bounded, exact = aegis("queue", "-o", "json"), aegis("queue", "--exact", "-o", "json")
+
+    assert [(each.json[0]["waiting"], each.json[0]["exact"]) for each in (bounded, exact)] == [(2, False), (3, True)]
+    assert ("add --exact" in bounded.err, exact.err) == (True, "")

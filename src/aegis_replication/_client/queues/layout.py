@@ -1,5 +1,6 @@
 """The keys and values of a queue, as described in docs/data-files.md."""
 
+import re
 from typing import Final
 
 from aegis_replication._client.arguments import Text
@@ -10,9 +11,23 @@ from aegis_replication.state_machine._queue_layout import SUFFIX_BYTES as SUFFIX
 from aegis_replication.state_machine._queue_layout import Body as Body
 from aegis_replication.state_machine._queue_layout import parse as parse
 from aegis_replication.state_machine.commands import encoded_text, prefix_end, text_key
+from aegis_replication.state_machine.queues import DUE_BYTES
 
 ID_BYTES_MAX: Final = 256
 NAME_BYTES_MAX: Final = 512  # a leader doesn't hold claims with much longer keys
+HINT_BYTES: Final = DUE_BYTES + SUFFIX_BYTES
+_GENERATED_ID: Final = re.compile(r"[0-9a-f]{28}")
+
+
+def generated_id(key: bytes) -> str:
+    """Return the id of a new job with `key`: 6 bytes of its due time, by which it is found, and 8 unique ones."""
+    unique = int.from_bytes(key[-SUFFIX_BYTES:-8]) ^ int.from_bytes(key[-8:])
+    return f"{key[-SUFFIX_BYTES - 6 : -SUFFIX_BYTES].hex()}{unique:016x}"
+
+
+def first_due_ms(id: str) -> int | None:
+    """Return the due time in a generated id, or None if `id` can't be one. Ids of earlier releases hold no time."""
+    return int(id[:12], 16) if _GENERATED_ID.fullmatch(id) else None
 
 
 def span_of(prefix: bytes) -> Span:
@@ -35,10 +50,11 @@ class QueueKeys:
         self.label = f"queue {tag.decode(errors='replace')!r}"
         self.prefix = names_prefix(root) + tag + b"}/"
         self.jobs = self.prefix + b"job/"
+        self.ids = self.prefix + b"id/"
 
     def unique(self, id: str) -> bytes:
         """Return the key that exists while a job of `put(id=)` is queued."""
-        return self.prefix + b"id/" + _id_bytes(id)
+        return self.ids + _id_bytes(id)
 
     def hint(self, job_key: bytes) -> bytes:
         """Return the value of an id's key. Earlier releases leave it empty or outdated, so it is only a hint."""

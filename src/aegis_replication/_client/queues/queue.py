@@ -1,15 +1,13 @@
 """A queue's calls for producers, workers and operators."""
 
 import asyncio
-import time
 from collections.abc import AsyncIterator
-from contextlib import suppress
-from dataclasses import dataclass
 from typing import Any, Final, Generic, Self
 
 from msgspec.structs import replace
 
 from aegis_replication._base.arguments import as_real_number
+from aegis_replication._base.loop_thread import page_items
 from aegis_replication._client.arguments import Text, deadline_in, seconds_until
 from aegis_replication._client.base import ClientBase
 from aegis_replication._client.collections.codecs import T
@@ -19,57 +17,40 @@ from aegis_replication._client.outcomes import settled_as
 from aegis_replication._client.queues.claim import AGE_AT_GET, JobCommit
 from aegis_replication._client.queues.claimer import OUTAGE, REQUEST_SECONDS_MIN, ClientClosed, log
 from aegis_replication._client.queues.failures import error_text
+from aegis_replication._client.queues.inspection import (
+    DeadLetter,
+    JobInfo,
+    JobPage,
+    QueuedState,
+    QueueReader,
+    QueueStats,
+)
 from aegis_replication._client.queues.job import Job
-from aegis_replication._client.queues.layout import SUFFIX_BYTES, Body, names_prefix, parse, span_of
+from aegis_replication._client.queues.layout import Body, generated_id, names_prefix, parse, span_of
+from aegis_replication._client.queues.search import JobSearch
 from aegis_replication._client.queues.settings import QueueSettings
-from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS
-from aegis_replication._client.sharding.key_router import scan_range
+from aegis_replication._client.spans import range_query, resumed, scan_query
 from aegis_replication._client.transactions.transaction import Transaction
-from aegis_replication._core.coordination.client.cursors import Span
 from aegis_replication.errors import (
     ClaimLost,
-    DiskFull,
     InvalidArgument,
     InvalidValue,
     OutcomeUnknown,
-    PermissionDenied,
     Unavailable,
 )
 from aegis_replication.state_machine.commands import (
     KEYS_PER_REPLY_MAX,
     Batch,
     CompareAndSet,
-    Count,
     Delete,
     DeleteRange,
     KeyValue,
+    Page,
     Put,
     Range,
-    prefix_end,
 )
-from aegis_replication.state_machine.queues import decode_job, due_ms_of, job_key
 
 _REVIVALS_MAX: Final = 64  # concurrent writes of `retry_dead`
-
-
-@dataclass(frozen=True)
-class QueueStats:
-    """The numbers of a queue's jobs. `waiting` includes delayed jobs."""
-
-    waiting: int
-    claimed: int
-    dead: int
-    oldest_age: float | None  # the seconds since the first waiting job became due; None if none is due
-
-
-@dataclass(frozen=True)
-class DeadLetter(Generic[T]):
-    """A job that is no longer delivered, with its last error. `value` is the stored bytes if they can't be decoded."""
-
-    id: str
-    value: T | bytes
-    attempts: int
-    error: str
 
 
 class Queue(Generic[T]):
@@ -88,16 +69,16 @@ class Queue(Generic[T]):
     async def put(self, value: T, *, delay: Ttl = 0, id: str | None = None, timeout: float | None = None) -> str | None:
         """Add a job that is due after `delay` seconds, and return its id.
 
-        If a job with the given `id` is waiting or claimed, nothing is added and the result is None.
+        If a job with the given `id` is waiting or claimed, nothing is added and the result is None. If the queue must
+        be searched to find that out, `timeout` applies to each further request.
         """
         deadline = self._client._deadline(timeout)
         name, put = await self._new_job(self._body(value, id), delay, deadline)
-        command = put if id is None else Batch((CompareAndSet(self._keys.unique(id), b"", None, 0), put))
         with settled_as(lambda result: name if result else None):
-            result = await self._client._write(
-                command, None, seconds_until(deadline), name=f"put to {self._keys.label}"
-            )
-        return name if result else None
+            if id is None:
+                await self._client._write(put, None, seconds_until(deadline), name=f"put to {self._keys.label}")
+                return name
+            return name if await self._put_unique(id, put, (), deadline, timeout) else None
 
     async def get(self, *, timeout: float | None = None) -> Job[T] | None:
         """Claim the next job. Return None if there is none within `timeout` seconds, also during an outage.
@@ -170,30 +151,108 @@ class Queue(Generic[T]):
             raise InvalidArgument(f"within() got {transaction!r:.80}: give a transaction of the queue's client")
         return QueueTransaction(self, transaction)
 
-    async def stats(self, *, timeout: float | None = None) -> QueueStats:
-        """Count the jobs. This reads all that are due, page by page; `timeout` applies to each request."""
-        jobs, waiting, claimed, age = self._keys.jobs, 0, 0, None
+    async def stats(self, *, exact: bool = False, timeout: float | None = None) -> QueueStats:
+        """Count the jobs. `timeout` applies to each request.
+
+        Counting stops at 10,000 due jobs, 10,000 delayed ones and 10,000 dead letters. The result's `is_exact` is then
+        False. With `exact=True`, it counts all jobs, which takes time in proportion to their number.
+        """
+        return await self._reader(timeout).stats(exact)
+
+    async def find(self, id: str, *, timeout: float | None = None) -> JobInfo[T] | None:
+        """Return the queued job with `id`, or else its latest dead letter, or None. This doesn't claim the job.
+
+        It may read the whole queue for a generated id whose job was retried or has ended. `timeout` applies to each
+        request.
+        """
+        found = await self._search(id, timeout).in_any_state()
+        reader = self._reader(timeout)
+        return None if found is None else reader.describe(found, await reader.now_ms())
+
+    async def list_jobs(
+        self,
+        *,
+        state: QueuedState | None = None,
+        limit: int = 1_000,
+        cursor: bytes | None = None,
+        timeout: float | None = None,
+    ) -> JobPage[T]:
+        """Return one page of the queued jobs, or of those in `state`, in order of due time.
+
+        Pass the page's `cursor` to get the next one. A page ends after at most `limit` jobs (up to 10,000) or about
+        1 MiB. A job that is retried between two pages can appear in both. `timeout` applies to each request.
+        """
+        return await self._reader(timeout).page(range_query(span_of(self._keys.jobs), limit, False, cursor), state)
+
+    async def jobs(
+        self,
+        *,
+        state: QueuedState | None = None,
+        page_size: int | None = None,
+        max_items: int | None = None,
+        timeout: float | None = None,
+    ) -> AsyncIterator[JobInfo[T]]:
+        """Iterate over the pages of `list_jobs`, each of up to `page_size` jobs. It ends after `max_items` jobs."""
+        query = scan_query(span_of(self._keys.jobs), False, page_size, max_items, None)
+        remaining = max_items
+        while remaining != 0:
+            page = await self._reader(timeout).page(query, state)
+            for job in page_items(items := page.items[:remaining]):
+                yield job
+            if page.cursor is None:
+                return
+            query = resumed(query, page.cursor)
+            remaining = None if remaining is None else remaining - len(items)
+
+    async def cancel(self, id: str, *, timeout: float | None = None) -> bool:
+        """Remove the waiting or claimed job with `id`, and return whether there was one. Dead letters remain.
+
+        A worker that runs the job loses its claim, and notices that at its next extension. The search for the job is
+        that of `find`. `timeout` applies to each request.
+        """
+        search = self._search(id, timeout)
+        found = await search.queued()
+        while found is not None:
+            id_key = [Delete(search.id_key)] if parse(found)[1].is_unique else []
+            removal = Batch((CompareAndSet(found.key, None, None, found.version), *id_key))
+            with settled_as(bool):
+                if await self._client._write(removal, None, timeout, name=f"cancel in {self._keys.label}"):
+                    return True
+            found = await search.read(found.key) or await search.queued()  # it was claimed, extended, moved or ended
+        return False
+
+    async def clear(self, *, timeout: float | None = None) -> int:
+        """Cancel all waiting and claimed jobs, and return their number. Dead letters remain.
+
+        A large queue takes several writes, and jobs that are put meanwhile may be removed too. `timeout` applies to
+        each request. After an error, call it again.
+        """
+        jobs = span_of(self._keys.jobs)
+        start, end = span_of(self._keys.ids)
+        name = f"clear {self._keys.label}"
+        total: int = 0
         try:
-            now_ms = await self._settings.clock.now_ms(self._client._deadline(timeout), 0.0)
-        except (PermissionDenied, DiskFull):  # reading the cluster's clock is a write
-            now_ms = time.time_ns() // 1_000_000
-        async for found in self._scan((jobs, delayed := job_key(jobs, now_ms + 1)), timeout):
-            if decode_job(found.value)[1] > now_ms:
-                claimed += 1
-            else:
-                waiting, age = waiting + 1, (now_ms - due_ms_of(jobs, found.key)) / 1000 if age is None else age
-        waiting += await self._client._read(Count(delayed, prefix_end(jobs)), None, timeout)
-        dead = await self._client._read(Count(*span_of(self._keys.dead(None))), None, timeout)
-        return QueueStats(waiting, claimed, dead, age)
+            while True:
+                removed = await self._client._write(DeleteRange(*jobs, KEYS_PER_REPLY_MAX), None, timeout, name=name)
+                total += removed
+                if removed < KEYS_PER_REPLY_MAX:
+                    break
+            while True:
+                ids: Page = await self._client._read(Range(start, end, KEYS_PER_REPLY_MAX), None, timeout)
+                # The few jobs that were put meanwhile go too: one that outlived its id's key could get a duplicate.
+                batch = Batch((DeleteRange(*jobs), DeleteRange(start, ids.cursor or end)))
+                total += (await self._client._write(batch, None, timeout, name=name)).results[0]
+                if ids.cursor is None:
+                    return total
+                start = ids.cursor
+        except OutcomeUnknown as error:  # no single write tells the result
+            raise OutcomeUnknown(name, error.why) from None
 
     async def dead_letters(self, *, timeout: float | None = None) -> AsyncIterator[DeadLetter[T]]:
         """Iterate over the dead letters in order of their ids. `timeout` applies to each page."""
-        async for found in self._scan(span_of(self._keys.dead(None)), timeout):
-            attempts, body = parse(found)
-            value: T | bytes = body.data
-            with suppress(InvalidValue):
-                value = self._schema.decode(self._keys.prefix, body.data)
-            yield DeadLetter(body.id, value, attempts, body.error)
+        reader = self._reader(timeout)
+        async for found in reader.scan(span_of(self._keys.dead(None))):
+            yield reader.dead_letter(found)
 
     async def retry_dead(self, id: str | None = None, *, timeout: float | None = None) -> int:
         """Queue the dead letters with `id`, or all, with new attempts, and return how many were queued.
@@ -201,7 +260,7 @@ class Queue(Generic[T]):
         A letter stays if a job with its id is queued. `timeout` applies to each request. After an error, call it again.
         """
         total, letters = 0, list[KeyValue]()
-        async for found in self._scan(span_of(self._keys.dead(id)), timeout):
+        async for found in self._reader(timeout).scan(span_of(self._keys.dead(id))):
             letters.append(found)
             if len(letters) == _REVIVALS_MAX:
                 total, letters = total + await self._revive(letters, timeout), []
@@ -224,27 +283,48 @@ class Queue(Generic[T]):
     async def _new_job(self, body: Body, delay: Ttl, deadline: float) -> tuple[str, Put]:
         """Return the id of a new job, and the write that stores it."""
         key = await self._settings.clock.new_key(ttl_ms_of(delay, 0, "delay"), deadline)
-        body = body if body.id else replace(body, id=key[-SUFFIX_BYTES:].hex())
+        body = body if body.id else replace(body, id=generated_id(key))
         return body.id, Put(key, body.stored())
+
+    async def _put_unique(
+        self, id: str, put: Put, others: tuple[CompareAndSet, ...], deadline: float, timeout: float | None
+    ) -> bool:
+        """Write the job `put`, its id's key and `others`. Return False if a job has the id, or `others` fail."""
+        version: int | None = 0
+        while version is not None:
+            taking = CompareAndSet(self._keys.unique(id), self._keys.hint(put.key), None, version)
+            batch = Batch((*others, taking, put))
+            result = await self._client._write(batch, None, seconds_until(deadline), name=f"put to {self._keys.label}")
+            if result or result.failed < len(others):
+                return bool(result)
+            version = await self._search(id, timeout).free_version()
+            deadline = self._client._deadline(timeout)
+        return False
 
     async def _revive(self, letters: list[KeyValue], timeout: float | None) -> int:
         """Queue dead letters again, each with a write of its own, and return how many were queued."""
-        batches, deadline = [], self._client._deadline(timeout)
-        for found in letters:
-            body = replace(parse(found)[1], error="")
-            unique = [CompareAndSet(self._keys.unique(body.id), b"", None, 0)] if body.is_unique else []
-            _, put = await self._new_job(body, 0, deadline)
-            batches.append(Batch((CompareAndSet(found.key, None, None, found.version), *unique, put)))
+        deadline = self._client._deadline(timeout)
+
+        async def revive(letter: KeyValue, body: Body, put: Put) -> bool:
+            removal = CompareAndSet(letter.key, None, None, letter.version)
+            if body.is_unique:
+                return await self._put_unique(body.id, put, (removal,), deadline, timeout)
+            return bool(await self._client._write(Batch((removal, put)), None, timeout))
+
+        bodies = [replace(parse(each)[1], error="") for each in letters]
+        puts = [(await self._new_job(body, 0, deadline))[1] for body in bodies]
         try:
-            return sum(map(bool, await asyncio.gather(*[self._client._write(each, None, timeout) for each in batches])))
+            return sum(await asyncio.gather(*map(revive, letters, bodies, puts)))
         except OutcomeUnknown as error:  # no single write tells the result
             raise OutcomeUnknown(f"retry_dead of {self._keys.label}", error.why) from None
 
-    async def _scan(self, span: Span, timeout: float | None) -> AsyncIterator[KeyValue]:
-        """Iterate over a range of the queue's keys."""
-        router, seconds = await self._client._route(self._keys.label, timeout)
-        async for found in scan_range(router, Range(*span), READ_OPTIONS[QUORUM], seconds):
-            yield found
+    def _reader(self, timeout: float | None) -> QueueReader[T]:
+        """Return the reader for one call."""
+        return QueueReader(self._client, self._keys, self._schema, timeout)
+
+    def _search(self, id: str, timeout: float | None) -> JobSearch:
+        """Return the search of one call for the job with `id`."""
+        return JobSearch(self._client, self._keys, id, timeout)
 
 
 class QueueTransaction(Generic[T]):
@@ -259,12 +339,8 @@ class QueueTransaction(Generic[T]):
     async def put(self, value: T, *, delay: Ttl = 0, id: str | None = None) -> str | None:
         """Add a job as `Queue.put` does. `delay` counts from this call."""
         name, put = await self._queue._new_job(self._queue._body(value, id), delay, self._deadline())
-        if id is not None:
-            unique = self._queue._keys.unique(id)
-            if await self._transaction.get(unique) is not None:
-                return None
-            self._transaction._require_capacity(2)  # the id must not be buffered without its job
-            await self._transaction.put(unique, b"")
+        if id is not None and not await self._take_id(id, put.key):
+            return None
         await self._transaction.put(put.key, put.value)
         return name
 
@@ -283,6 +359,27 @@ class QueueTransaction(Generic[T]):
     async def bury(self, job: Job[Any], error: str | BaseException) -> None:
         """Make `job` a dead letter as `Job.bury` does."""
         self._end(job, self._checked(job)._burial(error, job.attempt))
+
+    async def _take_id(self, id: str, job_key: bytes) -> bool:
+        """Make the commit give `id` to the job at `job_key`, and return True, unless another job has the id."""
+        transaction = self._transaction
+        keys = self._queue._keys
+        holder = None
+        held = await transaction.get(id_key := keys.unique(id))
+        if held is not None and held.version:  # the version is 0 if this transaction has queued a job with the id
+            # The commit validates only the id's key. Reading the job through the transaction would make each claim
+            # and extension a conflict.
+            holder = await self._queue._search(id, transaction._time_left()).holder(held)
+        # The transaction itself may have written the key, also in another task during the search.
+        if (latest := await transaction.get(id_key)) is not None and not latest.version:
+            return False
+        if holder is None or latest is None:
+            transaction._require_capacity(2)  # the id must not be buffered without its job
+            await transaction.put(id_key, keys.hint(job_key))
+            return True
+        if latest.value != keys.hint(holder.key):
+            await transaction.put(id_key, keys.hint(holder.key))
+        return False
 
     def _deadline(self) -> float:
         """Return the deadline of the transaction's next request."""

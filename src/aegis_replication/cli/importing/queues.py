@@ -12,7 +12,7 @@ from typing import Final, Literal, NamedTuple
 import msgspec
 
 from aegis_replication._client.client import Client
-from aegis_replication._client.queues.layout import ROOT, Body, parse
+from aegis_replication._client.queues.layout import HINT_BYTES, ROOT, Body, parse
 from aegis_replication.cli.importing.keys import put_of
 from aegis_replication.cli.reading import Line
 from aegis_replication.errors import UNDECODABLE, Compacted
@@ -35,7 +35,8 @@ def queue_key(line: Line) -> QueueKey | None:
         return None
     is_default = found["root"] == ROOT.encode()
     if found["kind"] == b"id":
-        return None if line.value else QueueKey(found["prefix"], "id" if is_default else "possible id")
+        is_hint = len(line.value) in (0, HINT_BYTES)
+        return QueueKey(found["prefix"], "id" if is_default else "possible id") if is_hint else None
     if is_default or _has_body(line.value):
         return QueueKey(found["prefix"], "job" if found["kind"] == b"job" else "dead")
     return None
@@ -82,7 +83,7 @@ class QueueImport:
             line = msgspec.structs.replace(line, value=encode_job(max(attempt - 1, 0), 0, data))
         writes, conditions = [put_of(line)], [Condition(line.key, None, 0)]
         if id_key:  # the condition fails if a producer has used the id meanwhile
-            writes.append(Put(id_key, b""))
+            writes.append(self._id_write(id_key, line.key))
             conditions.append(Condition(id_key, None, self._id_versions.setdefault(id_key, 0)))
         return self._is_dry or bool(await self._database._write(Batch((*writes,), (*conditions,)), None, None))
 
@@ -93,7 +94,11 @@ class QueueImport:
             if held or job is None:
                 return
             conditions = Condition(job_key, None, job.version), Condition(id_key, None, 0)
-            await self._database._write(Batch((Put(id_key, b""),), conditions), None, None)
+            await self._database._write(Batch((self._id_write(id_key, job_key),), conditions), None, None)
+
+    def _id_write(self, id_key: bytes, job_key: bytes) -> Put:
+        """Return the write that makes an id's key point to its job."""
+        return Put(id_key, job_key.removeprefix(self._prefix + b"job/"))
 
     async def _read(self) -> None:
         """Read the queue once; callers resume in their order. Without a snapshot, a job that moves could be missed."""

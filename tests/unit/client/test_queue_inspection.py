@@ -1,0 +1,290 @@
+"""Tests of looking up, listing, counting and cancelling jobs, and of ids that have no job."""
+
+import asyncio
+from contextlib import contextmanager
+from unittest.mock import patch
+
+import pytest
+
+import aegis_replication as aegis
+from aegis_replication import ClaimLost, InvalidArgument, JobInfo, QueueStats
+from aegis_replication._client.queues import inspection, search
+from aegis_replication._client.rpc.groups import Group
+from aegis_replication._client.rpc.writer import Writer
+from aegis_replication.state_machine import _reading
+from aegis_replication.state_machine.commands import Count, Range
+from tests.support.queue_stories import (  # noqa: F401
+    LAYOUTS,
+    RANGES,
+    _nodes_in_virtual_time,
+    _virtual_wall_clock,
+    now,
+    story,
+)
+
+JOBS = b"queues/{q}/job/"
+IDS = b"queues/{q}/id/"
+
+
+@pytest.fixture(autouse=True)
+def _small_pages(monkeypatch):
+    monkeypatch.setattr(inspection, "PAGE_JOBS", 2)
+    monkeypatch.setattr(search, "PAGE_JOBS", 2)
+
+
+@contextmanager
+def recorded_reads(after_page=None):
+    """Record the queries of all clients, and await `after_page` after each page of jobs, with or without a snapshot."""
+    queries = []
+    read = Group.read
+
+    async def record(self, query, *arguments, **options):
+        queries.append(query)
+        result = await read(self, query, *arguments, **options)
+        page = getattr(query, "query", query)
+        if after_page and type(page) is Range and page.start.startswith(JOBS):
+            await after_page()
+        return result
+
+    with patch.object(Group, "read", record):
+        yield queries
+
+
+def pages(queries):
+    return sum(type(each) is Range for each in queries)
+
+
+async def move(db, key, due_ms):
+    """Give a job another due time as a worker of the last release does, which leaves the hint as it is."""
+    new_key = JOBS + due_ms.to_bytes(8) + key[-14:]
+    await db.batch().delete(key).put(new_key, (await db.get(key)).value).commit()
+    return new_key
+
+
+async def key_of(db, id):
+    return JOBS + (await db.get(IDS + id.encode())).value
+
+
+async def fill(db, count=5):
+    """Return the queue with `count` jobs, and in the case of range shards, with a split among them."""
+    queue = db.queue("q", int)
+    for number in range(count):
+        await queue.put(number, id=f"job-{number}")
+    shards = await db.shard_map()
+    if shards and shards.strategy == "range":
+        at = await key_of(db, "job-2")
+        await aegis.Cluster(db).split(shards.shard_for_key(at).id, at=at)
+    return queue
+
+
+@story(layouts=LAYOUTS)
+async def test_find_follows_a_job_through_each_state(cluster, db):
+    queue = db.queue("q", str, attempts=2, backoff=10, visibility=3)
+    for id in ("chosen", None):
+        id = await queue.put("ada", id=id, delay=5)
+        due_at = pytest.approx(10**9 + now() + 5, abs=0.5)
+        assert await queue.find(id) == JobInfo(id, "delayed", "ada", 0, due_at, "", None)
+        await asyncio.sleep(6)
+        assert (await queue.find(id)).state == "waiting"
+        async with await queue.get():
+            await asyncio.sleep(20)
+            running, stats = await queue.find(id), await queue.stats()
+            raise OSError("refused")
+        assert running == JobInfo(id, "claimed", "ada", 1, due_at, "", pytest.approx(20, abs=0.5))
+        assert stats.longest_claim == pytest.approx(20, abs=0.5)
+        found = await queue.find(id)
+        assert (found.state, found.attempts, found.error, found.claimed_for) == ("delayed", 1, "OSError: refused", None)
+        await (await queue.get()).retry()
+        assert await queue.find(id) == JobInfo(id, "dead", "ada", 2, found.due_at, "OSError: refused", None)
+        assert not await queue.cancel(id)
+        assert (await queue.purge_dead(id), await queue.find(id)) == (1, None)
+
+
+@story()
+async def test_find_and_duplicate_put_read_no_other_jobs(cluster, db):
+    queue = await fill(db)
+    await (await queue.get()).retry(delay=100)
+    await (await queue.get()).bury("no")
+    await queue.retry_dead()
+    await db.transact(lambda tx: queue.within(tx).put(9, id="in a transaction"))
+    generated = await queue.put(7, delay=500)
+
+    with recorded_reads() as queries:
+        for id in ("job-0", "job-1", "job-4", "in a transaction"):
+            assert ((await queue.find(id)).id, await queue.put(0, id=id)) == (id, None)
+        assert await queue.find("unknown") is None
+        assert pages(queries) == 0
+        assert ((await queue.find(generated)).value, pages(queries)) == (7, 1)
+
+
+@story(layouts=LAYOUTS | RANGES)
+async def test_outdated_hint_admits_no_duplicate_and_is_repaired(cluster, db):
+    queue = await fill(db)
+    await db.put(IDS + b"job-3", b"")
+    await move(db, await key_of(db, "job-4"), 2**42)
+
+    assert [(await queue.find(id)).value for id in ("job-3", "job-4")] == [3, 4]
+    assert await queue.put(0, id="job-3") is None
+    assert await db.transact(lambda tx: queue.within(tx).put(0, id="job-4")) is None
+
+    with recorded_reads() as queries:
+        assert [await queue.put(0, id=id) for id in ("job-3", "job-4")] == [None, None]
+    assert (pages(queries), (await queue.stats()).waiting) == (0, 5)
+
+
+@story(layouts=LAYOUTS | RANGES)
+async def test_id_without_a_job_is_taken_by_exactly_one_caller(cluster, db):
+    queue = await fill(db)
+    await (await queue.get()).bury("no")
+
+    async def put_twice(tx):
+        return any(await asyncio.gather(*[queue.within(tx).put(1, id="job-0") for _ in range(2)]))
+
+    def callers():
+        return [lambda: queue.put(1, id="job-0"), lambda: db.transact(put_twice), queue.retry_dead]
+
+    for racing in (callers()[:1] * 2, callers()[1:2] * 2, callers()[2:], callers()):
+        await db.put(IDS + b"job-0", b"")
+        assert sum(map(bool, await asyncio.gather(*[call() for call in racing]))) == 1
+        assert [each.id async for each in queue.jobs()].count("job-0") == 1
+        await db.delete(await key_of(db, "job-0"))
+
+
+@story()
+async def test_job_that_moves_behind_the_search_is_not_missed(cluster, db):
+    queue = await fill(db)
+    key, moves = await key_of(db, "job-4"), []
+
+    async def move_once():
+        nonlocal key
+        if moves:
+            key = await move(db, key, moves.pop())
+
+    calls = (lambda: queue.find("job-4"), lambda: queue.put(0, id="job-4"), lambda: queue.cancel("job-4"))
+    results = []
+    for number, call in enumerate(calls):
+        key = await move(db, key, 2**42 + number)
+        moves.append(number)
+        with recorded_reads(move_once):
+            results.append(await call())
+
+    assert (results[0].value, results[1:], (await queue.stats()).waiting) == (4, [None, True], 4)
+
+
+@story()
+async def test_job_that_evades_each_page_gets_no_duplicate(cluster, db):
+    queue = await fill(db, 7)
+    key = await move(db, await key_of(db, "job-6"), 2**42)
+    pages_read = 0
+
+    async def evade():
+        nonlocal key, pages_read
+        pages_read += 1
+        if pages_read in (1, 3, 4):  # a pass has three pages
+            key = await move(db, key, 2**42 if pages_read == 3 else pages_read)
+
+    with recorded_reads(evade):
+        assert await queue.put(0, id="job-6") is None
+    assert (pages_read > 4, (await queue.stats()).waiting) == (True, 7)
+
+
+@story(layouts=LAYOUTS)
+async def test_cancel_frees_the_id_and_ends_a_claim(cluster, db):
+    queue = db.queue("q", int)
+    ids = [await queue.put(0, id="claimed"), await queue.put(1, id="delayed", delay=60), await queue.put(2)]
+    job = await queue.get()
+
+    assert [await queue.cancel(id) for id in ids * 2] == [True] * 3 + [False] * 3
+    assert await db.count() == 0
+    assert await queue.put(3, id="claimed") == "claimed"
+    with pytest.raises(ClaimLost):
+        await job.ack()
+    assert (await queue.find("claimed")).value == 3
+
+
+@story()
+async def test_cancel_follows_a_job_that_is_retried_before_the_removal(cluster, db):
+    queue = db.queue("q", int)
+    id = await queue.put(0)
+    claimed = [await queue.get()]
+
+    async def retry():
+        if claimed:
+            await claimed.pop().retry(delay=60)
+
+    with recorded_reads(retry):
+        assert await queue.cancel(id)
+    assert (claimed, await db.count()) == ([], 0)
+
+
+@story(layouts=LAYOUTS | RANGES)
+async def test_clear_removes_jobs_and_ids_but_no_dead_letters_or_other_queues(cluster, db):
+    queue = await fill(db, 7)
+    await (await queue.get()).bury("no")
+    await queue.get()
+    await db.put(IDS + b"without a job", b"")
+    await db.queue("q2", int).put(1)
+
+    with patch("aegis_replication._client.queues.queue.KEYS_PER_REPLY_MAX", 2):
+        assert await queue.clear() == 6
+
+    assert (await queue.stats(), await db.count(), await queue.clear()) == (QueueStats(0, 0, 1, None), 2, 0)
+
+
+@story(layouts=LAYOUTS | RANGES)
+async def test_jobs_are_listed_by_state_and_in_pages(cluster, db):
+    queue = await fill(db)
+    await queue.put(5, delay=60)
+    await queue.get()
+    await db.queue("q", int, visibility=1).get()
+    await asyncio.sleep(2)  # the second claim lapses
+
+    async def values(**options):
+        return [each.value async for each in queue.jobs(**options)]
+
+    assert await values(page_size=4) == [0, 1, 2, 3, 4, 5]
+    assert [await values(state=each) for each in ("claimed", "delayed")] == [[0], [5]]
+    assert await values(state="waiting", page_size=1) == [1, 2, 3, 4]
+    assert (await values(page_size=2, max_items=3), await values(max_items=0)) == ([0, 1, 2], [])
+    first = await queue.list_jobs(limit=4)
+    rest = await queue.list_jobs(cursor=first.cursor)
+    assert ([each.value for each in rest], rest.cursor) == ([4, 5], None)
+    assert (await queue.list_jobs(state="claimed", cursor=JOBS + b"\xff")).items == ()
+    for call in (queue.list_jobs(state="dead"), queue.list_jobs(limit=0), queue.find(""), queue.cancel(None)):
+        with pytest.raises(InvalidArgument):
+            await call
+
+
+@story(layouts=LAYOUTS)
+async def test_stats_stops_at_its_bound_and_says_so(cluster, db):
+    queue = db.queue("q", int)
+    with patch.object(inspection, "COUNTED_MAX", 3), patch.object(_reading, "KEYS_PER_REPLY_MAX", 3):
+        for prefix in (JOBS + bytes(8), JOBS + (2**42).to_bytes(8), b"queues/{q}/dead/"):
+            for size, expected in ((3, (3, True)), (20, (3, False))):
+                await asyncio.gather(*[db.put(prefix + bytes([number]), b"1") for number in range(size)])
+                with recorded_reads() as queries:
+                    stats = await queue.stats()
+                assert (stats.waiting + stats.dead, stats.is_exact) == expected
+                assert pages(queries) <= 2
+                assert Count not in map(type, queries)
+            stats = await queue.stats(exact=True)
+            assert (stats.waiting + stats.dead, stats.is_exact) == (20, True)
+            await db.delete_range(prefix=prefix)
+
+
+@story(layouts=LAYOUTS)
+async def test_reader_inspects_by_the_cluster_clock_without_a_write_or_denial(cluster, db):
+    queue = await fill(db)
+    await db.put(IDS + b"job-4", b"")
+    await db.put(IDS + b"without a job", b"")
+    await asyncio.sleep(5)
+    await db.add_user("root", "admin")
+    queue = cluster.client(token=await db.add_user("monitor", "read", prefix="queues/{q}/")).queue("q", int)
+
+    with patch.object(Writer, "write", side_effect=AssertionError("a write")):
+        assert await queue.stats() == QueueStats(5, 0, 0, pytest.approx(5, abs=1))
+        assert ((await queue.find("job-4")).state, await queue.find("without a job")) == ("waiting", None)
+        assert len([each async for each in queue.jobs(state="waiting")]) == 5
+    for call in (queue.cancel("job-0"), queue.clear()):
+        with pytest.raises(aegis.PermissionDenied):
+            await call
