@@ -9,9 +9,9 @@ import pytest
 import aegis_replication as aegis
 from aegis_replication import ClaimLost, InvalidArgument, JobInfo, QueueStats
 from aegis_replication._client.queues import inspection, search
-from aegis_replication._client.rpc.groups import Group
+from aegis_replication._client.rpc import groups
 from aegis_replication._client.rpc.writer import Writer
-from aegis_replication.state_machine import _reading
+from aegis_replication._client.sharding.layouts import Layout
 from aegis_replication.state_machine.commands import Count, Range
 from tests.support.queue_stories import (  # noqa: F401
     LAYOUTS,
@@ -36,17 +36,19 @@ def _small_pages(monkeypatch):
 def recorded_reads(after_page=None):
     """Record the queries of all clients, and await `after_page` after each page of jobs, with or without a snapshot."""
     queries = []
-    read = Group.read
+    encode_query = groups.encode_query
+    read_each = Layout.read_each
 
-    async def record(self, query, *arguments, **options):
-        queries.append(query)
-        result = await read(self, query, *arguments, **options)
-        page = getattr(query, "query", query)
-        if after_page and type(page) is Range and page.start.startswith(JOBS):
+    async def read_page(*arguments):
+        result = await read_each(*arguments)
+        if after_page:
             await after_page()
         return result
 
-    with patch.object(Group, "read", record):
+    with (
+        patch.object(groups, "encode_query", lambda query: queries.append(query) or encode_query(query)),
+        patch.object(Layout, "read_each", read_page),
+    ):
         yield queries
 
 
@@ -180,7 +182,7 @@ async def test_job_that_evades_each_page_gets_no_duplicate(cluster, db):
     async def evade():
         nonlocal key, pages_read
         pages_read += 1
-        if pages_read in (1, 3, 4):  # a pass has three pages
+        if pages_read in (1, 3, 4):  # a pass has three pages; this defeats two passes
             key = await move(db, key, 2**42 if pages_read == 3 else pages_read)
 
     with recorded_reads(evade):
@@ -258,14 +260,14 @@ async def test_jobs_are_listed_by_state_and_in_pages(cluster, db):
 @story(layouts=LAYOUTS)
 async def test_stats_stops_at_its_bound_and_says_so(cluster, db):
     queue = db.queue("q", int)
-    with patch.object(inspection, "COUNTED_MAX", 3), patch.object(_reading, "KEYS_PER_REPLY_MAX", 3):
+    with patch.object(inspection, "COUNTED_MAX", 3):
         for prefix in (JOBS + bytes(8), JOBS + (2**42).to_bytes(8), b"queues/{q}/dead/"):
             for size, expected in ((3, (3, True)), (20, (3, False))):
                 await asyncio.gather(*[db.put(prefix + bytes([number]), b"1") for number in range(size)])
                 with recorded_reads() as queries:
                     stats = await queue.stats()
                 assert (stats.waiting + stats.dead, stats.is_exact) == expected
-                assert pages(queries) <= 2
+                assert len(queries) <= 6
                 assert Count not in map(type, queries)
             stats = await queue.stats(exact=True)
             assert (stats.waiting + stats.dead, stats.is_exact) == (20, True)

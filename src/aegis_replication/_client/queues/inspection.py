@@ -16,11 +16,12 @@ from aegis_replication._client.sharding.key_router import scan_range
 from aegis_replication._client.spans import cursor_after, resumed
 from aegis_replication._core.coordination.client.cursors import Span
 from aegis_replication.errors import InvalidArgument, InvalidValue
-from aegis_replication.state_machine.commands import Count, KeyValue, Page, Range, Summarize, Summary
+from aegis_replication.shard.map import Shard
+from aegis_replication.state_machine.commands import Count, KeyPage, Keys, KeyValue, Page, Range
 from aegis_replication.state_machine.coordination import TrackingStats
 from aegis_replication.state_machine.queues import decode_job, due_ms_of, job_key
 
-COUNTED_MAX: Final = 10_000  # due jobs that `stats` reads by default; a Summarize counts as many keys
+COUNTED_MAX: Final = 10_000  # due jobs, delayed jobs and dead letters that `stats` counts by default
 PAGE_JOBS: Final = 1_000
 
 QueuedState: TypeAlias = Literal["waiting", "delayed", "claimed"]
@@ -137,8 +138,19 @@ class QueueReader(Generic[T]):
         if is_unbounded:  # the disk store reads each key for this
             return await self._client._read(Count(*span), READ_OPTIONS[QUORUM], self._timeout), True
         topology = await self._client._topology(self._keys.label, self._timeout)
-        parts: list[Summary] = [*(await topology.each(lambda at: topology.ask(at, Summarize(*span)), span)).values()]
-        return sum(each.count for each in parts), all(each.cursor is None for each in parts)
+
+        async def count_in(shard: Shard) -> tuple[int, bool]:
+            """Count in one shard. A Summarize would stall the node while it reads 10,000 values of any size."""
+            count = 0
+            start: bytes | None = span[0]
+            while start is not None and count < COUNTED_MAX:
+                page: KeyPage = await topology.ask(shard, Keys(start, span[1], min(PAGE_JOBS, COUNTED_MAX - count)))
+                count += len(page.keys)
+                start = page.cursor
+            return count, start is None
+
+        parts = (await topology.each(count_in, span)).values()
+        return sum(count for count, _ in parts), all(is_whole for _, is_whole in parts)
 
     async def page(self, query: Range, state: QueuedState | None) -> JobPage[T]:
         """Return the first jobs in `state` within `query`, a range of job keys. Only the last page may be empty."""

@@ -228,12 +228,13 @@ class Queue(Generic[T]):
         each request. After an error, call it again.
         """
         jobs = span_of(self._keys.jobs)
+        first_jobs = DeleteRange(*jobs, KEYS_PER_REPLY_MAX)
         start, end = span_of(self._keys.ids)
         name = f"clear {self._keys.label}"
-        total: int = 0
+        total = 0
         try:
             while True:
-                removed = await self._client._write(DeleteRange(*jobs, KEYS_PER_REPLY_MAX), None, timeout, name=name)
+                removed: int = await self._client._write(first_jobs, None, timeout, name=name)
                 total += removed
                 if removed < KEYS_PER_REPLY_MAX:
                     break
@@ -241,7 +242,8 @@ class Queue(Generic[T]):
                 ids: Page = await self._client._read(Range(start, end, KEYS_PER_REPLY_MAX), None, timeout)
                 # The few jobs that were put meanwhile go too: one that outlived its id's key could get a duplicate.
                 batch = Batch((DeleteRange(*jobs), DeleteRange(start, ids.cursor or end)))
-                total += (await self._client._write(batch, None, timeout, name=name)).results[0]
+                removed, _ = (await self._client._write(batch, None, timeout, name=name)).results
+                total += removed
                 if ids.cursor is None:
                     return total
                 start = ids.cursor
