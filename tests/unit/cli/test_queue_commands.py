@@ -173,3 +173,18 @@ def test_list_marks_lower_bounds_and_counts_all_with_exact(
 
     assert [(each.json[0]["waiting"], each.json[0]["exact"]) for each in (bounded, exact)] == [(2, False), (3, True)]
     assert ("add --exact" in bounded.err, exact.err) == (True, "")
+
+
+@pytest.mark.parametrize("root", ["queues", "shop/work"])
+def test_import_writes_the_hint_of_each_job_and_no_id_without_a_job(
+    aegis: Any, served: sync.Client, tmp_path: Any, root: str
+) -> None:
+    mail = served.queue("mail", str, root=root)
+    mail.put("ada", id="a")
+    saved = {item.key: item.value for item in served.scan()}
+    served.put(f"{root}/{{mail}}/id/ended", bytes(22))
+    (file := tmp_path / "keys.jsonl").write_text(aegis("export").out)
+    served.delete_range(prefix=root)
+
+    assert aegis("import", str(file)).code == 0
+    assert {item.key: item.value for item in served.scan()} == saved

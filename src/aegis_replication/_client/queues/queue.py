@@ -308,6 +308,7 @@ class Queue(Generic[T]):
         deadline = self._client._deadline(timeout)
 
         async def revive(letter: KeyValue, body: Body, put: Put) -> bool:
+            """Replace one dead letter with the job `put`, and return whether that was done."""
             removal = CompareAndSet(letter.key, None, None, letter.version)
             if body.is_unique:
                 return await self._put_unique(body.id, put, (removal,), deadline, timeout)
