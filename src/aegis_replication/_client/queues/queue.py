@@ -234,7 +234,7 @@ class Queue(Generic[T]):
         total = 0
         try:
             while True:
-                removed: int = await self._client._write(first_jobs, None, timeout, name=name)
+                removed = int(await self._client._write(first_jobs, None, timeout, name=name))
                 total += removed
                 if removed < KEYS_PER_REPLY_MAX:
                     break
@@ -242,8 +242,7 @@ class Queue(Generic[T]):
                 ids: Page = await self._client._read(Range(start, end, KEYS_PER_REPLY_MAX), None, timeout)
                 # The few jobs that were put meanwhile go too: one that outlived its id's key could get a duplicate.
                 batch = Batch((DeleteRange(*jobs), DeleteRange(start, ids.cursor or end)))
-                removed, _ = (await self._client._write(batch, None, timeout, name=name)).results
-                total += removed
+                total += int((await self._client._write(batch, None, timeout, name=name)).results[0])
                 if ids.cursor is None:
                     return total
                 start = ids.cursor
