@@ -65,3 +65,22 @@ def test_a_job_that_runs_through_a_restart_is_not_taken_over():
             assert await rival is None
 
     run(main())
+
+
+def test_repeated_restarts_do_not_withhold_the_job_of_a_dead_worker():
+    async def main():
+        async with LocalCluster(1, seed=1) as cluster:
+            queue = cluster.client().queue("payouts", str, visibility=2)
+            await queue.put("ada")
+            await queue.get()
+            waiting = asyncio.create_task(queue.get())
+
+            for _ in range(8):
+                await asyncio.sleep(1)
+                await cluster.kill("n1")
+                await cluster.start("n1")
+
+            assert waiting.done()
+            assert waiting.result().attempt == 2
+
+    run(main())

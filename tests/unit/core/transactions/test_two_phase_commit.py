@@ -467,3 +467,16 @@ async def test_a_write_that_waits_for_a_lock_is_dropped_when_access_changes(clus
     assert services.drop_held([]) == [waiter.caller]
     assert not services.waits.waiters
     write.cancel()
+
+
+@story
+async def test_a_write_that_was_admitted_before_access_changed_does_not_wait_for_a_lock(cluster, db):
+    await die_before(cluster, Commit)
+    waits = [cluster.replica(shard).key_services.waits for shard in (2, 3, 4)]
+    for each in waits:
+        each.refuses_until = 10**9
+
+    write = await begun(db.put(cluster.a, "1"))
+
+    assert not any(each.waiters for each in waits)
+    await write
