@@ -299,9 +299,14 @@ class QueueRun(TransactionRun):
     def _jobs_with_waiters(self) -> list[tuple[bytes, int, bool]]:
         """Return the key, version and `has_claim` of each job that is certainly available to a pending Claim."""
         jobs, now_ms = [], self.cluster.clock.now_ms
+        shards = {shard.id for shard in self.cluster.shards}  # the model of a shard that has merged keeps its jobs
         for asked in [each.asked for worker in self._workers for each in worker.pending.values()]:
             checker = self.cluster.watch.machines[asked.group]
-            if isinstance(asked.body, Claim) and isinstance(model := checker.model, QueueModel):
+            if (
+                asked.group in shards
+                and isinstance(asked.body, Claim)
+                and isinstance(model := checker.model, QueueModel)
+            ):
                 passed_ms = now_ms - self._first_seen_ms.setdefault((asked.group, checker.last_checked_index), now_ms)
                 keys = model.available_jobs(asked.body, _CLOCK_RATE_MIN * passed_ms)
                 jobs += [(key, model.items[key][1], model.has_claim(key)) for key in keys]
