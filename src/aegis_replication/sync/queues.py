@@ -29,6 +29,7 @@ class Job(Twin[job.Job[T]], Generic[T]):
     using the attempt, and propagate.
 
     A transaction around the block is rolled back if the block raises, and must commit before the job is acknowledged.
+    Other jobs whose blocks the same thread is running fail together with this one.
     """
 
     def __init__(self, inner: job.Job[T], thread: LoopThread) -> None:
@@ -66,10 +67,10 @@ class Job(Twin[job.Job[T]], Generic[T]):
 
     @paired_entry
     def __enter__(self) -> Self:
-        block = Block(self)
+        block, owner = Block(self), threading.current_thread()
 
         async def acquire() -> None:
-            await self._inner.__aenter__()
+            await self._inner._enter(owner)
             self._block = block
 
         async def release() -> None:

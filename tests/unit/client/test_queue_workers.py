@@ -1,12 +1,13 @@
 """Tests of a job's block: valid claims, failures, stopping workers, and what is logged."""
 
 import asyncio
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 
 import pytest
 
 import aegis_replication as aegis
 from aegis_replication import ClaimLost, DeadLetter
+from aegis_replication._client.queues import job as job_module
 from tests.support.queue_stories import LAYOUTS, _nodes_in_virtual_time, _virtual_wall_clock, now, story  # noqa: F401
 
 LOG: list[str] = []
@@ -356,3 +357,121 @@ async def test_worker_waits_for_a_cluster_that_it_has_never_reached_and_logs_eac
 
         assert (logged("waiting for the cluster"), logged("answers again")) == (outages, outages)
     assert logged("check the address") == 1
+
+
+@story()
+async def test_failure_in_a_batch_fails_each_job_that_is_not_acknowledged_yet(cluster, db):
+    queue = db.queue("q", int, attempts=1)
+    for number in range(4):
+        await queue.put(number, id=str(number))
+
+    async with AsyncExitStack() as stack:
+        jobs = [await stack.enter_async_context(await queue.get()) for _ in range(4)]
+        await jobs[1].ack()
+        raise LookupError("gone")
+
+    assert [(each.id, "LookupError: gone" in each.error) for each in await letters(queue)] == [
+        ("0", True),
+        ("2", True),
+        ("3", True),
+    ]
+
+
+@story()
+async def test_blocks_may_end_in_any_order_and_a_failure_in_another_task_spares_them(cluster, db):
+    queue = db.queue("q", int, attempts=1)
+    for number in range(4):
+        await queue.put(number, id=str(number))
+
+    async def fail():
+        async with await queue.get():
+            raise LookupError
+
+    jobs = [await (await queue.get()).__aenter__() for _ in range(3)]
+    await asyncio.create_task(fail())
+    for position in (1, 0, 2):
+        await jobs[position].__aexit__(None, None, None)
+
+    assert ([each.id for each in await letters(queue)], await db.count(), job_module._INNERMOST) == (["3"], 1, {})
+
+
+@story()
+async def test_error_in_the_cleanup_of_a_cancelled_job_stops_the_worker_and_uses_no_attempt(cluster, db):
+    queue = db.queue("q", int, attempts=1)
+    await queue.put(1)
+
+    async def work():
+        async with await queue.get():
+            try:
+                await asyncio.sleep(100)
+            finally:
+                raise LookupError
+
+    worker = asyncio.create_task(work())
+    await asyncio.sleep(1)
+    worker.cancel()
+
+    with pytest.raises(LookupError):
+        await worker
+    assert (await queue.get(timeout=0)).attempt == 1
+
+
+@story()
+async def test_timeout_in_a_task_group_fails_the_attempt_and_not_the_worker(cluster, db):
+    queue = db.queue("q", int, attempts=3, backoff=0)
+    await queue.put(1)
+
+    async def time_out():
+        async with asyncio.timeout(1):
+            await asyncio.sleep(2)
+
+    while job := await queue.get(timeout=1):
+        async with job, asyncio.TaskGroup() as group:
+            group.create_task(time_out())
+
+    assert [(each.attempts, each.error) for each in await letters(queue)] == [(3, "TimeoutError")]
+
+
+@story()
+async def test_extension_that_is_cancelled_at_any_moment_keeps_the_receipt(cluster, db):
+    queue = db.queue("q", int)
+    for steps in range(25):
+        await queue.put(1)
+        job = await queue.get()
+        extension = asyncio.create_task(job.extend())
+        for _ in range(steps):
+            await asyncio.sleep(0)
+        extension.cancel()
+        await asyncio.wait([extension])
+
+        await job.ack()
+    assert not extension.cancelled()
+
+
+@story()
+async def test_claim_is_extended_until_the_transaction_around_the_block_has_committed(cluster, db):
+    queue = db.queue("q", int, visibility=1)
+    await queue.put(1)
+
+    async with db.transaction():
+        async with await queue.get():
+            pass
+        assert await queue.get(timeout=5) is None
+
+    assert await db.count() == 0
+
+
+@story()
+async def test_job_keeps_its_attempt_if_all_tasks_of_its_client_are_cancelled_at_once(cluster, db):
+    """That happens at the end of `asyncio.run`, for example after `sys.exit()` in a signal handler."""
+    queue, deployed = db.queue("q", int, attempts=1), cluster.client()
+    await queue.put(1)
+    workers = [asyncio.create_task(work_slowly(deployed.queue("q", int, attempts=1))) for _ in range(2)]
+    await asyncio.sleep(1)
+
+    for task in (tasks := [*workers, *deployed._exchange._tasks]):
+        task.cancel()
+    await asyncio.wait(tasks)
+    await deployed.close()
+
+    assert (await queue.get(timeout=0)).attempt == 1

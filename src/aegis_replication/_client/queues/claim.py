@@ -9,9 +9,10 @@ from msgspec.structs import replace
 
 from aegis_replication._client.arguments import Write, deadline_in, seconds_until
 from aegis_replication._client.outcomes import settled_as
-from aegis_replication._client.queues.claimer import OUTAGE, Delivery, log
+from aegis_replication._client.queues.claimer import OUTAGE, ClientClosed, Delivery, log
 from aegis_replication._client.queues.layout import Body, parse
 from aegis_replication._client.queues.settings import QueueSettings
+from aegis_replication._client.rpc.links import ignore_error
 from aegis_replication.errors import AegisError, ClaimLost, LimitExceeded, NotEverywhere, OutcomeUnknown, Unavailable
 from aegis_replication.state_machine.commands import Batch, BatchResult, CompareAndSet, Put, Swap
 
@@ -67,6 +68,7 @@ class JobClaim:
 
     def _start_extending(self, earliest: float = 0.0) -> None:
         """Extend the claim in the background from now on, but not before the loop's time `earliest`."""
+        self._stop_extending()
         exchange = self._queue.client._exchange
         due = max(self._renewed_at + AGE_IN_BLOCK * self._visibility_ms / 1000, earliest)
         self._timer = exchange.loop.call_at(due, lambda: exchange.spawn(self._extend_again()), context=Context())
@@ -96,7 +98,14 @@ class JobClaim:
 
     async def _extend(self, deadline: float) -> None:
         """Make the claim last for its visibility from now on. Raises ClaimLost."""
-        await self._extend_from(*await self._read_clock(deadline), deadline)
+        reading = await self._read_clock(deadline)
+        # In a task of its own, because a cancelled caller would miss the new receipt, and couldn't return the job.
+        extension = self._queue.client._exchange.spawn(self._extend_from(*reading, deadline))
+        extension.add_done_callback(ignore_error)
+        await asyncio.wait([extension])
+        if extension.cancelled():
+            raise ClientClosed(f"{self._label}: the client was closed during its extension")
+        extension.result()
 
     async def _read_clock(self, deadline: float) -> tuple[int, float]:
         """Return the cluster's time, and the loop's time at which it was no later than that."""

@@ -26,6 +26,7 @@ from aegis_replication.state_machine.coordination import WAIT_MS_MAX
 from aegis_replication.state_machine.queues import JOBS_PER_CLAIM_MAX, Claim, Claimed
 
 REQUEST_SECONDS_MIN: Final = 0.5  # a shorter timeout limits only the wait, so that it can get a job that is due
+RELEASE_SECONDS: Final = 1.0  # how long a worker or client that is stopping tries to return its jobs
 _CLOSED: Final = "this client is closed: create a new one"
 OUTAGE: Final = (Retryable, DeadlineExceeded, OutcomeUnknown)
 
@@ -99,14 +100,15 @@ class Claimer:
         self._withdraw()
         if self._rounds is not None:
             await asyncio.wait([self._rounds, *self._waits.values()])
-        if self._releases:
+        while self._releases:
             await asyncio.wait(self._releases)
 
-    def release_later(self, work: Coroutine[Any, Any, None]) -> None:
+    def release_later(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run `work`, which returns a job, before the next round and before the client closes."""
         self._releases.add(task := self._spawn(work))
         task.add_done_callback(self._releases.discard)
         task.add_done_callback(ignore_error)  # the claim lapses
+        return task
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run `work` until the client closes, outside the transactions and leases of the current caller."""
@@ -202,11 +204,36 @@ class Claimer:
             call = writer.write(claim, seconds, topology.name)
             self._held |= {call: group.router} if wait_ms else {}
             try:
-                claimed: Claimed = Claim.decode_result(await call.future)
+                reply = await asyncio.shield(call.future)
+            except asyncio.CancelledError:
+                await self._abandon(call, requested_at)
+                raise
             finally:
                 self._held.pop(call, None)
+        return self._take_reply(reply, requested_at)
+
+    def _take_reply(self, reply: bytes, requested_at: float) -> bool:
+        """Deliver the jobs of a claim, and return whether there were any."""
+        claimed: Claimed = Claim.decode_result(reply)
         self._deliver([Delivery(job, requested_at, self) for job in claimed.jobs])
         return bool(claimed.jobs)
+
+    async def _abandon(self, call: Call, requested_at: float) -> None:
+        """Withdraw a claim whose task was cancelled, and release its jobs.
+
+        At its end, `asyncio.run` cancels all tasks at once. The claim would otherwise take the job that a cancelled
+        worker returns.
+        """
+        call.future.add_done_callback(ignore_error)
+        if self._client._exchange.is_closed:
+            return
+        self._fail(ClientClosed(_CLOSED))
+        self._withdraw()
+        await asyncio.wait([call.future], timeout=RELEASE_SECONDS)
+        if call.future.done() and not (call.future.cancelled() or call.future.exception()):
+            self._take_reply(call.future.result(), requested_at)
+        if self._releases:
+            await asyncio.wait(self._releases, timeout=RELEASE_SECONDS)
 
     def _withdraw(self) -> None:
         """End the waiting claims: send each again with a count of 0. Its session applies only the first to arrive."""

@@ -12,10 +12,10 @@ from aegis_replication._client.collections.codecs import T
 from aegis_replication._client.guards import Ttl, ttl_ms_of
 from aegis_replication._client.outcomes import settled_as
 from aegis_replication._client.queues.claim import AGE_AT_ENTRY, JobClaim, JobCommit
-from aegis_replication._client.queues.claimer import OUTAGE, Delivery, log
+from aegis_replication._client.queues.claimer import OUTAGE, RELEASE_SECONDS, Delivery, log
 from aegis_replication._client.queues.failures import ERROR_CHARACTERS_MAX, error_text, stops_worker
 from aegis_replication._client.queues.layout import Body, parse
-from aegis_replication._client.queues.settings import RELEASE_SECONDS, VISIBILITY_MS_MIN, QueueSettings
+from aegis_replication._client.queues.settings import VISIBILITY_MS_MIN, QueueSettings
 from aegis_replication._client.transactions.enclosing import enclosing_transactions
 from aegis_replication._client.transactions.transaction import Transaction
 from aegis_replication._core.transactions.atomic_commit import TransactionState
@@ -35,6 +35,8 @@ _UNCANCEL_POLL_SECONDS: Final = 0.01  # asyncio has no callback for `Task.uncanc
 
 Writes = list[Put | Delete]
 
+_INNERMOST: Final[dict[object, "Job[Any]"]] = {}  # the latest job whose block each task or thread is running
+
 
 class Job(JobClaim, Generic[T]):
     """A job that `Queue.get` has claimed, with its `value`, its `id` and the number of this `attempt`, from 1.
@@ -47,6 +49,7 @@ class Job(JobClaim, Generic[T]):
     the attempt, and propagates.
 
     A transaction around the block is rolled back if the block raises, and must commit before the job is acknowledged.
+    Other jobs whose blocks the same task is running fail together with this one.
     """
 
     value: T
@@ -60,6 +63,9 @@ class Job(JobClaim, Generic[T]):
         self._process = 0  # not necessarily the one that has claimed the job
         self._enclosing: list[Transaction] = []
         self._cancellations = 0  # of its task, at the entry
+        self._owner: object = None  # its task or thread
+        self._outer: Job[Any] | None = None  # the job whose block the owner was running at the entry
+        self._inner_error: str | None = None  # suppressed by the block of another job inside it
 
     def __repr__(self) -> str:
         return f"<{self._label}, attempt {self.attempt}>"
@@ -99,12 +105,20 @@ class Job(JobClaim, Generic[T]):
             raise
         finally:
             if self._timer is not None:
-                self._stop_extending()
                 self._start_extending()
 
     # --- the block ---
 
     async def __aenter__(self) -> Self:
+        return await self._enter(asyncio.current_task())
+
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
+        is_stop = error is not None and stops_worker(error, is_cancelled=_cancellations() > self._cancellations)
+        await self._leave(error, is_stop=is_stop)
+        return self._suppresses(error, is_stop=is_stop)
+
+    async def _enter(self, owner: object) -> Self:
+        """Begin the block in the task or thread `owner`."""
         if self._is_in_block:
             raise InvalidArgument(f"{self._label} is already in a with block: enter it only once")
         notice_fork()
@@ -125,14 +139,12 @@ class Job(JobClaim, Generic[T]):
         self._cancellations = cancellations
         if self._transaction is not None and self._transaction.state is TransactionState.ABORTED:
             self._transaction = None  # that of an earlier block
-        self._claimer.running[self] = self._refund
-        self._start_extending()
+        self._owner = owner
+        self._outer = _INNERMOST.get(owner)
+        self._inner_error = None
+        _INNERMOST[owner] = self
+        self._hold()
         return self
-
-    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
-        is_stop = error is not None and stops_worker(error, is_cancelled=_cancellations() > self._cancellations)
-        await self._leave(error, is_stop=is_stop)
-        return self._suppresses(error, is_stop=is_stop)
 
     async def _confirm(self) -> None:
         """Extend a claim that may have lapsed. Raises ClaimLost if that fails."""
@@ -155,17 +167,50 @@ class Job(JobClaim, Generic[T]):
         if not self._is_in_block or is_inherited(self._process):
             return
         self._is_in_block = False
-        self._claimer.running.pop(self, None)
-        self._stop_extending()
-        if error is None:
+        outer = self._unnest()
+        self._stop_holding()
+        if error is None and self._inner_error is None:
             await self._finish()
             return
-        if not is_stop:
-            attempts = self._queue.attempts
-            log.error("%s: attempt %d of %d has failed", self._label, self.attempt, attempts, exc_info=error)
+        text = self._inner_error if error is None else error_text(error)
+        if outer is not None and not is_stop:  # in `with one, other`, the exception never reaches `one`
+            outer._inner_error = text
         for transaction in self._transactions():  # also at a stop, which the program may catch before the commit
             await transaction.rollback()
-        await (self._stop(error) if is_stop else self._conclude(error_text(error)))
+        if error is not None and is_stop:
+            await self._stop(error)
+        elif error is not None:
+            attempts = self._queue.attempts
+            log.error("%s: attempt %d of %d has failed", self._label, self.attempt, attempts, exc_info=error)
+            await self._conclude(text)
+        elif not self._is_ended:
+            await self._fail_attempt(f"the block of another job inside its own has raised {text}")
+
+    def _unnest(self) -> "Job[Any] | None":
+        """Remove the block from those of its owner, and return the job whose block is open around it."""
+        later, job = None, _INNERMOST[self._owner]
+        while job is not self:  # generators can leave their blocks in any order
+            assert job._outer is not None, f"{self._label} is not among the blocks of {self._owner}"
+            later, job = job, job._outer
+        outer = self._outer
+        if later is not None:
+            later._outer = outer
+        elif outer is not None:
+            _INNERMOST[self._owner] = outer
+        else:
+            del _INNERMOST[self._owner]
+        self._owner = self._outer = None
+        return outer
+
+    def _stop_holding(self) -> None:
+        """Stop extending the claim, and don't refund it when the client closes."""
+        self._claimer.running.pop(self, None)
+        self._stop_extending()
+
+    def _hold(self) -> None:
+        """Extend the claim from now on, and refund it if the client closes."""
+        self._claimer.running[self] = self._refund
+        self._start_extending()
 
     def _transactions(self) -> list[Transaction]:
         """Return the transactions around the block, and the latest attempt of the one that was told to end the job."""
@@ -179,6 +224,7 @@ class Job(JobClaim, Generic[T]):
         for transaction, state in zip(self._enclosing, states, strict=False):
             if transaction._endings is not None and state is TransactionState.PREPARING:
                 transaction._endings.append(self._after_transaction)
+                self._hold()
                 return
         if all(state is TransactionState.COMMITTED for state in states):
             await self._conclude(None)
@@ -189,7 +235,10 @@ class Job(JobClaim, Generic[T]):
 
     async def _after_transaction(self, error: BaseException | None) -> None:
         """Continue `_finish` when a transaction around the block has ended."""
-        if self._is_ended or self._is_in_block or self.lost.is_set():
+        if self._is_in_block:
+            return
+        self._stop_holding()
+        if self._is_ended or self.lost.is_set():
             return
         if isinstance(error, asyncio.CancelledError | KeyboardInterrupt | SystemExit):
             await self._stop(error)
@@ -222,8 +271,8 @@ class Job(JobClaim, Generic[T]):
         task = asyncio.current_task()
         if self._body.returns >= RETURNS_UNQUESTIONED and task is not None and task.cancelling() > self._cancellations:
             self._claimer.release_later(self._stop_unless_uncancelled(task))
-        else:
-            await self._give_back(type(error).__name__)
+        else:  # neither a second cancellation nor the closing of the client may cut this short
+            await asyncio.wait([self._claimer.release_later(self._give_back(type(error).__name__))])
 
     async def _stop_unless_uncancelled(self, task: "asyncio.Task[Any]") -> None:
         """Fail the attempt if the cancellation of `task` is withdrawn, as by a timeout. Otherwise return the job."""

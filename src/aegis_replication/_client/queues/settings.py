@@ -8,7 +8,7 @@ from typing import Final
 from aegis_replication._client.arguments import seconds_until, whole
 from aegis_replication._client.base import ClientBase
 from aegis_replication._client.guards import Ttl, ttl_ms_of
-from aegis_replication._client.queues.claimer import Claimer
+from aegis_replication._client.queues.claimer import RELEASE_SECONDS, Claimer
 from aegis_replication._client.queues.layout import QueueKeys
 from aegis_replication.errors import InvalidArgument, OutcomeUnknown, Unavailable
 from aegis_replication.state_machine.queues import Claim, job_key
@@ -17,7 +17,6 @@ REFRESH_SECONDS: Final = 10.0
 _MS_PER_LOOP_SECOND: Final = 999  # deliberately slow, so that a job without a delay is due at once
 CLOCKS_MAX: Final = 1_024  # per client; beyond that, the least recently used one is dropped
 VISIBILITY_MS_MIN: Final = 100
-RELEASE_SECONDS: Final = 1.0  # how long a worker or client that is stopping tries to return its jobs
 
 
 class QueueClock:
