@@ -257,6 +257,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: a job of queue '{{ $labels.queue }}' has run for {{ $value | humanizeDuration }}"
           description: >-
-            Its worker is alive and keeps extending the claim, so no other worker gets the job. If it hangs, restart
-            that worker, and give the job's code a timeout. An empty name stands for the queues that the scrape may not
-            or cannot name: see "Monitor a queue" in docs/how-to/queues.md.
+            Its worker is alive and keeps extending the claim, so no other worker gets the job. `aegis queue jobs
+            NAME --state claimed` shows it. If it hangs, restart that worker or cancel the job, and give its code a
+            timeout. An empty name stands for the queues that the scrape may not or cannot name:
+            see "Monitor a queue" in docs/how-to/queues.md.
