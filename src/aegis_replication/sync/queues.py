@@ -1,6 +1,7 @@
 """Blocking queues and jobs. A background thread extends the claim of a job while its block runs."""
 
 import asyncio
+import sys
 import threading
 from collections.abc import Iterator
 from typing import Any, Generic, Self
@@ -29,7 +30,7 @@ class Job(Twin[job.Job[T]], Generic[T]):
     using the attempt, and propagate.
 
     A transaction around the block is rolled back if the block raises, and must commit before the job is acknowledged.
-    Other jobs whose blocks the same thread is running fail together with this one.
+    In `with one, other`, an exception fails both jobs.
     """
 
     def __init__(self, inner: job.Job[T], thread: LoopThread) -> None:
@@ -67,10 +68,10 @@ class Job(Twin[job.Job[T]], Generic[T]):
 
     @paired_entry
     def __enter__(self) -> Self:
-        block, owner = Block(self), threading.current_thread()
+        block, owner, earlier_error = Block(self), threading.current_thread(), sys.exception()
 
         async def acquire() -> None:
-            await self._inner._enter(owner)
+            await self._inner._enter(owner, earlier_error)
             self._block = block
 
         async def release() -> None:
@@ -82,7 +83,7 @@ class Job(Twin[job.Job[T]], Generic[T]):
 
     @paired_exit
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
-        is_stop = stops_worker(error)
+        is_stop = stops_worker(error, self._inner._earlier_error)
         self._thread.call_close(self._inner._leave(error, is_stop=is_stop))
         return self._inner._suppresses(error, is_stop=is_stop)
 
@@ -99,6 +100,7 @@ class Queue(Twin[queue.Queue[T]], Generic[T]):
 
     def get(self, *, timeout: float | None = None) -> Job[T] | None:
         """Claim the next job, or return None after `timeout` seconds. 0 tries once, and None waits indefinitely."""
+        job.note_progress(threading.current_thread())
         claimed = self._thread.call(self._inner.get(timeout=timeout))
         return None if claimed is None else Job(claimed, self._thread)
 
@@ -106,6 +108,7 @@ class Queue(Twin[queue.Queue[T]], Generic[T]):
         return self
 
     def __next__(self) -> Job[T]:
+        job.note_progress(threading.current_thread())
         try:
             return Job(self._thread.call(self._inner.__anext__()), self._thread)
         except StopAsyncIteration:

@@ -392,7 +392,7 @@ async def test_blocks_may_end_in_any_order_and_a_failure_in_another_task_spares_
     for position in (1, 0, 2):
         await jobs[position].__aexit__(None, None, None)
 
-    assert ([each.id for each in await letters(queue)], await db.count(), job_module._INNERMOST) == (["3"], 1, {})
+    assert ([each.id for each in await letters(queue)], await db.count(), job_module._BLOCKS) == (["3"], 1, {})
 
 
 @story()
@@ -405,13 +405,13 @@ async def test_error_in_the_cleanup_of_a_cancelled_job_stops_the_worker_and_uses
             try:
                 await asyncio.sleep(100)
             finally:
-                raise LookupError
+                raise aegis.Unavailable("the cleanup has failed") from None
 
     worker = asyncio.create_task(work())
     await asyncio.sleep(1)
     worker.cancel()
 
-    with pytest.raises(LookupError):
+    with pytest.raises(aegis.Unavailable):
         await worker
     assert (await queue.get(timeout=0)).attempt == 1
 
@@ -475,3 +475,17 @@ async def test_job_keeps_its_attempt_if_all_tasks_of_its_client_are_cancelled_at
     await deployed.close()
 
     assert (await queue.get(timeout=0)).attempt == 1
+
+
+@story()
+async def test_job_that_works_through_another_queue_does_not_fail_with_its_jobs(cluster, db):
+    parents, children = db.queue("parents", int, attempts=1), db.queue("children", int, attempts=1)
+    await parents.put(1)
+    await children.put(1)
+
+    async with await parents.get():
+        while child := await children.get(timeout=0):
+            async with child:
+                raise LookupError
+
+    assert (len(await letters(children)), await db.count()) == (1, 1)

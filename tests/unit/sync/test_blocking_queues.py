@@ -3,7 +3,7 @@
 import asyncio
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from types import SimpleNamespace
 
 import pytest
@@ -132,3 +132,35 @@ def test_blocking_job_is_extended_postponed_buried_and_lost(aegis_cluster_sync):
     with pytest.raises(sync.ClaimLost):
         job.extend()
     assert job.lost.is_set()
+
+
+@pytest.mark.parametrize(
+    ("handled", "is_before", "stops"),
+    [
+        (KeyboardInterrupt, False, True),
+        (KeyboardInterrupt, True, False),
+        (SystemExit, False, False),
+        (GeneratorExit, False, False),
+    ],
+)
+def test_error_during_another_exception_ends_a_worker_only_after_ctrl_c(aegis_cluster_sync, handled, is_before, stops):
+    queue = aegis_cluster_sync.client().queue("q", int, backoff=0)
+    queue.put(1)
+
+    def while_handling(work):
+        try:
+            raise handled
+        except handled:
+            work()
+
+    def fail():
+        raise TimeoutError
+
+    def run_job():
+        with queue.get(timeout=60):
+            fail() if is_before else while_handling(fail)
+
+    with pytest.raises(TimeoutError) if stops else nullcontext():
+        while_handling(run_job) if is_before else run_job()
+
+    assert queue.get(timeout=60).attempt == (1 if stops else 2)

@@ -7,7 +7,7 @@ from typing import Final
 
 from aegis_replication._base.greenlets import threads_are_greenlets
 from aegis_replication._base.interruptions import handles_signals
-from aegis_replication.errors import AegisError, readable
+from aegis_replication.errors import readable
 
 ERROR_CHARACTERS_MAX: Final = 1_000
 
@@ -15,29 +15,42 @@ ERROR_CHARACTERS_MAX: Final = 1_000
 _GROUPS_UNCANCEL: Final = sys.version_info >= (3, 13)
 
 
-def stops_worker(error: BaseException | None, *, is_cancelled: bool = False) -> bool:
+def stops_worker(error: BaseException | None, earlier: BaseException | None, *, is_cancelled: bool = False) -> bool:
     """Return whether `error` asks the worker to stop. Call this on the thread of the block.
 
-    `is_cancelled` tells whether the block's task has been cancelled. Otherwise a CancelledError comes from something
-    that the job has awaited. SystemExit and its like may come from a signal handler only on the main thread, or in its
-    greenlets; elsewhere, they are the job's own.
+    `earlier` is the exception that was being handled at the entry. `is_cancelled` tells whether the block's task has
+    been cancelled; otherwise a CancelledError comes from something that the job has awaited. SystemExit and its like
+    may come from a signal handler only on the main thread or in its greenlets; elsewhere, they are the job's own.
     """
     if error is None:
         return False
     if isinstance(error, BaseExceptionGroup):
-        if is_cancelled and _GROUPS_UNCANCEL:
-            return True
-        causes = [error.__context__, *[each for each in error.exceptions if not isinstance(each, Exception)]]
-        return any(stops_worker(each, is_cancelled=is_cancelled) for each in causes)
-    if isinstance(error, Exception):  # cleanup code may fail during a stop, whereas `raise from` converts on purpose
-        is_converted = error.__suppress_context__ or isinstance(error, TimeoutError | AegisError)
-        return not is_converted and stops_worker(error.__context__, is_cancelled=is_cancelled)
+        members = [each for each in error.exceptions if not isinstance(each, Exception)]
+        is_stop = any(stops_worker(each, earlier, is_cancelled=is_cancelled) for each in members)
+        return is_stop or (is_cancelled and _GROUPS_UNCANCEL) or _follows_stop(error, earlier, is_cancelled)
+    if isinstance(error, Exception):
+        return _follows_stop(error, earlier, is_cancelled)
     if isinstance(error, asyncio.CancelledError):
         return is_cancelled
     if isinstance(error, _loaded("gevent.timeout", "Timeout")):
         return False
     is_request = isinstance(error, (KeyboardInterrupt, GeneratorExit, _loaded("greenlet", "GreenletExit")))
     return is_request or handles_signals() or threads_are_greenlets()
+
+
+def _follows_stop(error: BaseException, earlier: BaseException | None, is_cancelled: bool) -> bool:
+    """Return whether cleanup code has raised `error` during Ctrl-C or a cancellation, which suppressing it would lose.
+
+    SystemExit and GeneratorExit don't count, because jobs handle their own, as around `argparse`. Neither does a
+    cancellation that was converted with `raise from`, as by a timeout.
+    """
+    while (context := error.__context__) is not None and context is not earlier:
+        if isinstance(context, KeyboardInterrupt):
+            return True
+        if isinstance(context, asyncio.CancelledError):
+            return is_cancelled and error.__cause__ is not context
+        error = context
+    return False
 
 
 def error_text(error: BaseException) -> str:

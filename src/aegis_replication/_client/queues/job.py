@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import sys
 from typing import Any, Final, Generic, Self
 
 from msgspec.structs import replace
@@ -35,7 +36,17 @@ _UNCANCEL_POLL_SECONDS: Final = 0.01  # asyncio has no callback for `Task.uncanc
 
 Writes = list[Put | Delete]
 
-_INNERMOST: Final[dict[object, "Job[Any]"]] = {}  # the latest job whose block each task or thread is running
+_BLOCKS: Final[dict[object, list["Job[Any]"]]] = {}  # the jobs whose blocks each task or thread runs, outermost first
+
+
+def note_progress(owner: object) -> None:
+    """Record that the task or thread `owner` goes on to a further job, so that an earlier failure skipped no code.
+
+    In `with one, other`, the block of `other` suppresses an exception that has also ended the code of `one`. A job that
+    works through another queue in its block looks the same, until it asks for the next job.
+    """
+    if jobs := _BLOCKS.get(owner):
+        jobs[-1]._inner_error = None
 
 
 class Job(JobClaim, Generic[T]):
@@ -49,7 +60,7 @@ class Job(JobClaim, Generic[T]):
     the attempt, and propagates.
 
     A transaction around the block is rolled back if the block raises, and must commit before the job is acknowledged.
-    Other jobs whose blocks the same task is running fail together with this one.
+    In `async with one, other`, an exception fails both jobs.
     """
 
     value: T
@@ -64,7 +75,7 @@ class Job(JobClaim, Generic[T]):
         self._enclosing: list[Transaction] = []
         self._cancellations = 0  # of its task, at the entry
         self._owner: object = None  # its task or thread
-        self._outer: Job[Any] | None = None  # the job whose block the owner was running at the entry
+        self._earlier_error: BaseException | None = None  # being handled at the entry
         self._inner_error: str | None = None  # suppressed by the block of another job inside it
 
     def __repr__(self) -> str:
@@ -110,14 +121,15 @@ class Job(JobClaim, Generic[T]):
     # --- the block ---
 
     async def __aenter__(self) -> Self:
-        return await self._enter(asyncio.current_task())
+        return await self._enter(asyncio.current_task(), sys.exception())
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
-        is_stop = error is not None and stops_worker(error, is_cancelled=_cancellations() > self._cancellations)
+        is_cancelled = error is not None and _cancellations() > self._cancellations
+        is_stop = stops_worker(error, self._earlier_error, is_cancelled=is_cancelled)
         await self._leave(error, is_stop=is_stop)
         return self._suppresses(error, is_stop=is_stop)
 
-    async def _enter(self, owner: object) -> Self:
+    async def _enter(self, owner: object, earlier_error: BaseException | None) -> Self:
         """Begin the block in the task or thread `owner`."""
         if self._is_in_block:
             raise InvalidArgument(f"{self._label} is already in a with block: enter it only once")
@@ -140,9 +152,10 @@ class Job(JobClaim, Generic[T]):
         if self._transaction is not None and self._transaction.state is TransactionState.ABORTED:
             self._transaction = None  # that of an earlier block
         self._owner = owner
-        self._outer = _INNERMOST.get(owner)
+        self._earlier_error = earlier_error
         self._inner_error = None
-        _INNERMOST[owner] = self
+        note_progress(owner)
+        _BLOCKS.setdefault(owner, []).append(self)
         self._hold()
         return self
 
@@ -173,7 +186,7 @@ class Job(JobClaim, Generic[T]):
             await self._finish()
             return
         text = self._inner_error if error is None else error_text(error)
-        if outer is not None and not is_stop:  # in `with one, other`, the exception never reaches `one`
+        if outer is not None and not is_stop:
             outer._inner_error = text
         for transaction in self._transactions():  # also at a stop, which the program may catch before the commit
             await transaction.rollback()
@@ -188,19 +201,13 @@ class Job(JobClaim, Generic[T]):
 
     def _unnest(self) -> "Job[Any] | None":
         """Remove the block from those of its owner, and return the job whose block is open around it."""
-        later, job = None, _INNERMOST[self._owner]
-        while job is not self:  # generators can leave their blocks in any order
-            assert job._outer is not None, f"{self._label} is not among the blocks of {self._owner}"
-            later, job = job, job._outer
-        outer = self._outer
-        if later is not None:
-            later._outer = outer
-        elif outer is not None:
-            _INNERMOST[self._owner] = outer
-        else:
-            del _INNERMOST[self._owner]
-        self._owner = self._outer = None
-        return outer
+        owner, self._owner, self._earlier_error = self._owner, None, None
+        jobs = _BLOCKS[owner]
+        position = jobs.index(self)  # generators can leave their blocks in any order
+        del jobs[position]
+        if not jobs:
+            del _BLOCKS[owner]
+        return jobs[position - 1] if position else None
 
     def _stop_holding(self) -> None:
         """Stop extending the claim, and don't refund it when the client closes."""

@@ -25,7 +25,7 @@ from aegis_replication._client.queues.inspection import (
     QueueReader,
     QueueStats,
 )
-from aegis_replication._client.queues.job import Job
+from aegis_replication._client.queues.job import Job, note_progress
 from aegis_replication._client.queues.layout import Body, generated_id, names_prefix, parse, span_of
 from aegis_replication._client.queues.search import JobSearch
 from aegis_replication._client.queues.settings import QueueSettings
@@ -89,6 +89,7 @@ class Queue(Generic[T]):
         if timeout is not None and (seconds is None or not seconds >= 0):
             raise InvalidArgument(f"timeout = {timeout!r}: give seconds, 0 to try once, or None to wait indefinitely")
         deadline = deadline_in(seconds) if seconds else None
+        note_progress(asyncio.current_task())
         while claimed := await self._settings.claimer.get(seconds_until(deadline) if deadline else seconds):
             job: Job[T] = Job(self._settings, claimed)
             try:
