@@ -3,12 +3,15 @@
 import asyncio
 from collections.abc import Callable
 from contextvars import Context
+from functools import cached_property
+from operator import attrgetter
 from typing import Any, Final
 
 from msgspec.structs import replace
 
+from aegis_replication._base.short_paths import loop_time
 from aegis_replication._client.arguments import Write, deadline_in, seconds_until
-from aegis_replication._client.outcomes import settled_as
+from aegis_replication._client.outcomes import convert_settled
 from aegis_replication._client.queues.claimer import OUTAGE, ClientClosed, Delivery, log
 from aegis_replication._client.queues.layout import Body, parse
 from aegis_replication._client.queues.settings import QueueSettings
@@ -32,11 +35,11 @@ class JobClaim:
         self._version = delivery.job.version
         self.attempt, self._body = parse(delivery.job)
         self.id = self._body.id
-        self.lost = asyncio.Event()
+        self._is_lost = False
         self._on_lost: Callable[[], object] = bool  # sets the event of a blocking Job
         self._label = f"job {self.id!r} of {queue.keys.label}"
         self._visibility_ms = queue.visibility_ms
-        self._received_at = deadline_in(0)
+        self._received_at = delivery.received_at
         self._renewed_at = delivery.requested_at  # the claim's present period began no earlier
         self._writing = asyncio.Lock()  # held by each write to the key, since an extension changes the version
         self._unsettled: OutcomeUnknown | None = None  # of an extension
@@ -45,14 +48,20 @@ class JobClaim:
         self._is_ended = False
         self._letter: tuple[bytes, str] | None = None  # the key and error of the last burial that was prepared
 
+    @cached_property
+    def lost(self) -> asyncio.Event:
+        """The event that is set when a write finds the job taken over or cancelled."""
+        return asyncio.Event()
+
     def _is_older_than(self, part: float) -> bool:
         """Return whether more than `part` of the claim may have passed."""
-        return self._renewed_at + part * self._visibility_ms / 1000 < deadline_in(0)
+        return self._renewed_at + part * self._visibility_ms / 1000 < loop_time()
 
     def _lose(self) -> ClaimLost:
         """Record that the receipt is outdated, and return the error of a write that needs it."""
         if self._is_ended:
             return ClaimLost(f"{self._label} was already acknowledged or returned to the queue; nothing was written")
+        self._is_lost = True
         self.lost.set()
         self._on_lost()
         if self._was_entered:
@@ -178,14 +187,16 @@ class JobCommit:
     async def __call__(self, command: Any, consistency: str | None, timeout: float | None, *, name: str) -> BatchResult:
         deadline, held = self.jobs[0]._queue.client._deadline(timeout), list[JobClaim]()
         try:
-            for job in sorted(self.jobs, key=lambda job: job._key):
+            for job in sorted(self.jobs, key=attrgetter("_key")) if self.jobs[1:] else self.jobs:
                 await job._acquire(deadline)
                 held.append(job)
             deletions = [CompareAndSet(job._key, None, None, job._version) for job in held]
             is_alone = not (deletions[1:] or command.operations or command.conditions)  # a batch would cost more
             batch = deletions[0] if is_alone else Batch((*deletions, *command.operations), command.conditions)
-            with settled_as(lambda settled: self._note(command, settled)):
-                result = self._note(command, await self._write(batch, consistency, seconds_until(deadline), name=name))
+            result = self._note(command, await self._write(batch, consistency, seconds_until(deadline), name=name))
+        except OutcomeUnknown as error:
+            convert_settled(error, lambda settled: self._note(command, settled))
+            raise
         except NotEverywhere:  # it is committed
             self._note(command, BatchResult(True))
             raise

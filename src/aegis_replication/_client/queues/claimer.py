@@ -38,6 +38,7 @@ class Delivery(NamedTuple):
 
     job: KeyValue
     requested_at: float
+    received_at: float
     claimer: "Claimer"
 
 
@@ -204,7 +205,7 @@ class Claimer:
             call = writer.write(claim, seconds, topology.name)
             self._held |= {call: group.router} if wait_ms else {}
             try:
-                reply = await asyncio.shield(call.future)
+                reply = await call.future
             except asyncio.CancelledError:
                 await self._abandon(call, requested_at)
                 raise
@@ -215,7 +216,8 @@ class Claimer:
     def _take_reply(self, reply: bytes, requested_at: float) -> bool:
         """Deliver the jobs of a claim, and return whether there were any."""
         claimed: Claimed = Claim.decode_result(reply)
-        self._deliver([Delivery(job, requested_at, self) for job in claimed.jobs])
+        received_at = deadline_in(0)
+        self._deliver([Delivery(job, requested_at, received_at, self) for job in claimed.jobs])
         return bool(claimed.jobs)
 
     async def _abandon(self, call: Call, requested_at: float) -> None:
@@ -224,9 +226,11 @@ class Claimer:
         At its end, `asyncio.run` cancels all tasks at once. The claim would otherwise take the job that a cancelled
         worker returns.
         """
-        call.future.add_done_callback(ignore_error)
         if self._client._exchange.is_closed:
             return
+        if call.future.cancelled():
+            call.future = asyncio.get_running_loop().create_future()
+        call.future.add_done_callback(ignore_error)
         self._fail(ClientClosed(_CLOSED))
         self._withdraw()
         await asyncio.wait([call.future], timeout=RELEASE_SECONDS)

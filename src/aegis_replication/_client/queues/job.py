@@ -11,7 +11,7 @@ from aegis_replication._base.forks import is_inherited, notice_fork
 from aegis_replication._client.arguments import deadline_in, seconds_until
 from aegis_replication._client.collections.codecs import T
 from aegis_replication._client.guards import Ttl, ttl_ms_of
-from aegis_replication._client.outcomes import settled_as
+from aegis_replication._client.outcomes import convert_settled
 from aegis_replication._client.queues.claim import AGE_AT_ENTRY, JobClaim, JobCommit
 from aegis_replication._client.queues.claimer import OUTAGE, RELEASE_SECONDS, Delivery, log
 from aegis_replication._client.queues.failures import ERROR_CHARACTERS_MAX, error_text, stops_worker
@@ -20,7 +20,15 @@ from aegis_replication._client.queues.settings import VISIBILITY_MS_MIN, QueueSe
 from aegis_replication._client.transactions.enclosing import enclosing_transactions
 from aegis_replication._client.transactions.transaction import Transaction
 from aegis_replication._core.transactions.atomic_commit import TransactionState
-from aegis_replication.errors import AegisError, ClaimLost, Conflict, InvalidArgument, LimitExceeded, readable
+from aegis_replication.errors import (
+    AegisError,
+    ClaimLost,
+    Conflict,
+    InvalidArgument,
+    LimitExceeded,
+    OutcomeUnknown,
+    readable,
+)
 from aegis_replication.state_machine.commands import Batch, Delete, KeyValue, Put
 
 BACKOFF_MS_MAX: Final = 3_600_000
@@ -140,7 +148,7 @@ class Job(JobClaim, Generic[T]):
         try:
             if cancellations := _cancellations():
                 await asyncio.sleep(0)  # one may be on its way, and would look like the job's own
-            if self._is_ended or self.lost.is_set() or self._is_older_than(AGE_AT_ENTRY):
+            if self._is_ended or self._is_lost or self._is_older_than(AGE_AT_ENTRY):
                 await self._confirm()
         except BaseException:
             self._is_in_block = False
@@ -161,7 +169,7 @@ class Job(JobClaim, Generic[T]):
 
     async def _confirm(self) -> None:
         """Extend a claim that may have lapsed. Raises ClaimLost if that fails."""
-        if self._is_ended or self.lost.is_set():
+        if self._is_ended or self._is_lost:
             raise self._lose()
         try:
             await self._extend(self._queue.client._deadline(None))
@@ -183,7 +191,7 @@ class Job(JobClaim, Generic[T]):
         outer = self._unnest()
         self._stop_holding()
         if error is None and self._inner_error is None:
-            await self._finish()
+            await (self._finish() if self._enclosing or self._transaction else self._conclude(None))
             return
         text = self._inner_error if error is None else error_text(error)
         if outer is not None and not is_stop:
@@ -245,7 +253,7 @@ class Job(JobClaim, Generic[T]):
         if self._is_in_block:
             return
         self._stop_holding()
-        if self._is_ended or self.lost.is_set():
+        if self._is_ended or self._is_lost:
             return
         if isinstance(error, asyncio.CancelledError | KeyboardInterrupt | SystemExit):
             await self._stop(error)
@@ -363,11 +371,14 @@ class Job(JobClaim, Generic[T]):
     async def _end(self, writes: Writes, deadline: float) -> None:
         """Delete the job's key together with `writes`. An error text that makes the value too large is left out."""
         commit = JobCommit(self._queue.client._write, [self])
-        with settled_as(lambda result: None):
+        try:
             try:
                 await commit(Batch(tuple(writes)), None, seconds_until(deadline), name=self._label)
             except LimitExceeded:
                 await commit(Batch(tuple(map(self._bare, writes))), None, seconds_until(deadline), name=self._label)
+        except OutcomeUnknown as error:
+            convert_settled(error, lambda result: None)
+            raise
 
     def _bare(self, write: Put | Delete) -> Put | Delete:
         """Return `write` with the smallest value that holds the job."""

@@ -13,7 +13,7 @@ from aegis_replication._client.base import ClientBase
 from aegis_replication._client.collections.codecs import T
 from aegis_replication._client.collections.schema import Schema
 from aegis_replication._client.guards import Ttl, ttl_ms_of
-from aegis_replication._client.outcomes import settled_as
+from aegis_replication._client.outcomes import convert_settled, settled_as
 from aegis_replication._client.queues.claim import AGE_AT_GET, JobCommit
 from aegis_replication._client.queues.claimer import OUTAGE, REQUEST_SECONDS_MIN, ClientClosed, log
 from aegis_replication._client.queues.failures import error_text
@@ -69,16 +69,19 @@ class Queue(Generic[T]):
     async def put(self, value: T, *, delay: Ttl = 0, id: str | None = None, timeout: float | None = None) -> str | None:
         """Add a job that is due after `delay` seconds, and return its id.
 
-        If a job with the given `id` is waiting or claimed, nothing is added and the result is None. If the queue must
-        be searched to find that out, `timeout` applies to each further request.
+        If a job that was put with this `id` is waiting or claimed, nothing is added and the result is None. If the
+        queue must be searched to find that out, `timeout` applies to each further request.
         """
         deadline = self._client._deadline(timeout)
         name, put = await self._new_job(self._body(value, id), delay, deadline)
-        with settled_as(lambda result: name if result else None):
+        try:
             if id is None:
                 await self._client._write(put, None, seconds_until(deadline), name=f"put to {self._keys.label}")
                 return name
             return name if await self._put_unique(id, put, (), deadline, timeout) else None
+        except OutcomeUnknown as error:
+            convert_settled(error, lambda result: name if result else None)
+            raise
 
     async def get(self, *, timeout: float | None = None) -> Job[T] | None:
         """Claim the next job. Return None if there is none within `timeout` seconds, also during an outage.

@@ -137,6 +137,10 @@ class QueueSurvey:
                 else:
                     figures.waiting += 1
                     figures.oldest_due_ms = max(figures.oldest_due_ms, now_ms - due_ms_of(jobs, row.key))
+        if figures.is_partial and not figures.oldest_due_ms:
+            # Only claimed jobs were read. The next is at least as old as any that waits, and 0 would hide a backlog.
+            key = next((await self._store(replica)).keys(unread, job_key(jobs, now_ms + 1)), None)
+            figures.oldest_due_ms = 0 if key is None else now_ms - due_ms_of(jobs, key)
         figures.waiting += await self._count(replica, unread, prefix_end(jobs), figures, cost_max)
         figures.dead += await self._count(replica, dead, prefix_end(dead), figures, cost_max)
 

@@ -12,7 +12,7 @@ from aegis_replication._server.http.metrics import node_metrics_page
 from aegis_replication._server.node import queue_survey
 from aegis_replication.shard.catalog import Sharding
 from aegis_replication.state_machine._queue_layout import Body
-from aegis_replication.state_machine.queues import job_key
+from aegis_replication.state_machine.queues import encode_job, job_key
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
 from tests.support.virtual_wall_clock import _wall_clock_in_virtual_time  # noqa: F401
@@ -144,5 +144,19 @@ def test_a_scrape_reads_a_bounded_part_of_a_backlog_in_steps(monkeypatch, counts
 
         figures = scraping.result()[MAIL]
         assert (len(read), figures["waiting_jobs"], figures["partial"]) == (100, waiting, 1)
+
+    story(test)
+
+
+def test_backlog_has_an_age_if_the_scrape_reads_only_claimed_jobs(monkeypatch):
+    monkeypatch.setattr(queue_survey, "RANGE_COST_MAX", 2)
+
+    async def test(cluster, db):
+        batch = db.batch()
+        for number in range(3):
+            batch.put(job_key(JOBS, number), encode_job(1, 2**60 if number < 2 else 0, b""))
+        await batch.commit()
+
+        assert (await scrape(cluster))[MAIL]["oldest_due_seconds"] > 900
 
     story(test)
