@@ -311,6 +311,15 @@ async def measure_backlog(name: str, options: argparse.Namespace) -> Figures:
         return rates | await compare("after finished jobs", "without finished jobs")
 
 
+async def until_idle() -> None:
+    """Wait until this process hardly uses the CPU. A snapshot or compaction after a load would count as `stats()`."""
+    while True:
+        begun = time.process_time()
+        await asyncio.sleep(0.5)
+        if time.process_time() - begun < 0.05:
+            return
+
+
 async def stats_seconds(db: aegis.Client, state: str, sizes: Iterable[int], rounds: int) -> list[float]:
     """Grow a queue to each of `sizes` jobs in `state`, and return the median CPU seconds of `stats()` at each size."""
     queue = db.queue(state, str)
@@ -329,6 +338,7 @@ async def stats_seconds(db: aegis.Client, state: str, sizes: Iterable[int], roun
         loaded = size
         counted = await queue.stats(exact=True)
         expect(counted.waiting + counted.dead == size, f"expected {size} {state} jobs, but got {counted}")
+        await until_idle()
         seconds = []
         for _ in range(5 * rounds):
             begun = time.process_time()
