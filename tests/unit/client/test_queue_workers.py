@@ -489,3 +489,65 @@ async def test_job_that_works_through_another_queue_does_not_fail_with_its_jobs(
                 raise LookupError
 
     assert (len(await letters(children)), await db.count()) == (1, 1)
+
+
+@story(3)
+async def test_jobs_that_end_during_an_outage_are_concluded_after_it(cluster, db):
+    queue = db.queue("q", int, visibility=2, attempts=1)
+    await queue.put(1, id="good")
+    await queue.put(0, id="bad")
+
+    async def work():
+        async for job in queue:
+            async with job:
+                await asyncio.sleep(0.5 if job.value else 3)
+                assert job.value
+
+    workers = [asyncio.create_task(work()) for _ in range(3)]
+    await asyncio.sleep(0.3)
+    cluster.partition(["n1"], ["n2"], ["n3"])
+    await asyncio.sleep(60)
+    cluster.heal()
+    await asyncio.sleep(30)
+
+    assert [(each.id, each.error[:14]) for each in await letters(queue)] == [("bad", "AssertionError")]
+    assert (await db.count(), logged("may run again:")) == (1, 0)
+    for worker in workers:
+        await cancel(worker)
+
+
+@story()
+async def test_timeout_in_the_cleanup_of_a_cancelled_job_stops_the_worker(cluster, db):
+    queue = db.queue("q", int, attempts=1)
+    await queue.put(1)
+
+    async def work():
+        async with await queue.get():
+            try:
+                await asyncio.sleep(100)
+            finally:
+                async with asyncio.timeout(1):
+                    await asyncio.sleep(100)
+
+    worker = asyncio.create_task(work())
+    await asyncio.sleep(1)
+    worker.cancel()
+
+    with pytest.raises(TimeoutError):
+        await worker
+    assert (await queue.get(timeout=0)).attempt == 1
+
+
+@story()
+async def test_job_is_acknowledged_if_an_error_follows_the_commit_around_its_block(cluster, db):
+    queue = db.queue("q", int)
+    await queue.put(1)
+
+    with suppress(LookupError):
+        async with db.transaction() as tx:
+            async with await queue.get():
+                await tx.put("done", "1")
+            await tx.commit()
+            raise LookupError
+
+    assert [each.key for each in await db.list()] == [b"done"]

@@ -47,8 +47,8 @@ def _follows_stop(error: BaseException, earlier: BaseException | None, is_cancel
     while (context := error.__context__) is not None and context is not earlier:
         if isinstance(context, KeyboardInterrupt):
             return True
-        if isinstance(context, asyncio.CancelledError):
-            return is_cancelled and error.__cause__ is not context
+        if isinstance(context, asyncio.CancelledError) and is_cancelled and error.__cause__ is not context:
+            return True
         error = context
     return False
 

@@ -3,6 +3,7 @@
 import asyncio
 import os
 import sys
+from contextvars import Context
 from typing import Any, Final, Generic, Self
 
 from msgspec.structs import replace
@@ -17,6 +18,7 @@ from aegis_replication._client.queues.claimer import OUTAGE, RELEASE_SECONDS, De
 from aegis_replication._client.queues.failures import ERROR_CHARACTERS_MAX, error_text, stops_worker
 from aegis_replication._client.queues.layout import Body, parse
 from aegis_replication._client.queues.settings import VISIBILITY_MS_MIN, QueueSettings
+from aegis_replication._client.rpc.timeouts import RETRY_SECONDS
 from aegis_replication._client.transactions.enclosing import enclosing_transactions
 from aegis_replication._client.transactions.transaction import Transaction
 from aegis_replication._core.transactions.atomic_commit import TransactionState
@@ -191,6 +193,7 @@ class Job(JobClaim, Generic[T]):
         outer = self._unnest()
         self._stop_holding()
         if error is None and self._inner_error is None:
+            # Most jobs have no transaction, and save the calls of `_finish`.
             await (self._finish() if self._enclosing or self._transaction else self._conclude(None))
             return
         text = self._inner_error if error is None else error_text(error)
@@ -255,10 +258,11 @@ class Job(JobClaim, Generic[T]):
         self._stop_holding()
         if self._is_ended or self._is_lost:
             return
-        if isinstance(error, asyncio.CancelledError | KeyboardInterrupt | SystemExit):
-            await self._stop(error)
-        elif error is None:
+        # An error such as CommitIncomplete follows a commit.
+        if error is None or all(each.state is TransactionState.COMMITTED for each in self._transactions()):
             await self._finish()
+        elif isinstance(error, asyncio.CancelledError | KeyboardInterrupt | SystemExit):
+            await self._stop(error)
         elif not isinstance(error, Conflict):  # `transact`, or a loop of the program, may enter the block again
             log.warning("%s stays claimed, because its transaction has raised %s", self._label, error_text(error))
 
@@ -275,7 +279,31 @@ class Job(JobClaim, Generic[T]):
         try:
             await (self._end(self._removal(), deadline) if error is None else self._fail(error, None, deadline))
         except AegisError as failure:
-            log.warning("%s may run again: %s", self._label, failure)
+            exchange = self._queue.client._exchange
+            if isinstance(failure, OUTAGE) and not exchange.is_closed:
+                log.warning("%s has ended, but may run again unless the cluster answers: %s", self._label, failure)
+                Context().run(exchange.spawn, self._conclude_after_outage(error, failure))
+            else:
+                log.warning("%s may run again: %s", self._label, failure)
+
+    async def _conclude_after_outage(self, error: str | None, failure: AegisError) -> None:
+        """Repeat the write of `_conclude` until the cluster answers. The worker needn't wait, so it can be stopped."""
+        client = self._queue.client
+        unsettled = failure if isinstance(failure, OutcomeUnknown) else None
+        while not self._is_ended:
+            try:
+                if unsettled is not None and unsettled.settler is not None:
+                    await unsettled.settle()  # marks the job as ended if the write was applied
+                    unsettled = None
+                else:
+                    deadline = client._deadline(None)
+                    await (self._end(self._removal(), deadline) if error is None else self._fail(error, None, deadline))
+            except OUTAGE as again:
+                unsettled = again if isinstance(again, OutcomeUnknown) else unsettled
+                await asyncio.sleep(RETRY_SECONDS)
+            except AegisError as final:
+                log.warning("%s may run again: %s", self._label, final)
+                return
 
     # --- a worker that stops ---
 
