@@ -47,7 +47,7 @@ async def test_slow_subscriber_gets_events_missed_in_place_of_the_oldest_events(
     streams.close()
 
     assert first == EventsMissed(6)
-    assert [event async for event in slow] == [EventsMissed(1), *events[7:]]
+    assert [event async for event in slow] == events[6:]  # the reader had taken the event that ended the gap
 
 
 async def test_waiting_subscriber_wakes_on_event_and_on_close() -> None:
