@@ -1,4 +1,4 @@
-"""What the exception of a job's block means: a failed attempt, or a worker that is being stopped."""
+"""Classify the exception of a job's block as a failed attempt or a request to stop, and format it for storage."""
 
 import asyncio
 import sys

@@ -277,7 +277,7 @@ class Job(JobClaim, Generic[T]):
             return
         deadline = deadline_in(max(self._visibility_ms / 1000, self._queue.client.timeout))
         try:
-            await (self._end(self._removal(), deadline) if error is None else self._fail(error, None, deadline))
+            await self._write_outcome(error, deadline)
         except AegisError as failure:
             exchange = self._queue.client._exchange
             if isinstance(failure, OUTAGE) and not exchange.is_closed:
@@ -286,9 +286,12 @@ class Job(JobClaim, Generic[T]):
             else:
                 log.warning("%s may run again: %s", self._label, failure)
 
+    async def _write_outcome(self, error: str | None, deadline: float) -> None:
+        """Acknowledge the job, or fail its attempt with `error`."""
+        await self._end(self._removal() if error is None else await self._retrial(error, None, deadline), deadline)
+
     async def _conclude_after_outage(self, error: str | None, failure: AegisError) -> None:
         """Repeat the write of `_conclude` until the cluster answers. The worker needn't wait, so it can be stopped."""
-        client = self._queue.client
         unsettled = failure if isinstance(failure, OutcomeUnknown) else None
         while not self._is_ended:
             try:
@@ -296,8 +299,7 @@ class Job(JobClaim, Generic[T]):
                     await unsettled.settle()  # marks the job as ended if the write was applied
                     unsettled = None
                 else:
-                    deadline = client._deadline(None)
-                    await (self._end(self._removal(), deadline) if error is None else self._fail(error, None, deadline))
+                    await self._write_outcome(error, self._queue.client._deadline(None))
             except OUTAGE as again:
                 unsettled = again if isinstance(again, OutcomeUnknown) else unsettled
                 await asyncio.sleep(RETRY_SECONDS)

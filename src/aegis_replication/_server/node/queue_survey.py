@@ -35,7 +35,7 @@ _RETRIES_MAX: Final = 200  # in one scrape
 
 
 class QueueFigures(msgspec.Struct):
-    """What a survey has found in a queue, or in several."""
+    """The counts and ages of the jobs in one queue, or in several together."""
 
     waiting: int = 0
     claimed: int = 0
