@@ -48,7 +48,7 @@ _HOMES = {
     "Codec": "_client.collections.codecs",
     "InvalidValue": "errors",
     "Index": "_client.collections.indexes.layout",
-    "Interval": "_client.collections.indexes.lookups",
+    "Interval": "_client.collections.indexes.queries",
     "IndexProgress": "_client.collections.indexes.maintenance",
     "IndexReport": "_client.collections.indexes.maintenance",
     "IndexNotReady": "errors",

@@ -32,9 +32,9 @@ from aegis_replication._client.client import connect as connect
 from aegis_replication._client.collections.codecs import Codec as Codec
 from aegis_replication._client.collections.collection import Collection as Collection
 from aegis_replication._client.collections.indexes.layout import Index as Index
-from aegis_replication._client.collections.indexes.lookups import Interval as Interval
 from aegis_replication._client.collections.indexes.maintenance import IndexProgress as IndexProgress
 from aegis_replication._client.collections.indexes.maintenance import IndexReport as IndexReport
+from aegis_replication._client.collections.indexes.queries import Interval as Interval
 from aegis_replication._client.collections.pages import Entry as Entry
 from aegis_replication._client.collections.pages import EntryPage as EntryPage
 from aegis_replication._client.collections.round_trip import Lossy as Lossy

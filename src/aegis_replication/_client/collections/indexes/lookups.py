@@ -1,14 +1,13 @@
 """The lookups of an indexed collection."""
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
 
 from aegis_replication._client.arguments import async_form, page_limit, seconds_until
 from aegis_replication._client.collections.indexes.cleanup import STEP_ENTRIES, clean_in_background, confirm_stale
-from aegis_replication._client.collections.indexes.layout import Index, IndexSet, StoredIndex
-from aegis_replication._client.collections.indexes.values import NONE
+from aegis_replication._client.collections.indexes.layout import IndexSet, StoredIndex
+from aegis_replication._client.collections.indexes.queries import Query, plan_query
 from aegis_replication._client.collections.pages import Entry, EntryPage, decode_cursor, encode_cursor
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS
 from aegis_replication._client.sharding.snapshot import Snapshot
@@ -16,28 +15,7 @@ from aegis_replication.errors import IndexNotReady, InvalidArgument
 from aegis_replication.state_machine.commands import Get, KeyValue, Page, prefix_end
 from aegis_replication.state_machine.message import Span
 
-_AFTER_VALUES: Final = b"\xff"
 _LINEARIZABLE: Final = READ_OPTIONS[QUORUM]
-
-
-@dataclass(frozen=True)
-class Interval:
-    """The values from `start` (inclusive) to `end` (exclusive), for `Collection.find`. Either may be omitted.
-
-    Only `Interval()` includes the objects whose field is None, which come first.
-    """
-
-    start: Any = None
-    end: Any = None
-
-
-class _Query(NamedTuple):
-    """A range of an index."""
-
-    stored: StoredIndex
-    span: Span
-    is_point: bool  # the range is one unique entry
-    is_fixed: bool  # no record can move to another entry of the range, and no entry to another record
 
 
 class _Paging(NamedTuple):
@@ -65,7 +43,7 @@ class Lookups:
         self, where: Any, values: dict[str, Any], limit: int, cursor: str | None, reverse: bool, timeout: Any = None
     ) -> EntryPage[Any, Any]:
         """Return one page of the records that have the field values `where` and `values`."""
-        query = self._plan(where, values)
+        query = plan_query(self._indexes, where, values)
         paging = _Paging(page_limit(limit), decode_cursor(query.span, reverse, cursor), reverse)
         items, _, position = await self._read(query, paging, timeout)
         return EntryPage(tuple(items), encode_cursor(query.span, reverse, position))
@@ -77,24 +55,9 @@ class Lookups:
                 "count() with field values takes no other argument than timeout=: give a field that is named like an "
                 "argument in a mapping, as in count({'start': value})"
             )
-        return (await self._read(self._plan(where, values), _Paging(), timeout))[1]
+        return (await self._read(plan_query(self._indexes, where, values), _Paging(), timeout))[1]
 
-    def _plan(self, where: Any, values: dict[str, Any]) -> _Query:
-        """Return the range of an index that holds the matches of a query."""
-        if where is not None:
-            if not isinstance(where, Mapping) or where.keys() & values.keys():
-                raise InvalidArgument(f"{where!r:.60}: give each field once, as a keyword argument or in a mapping")
-            values = {**where, **values}
-        ranged = tuple([name for name in values if type(values[name]) is Interval])
-        index, equal = _choose_index(self._indexes, tuple(values), ranged), len(values) - len(ranged)
-        parts = [each.encode_query(values[each.path]) for each in index.fields[:equal]]
-        prefix, is_complete = index.entries + b"".join(parts), equal == len(index.fields)
-        if is_complete and index.declared.unique and NONE not in parts:
-            return _Query(index, (prefix, prefix + b"\0"), True, False)
-        low, high = _bounds(index, equal, values[ranged[0]]) if ranged else (b"", _AFTER_VALUES)
-        return _Query(index, (prefix + low, prefix + max(low, high)), False, is_complete)
-
-    async def _read(self, query: _Query, paging: _Paging, timeout: float | None) -> _Matches:
+    async def _read(self, query: Query, paging: _Paging, timeout: float | None) -> _Matches:
         """Return the matches of `query`. Raises IndexNotReady unless the index was complete during all reads."""
         index, scope = query.stored, self._scope
         ready_key = self._client._random.choice(index.ready_keys)
@@ -112,7 +75,7 @@ class Lookups:
                     return found
                 index.ready_token = None  # the index was dropped, and perhaps built again
 
-    async def _collect_live(self, query: _Query, paging: _Paging, live: "_Live") -> _Matches:
+    async def _collect_live(self, query: Query, paging: _Paging, live: "_Live") -> _Matches:
         """Return the matches without a scope. A snapshot is taken only if plain reads could miss a moving record."""
         try:
             if query.is_fixed or query.is_point:
@@ -132,7 +95,7 @@ class Lookups:
             return await self._collect(query, paging, view, view)
 
     async def _collect(
-        self, query: _Query, paging: _Paging, entries: Any, records: Any, *, is_tentative: bool = False
+        self, query: Query, paging: _Paging, entries: Any, records: Any, *, is_tentative: bool = False
     ) -> _Matches:
         """Return the matches in two sources. If `is_tentative`, raise _Unsure if a record may have been missed."""
         index, (start, end), (limit, cursor, reverse) = query.stored, query.span, paging
@@ -197,34 +160,8 @@ class _Live:
         return Snapshot(client._on_layout, client._write, (b"", None), seconds, parts=spans, deadline=self._deadline)
 
 
-def _choose_index(indexes: IndexSet, names: tuple[str, ...], ranged: tuple[str, ...]) -> StoredIndex:
-    """Return the first declared index that serves a query on `names`, so that a later, unbuilt one isn't chosen."""
-    if index := indexes.chosen.get((names, ranged)):
-        return index
-    if not names or ranged[1:]:
-        raise InvalidArgument("give the values of one or more fields, of which at most one is an Interval")
-    equal = [name for name in names if name not in ranged]
-    for index in indexes.declared:
-        fields = index.declared.fields
-        if {*fields[: len(equal)]} == {*equal} and fields[len(equal) : len(names)] == ranged:
-            return indexes.chosen.setdefault((names, ranged), index)
-    raise InvalidArgument(
-        f"no index of {indexes.schema!r} serves this query: declare and build {Index(*equal, *ranged)!r}. The "
-        f"collection has indexes={[each.declared for each in indexes.declared]}"
-    )
-
-
 def _require_ready(index: StoredIndex, ready: KeyValue | None) -> bytes:
     """Return the value of a ready key. Raises IndexNotReady if it is absent."""
     if ready is None:
         raise IndexNotReady(f"{index} isn't built, or was dropped: call build_indexes() once all writers declare it")
     return ready.value
-
-
-def _bounds(index: StoredIndex, position: int, interval: Interval) -> tuple[bytes, bytes]:
-    """Return the encoded bounds of an interval on a field. An open end includes only values that compare with it."""
-    encode = index.fields[position].encode_query
-    low, high = (b"" if each is None else encode(each) for each in (interval.start, interval.end))
-    if low and high and low[0] != high[0]:
-        raise InvalidArgument(f"{interval!r:.200}: its bounds can't be compared: give two values of one kind")
-    return low or high[:1], high or (bytes([low[0] + 1]) if low else _AFTER_VALUES)
