@@ -2,12 +2,12 @@
 
 from typing import Any
 
-from aegis_replication._client.collections.indexes import lookups, writes
+from aegis_replication._client.collections.indexes import queries, writes
 from aegis_replication._client.collections.indexes.layout import PERMANENT, StoredIndex
 from aegis_replication._client.collections.indexes.maintenance import Maintenance
 from aegis_replication.state_machine.commands import Batch
 
-_check, _bounds, _expiry_of_entries = Maintenance.check, lookups._bounds, writes._expiry_of_entries
+_check, _bounds, _expiry_of_entries = Maintenance.check, queries._bounds, writes._expiry_of_entries
 _send = writes.ClientWrites._send
 
 
@@ -40,7 +40,7 @@ SEQUENTIAL: dict[str, Patch] = {
     "a stale entry blocks its value": (StoredIndex, "is_stale", lambda *_: False),
     "entries expire before their record": (writes, "_expiry_of_entries", _halved_ttl),
     "a permanent record keeps expiring entries": (writes, "EXPIRING", PERMANENT),
-    "an interval includes its end": (lookups, "_bounds", _inclusive_end),
+    "an interval includes its end": (queries, "_bounds", _inclusive_end),
     "a repair changes nothing": (Maintenance, "check", lambda job, _: _check(job, False)),
 }
 CONCURRENT: dict[str, Patch] = {
