@@ -1,7 +1,8 @@
 """Tests that the keys and cursors of collections keep their encoding."""
 
 import json
-from datetime import UTC, datetime
+from datetime import UTC, date, datetime
+from enum import Enum
 from pathlib import Path
 from typing import Any
 from uuid import UUID
@@ -11,6 +12,15 @@ import pytest
 from aegis_replication._client.collections.keys import KeyCodec
 from aegis_replication._client.collections.pages import decode_cursor, encode_cursor
 
+
+class Color(Enum):
+    RED = "red"
+
+
+class Size(Enum):
+    LARGE = 300
+
+
 NOON = datetime(2026, 1, 1, 12, tzinfo=UTC)
 KEYS: dict[str, tuple[Any, Any]] = {
     "str": (str, "Zürich"),
@@ -18,12 +28,21 @@ KEYS: dict[str, tuple[Any, Any]] = {
     "UUID": (UUID, UUID(int=7)),
     "datetime": (datetime, NOON),
     "tuple": (tuple[str, int, UUID, datetime], ("a\0b", 300, UUID(int=7), NOON)),
+    "date": (date, date(987, 3, 1)),
+    "enum of str": (Color, Color.RED),
+    "enum of int": (Size, Size.LARGE),
+    "tuple with a date and enums": (tuple[Color, date, Size], (Color.RED, NOON.date(), Size.LARGE)),
+}
+GOLDEN = {
+    name: golden
+    for file in ("collection-keys-1.json", "collection-keys-2.json")
+    for name, golden in json.loads(Path(__file__).with_name(file).read_text()).items()
 }
 
 
 @pytest.mark.parametrize("name", KEYS)
 def test_keys_and_cursors_match_the_golden_file(name: str) -> None:
-    golden = json.loads(Path(__file__).with_name("collection-keys-1.json").read_text())[name]
+    golden = GOLDEN[name]
     (kind, key), stored = KEYS[name], bytes.fromhex(golden["key"])
     codec: KeyCodec[Any] = KeyCodec(b"c/", kind)
     span = codec.span(None, None, None)

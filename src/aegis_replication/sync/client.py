@@ -764,9 +764,9 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         `kind` is a dataclass, a msgspec struct, a pydantic model, or a plain type such as `list[Decimal]`. Values are
         stored as JSON, unless `codec` provides `encode(value)` and `decode(data)`. This call sends nothing.
 
-        `key` is the type of the keys: `str`, `int`, `UUID`, `datetime`, or a tuple of them such as `tuple[str, int]`.
-        Keys sort in the natural order of their type. Every write maintains `indexes`, which serve `find` once
-        `build_indexes` has completed.
+        `key` is the type of the keys: `str`, `int`, `UUID`, `datetime`, `date`, an enum, or a tuple of them such as
+        `tuple[str, int]`. Keys sort in the natural order of their type, and enums by value. Every write maintains
+        `indexes`, which serve `find` once `build_indexes` has completed.
         """
         schema: Schema[Any, Any] = Schema(prefix, kind, codec, key)
         return Collection(self, schema, lambda: self._inner.timeout, IndexSet(self, schema, kind, indexes))

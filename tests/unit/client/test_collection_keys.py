@@ -3,7 +3,8 @@
 import math
 from base64 import urlsafe_b64decode
 from collections.abc import AsyncIterator
-from datetime import UTC, datetime, timedelta, timezone
+from datetime import UTC, date, datetime, timedelta, timezone
+from enum import Enum, Flag, IntEnum, StrEnum
 from string import ascii_letters, digits
 from typing import Any, NewType, get_args
 from uuid import UUID
@@ -13,6 +14,7 @@ import pytest
 import aegis_replication as aegis
 from aegis_replication import sync
 from aegis_replication._client.collections.pages import encode_cursor
+from aegis_replication.cli.typed_keys import parse_key, shown_key
 from aegis_replication.partition import hash_tag
 from aegis_replication.shard.catalog import Sharding
 
@@ -22,6 +24,18 @@ VISITS = [(city, number) for city in CITIES for number in (-1, 2, 10)]
 YORK = VISITS[3:6]
 Visits = aegis.Collection[int, tuple[str, int]]
 UserId = NewType("UserId", int)
+Size = IntEnum("Size", {"LARGE": 10, "SMALL": 9})
+Access = Flag("Access", ["READ", "WRITE"])
+Mixed = Enum("Mixed", {"HALF": 0.5, "ONE": 1})
+
+
+class Color(StrEnum):
+    RED = "red"
+    BLUE = "blue"
+
+    @classmethod
+    def _missing_(cls, value: object) -> "Color":
+        return cls.RED
 
 
 @pytest.fixture(params=[{}, {"shards": 3}], ids=["one group", "shards"])
@@ -57,6 +71,10 @@ async def test_keys_come_back_typed_and_in_their_natural_order(db: aegis.Client)
         ("id/", UserId, [9, 10]),
         ("uuid/", UUID, [UUID(int=each) for each in (0, 255, 256, 2**128 - 1)]),
         ("time/", datetime, [NOON.replace(year=1900), NOON.replace(hour=14, tzinfo=east), NOON]),
+        ("day/", date, [date.min, date(999, 12, 31), NOON.date(), date.max]),
+        ("size/", Size, [Size.SMALL, Size.LARGE]),
+        ("access/", Access, [Access(0), Access.WRITE, Access.READ | Access.WRITE]),
+        ("sale/", tuple[Color, date], [(Color.BLUE, date.max), (Color.RED, date.min), (Color.RED, date.max)]),
         ("pair/", tuple[str, int], VISITS),
     ]:
         collection = db.collection(name, int, key=kind)
@@ -82,6 +100,48 @@ async def test_a_shorter_tuple_selects_the_keys_that_begin_with_it(db: aegis.Cli
                 assert await paged(source, reverse=True, **query) == expected[::-1]
                 assert [each.key async for each in source.scan(page_size=1, max_items=2, **query)] == expected[:2]
                 assert await source.count(**query) == len(expected)
+
+
+async def test_dates_and_enums_are_stored_as_their_text_and_value(db: aegis.Client) -> None:
+    sales = db.collection("s/", int, key=tuple[Color, date, Size])
+    for color in ("blue", "red"):
+        await db.collection("s/", int, key=tuple[str, str, int]).put((color, "2026-01-01", 9), 1)
+
+    [key] = await paged(sales, prefix=(Color.RED,), start=(Color.RED, NOON.date()))
+
+    assert [(type(part), part) for part in key] == [(Color, Color.RED), (date, NOON.date()), (Size, Size.SMALL)]
+    assert shown_key(sales.key(key)) == "s/('red', '2026-01-01', 9)"
+    assert parse_key("s/('red', '2026-01-01', 9)", True) == sales.key(key)
+
+
+@pytest.mark.parametrize(("kind", "key"), [(date, NOON), (date, "2026-01-01"), (Color, "red"), (Size, Access.READ)])
+def test_a_date_or_enum_key_of_another_type_is_refused(kind: Any, key: Any) -> None:
+    with pytest.raises(aegis.InvalidArgument, match=f"has the type {type(key).__name__}"):
+        aegis.open().collection("c/", int, key=kind).key(key)
+
+
+@pytest.mark.parametrize("kind", [Mixed, Enum, tuple[str, Mixed]])
+def test_an_enum_key_needs_values_of_text_or_integers(kind: Any) -> None:
+    with pytest.raises(aegis.InvalidArgument, match="an enum whose values are str or int"):
+        aegis.open().collection("c/", int, key=kind)
+
+
+async def test_a_stored_key_that_is_no_date_or_member_is_invalid() -> None:
+    async with aegis.open() as db:
+        for number, (kind, stored_kind, stored) in enumerate(
+            [
+                (tuple[date], tuple[str], ("20260101",)),
+                (tuple[date], tuple[str, int], ("2026-01-01", 1)),
+                (tuple[Color], tuple[str], ("green",)),
+                (tuple[Size], int, 9),
+                (date, int, 9),
+                (Size, int, 11),
+            ]
+        ):
+            await db.collection(f"{number}/", int, key=stored_kind).put(stored, 0)
+
+            with pytest.raises(aegis.InvalidValue, match="the stored key is not a valid"):
+                await db.collection(f"{number}/", int, key=kind).list()
 
 
 async def test_watches_and_mirrors_have_typed_keys(visits: Visits) -> None:

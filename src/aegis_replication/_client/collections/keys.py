@@ -1,7 +1,9 @@
 """The conversion between a collection's keys and the stored keys."""
 
+from collections.abc import Callable
 from contextlib import suppress
-from datetime import UTC, datetime
+from datetime import UTC, date, datetime
+from enum import Enum
 from typing import Any, Final, Generic, TypeAlias, get_args, get_origin
 from uuid import UUID
 
@@ -14,23 +16,29 @@ from aegis_replication.partition import encoding
 from aegis_replication.state_machine.commands import prefix_end
 from aegis_replication.state_machine.message import Span, intersection
 
-_PART_TYPES: Final = (str, int, UUID, datetime)
+_PART_TYPES: Final = (str, int, UUID, datetime, date)
 
-Bound: TypeAlias = K | tuple[str | int | UUID | datetime, ...] | None
+Bound: TypeAlias = K | tuple[str | int | UUID | date | Enum, ...] | None
 """A `prefix`, `start` or `end` in a collection: a key, or the leading parts of a tuple key."""
 
 
 class KeyCodec(Generic[K]):
-    """The prefix and key type of a collection. Text is stored as UTF-8, other types in the encoding of `partition`."""
+    """The prefix and key type of a collection. Text is stored as UTF-8, other types in the encoding of `partition`.
+
+    That encoding has no dates and enums. A date is stored as its ISO text, which sorts as dates do, and a member as its
+    value. New tags would be shorter, but earlier releases and `aegis kv` couldn't read them.
+    """
 
     def __init__(self, prefix: bytes, kind: Any) -> None:
         self._prefix, self._type_name, kind = prefix, name_of(kind), unaliased(kind)
         self._is_text, self._is_tuple = kind is str, get_origin(kind) is tuple
         self._parts = [unaliased(part) for part in get_args(kind)] if self._is_tuple else [kind]
-        if not self._parts or not all(part in _PART_TYPES for part in self._parts):
+        if not self._parts or not all(part in _PART_TYPES or _is_plain_enum(part) for part in self._parts):
             raise InvalidArgument(
-                f"key = {self._type_name}: give str, int, UUID, datetime, or a tuple of them such as tuple[str, int]"
+                f"key = {self._type_name}: give str, int, UUID, datetime, date, an enum whose values are str or int, "
+                "or a tuple of them such as tuple[str, int]"
             )
+        self._is_converted = any(part is date or issubclass(part, Enum) for part in self._parts)
 
     def encode(self, key: Any, *, is_bound: bool = False) -> bytes:
         """Return the stored key for `key`. With `is_bound`, return where the keys that begin with a tuple start."""
@@ -41,7 +49,8 @@ class KeyCodec(Generic[K]):
                 raise InvalidArgument(f"key {key!r:.60} can't be encoded as UTF-8: remove its surrogates") from None
         try:
             if (problem := self._mismatch(key, is_bound=is_bound)) is None:
-                return self._prefix + (encoding.encode_all if is_bound and self._is_tuple else encoding.encode)(key)
+                encode: Callable[[Any], bytes] = encoding.encode_all if is_bound and self._is_tuple else encoding.encode
+                return self._prefix + encode(self._convert(key, _to_stored) if self._is_converted else key)
         except (UnorderableKey, OverflowError) as error:
             problem = f"can't be stored: {error}"
         raise InvalidArgument(f"key {key!r:.200} {problem}")
@@ -52,8 +61,10 @@ class KeyCodec(Generic[K]):
         A datetime is returned in UTC. In text keys, bytes that aren't UTF-8 are escaped as in file names.
         """
         data = stored[len(self._prefix) :]
-        with suppress(CorruptKey):
+        with suppress(CorruptKey, ValueError, TypeError):
             key: Any = data.decode(errors="surrogateescape") if self._is_text else encoding.decode(data)
+            if self._is_converted:
+                key = self._convert(key, _from_stored)
             if self._is_text or self._mismatch(key) is None:
                 return key  # type: ignore[no-any-return]
         raise InvalidValue(
@@ -80,6 +91,14 @@ class KeyCodec(Generic[K]):
         high = None if end is None else self.encode(end, is_bound=True)
         return intersection((first, after(first)), (low, high)) or (first, first)
 
+    def _convert(self, key: Any, convert: Callable[[Any, Any], Any]) -> Any:
+        """Return `key` with `convert(part, kind)` in place of each part. Raises TypeError for a key of another form."""
+        if not self._is_tuple:
+            return convert(key, self._parts[0])
+        if not isinstance(key, tuple) or len(key) > len(self._parts):
+            raise TypeError(f"{key!r} is not a {self._type_name}")
+        return tuple(map(convert, key, self._parts))
+
     def _mismatch(self, key: Any, *, is_bound: bool = False) -> str | None:
         """Return how `key` differs from the key type, or None if it doesn't."""
         advice = "give text, such as str(key)" if self._is_text else f"this collection's keys are {self._type_name}"
@@ -89,8 +108,37 @@ class KeyCodec(Generic[K]):
         if len(parts) > len(self._parts) or (len(parts) < len(self._parts) and not is_bound):
             return f"has the length {len(parts)}: {advice}"
         for position, (part, kind) in enumerate(zip(parts, self._parts, strict=False)):
-            if as_whole_number(part) is None if kind is int else not isinstance(part, kind):
+            if not _is_of_type(part, kind):
                 return f"has the type {type(part).__name__}{f' at index {position}' * self._is_tuple}: {advice}"
             if kind is datetime and part.utcoffset() is not None:
                 part.astimezone(UTC)  # raises OverflowError for a time that could be stored but not read
         return None
+
+
+def _is_plain_enum(kind: Any) -> bool:
+    """Return whether `kind` is an enum that has members, and whose values are text or integers."""
+    members = kind.__members__.values() if isinstance(kind, type) and issubclass(kind, Enum) else ()
+    return bool(members) and all(isinstance(each.value, str) or _is_of_type(each.value, int) for each in members)
+
+
+def _is_of_type(part: object, kind: type) -> bool:
+    """Return whether `part` is a value of `kind`. A datetime is not a date here, because its time would be lost."""
+    if kind is int:
+        return as_whole_number(part) is not None
+    return isinstance(part, kind) and not (kind is date and isinstance(part, datetime))
+
+
+def _to_stored(part: Any, kind: type) -> Any:
+    """Return the value that is encoded for a part of a key."""
+    if kind is date:
+        return date.isoformat(part)
+    return part.value if issubclass(kind, Enum) else part
+
+
+def _from_stored(stored: Any, kind: type) -> Any:
+    """Return the part of a key for a decoded value. Raises ValueError or TypeError if there is none."""
+    part = date.fromisoformat(stored) if kind is date else kind(stored) if issubclass(kind, Enum) else stored
+    # Another spelling of a date, or an enum's fallback member, would give a key that leads to another record.
+    if _to_stored(part, kind) != stored:
+        raise ValueError(f"{stored!r} is not the stored form of {part!r}")
+    return part
