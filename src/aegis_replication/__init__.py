@@ -46,6 +46,7 @@ _HOMES = {
     "EntryChange": "_client.collections.schema",
     "Lossy": "_client.collections.round_trip",
     "Codec": "_client.collections.codecs",
+    "InvalidCursor": "errors",
     "InvalidValue": "errors",
     "Index": "_client.collections.indexes.layout",
     "Interval": "_client.collections.indexes.queries",

@@ -88,6 +88,7 @@ from aegis_replication.errors import IncompatibleVersion as IncompatibleVersion
 from aegis_replication.errors import IndexNotReady as IndexNotReady
 from aegis_replication.errors import InvalidArgument as InvalidArgument
 from aegis_replication.errors import InvalidCommand as InvalidCommand
+from aegis_replication.errors import InvalidCursor as InvalidCursor
 from aegis_replication.errors import InvalidValue as InvalidValue
 from aegis_replication.errors import LeaseLost as LeaseLost
 from aegis_replication.errors import LevelNotSupported as LevelNotSupported

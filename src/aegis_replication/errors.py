@@ -74,6 +74,10 @@ class InvalidCommand(InvalidArgument):
     """The nodes' state machine doesn't know this command or query, or its arguments have the wrong types."""
 
 
+class InvalidCursor(InvalidArgument):
+    """The cursor of a collection's page or of a watch is damaged, or belongs to another query."""
+
+
 class InvalidValue(InvalidArgument):
     """A value doesn't match its collection's type. `key` is the whole key; `field` is a path, or "" for the whole."""
 

@@ -71,13 +71,22 @@ class KeyValue(_Result, frozen=True):
 
 
 class Page(_Result, frozen=True):
-    """A page of a range. `cursor` is the `start` of the next page, or None after the last one."""
+    """A page of a range. `cursor` is the `start` of the next page, or None after the last one.
+
+    A page is false if it is empty and no other page follows.
+    """
 
     items: tuple[KeyValue, ...]
     cursor: bytes | None
 
     def __iter__(self) -> Iterator[KeyValue]:
         return iter(self.items)
+
+    def __len__(self) -> int:
+        return len(self.items)
+
+    def __bool__(self) -> bool:
+        return bool(self.items) or self.cursor is not None
 
 
 class KeyPage(_Result, frozen=True):

@@ -36,6 +36,7 @@ from aegis_replication import IndexReport as IndexReport
 from aegis_replication import Interval as Interval
 from aegis_replication import InvalidArgument as InvalidArgument
 from aegis_replication import InvalidCommand as InvalidCommand
+from aegis_replication import InvalidCursor as InvalidCursor
 from aegis_replication import InvalidValue as InvalidValue
 from aegis_replication import JobInfo as JobInfo
 from aegis_replication import JobPage as JobPage

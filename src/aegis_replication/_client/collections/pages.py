@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 
 from aegis_replication._client.collections.codecs import T
 from aegis_replication._client.collections.generics import K, Keyed
-from aegis_replication.errors import InvalidArgument
+from aegis_replication.errors import InvalidCursor
 from aegis_replication.partition.encoding import encode
 from aegis_replication.partition.ranges import common_prefix_length
 from aegis_replication.state_machine.commands import KeyValue, Page
@@ -30,7 +30,9 @@ class Entry(Keyed[T, K]):
 
 @dataclass(frozen=True)
 class EntryPage(Keyed[T, K]):
-    """One page of a collection's entries. Iterating over it yields its `items`.
+    """One page of a collection's entries. Iterating over it yields its `items`, and `len` counts them.
+
+    A page is false if it is empty and no other page follows.
 
     `cursor` is URL-safe text that continues the same query, or None after the last page. It isn't encrypted: its holder
     can read the position in it, but can't use it to reach entries outside the query.
@@ -41,6 +43,13 @@ class EntryPage(Keyed[T, K]):
 
     def __iter__(self) -> Iterator[Entry[T, K]]:
         return iter(self.items)
+
+    def __len__(self) -> int:
+        return len(self.items)
+
+    def __bool__(self) -> bool:
+        # An empty page with a cursor stays true, so that `while page:` doesn't stop before the last page.
+        return bool(self.items) or self.cursor is not None
 
 
 class PageQuery(NamedTuple):
@@ -69,7 +78,7 @@ def encode_cursor(span: Span, reverse: bool, position: bytes | None) -> str | No
 
 
 def decode_cursor(span: Span, reverse: bool, cursor: object) -> bytes | None:
-    """Return the position within `span` that `encode_cursor` was given. Raises InvalidArgument for any other text."""
+    """Return the position within `span` that `encode_cursor` was given. Raises InvalidCursor for any other text."""
     if cursor is None:
         return None
     if isinstance(cursor, str):
@@ -80,7 +89,7 @@ def decode_cursor(span: Span, reverse: bool, cursor: object) -> bytes | None:
             is_inside = span[0] <= position and (span[1] is None or position <= span[1])
             if is_inside and encode_cursor(span, reverse, position) == cursor:
                 return position
-    raise InvalidArgument(
+    raise InvalidCursor(
         f"cursor {cursor!r:.60} is damaged or belongs to another query: pass page.cursor unchanged, with the same "
         "range and direction, or omit it to get the first page"
     )

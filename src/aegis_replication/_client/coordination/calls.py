@@ -20,7 +20,7 @@ from aegis_replication._client.rpc.address_book import AddressBook
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS
 from aegis_replication._core.coordination.client.cursors import decode_cursor
 from aegis_replication._core.coordination.client.recipes import Recipe
-from aegis_replication.errors import InvalidArgument
+from aegis_replication.errors import InvalidArgument, InvalidCursor
 from aegis_replication.state_machine.commands import Get, Touch, text_key
 from aegis_replication.state_machine.coordination import LEASE_TTL_MS_MIN
 
@@ -80,7 +80,7 @@ class CoordinationClient(ClientBase):
             raise InvalidArgument("a watch starts either with the initial keys or at a cursor: give initial or since")
         watched, positions = decode_cursor(since)
         if (has_range or key is not None) and span != watched:
-            raise InvalidArgument(
+            raise InvalidCursor(
                 f"the cursor belongs to a watch of another range, starting at {watched[0]!r}: watch the same range"
             )
         return Watch(connect, watched, since=positions, timeout=seconds)

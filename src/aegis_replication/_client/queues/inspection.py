@@ -74,13 +74,22 @@ class JobInfo(Generic[T]):
 
 @dataclass(frozen=True)
 class JobPage(Generic[T]):
-    """A page of `Queue.list_jobs`. `cursor` continues the list, and is None after the last page."""
+    """A page of `Queue.list_jobs`. `cursor` continues the list, and is None after the last page.
+
+    A page is false if it is empty and no other page follows.
+    """
 
     items: tuple[JobInfo[T], ...]
     cursor: bytes | None
 
     def __iter__(self) -> Iterator[JobInfo[T]]:
         return iter(self.items)
+
+    def __len__(self) -> int:
+        return len(self.items)
+
+    def __bool__(self) -> bool:
+        return bool(self.items) or self.cursor is not None
 
 
 class QueueReader(Generic[T]):

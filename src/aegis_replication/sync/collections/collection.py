@@ -92,7 +92,7 @@ class Collection(Keyed[T, K]):
         """Return one page of at most `limit` entries in key order. Pass its `cursor` to get the next one.
 
         `prefix`, `start` (inclusive) and `end` (exclusive) select a range. With tuple keys, each may be a shorter
-        tuple. Raises InvalidArgument if `cursor` is damaged, or is from another range or direction.
+        tuple. Raises InvalidCursor if `cursor` is damaged, or is from another range or direction.
         """
         query = PageQuery(self._schema.keys.span(prefix, start, end), reverse)
         return query.page(self._client.list(**query.arguments(cursor), limit=limit, **options), self._schema.entry)

@@ -9,7 +9,7 @@ from typing import Annotated, Any, Final, TypeAlias
 import msgspec
 from msgspec.structs import astuple, replace
 
-from aegis_replication.errors import UNDECODABLE, Compacted, InvalidArgument
+from aegis_replication.errors import UNDECODABLE, Compacted, InvalidCursor
 from aegis_replication.shard.map import Shard
 from aegis_replication.state_machine.coordination import Header, Origin, Part, Selection, lineage_of
 from aegis_replication.state_machine.message import intersection
@@ -186,7 +186,7 @@ def encode_cursor(span: Span, positions: Iterable[Position]) -> str:
 
 
 def decode_cursor(cursor: object) -> tuple[Span, list[Position]]:
-    """Return the keys and positions of a cursor. Raises InvalidArgument if it is malformed."""
+    """Return the keys and positions of a cursor. Raises InvalidCursor if it is malformed."""
     try:
         text = cursor.decode() if isinstance(cursor, bytes) else cursor
         if isinstance(text, str) and (text := text.strip()).startswith(_FORMAT):
@@ -196,7 +196,7 @@ def decode_cursor(cursor: object) -> tuple[Span, list[Position]]:
                 return msgspec.msgpack.decode(data[4:], type=tuple[Span, list[Position]])
     except (*UNDECODABLE, ValueError):
         pass
-    raise InvalidArgument(f"since = {cursor!r:.60} is not a cursor: give the whole `cursor` of a change or a watch")
+    raise InvalidCursor(f"since = {cursor!r:.60} is not a cursor: give the whole `cursor` of a change or a watch")
 
 
 def _checksum(body: bytes) -> bytes:
