@@ -20,6 +20,7 @@ from aegis_replication._tools.harness.polling import wait_until
 from aegis_replication._tools.harness.processes import free_ports
 from aegis_replication.cluster import Cluster, NodeStatus
 from aegis_replication.errors import ClaimLost
+from aegis_replication.shard.catalog import BUSY_REQUESTS_MAX
 from tests.process.copies import ORIGINAL, Copy
 from tests.support.disk_extra import skip_without_rocksdict
 
@@ -241,6 +242,8 @@ async def test_application_keeps_running_while_one_node_grows_to_a_sharded_clust
 
         await reader.follow("Enable shards", wait_progress)
         assert (await Cluster(db).shards()).sharding.auto
+        # On a fast machine, the applications would make a shard busy, and it would split once there are spare nodes.
+        await Cluster(db).set_policy(busy_requests=BUSY_REQUESTS_MAX)
 
         await reader.follow("Grow to six nodes", wait_progress)
         overview = await Cluster(db).wait_at_rest(timeout=HUNG_SECONDS)

@@ -12,7 +12,8 @@ HUNG_SECONDS = 120.0
 
 @pytest.mark.long
 async def test_changing_replication_factor_with_a_kill_loses_no_write(cluster_of, loaded):
-    nodes = cluster_of(count=5, sharding=Sharding(shard_count=2, replication_factor=1))
+    # With spare nodes, the adaptive policy would split a shard whenever the machine is fast enough to make it busy.
+    nodes = cluster_of(count=5, sharding=Sharding(shard_count=2, replication_factor=1, adaptive=False))
     nodes.start()
     nodes.wait_at_rest()
 

@@ -56,7 +56,7 @@ def test_keys_outlive_a_join_a_kill_and_a_decommission(cluster_of, tmp_path, cap
 @pytest.mark.long
 def test_sharded_demo_check_passes_while_a_node_joins_and_another_is_lost(cluster_of, monkeypatch):
     monkeypatch.setattr(check, "unicode_records", lambda: islice(unicode_records(), 2000))
-    cluster = cluster_of(sharding=Sharding(shard_count=2))
+    cluster = cluster_of(sharding=Sharding(shard_count=2, adaptive=False))  # or a busy shard may split once n4 is up
 
     proof = asyncio.run(check.run_check(cluster, Progress(), NodeChanges(add=1, lose="n2")))
 
