@@ -2,6 +2,7 @@
 
 import re
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from urllib.request import ProxyHandler, Request, build_opener
 
 import pytest
@@ -42,6 +43,20 @@ if __name__ == "__main__":
 AT_IMPORT = """
 for number in range(100):  # enough for a socket of the caller's own
     carts.put(f"default-{number}", ["bag"])
+"""
+BUSY_THREAD = """
+from aegis_replication._base.loop_thread import background_thread
+
+def work(loop):
+    sum(range(20_000))
+    loop.call_later(0.001, work, loop)
+
+background_thread().call_function(work, background_thread().loop)
+"""
+PAUSED_THREAD = """
+from tests.support.forks import pause_background_thread
+
+atexit.register(pause_background_thread())  # the master resumes the thread before it closes the client
 """
 
 
@@ -85,26 +100,40 @@ def test_celery_task_that_is_delivered_twice_has_one_effect(project, carts):
     assert sorted(carts.get("ada")) == ["cup", "tea"]
 
 
-def test_workers_of_uwsgi_keep_their_calls_apart_after_calls_at_import(project, carts):
+@pytest.mark.parametrize(
+    ("option", "background"),
+    [("--lazy-apps", BUSY_THREAD), ("--py-call-uwsgi-fork-hooks", BUSY_THREAD), ("", PAUSED_THREAD)],
+    ids=["as shown", "with fork hooks", "without fork hooks"],
+)
+def test_workers_of_uwsgi_keep_their_calls_apart_after_calls_at_import(project, carts, option, background):
+    """Without either option, a worker hangs if the background thread runs during its fork, as the page warns."""
     (command,) = re.findall(r"^uwsgi .*", project.copy_files("how-to/web-frameworks.md"), re.MULTILINE)
     with (project.directory / "shared.py").open("a") as shared:
-        shared.write(AT_IMPORT)
+        shared.write(AT_IMPORT + background)
+    project.environment["PYTHONPATH"] = str(Path(__file__).parents[2])
     (address,) = addresses(1)
-    log = project.start(command.replace("127.0.0.1:8000", address))
+    log = project.start(command.replace("127.0.0.1:8000", address).replace("--lazy-apps", option))
     until("the workers have started", lambda: log().count("spawned uWSGI worker") == 4)
+    users, replies = [], []
 
     def put(user: str) -> bytes:
         request = Request(f"http://{address}/carts/{user}", f"item={user}".encode(), method="PUT")
         with build_opener(ProxyHandler({})).open(request, timeout=120) as reply:
             return reply.read().strip()
 
-    users = [f"user-{number}" for number in range(200)]
-    with ThreadPoolExecutor(8) as browsers:
-        replies = list(browsers.map(put, users))
+    def serve_more_users() -> set[str]:
+        """Send concurrent requests, wait until they are logged, and return the workers that have served any so far."""
+        users.extend(new := [f"user-{len(users) + number}" for number in range(200)])
+        with ThreadPoolExecutor(8) as browsers:
+            replies.extend(browsers.map(put, new))
+        until("all requests are logged", lambda: log().count("[pid: ") == len(users))
+        return set(re.findall(r"\[pid: (\d+)", log()))
+
+    # A worker that is still starting would miss the signal, and one that is in a request would skip `atexit`.
+    until("each worker has served a request", lambda: len(serve_more_users()) == 4)
     project.processes[0].terminate()
 
     assert replies == [f'["{user}"]'.encode() for user in users]
     assert carts.get_many(users) == [[user] for user in users]
     assert project.processes[0].wait(120) == 0
-    assert len(set(re.findall(r"\[pid: (\d+)", log()))) > 1
-    assert not re.findall("Traceback|NO MERCY", log())
+    assert not re.findall("Traceback|NO MERCY", log()), log()

@@ -3,25 +3,43 @@
 import ctypes
 import sys
 import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 from aegis_replication._base import loop_thread
 
 
 def fork_in_c() -> int:
-    """Fork, and return the child's process id, or 0 in the child.
+    """Fork, and return the child's process id, or 0 in the child."""
+    with _no_forced_switches():
+        resume = pause_background_thread()
+        child = ctypes.PyDLL(None).fork()
+        resume()
+    return child
 
-    If another thread waited for the GIL at that moment, the child's interpreter would wait for that thread for ever. So
-    the background thread is made to wait for something else.
+
+def pause_background_thread() -> Callable[[], None]:
+    """Make the background thread wait for a lock, and return the function that lets it continue.
+
+    If that thread held or waited for the GIL during a fork in C, the child's interpreter would wait for it for ever.
     """
-    has_arrived, may_continue = threading.Lock(), threading.Lock()
+    has_arrived = threading.Lock()
+    may_continue = threading.Lock()
     has_arrived.acquire()
     may_continue.acquire()
-    interval = sys.getswitchinterval()
-    sys.setswitchinterval(600)  # so this thread gets the GIL only when the other one blocks
     if (thread := loop_thread._background_thread) is not None:
-        thread.loop.call_soon_threadsafe(lambda: (has_arrived.release(), may_continue.acquire()))
-        has_arrived.acquire()
-    child = ctypes.PyDLL(None).fork()
-    may_continue.release()
-    sys.setswitchinterval(interval)
-    return child
+        with _no_forced_switches():
+            thread.loop.call_soon_threadsafe(lambda: (has_arrived.release(), may_continue.acquire()))
+            has_arrived.acquire()
+    return may_continue.release
+
+
+@contextmanager
+def _no_forced_switches() -> Iterator[None]:
+    """Let a thread get the GIL only when its holder blocks."""
+    interval = sys.getswitchinterval()
+    sys.setswitchinterval(600)
+    try:
+        yield
+    finally:
+        sys.setswitchinterval(interval)
