@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
+import psycopg
 import pytest
 
 from aegis_replication import Sharding, sync
@@ -51,9 +52,11 @@ def servers() -> Iterator[list[str]]:
 def stores(request: pytest.FixtureRequest, servers: list[str]) -> Iterator[Stores]:
     """The emptied servers and a new cluster. The variant with the async API and driver has shards."""
     for dsn in (*servers, f"{servers[0]} dbname=other"):
-        for gid in sql(dsn, "SELECT gid FROM pg_prepared_xacts WHERE database = current_database()"):
-            sql(dsn, f"ROLLBACK PREPARED '{gid}'")
-        sql(dsn, "DELETE FROM orders")
+        with psycopg.connect(dsn, autocommit=True) as connection:  # connecting costs more than these statements
+            prepared = connection.execute("SELECT gid FROM pg_prepared_xacts WHERE database = current_database()")
+            for (gid,) in prepared.fetchall():
+                connection.execute(f"ROLLBACK PREPARED '{gid}'")
+            connection.execute("DELETE FROM orders")
     (address,) = addresses(1)
     shards = Sharding(shard_count=4, replication_factor=1) if request.param == "async" else None
     with sync.open(listen=address, shards=shards, timeout=120) as db:

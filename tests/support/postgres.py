@@ -84,6 +84,7 @@ class Stores:
         """Return the committed orders, after checking that all three stores agree and nothing is prepared."""
         keys = [item.key.decode() for item in self.db.scan(prefix="order")]
         for dsn in self.servers:
-            assert sorted(sql(dsn, "SELECT name FROM orders")) == keys
-            assert sql(dsn, "SELECT gid FROM pg_prepared_xacts") == []
+            with psycopg.connect(dsn, autocommit=True) as connection:
+                assert sorted(name for (name,) in connection.execute("SELECT name FROM orders")) == keys
+                assert connection.execute("SELECT gid FROM pg_prepared_xacts").fetchall() == []
         return keys
