@@ -39,6 +39,7 @@ FILES = {
 # Modules that use only the public async API. Each is translated as a whole, so the user's code runs in its own thread.
 TRANSLATED = {
     "_client/collections/collection.py": "sync/collections/collection.py",
+    "_client/collections/finder.py": "sync/collections/finder.py",
     "_client/collections/streams.py": "sync/collections/streams.py",
     "_client/collections/views.py": "sync/collections/views.py",
     "_client/objects/signatures.py": "sync/_object_methods.py",

@@ -53,6 +53,7 @@ _HOMES = {
     "IndexProgress": "_client.collections.indexes.maintenance",
     "IndexReport": "_client.collections.indexes.maintenance",
     "IndexNotReady": "errors",
+    "LookupWarning": "errors",
     "UniqueViolation": "errors",
     # cluster management and transactions
     "Cluster": "cluster",

@@ -93,6 +93,7 @@ from aegis_replication.errors import InvalidValue as InvalidValue
 from aegis_replication.errors import LeaseLost as LeaseLost
 from aegis_replication.errors import LevelNotSupported as LevelNotSupported
 from aegis_replication.errors import LimitExceeded as LimitExceeded
+from aegis_replication.errors import LookupWarning as LookupWarning
 from aegis_replication.errors import NodeBehind as NodeBehind
 from aegis_replication.errors import NodeFailed as NodeFailed
 from aegis_replication.errors import NoPeerPort as NoPeerPort

@@ -102,6 +102,13 @@ class IndexNotReady(AegisError):
     """A lookup needs an index whose build hasn't completed, or that was dropped. Call `build_indexes`."""
 
 
+class LookupWarning(RuntimeWarning):
+    """A lookup in a collection probably doesn't mean what its caller intends. The message says what to write instead.
+
+    `warnings.simplefilter("error", LookupWarning)` makes such lookups raise it instead of returning a result.
+    """
+
+
 class LevelNotSupported(InvalidArgument):
     """The call doesn't support this consistency level. The message lists the supported levels."""
 

@@ -9,6 +9,7 @@ from weakref import WeakValueDictionary
 from aegis_replication._base.forks import notice_fork
 from aegis_replication._base.short_paths import move_to_loop, running_loop
 from aegis_replication._client.arguments import Result, deadline_in, seconds_of, seconds_until
+from aegis_replication._client.indexed_ranges import IndexedRanges
 from aegis_replication._client.rpc.address_book import AddressBook, ClusterIdentity
 from aegis_replication._client.rpc.calls import ShardSplit
 from aegis_replication._client.rpc.direct import DirectCalls
@@ -38,6 +39,7 @@ class ClientBase:
         self.timeout = seconds_of(timeout)
         self._login, self._random = login, random
         self._connector = Connector(dialer, ClusterIdentity(), login.log_in)
+        self._indexed = IndexedRanges()
         self._assemble(AddressBook(endpoints))
 
     def _assemble(self, addresses: AddressBook) -> None:

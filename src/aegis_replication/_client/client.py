@@ -519,9 +519,11 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
                 total = sum([int(item.value) async for item in view.scan()])
 
         The view covers a range, given as in `list`, or by default all keys. Writers of that range wait for one commit
-        while the view opens. `timeout` applies to opening and to each read.
+        while the view opens. `timeout` applies to opening and to each read. If the range includes a whole collection
+        that this client has declared with indexes, the view also serves its lookups.
         """
-        return Snapshot(self._on_layout, self._write, key_range(prefix, start, end), self._seconds(timeout))
+        span = key_range(prefix, start, end)
+        return Snapshot(self._on_layout, self._write, span, self._seconds(timeout), indexes=self._indexed.beside(span))
 
     # --- typed values ---
 

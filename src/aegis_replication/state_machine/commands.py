@@ -73,7 +73,7 @@ class KeyValue(_Result, frozen=True):
 class Page(_Result, frozen=True):
     """A page of a range. `cursor` is the `start` of the next page, or None after the last one.
 
-    A page is false if it is empty and no other page follows.
+    A page is always true, unlike that of a collection, because released programs may rely on it: test `items`.
     """
 
     items: tuple[KeyValue, ...]
@@ -81,12 +81,6 @@ class Page(_Result, frozen=True):
 
     def __iter__(self) -> Iterator[KeyValue]:
         return iter(self.items)
-
-    def __len__(self) -> int:
-        return len(self.items)
-
-    def __bool__(self) -> bool:
-        return bool(self.items) or self.cursor is not None
 
 
 class KeyPage(_Result, frozen=True):

@@ -46,6 +46,7 @@ from aegis_replication import Leader as Leader
 from aegis_replication import LeaseLost as LeaseLost
 from aegis_replication import LevelNotSupported as LevelNotSupported
 from aegis_replication import LimitExceeded as LimitExceeded
+from aegis_replication import LookupWarning as LookupWarning
 from aegis_replication import Lossy as Lossy
 from aegis_replication import LWWRegister as LWWRegister
 from aegis_replication import NodeBehind as NodeBehind

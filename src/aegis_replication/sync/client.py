@@ -721,7 +721,8 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
                 total = sum([int(item.value) for item in view.scan()])
 
         The view covers a range, given as in `list`, or by default all keys. Writers of that range wait for one commit
-        while the view opens. `timeout` applies to opening and to each read.
+        while the view opens. `timeout` applies to opening and to each read. If the range includes a whole collection
+        that this client has declared with indexes, the view also serves its lookups.
         """
         return Snapshot.around(self._inner.snapshot(prefix=prefix, start=start, end=end, timeout=timeout), self._thread)
 

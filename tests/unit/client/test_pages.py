@@ -9,10 +9,9 @@ import pytest
 import aegis_replication as aegis
 from aegis_replication import sync
 from aegis_replication._client.queues.inspection import JobPage
-from aegis_replication.state_machine.commands import Page
 
 
-@pytest.mark.parametrize("kind", [aegis.EntryPage, Page, JobPage])
+@pytest.mark.parametrize("kind", [aegis.EntryPage, JobPage])
 def test_a_page_is_false_only_if_it_is_empty_and_the_last(kind: Any) -> None:
     pages = [kind((), None), kind((), "next"), kind(("a", "b"), None)]
 

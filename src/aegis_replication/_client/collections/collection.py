@@ -7,13 +7,14 @@ from typing import Any, Protocol, Unpack, overload
 from aegis_replication._base import clock
 from aegis_replication._base.arguments import several
 from aegis_replication._base.options import ReadLevel, ReadOptions, ReadReplica, WriteOptions
-from aegis_replication._client.arguments import TIMEOUT_SECONDS
+from aegis_replication._client.arguments import TIMEOUT_SECONDS, comparison, seconds_of
 from aegis_replication._client.batch import WriteBatch
 from aegis_replication._client.collections.codecs import T
+from aegis_replication._client.collections.expiries import Expiries, Expiry
+from aegis_replication._client.collections.finder import Finder
 from aegis_replication._client.collections.generics import K, Keyed
 from aegis_replication._client.collections.indexes.calls import on_loop
 from aegis_replication._client.collections.indexes.layout import IndexSet
-from aegis_replication._client.collections.indexes.lookups import Lookups
 from aegis_replication._client.collections.indexes.maintenance import IndexProgress, IndexReport, Maintenance
 from aegis_replication._client.collections.indexes.writes import ClientWrites
 from aegis_replication._client.collections.keys import Bound
@@ -27,7 +28,7 @@ from aegis_replication._client.guards import LeaseLike, Ttl
 from aegis_replication._client.outcomes import settled_as
 from aegis_replication._client.sharding.snapshot import Snapshot
 from aegis_replication._client.transactions.transaction import Transaction
-from aegis_replication.errors import InvalidArgument
+from aegis_replication.errors import Conflict, InvalidArgument
 from aegis_replication.state_machine.commands import KeyValue, Page, Swap
 
 
@@ -53,7 +54,10 @@ class Collection(Keyed[T, K]):
         self._client, self._schema, self._default_timeout = client, schema, default_timeout
         self._indexes = indexes = indexes or IndexSet(client, schema)
         self._writes: _Client = on_loop(client, ClientWrites(indexes)) if indexes.declared else client
-        self._lookups = on_loop(client, Lookups(indexes))
+        self._finder = Finder(client, indexes)
+        if indexes.declared:
+            self._finder.guard_argument_names(self)
+            indexes.client._indexed.add(indexes)
 
     def __repr__(self) -> str:
         return f"<Collection {self._schema!r}>"
@@ -101,6 +105,8 @@ class Collection(Keyed[T, K]):
 
     async def scan(
         self,
+        fields: Mapping[str, object] | None = None,
+        /,
         *,
         prefix: Bound[K] = None,
         start: Bound[K] = None,
@@ -109,12 +115,28 @@ class Collection(Keyed[T, K]):
         max_items: int | None = None,
         reverse: bool = False,
         limit: int | None = None,
-        **options: Unpack[ReadOptions],
+        consistency: ReadLevel | None = None,
+        replica: ReadReplica = "leader",
+        max_staleness: float | None = None,
+        timeout: float | None = None,
+        **values: object,
     ) -> AsyncIterator[Entry[T, K]]:
-        """Iterate over the entries of a range that is given as in `list`. The rest is as in `Client.scan`."""
+        """Iterate over the entries of a range as in `list`, or over all that have field values as in `find`.
+
+            async for entry in users.scan(city="York"):
+                print(entry.key)
+
+        The other arguments are those of `Client.scan`. Each page is a separate read, so an object whose indexed fields
+        change during a scan by field values can appear twice or not at all, unless the scan is in a snapshot.
+        """
+        others = _read_options(consistency, replica, max_staleness)
+        if query := self._finder.plan_unless_range(fields, values, prefix=prefix, start=start, end=end, **others):
+            async for entry in self._finder.scan(query, page_size, max_items, reverse, limit, timeout):
+                yield entry
+            return
         bounds = self._schema.bounds(prefix, start, end)
         async for found in self._client.scan(
-            **bounds, page_size=page_size, max_items=max_items, reverse=reverse, limit=limit, **options
+            **bounds, page_size=page_size, max_items=max_items, reverse=reverse, limit=limit, timeout=timeout, **others
         ):
             yield self._schema.entry(found)
 
@@ -136,13 +158,10 @@ class Collection(Keyed[T, K]):
 
         A count by field values reads each object that it counts.
         """
-        if fields is None and not values:
-            bounds = self._schema.bounds(prefix, start, end)
-            return await self._client.count(
-                **bounds, consistency=consistency, replica=replica, max_staleness=max_staleness, timeout=timeout
-            )
-        others = prefix, start, end, consistency, max_staleness, None if replica == "leader" else replica
-        return int(await self._lookups.count(fields, values, others, timeout))
+        others = _read_options(consistency, replica, max_staleness)
+        if query := self._finder.plan_unless_range(fields, values, prefix=prefix, start=start, end=end, **others):
+            return await self._finder.count(query, timeout)
+        return await self._client.count(**self._schema.bounds(prefix, start, end), timeout=timeout, **others)
 
     async def find(
         self,
@@ -163,10 +182,12 @@ class Collection(Keyed[T, K]):
         and those named like an argument, in the mapping `fields`. The read goes to leaders: it misses no object that
         matches throughout the call, and returns none twice. For several objects as of one moment, use a snapshot.
 
+        A value without a match is looked up again as the field's own validators would normalize it, for example in
+        lowercase. `scan` iterates over the entries of all pages.
+
         Raises InvalidArgument if no index serves the query, and IndexNotReady if that index isn't built.
         """
-        page: EntryPage[T, K] = await self._lookups.find(fields, values, limit, cursor, reverse, timeout)
-        return page
+        return await self._finder.find(fields, values, limit, cursor, reverse, timeout)
 
     async def find_one(
         self,
@@ -177,8 +198,11 @@ class Collection(Keyed[T, K]):
         timeout: float | None = None,
         **values: object,
     ) -> Entry[T, K] | None:
-        """Return the first entry that `find` would return, or None."""
-        return next(iter(await self._lookups.find(fields, values, 1, None, reverse, timeout)), None)
+        """Return the first entry that `find` would return, or None.
+
+        Many objects may have None in a unique field, so None doesn't identify one, and causes a LookupWarning.
+        """
+        return await self._finder.find_one(fields, values, reverse, timeout)
 
     # --- writes ---
 
@@ -189,11 +213,20 @@ class Collection(Keyed[T, K]):
         *,
         ttl: Ttl | None = None,
         lease: LeaseLike | None = None,
+        keep_ttl: bool = False,
         **options: Unpack[WriteOptions],
     ) -> int:
-        """Set `key` to `value`, and return the key's new version. The key expires after `ttl` or with `lease`."""
+        """Set `key` to `value`, and return the key's new version. The key expires after `ttl` or with `lease`.
+
+        Without either, the key becomes permanent. With `keep_ttl`, an existing key keeps its lease or the time that it
+        has left, and `ttl` or `lease` applies only to a new key. That costs a read.
+        """
         name = self.key(key)
-        return await self._writes.put(name, self._schema.encode(name, value), ttl=ttl, lease=lease, **options)
+        data = self._schema.encode(name, value)
+        if not keep_ttl:
+            return await self._writes.put(name, data, ttl=ttl, lease=lease, **options)
+        with settled_as(lambda swap: swap.version if swap else None):
+            return (await self._swap_keeping_expiry(name, data, None, None, Expiry(ttl, lease), options)).version
 
     async def cas(
         self,
@@ -204,12 +237,14 @@ class Collection(Keyed[T, K]):
         expect_version: int | None = None,
         ttl: Ttl | None = None,
         lease: LeaseLike | None = None,
+        keep_ttl: bool = False,
         **options: Unpack[WriteOptions],
     ) -> Swap:
         """Compare and set: set `key` to `new` if it has the version `expect_version`, or an object equal to `expect`.
 
         `new=None` removes the key, and `expect_version=0` requires it to be absent. The result is truthy if the key was
         set. Equal objects may be stored as different bytes, so `expect` costs an extra read within the same `timeout`.
+        `ttl`, `lease` and `keep_ttl` are those of `put`.
         """
         name, stored = self.key(key), None
         data = None if new is None else self._schema.encode(name, new)
@@ -218,6 +253,9 @@ class Collection(Keyed[T, K]):
             if found is None or not self._schema.holds(found, expect):
                 return Swap(False, 0 if found is None else found.version)
             stored = found.value
+        if keep_ttl and data is not None:
+            expected = comparison(stored, expect_version)
+            return await self._swap_keeping_expiry(name, data, *expected, Expiry(ttl, lease), options)
         return await self._writes.cas(
             name, data, expect=stored, expect_version=expect_version, ttl=ttl, lease=lease, **options
         )
@@ -267,6 +305,33 @@ class Collection(Keyed[T, K]):
         seconds = float(self._default_timeout() if timeout is None else timeout)
         options["timeout"] = max(began + seconds - clock.now_seconds(), 0.001)
         return found
+
+    async def _swap_keeping_expiry(
+        self,
+        name: bytes,
+        data: bytes,
+        expect: bytes | None,
+        expect_version: int | None,
+        if_absent: Expiry,
+        options: WriteOptions,
+    ) -> Swap:
+        """Set the stored key `name` with the expiry that it has, unless it differs from what is expected."""
+        expiries = on_loop(self._client, Expiries(self._indexes.client))
+        timeout = options.get("timeout")
+        deadline = clock.now_seconds() + seconds_of(self._default_timeout() if timeout is None else timeout)
+        while True:
+            found, (ttl, lease) = await expiries.read(name, if_absent, max(deadline - clock.now_seconds(), 0.001))
+            value, version = (None, 0) if found is None else (found.value, found.version)
+            if expect not in (None, value) or expect_version not in (None, version):
+                return Swap(False, version)
+            options["timeout"] = max(deadline - clock.now_seconds(), 0.001)
+            swap = await self._writes.cas(
+                name, data, expect=None, expect_version=version, ttl=ttl, lease=lease, **options
+            )
+            if swap:
+                return swap
+            if clock.now_seconds() >= deadline:
+                raise Conflict(name, f"other writers kept changing the key {name[:60]!r}, and nothing was written")
 
     # --- indexes ---
 
@@ -353,6 +418,16 @@ class Collection(Keyed[T, K]):
             return CollectionReader(scope, self._schema, self._indexes)
         kind = f"{type(scope).__module__}.{type(scope).__name__}"
         raise InvalidArgument(f"within() got a {kind}: give a transaction, batch or snapshot of the same client")
+
+
+def _read_options(consistency: object, replica: object, max_staleness: object) -> dict[str, Any]:
+    """Return the options of a read that differ from their defaults."""
+    options: dict[str, Any] = {} if replica == "leader" else {"replica": replica}
+    if consistency is not None:
+        options["consistency"] = consistency
+    if max_staleness is not None:
+        options["max_staleness"] = max_staleness
+    return options
 
 
 class _Client(Protocol):

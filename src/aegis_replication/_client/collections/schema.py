@@ -52,6 +52,7 @@ class Schema(Keyed[T, K]):
         if codec is not None and not _is_codec(codec):
             raise InvalidArgument(f"codec = {codec!r:.60}: give an object with encode(value) and decode(data)")
         self.prefix = text_key(prefix)
+        self.kind = kind
         self.keys: KeyCodec[K] = KeyCodec(self.prefix, key)
         self.whole_key, self.short_key = self.keys.encode, self.keys.decode
         self._codec: Codec[T] = json_codec(kind) if codec is None else codec

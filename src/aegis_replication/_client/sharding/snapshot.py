@@ -4,6 +4,7 @@ import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
+from copy import copy
 from functools import partial
 from itertools import pairwise
 from operator import itemgetter
@@ -22,7 +23,14 @@ from aegis_replication._client.sharding.shards import read_keys
 from aegis_replication._client.spans import at_most, range_query, scan_pages, scan_query
 from aegis_replication._client.transactions.transaction import Found
 from aegis_replication._core.coordination.client.cursors import Position, combined, translated
-from aegis_replication.errors import Compacted, Conflict, DeadlineExceeded, InvalidArgument, OutcomeUnknown
+from aegis_replication.errors import (
+    Compacted,
+    Conflict,
+    DeadlineExceeded,
+    InvalidArgument,
+    OutcomeUnknown,
+    PermissionDenied,
+)
 from aegis_replication.shard.map import Shard, ShardMap
 from aegis_replication.state_machine.commands import (
     KEYS_PER_REPLY_MAX,
@@ -64,10 +72,13 @@ class Snapshot:
         timeout: float,
         *,
         parts: Sequence[Span] = (),
+        indexes: Sequence[Span] = (),
         deadline: float | None = None,
     ) -> None:
         self._on_layout, self._write, self._span, self._timeout = on_layout, write, span, timeout
-        self._parts = parts or [span]  # the ranges that are going to be read
+        self._own_parts = parts or [span]
+        self._indexes = indexes  # further ranges, which are included if the user may read them
+        self._denial: PermissionDenied | None = None  # why they aren't included
         self._deadline = deadline  # if set, all reads share it
         self._marks: _Marks = {}  # empty outside the block
         self._pasts: dict[Layout, Layout] = {}  # the last layout that was read, as of the marks
@@ -81,7 +92,7 @@ class Snapshot:
         names = [text_key(key) for key in several("keys", keys)]
         for name in names:
             if not contains(self._span, name):
-                raise _outside(f"key {name[:60]!r}")
+                self._require_index((name, name + b"\0"), f"key {name[:60]!r}")
         return await self._read(
             partial(read_keys, names, READ_OPTIONS[QUORUM], _READ), [(name, name + b"\0") for name in names]
         )
@@ -126,13 +137,24 @@ class Snapshot:
         if self._marks:
             raise InvalidArgument("this snapshot is already open: call db.snapshot() for another one")
         deadline = deadline_in(self._timeout)
+        self._denial = None
         while not self._marks:
-            with suppress(Conflict):  # a shard has split or merged, and the client has learned the new layout
-                self._marks = await self._on_layout(self._mark, seconds_until(deadline), _OPEN)
+            try:
+                with suppress(Conflict):  # a shard has split or merged, and the client has learned the new layout
+                    self._marks = await self._on_layout(self._mark, seconds_until(deadline), _OPEN)
+            except PermissionDenied as error:
+                if self._denial is not None or not self._indexes:
+                    raise
+                self._denial = error  # the user may still be allowed to read the records
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         self._marks, self._pasts = {}, {}
+
+    @property
+    def _parts(self) -> Sequence[Span]:
+        """The ranges that are going to be read."""
+        return [*self._own_parts, *self._indexes] if self._denial is None else self._own_parts
 
     async def _mark(self, layout: Layout, seconds: float) -> _Marks:
         """Read the revisions of all shards concerned in one transaction, which locks the range until it commits."""
@@ -157,8 +179,18 @@ class Snapshot:
         if not contains(span, span[0]):
             return False
         if intersection(span, self._span) != span:
-            raise _outside(f"a part of the range from {span[0][:60]!r}")
+            self._require_index(span, f"a part of the range from {span[0][:60]!r}")
         return True
+
+    def _require_index(self, span: Span, what: str) -> None:
+        """Raise an error unless `span`, which exceeds the snapshot's range, is part of an included index."""
+        if not any(intersection(span, each) == span for each in self._indexes):
+            raise InvalidArgument(
+                f"{what} is outside this snapshot: give db.snapshot() a wider range, or none. For lookups, the range "
+                "must include the whole collection, and db.collection() must be called before db.snapshot()"
+            )
+        if self._denial is not None:
+            raise copy(self._denial)  # a lookup adds its advice to the message
 
     async def _page(self, query: Range) -> Page:
         """Return the first page of `query`."""
@@ -265,8 +297,3 @@ async def _past(layout: Layout, marks: _Marks, spans: Sequence[Span], deadline: 
     bounds = pairwise([b"", *[start for start, _ in groups[1:]], None])  # nothing reads the gaps between the marks
     shards = ShardMap(layout.map.strategy, [Shard(id, start or b"", end) for id, (start, end) in enumerate(bounds)])
     return Layout(shards, dict(enumerate(group for _, group in groups)))
-
-
-def _outside(what: str) -> InvalidArgument:
-    """Return the error for a read beyond the range of a snapshot."""
-    return InvalidArgument(f"{what} is outside this snapshot: give db.snapshot() a wider range, or none")

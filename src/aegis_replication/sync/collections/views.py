@@ -9,15 +9,16 @@ from typing import Self
 
 from aegis_replication._base.arguments import several
 from aegis_replication._client.collections.codecs import T
+from aegis_replication._client.collections.expiries import Expiries, Expiry
 from aegis_replication._client.collections.generics import K, Keyed
 from aegis_replication._client.collections.indexes.layout import IndexSet
-from aegis_replication._client.collections.indexes.lookups import Lookups
 from aegis_replication._client.collections.indexes.writes import TransactionWrites
 from aegis_replication._client.collections.keys import Bound
 from aegis_replication._client.collections.pages import Entry, EntryPage, PageQuery
 from aegis_replication._client.collections.schema import Schema
 from aegis_replication._client.guards import LeaseLike, Ttl
 from aegis_replication.sync._twin import on_loop
+from aegis_replication.sync.collections.finder import Finder
 from aegis_replication.sync.transactions import Snapshot, Transaction, WriteBatch
 
 
@@ -56,7 +57,10 @@ class CollectionReader(Keyed[T, K]):
 
     def __init__(self, source: Snapshot | Transaction, schema: Schema[T, K], indexes: IndexSet | None = None) -> None:
         self._source, self._schema = source, schema
-        self._lookups = on_loop(source, Lookups(indexes or IndexSet(None, schema), source))
+        self._indexes = indexes or IndexSet(None, schema)
+        self._finder = Finder(source, self._indexes, source)
+        if self._indexes.declared:
+            self._finder.guard_argument_names(self)
 
     def get(self, key: K) -> T | None:
         """Return the object at `key`, or None if the key is absent."""
@@ -88,6 +92,8 @@ class CollectionReader(Keyed[T, K]):
 
     def scan(
         self,
+        fields: Mapping[str, object] | None = None,
+        /,
         *,
         prefix: Bound[K] = None,
         start: Bound[K] = None,
@@ -96,8 +102,13 @@ class CollectionReader(Keyed[T, K]):
         max_items: int | None = None,
         reverse: bool = False,
         limit: int | None = None,
+        **values: object,
     ) -> Iterator[Entry[T, K]]:
-        """Iterate over the entries in key order. The arguments are those of `Collection.scan`."""
+        """Iterate over the entries of a range, or over all with field values, as `Collection.scan` does."""
+        if query := self._finder.plan_unless_range(fields, values, prefix=prefix, start=start, end=end):
+            for entry in self._finder.scan(query, page_size, max_items, reverse, limit):
+                yield entry
+            return
         bounds = self._schema.bounds(prefix, start, end)
         for found in self._source.scan(
             **bounds, page_size=page_size, max_items=max_items, reverse=reverse, limit=limit
@@ -115,9 +126,9 @@ class CollectionReader(Keyed[T, K]):
         **values: object,
     ) -> int:
         """Return the number of keys in the collection, in a range of it, or with field values as in `find`."""
-        if fields is None and not values:
-            return self._source.count(**self._schema.bounds(prefix, start, end))
-        return int(self._lookups.count(fields, values, (prefix, start, end)))
+        if query := self._finder.plan_unless_range(fields, values, prefix=prefix, start=start, end=end):
+            return self._finder.count(query)
+        return self._source.count(**self._schema.bounds(prefix, start, end))
 
     def find(
         self,
@@ -130,14 +141,13 @@ class CollectionReader(Keyed[T, K]):
         **values: object,
     ) -> EntryPage[T, K]:
         """Return one page of the entries with these field values. The arguments are those of `Collection.find`."""
-        page: EntryPage[T, K] = self._lookups.find(fields, values, limit, cursor, reverse)
-        return page
+        return self._finder.find(fields, values, limit, cursor, reverse)
 
     def find_one(
         self, fields: Mapping[str, object] | None = None, /, *, reverse: bool = False, **values: object
     ) -> Entry[T, K] | None:
-        """Return the first entry that `find` would return, or None."""
-        return next(iter(self._lookups.find(fields, values, 1, None, reverse)), None)
+        """Return the first entry that `find` would return, or None. See `Collection.find_one`."""
+        return self._finder.find_one(fields, values, reverse)
 
 
 class CollectionTransaction(CollectionReader[T, K]):
@@ -149,10 +159,15 @@ class CollectionTransaction(CollectionReader[T, K]):
         if indexes and indexes.declared:
             self._transaction = on_loop(transaction, TransactionWrites(indexes, transaction))
 
-    def put(self, key: K, value: T, *, ttl: Ttl | None = None, lease: LeaseLike | None = None) -> None:
-        """Set `key` to `value` when the transaction commits. `ttl` and `lease` are those of `Client.put`."""
+    def put(
+        self, key: K, value: T, *, ttl: Ttl | None = None, lease: LeaseLike | None = None, keep_ttl: bool = False
+    ) -> None:
+        """Set `key` to `value` when the transaction commits. The other arguments are those of `Collection.put`."""
         name = self._schema.whole_key(key)
-        self._transaction.put(name, self._schema.encode(name, value), ttl=ttl, lease=lease)
+        data = self._schema.encode(name, value)
+        if keep_ttl:
+            ttl, lease = self._kept_expiry(name, Expiry(ttl, lease))
+        self._transaction.put(name, data, ttl=ttl, lease=lease)
 
     def delete(self, key: K) -> None:
         """Remove `key` when the transaction commits."""
@@ -186,6 +201,7 @@ class CollectionTransaction(CollectionReader[T, K]):
         expect_version: int | None = None,
         ttl: Ttl | None = None,
         lease: LeaseLike | None = None,
+        keep_ttl: bool = False,
     ) -> bool:
         """Compare and set as in `Collection.cas`, and return whether the commit is going to set the key."""
         name, stored = self._schema.whole_key(key), None
@@ -195,4 +211,12 @@ class CollectionTransaction(CollectionReader[T, K]):
             if found is None or not self._schema.holds(found, expect):
                 return False
             stored = found.value
+        if keep_ttl and data is not None:
+            ttl, lease = self._kept_expiry(name, Expiry(ttl, lease))
         return self._transaction.cas(name, data, expect=stored, expect_version=expect_version, ttl=ttl, lease=lease)
+
+    def _kept_expiry(self, name: bytes, if_absent: Expiry) -> Expiry:
+        """Return the expiry that the stored key `name` has in this transaction."""
+        expiries = on_loop(self._source, Expiries(self._indexes.client))
+        expiry: Expiry = expiries.read_in(self._source, name, if_absent)
+        return expiry

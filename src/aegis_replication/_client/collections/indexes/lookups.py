@@ -7,11 +7,11 @@ from typing import Any, Final, NamedTuple
 from aegis_replication._client.arguments import async_form, page_limit, seconds_until
 from aegis_replication._client.collections.indexes.cleanup import STEP_ENTRIES, clean_in_background, confirm_stale
 from aegis_replication._client.collections.indexes.layout import IndexSet, StoredIndex
-from aegis_replication._client.collections.indexes.queries import Query, plan_query
+from aegis_replication._client.collections.indexes.queries import Query
 from aegis_replication._client.collections.pages import Entry, EntryPage, decode_cursor, encode_cursor
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS
 from aegis_replication._client.sharding.snapshot import Snapshot
-from aegis_replication.errors import IndexNotReady, InvalidArgument
+from aegis_replication.errors import IndexNotReady
 from aegis_replication.state_machine.commands import Get, KeyValue, Page, prefix_end
 from aegis_replication.state_machine.message import Span
 
@@ -40,22 +40,16 @@ class Lookups:
         self._indexes, self._client, self._scope = indexes, indexes.client, async_form(scope)
 
     async def find(
-        self, where: Any, values: dict[str, Any], limit: int, cursor: str | None, reverse: bool, timeout: Any = None
+        self, query: Query, limit: int, cursor: str | None, reverse: bool, timeout: float | None
     ) -> EntryPage[Any, Any]:
-        """Return one page of the records that have the field values `where` and `values`."""
-        query = plan_query(self._indexes, where, values)
+        """Return one page of the records that match `query`."""
         paging = _Paging(page_limit(limit), decode_cursor(query.span, reverse, cursor), reverse)
         items, _, position = await self._read(query, paging, timeout)
         return EntryPage(tuple(items), encode_cursor(query.span, reverse, position))
 
-    async def count(self, where: Any, values: dict[str, Any], others: tuple[Any, ...], timeout: Any = None) -> int:
-        """Return the number of records that `find` would return. The `others` arguments of the call must be None."""
-        if any(each is not None for each in others):
-            raise InvalidArgument(
-                "count() with field values takes no other argument than timeout=: give a field that is named like an "
-                "argument in a mapping, as in count({'start': value})"
-            )
-        return (await self._read(plan_query(self._indexes, where, values), _Paging(), timeout))[1]
+    async def count(self, query: Query, timeout: float | None) -> int:
+        """Return the number of records that match `query`."""
+        return (await self._read(query, _Paging(), timeout))[1]
 
     async def _read(self, query: Query, paging: _Paging, timeout: float | None) -> _Matches:
         """Return the matches of `query`. Raises IndexNotReady unless the index was complete during all reads."""

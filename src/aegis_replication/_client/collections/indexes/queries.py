@@ -1,15 +1,19 @@
 """Translates the field values of a lookup into a range of an index."""
 
+import sys
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Self
 
 from aegis_replication._client.collections.indexes.layout import Index, IndexSet, StoredIndex
-from aegis_replication._client.collections.indexes.values import NONE
+from aegis_replication._client.collections.indexes.values import NONE, Field
 from aegis_replication.errors import InvalidArgument
+from aegis_replication.state_machine.commands import prefix_end
 from aegis_replication.state_machine.message import Span
 
 _AFTER_VALUES: Final = b"\xff"
+_SURROGATES: Final = range(0xD800, 0xE000)  # UTF-8 can't encode them
+_READ_OPTIONS: Final = frozenset(("consistency", "replica", "max_staleness"))
 
 
 @dataclass(frozen=True)
@@ -22,6 +26,18 @@ class Interval:
     start: Any = None
     end: Any = None
 
+    @classmethod
+    def prefix(cls, prefix: str | bytes) -> Self:
+        """Return the interval of all texts, or all bytes, that begin with `prefix`."""
+        if isinstance(prefix, bytes):
+            return cls(prefix, prefix_end(prefix))
+        if not isinstance(prefix, str):
+            raise InvalidArgument(f"Interval.prefix({prefix!r:.60}): give text or bytes")
+        if not (stem := prefix.rstrip(chr(sys.maxunicode))):
+            return cls(prefix)
+        following = ord(stem[-1]) + 1
+        return cls(prefix, stem[:-1] + chr(_SURROGATES.stop if following in _SURROGATES else following))
+
 
 class Query(NamedTuple):
     """A range of an index."""
@@ -30,6 +46,7 @@ class Query(NamedTuple):
     span: Span
     is_point: bool  # the range is one unique entry
     is_fixed: bool  # no record can move to another entry of the range, and no entry to another record
+    values: dict[str, Any]  # by the path of each field
 
 
 def plan_query(indexes: IndexSet, where: Any, values: dict[str, Any]) -> Query:
@@ -39,13 +56,30 @@ def plan_query(indexes: IndexSet, where: Any, values: dict[str, Any]) -> Query:
             raise InvalidArgument(f"{where!r:.60}: give each field once, as a keyword argument or in a mapping")
         values = {**where, **values}
     ranged = tuple([name for name in values if type(values[name]) is Interval])
-    index, equal = _choose_index(indexes, tuple(values), ranged), len(values) - len(ranged)
+    return _range_of(_choose_index(indexes, tuple(values), ranged), values, len(values) - len(ranged))
+
+
+def normalized_query(query: Query) -> Query | None:
+    """Return `query` with its values as their fields would hold them, or None if that changes nothing.
+
+    The bounds of an interval stay as they are, because a conversion needn't preserve the order.
+    """
+    values = query.values
+    fields = [each for each in query.stored.fields[: len(values)] if type(values[each.path]) is not Interval]
+    changed = {each.path: new for each in fields if (new := each.normalize(values[each.path])) is not values[each.path]}
+    other = _range_of(query.stored, values | changed, len(fields)) if changed else query
+    return None if other.span == query.span else other
+
+
+def _range_of(index: StoredIndex, values: dict[str, Any], equal: int) -> Query:
+    """Return the range for the `values` of the first `equal` fields, and for the Interval of the next one, if any."""
     parts = [each.encode_query(values[each.path]) for each in index.fields[:equal]]
-    prefix, is_complete = index.entries + b"".join(parts), equal == len(index.fields)
+    prefix = index.entries + b"".join(parts)
+    is_complete = equal == len(index.fields)
     if is_complete and index.declared.unique and NONE not in parts:
-        return Query(index, (prefix, prefix + b"\0"), True, False)
-    low, high = _bounds(index, equal, values[ranged[0]]) if ranged else (b"", _AFTER_VALUES)
-    return Query(index, (prefix + low, prefix + max(low, high)), False, is_complete)
+        return Query(index, (prefix, prefix + b"\0"), True, False, values)
+    low, high = _bounds(index, equal, values[index.fields[equal].path]) if equal < len(values) else (b"", _AFTER_VALUES)
+    return Query(index, (prefix + low, prefix + max(low, high)), False, is_complete, values)
 
 
 def _choose_index(indexes: IndexSet, names: tuple[str, ...], ranged: tuple[str, ...]) -> StoredIndex:
@@ -59,10 +93,24 @@ def _choose_index(indexes: IndexSet, names: tuple[str, ...], ranged: tuple[str, 
         fields = index.declared.fields
         if {*fields[: len(equal)]} == {*equal} and fields[len(equal) : len(names)] == ranged:
             return indexes.chosen.setdefault((names, ranged), index)
+    for name in names:
+        _check_field(indexes.schema.kind, name)
     raise InvalidArgument(
         f"no index of {indexes.schema!r} serves this query: declare and build {Index(*equal, *ranged)!r}. The "
         f"collection has indexes={[each.declared for each in indexes.declared]}"
     )
+
+
+def _check_field(record: Any, name: object) -> None:
+    """Raise InvalidArgument unless the type `record` has a field `name` on which an index is possible."""
+    if not isinstance(name, str):
+        raise InvalidArgument(f"lookup by {name!r:.60}: give the name of a field as text")
+    try:
+        Field(record, name, "lookup by")
+    except InvalidArgument:
+        if name in _READ_OPTIONS:
+            raise InvalidArgument(f"a lookup always reads from the leaders: omit {name}=") from None
+        raise
 
 
 def _bounds(index: StoredIndex, position: int, interval: Interval) -> tuple[bytes, bytes]:

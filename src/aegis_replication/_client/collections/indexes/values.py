@@ -4,14 +4,16 @@ from collections.abc import Iterator
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from enum import Enum
+from functools import cached_property
 from types import NoneType, UnionType
 from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin
 from uuid import UUID
 
-from msgspec import UNSET, UnsetType
+from msgspec import UNSET, Meta, UnsetType
 
-from aegis_replication._client.collections.annotations import field_types, unaliased
+from aegis_replication._client.collections.annotations import field_types, parts_of, unaliased
 from aegis_replication._client.collections.codecs import name_of
+from aegis_replication._client.collections.indexes.normalizers import Normalizer, normalized, normalizers_of
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.partition.encoding import encode
 
@@ -24,24 +26,28 @@ _KINDS: Final = (bool, int, float, Decimal, str, bytes, UUID, datetime, date)  #
 _PYDANTIC_KINDS: Final = {"EmailStr": str, "PastDate": date, "FutureDate": date} | {
     f"{each}Datetime": datetime for each in ("Aware", "Naive", "Past", "Future")
 }
+_PYDANTIC_ZONES: Final = {"AwareDatetime": True, "NaiveDatetime": False}
 
 
 class Field:
     """An indexed field. Raises InvalidArgument if the type `record` has no such field, or its values have no order."""
 
-    def __init__(self, record: Any, path: str) -> None:
+    def __init__(self, record: Any, path: str, use: str = "index on") -> None:
         self.path, self._steps, hints = path, path.split("."), [*_alternatives(record)]
+        self._owners: list[list[Any]] = []  # for each step of the path, the types in which it is looked up
         for step in self._steps:
+            self._owners.append(hints)
             known = [field_types(hint) or {} for hint in hints]
             if not (found := [each[step] for each in known if step in each]):
                 names = ", ".join(name for each in known for name in each) or "it has none"
-                raise InvalidArgument(f"index on {path!r}: {name_of(hints[0])} has no field {step!r} ({names})")
+                raise InvalidArgument(f"{use} {path!r}: {name_of(hints[0])} has no field {step!r} ({names})")
+            self._annotations = found
             hints = [each for hint in found for each in _alternatives(hint)]
         self._enums = tuple(hint for hint in hints if isinstance(hint, type) and issubclass(hint, Enum))
         hints = [each for hint in hints for each in _value_types(hint) if each not in (NoneType, UnsetType)]
         if unsupported := [name_of(hint) for hint in hints if _kind_of(hint) is None]:
             raise InvalidArgument(
-                f"index on {path!r}: values of the type {unsupported[0]} can't be indexed: choose a field of "
+                f"{use} {path!r}: values of the type {unsupported[0]} can't be indexed: choose a field of "
                 f"{', '.join(kind.__name__ for kind in _KINDS)} or an enum"
             )
         self._kinds = {kind for kind in _KINDS if kind in map(_kind_of, hints)}
@@ -61,6 +67,38 @@ class Field:
             return encode_value(value)
         expected = " or ".join(each.__name__ for each in self._enums) or self.type_name
         raise InvalidArgument(f"{self.path} = {value!r:.60} has the type {type(value).__name__}: give {expected}")
+
+    def normalize(self, value: object) -> object:
+        """Return what this field would hold if it were given `value`, or `value` if that isn't certain.
+
+        Numbers are left alone, as in SQL: a field that is capped at 100 must not match a lookup of 500.
+        """
+        if not self._normalizers or value is None or isinstance(value, int | float | Decimal):
+            return value
+        results = [normalized(each, value) for each in self._normalizers]
+        # Blank input must not become a match for the records without a value.
+        if not results[0] or any(each != results[0] for each in results):
+            return value
+        try:
+            self.encode_query(results[0])
+        except InvalidArgument:
+            return value
+        return results[0]
+
+    @cached_property
+    def _normalizers(self) -> list[Normalizer]:
+        """The field's conversion in each class that has it. The outermost one counts, as it may configure the rest."""
+        for depth, owners in enumerate(self._owners):
+            if found := [each for owner in owners for each in normalizers_of(owner, tuple(self._steps[depth:]))]:
+                return found
+        return []
+
+    @cached_property
+    def has_zone(self) -> bool | None:
+        """Whether the annotation requires datetimes to have a time zone or to have none; None if it allows both."""
+        parts = [part for each in self._annotations for part in parts_of(each, in_fields=False)]
+        required = {_required_zone(part) for part in parts} - {None}
+        return required.pop() if len(required) == 1 else None
 
 
 def encode_value(value: Any) -> bytes:
@@ -115,3 +153,11 @@ def _kind_of(hint: Any) -> type | None:
     if hint.__module__.startswith("pydantic.") and hint.__name__ in _PYDANTIC_KINDS:
         return _PYDANTIC_KINDS[hint.__name__]
     return next((kind for kind in _KINDS if issubclass(hint, kind)), None)
+
+
+def _required_zone(part: Any) -> bool | None:
+    """Return whether a part of an annotation requires a time zone or forbids it; None if it does neither."""
+    if isinstance(part, Meta):
+        return part.tz
+    cls = part if isinstance(part, type) else type(part)
+    return _PYDANTIC_ZONES.get(cls.__name__) if cls.__module__.startswith("pydantic.") else None

@@ -1,0 +1,189 @@
+"""The lookups of a collection or of its view in a scope, from their arguments to their results and warnings."""
+
+import warnings
+from collections.abc import AsyncIterator, Callable, Mapping
+from functools import cache, wraps
+from inspect import signature
+from typing import Any, Final
+
+from aegis_replication._base import clock
+from aegis_replication._client.collections.indexes import mistakes
+from aegis_replication._client.collections.indexes.calls import on_loop
+from aegis_replication._client.collections.indexes.layout import IndexSet
+from aegis_replication._client.collections.indexes.lookups import Lookups
+from aegis_replication._client.collections.indexes.queries import Query, normalized_query, plan_query
+from aegis_replication._client.collections.pages import Entry, EntryPage
+from aegis_replication._client.spans import scan_query
+from aegis_replication.errors import InvalidArgument, InvalidCursor, LookupWarning
+
+_LOOKUP_METHODS: Final = ("find", "find_one", "count", "scan")
+
+_Fields = Mapping[str, object] | None
+
+
+class Finder:
+    """Runs lookups through `owner`: the client, or else the transaction or snapshot that is also the `scope`.
+
+    A value is first looked up as given, and only then as its field would normalize it. Thus a match costs no
+    validation, and a stored value is found even if no validator has seen it, such as a default.
+
+    A warning names the line that has called the collection. For that, only the public methods here call `_warn`, and
+    only the collection's own lookup methods call them.
+    """
+
+    def __init__(self, owner: object, indexes: IndexSet, scope: object = None) -> None:
+        self._owner = owner
+        self._indexes = indexes
+        self._lookups = on_loop(owner, Lookups(indexes, scope))
+        self._stacklevel = 4  # `_warn`, a method here, the collection's method, and its caller
+
+    def guard_argument_names(self, reader: Any) -> None:
+        """Make the lookup methods of `reader` warn about a keyword that is both their argument and an indexed field.
+
+        A method can't tell an omitted argument from its default, as in `count(end=None)`, but a wrapper can. Only the
+        few collections that have such a field get wrappers, so the others pay nothing.
+        """
+        paths = {path for index in self._indexes.declared for path in index.declared.fields}
+        ambiguous = {name: paths & keywords for name, keywords in _lookup_keywords(reader.__class__).items()}
+        if any(ambiguous.values()):
+            self._stacklevel += 1
+            for name, keywords in ambiguous.items():
+                setattr(reader, name, _guarded(getattr(reader, name), keywords, self._indexes))
+
+    def plan_unless_range(self, fields: _Fields, values: dict[str, object], **others: object) -> Query | None:
+        """Return the query of `count` or `scan`, or None without field values. With them, `others` must be None."""
+        if not values and fields in (None, {}):
+            return None
+        for name, value in others.items():
+            if value is not None:
+                raise InvalidArgument(
+                    f"{name}= can't be combined with field values: omit it, or give a field of that name in a mapping, "
+                    f"as in count({{{name!r}: value}})"
+                )
+        query = plan_query(self._indexes, fields, values)
+        self._warn(mistakes.unnormalized_bound(query))
+        return query
+
+    async def find(
+        self,
+        fields: _Fields,
+        values: dict[str, object],
+        limit: int,
+        cursor: str | None,
+        reverse: bool,
+        timeout: float | None = None,
+    ) -> EntryPage[Any, Any]:
+        """Return one page of the matches."""
+        query = plan_query(self._indexes, fields, values)
+        if not query.is_point:
+            self._warn(mistakes.unnormalized_bound(query))
+        page, warning = await self._page(query, limit, cursor, reverse, timeout)
+        self._warn(warning)
+        return page
+
+    async def find_one(
+        self, fields: _Fields, values: dict[str, object], reverse: bool, timeout: float | None = None
+    ) -> Entry[Any, Any] | None:
+        """Return the first match, or None."""
+        query = plan_query(self._indexes, fields, values)
+        if not query.is_point:
+            self._warn(mistakes.none_as_identifier(self._indexes, query) or mistakes.unnormalized_bound(query))
+        page, warning = await self._page(query, 1, None, reverse, timeout)
+        self._warn(warning)
+        return page.items[0] if page.items else None
+
+    async def count(self, query: Query, timeout: float | None = None) -> int:
+        """Return the number of matches."""
+        began = clock.now_seconds()
+        count: int = await self._lookups.count(query, timeout)
+        if not count and (other := normalized_query(query)):
+            query = other
+            count = await self._lookups.count(query, self._time_left(timeout, began))
+        if not count:
+            self._warn(await self._zone_mismatch(query, timeout, began))
+        return count
+
+    async def scan(
+        self,
+        query: Query,
+        page_size: int | None,
+        max_items: int | None,
+        reverse: bool,
+        limit: int | None,
+        timeout: float | None = None,
+    ) -> AsyncIterator[Entry[Any, Any]]:
+        """Iterate over the matches of all pages. `timeout` applies to each page."""
+        size = scan_query(query.span, reverse, page_size, max_items, limit).limit
+        left = max_items
+        cursor = None
+        while left != 0:
+            page, warning = await self._page(query, min(size, left or size), cursor, reverse, timeout)
+            self._warn(warning)
+            for entry in page:
+                yield entry
+            if (cursor := page.cursor) is None:
+                return
+            left = None if left is None else left - len(page)
+
+    async def _page(
+        self, query: Query, limit: int, cursor: str | None, reverse: bool, timeout: float | None
+    ) -> tuple[EntryPage[Any, Any], str | None]:
+        """Return one page of the matches, and a warning if there are none for a suspicious reason."""
+        began = clock.now_seconds()
+        try:
+            page = await self._lookups.find(query, limit, cursor, reverse, timeout)
+        except InvalidCursor:  # the first page may have been that of the normalized query
+            if (other := normalized_query(query)) is None:
+                raise
+            return await self._lookups.find(other, limit, cursor, reverse, timeout), None
+        if page.items or page.cursor or cursor:
+            return page, None
+        if other := normalized_query(query):
+            query = other
+            page = await self._lookups.find(query, limit, None, reverse, self._time_left(timeout, began))
+        return page, None if page else await self._zone_mismatch(query, timeout, began)
+
+    async def _zone_mismatch(self, query: Query, timeout: float | None, began: float) -> str | None:
+        """Return a warning if the time zone of a datetime is why `query` has no matches."""
+        check = mistakes.ZoneCheck(self._indexes.client, query)
+        return await on_loop(self._owner, check).mismatch(self._time_left(timeout, began)) if check.times else None
+
+    def _time_left(self, timeout: float | None, began: float) -> float:
+        """Return the rest of the timeout of a call that `began` earlier."""
+        seconds = float(self._indexes.client.timeout if timeout is None else timeout)
+        return max(began + seconds - clock.now_seconds(), 0.001)
+
+    def _warn(self, message: str | None) -> None:
+        """Issue a LookupWarning, unless `message` is None."""
+        if message is not None:
+            warnings.warn(message, LookupWarning, stacklevel=self._stacklevel)
+
+
+@cache
+def _lookup_keywords(cls: type) -> dict[str, set[str]]:
+    """Return the names of the keyword-only arguments of each lookup method of `cls`."""
+    arguments = {name: signature(getattr(cls, name)).parameters.values() for name in _LOOKUP_METHODS}
+    return {name: {each.name for each in found if each.kind is each.KEYWORD_ONLY} for name, found in arguments.items()}
+
+
+def _guarded(method: Callable[..., Any], ambiguous: set[str], indexes: IndexSet) -> Callable[..., Any]:
+    """Return `method` with a warning for the `ambiguous` keywords, unless the fields are given in a mapping."""
+
+    def check(fields: _Fields, keywords: dict[str, object]) -> None:
+        """Warn the caller of the wrapper."""
+        for name in sorted(ambiguous.intersection(keywords)) if fields is None else ():
+            message = mistakes.argument_named_like_field(method.__name__, name, indexes)
+            warnings.warn(message, LookupWarning, stacklevel=3)
+
+    async def call(fields: _Fields = None, /, **keywords: object) -> Any:
+        """Wrap a method that returns its result."""
+        check(fields, keywords)
+        return await method(fields, **keywords)
+
+    async def iterate(fields: _Fields = None, /, **keywords: object) -> AsyncIterator[Any]:
+        """Wrap `scan`."""
+        check(fields, keywords)
+        async for entry in method(fields, **keywords):
+            yield entry
+
+    return wraps(method)(iterate if method.__name__ == "scan" else call)
