@@ -38,6 +38,7 @@ from aegis_replication._client.batch import WriteBatch
 from aegis_replication._client.collections.codecs import Codec, T
 from aegis_replication._client.collections.collection import Collection
 from aegis_replication._client.collections.generics import K
+from aegis_replication._client.collections.indexes.cleanup import finish_sweeps
 from aegis_replication._client.collections.indexes.layout import Index, IndexSet
 from aegis_replication._client.collections.schema import Schema
 from aegis_replication._client.coordination.calls import CoordinationClient
@@ -903,6 +904,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         """Release the locks of the last transactions, close everything, and wait for the background tasks to end."""
         try:
             await finish_claims(self)
+            await finish_sweeps(self)
             if self._key_router is not None:
                 await self._key_router.close()
         finally:

@@ -382,7 +382,7 @@ async def test_a_client_whose_cleanup_is_denied_tries_no_other(db: Any, users: U
     await users.put("ada", User("a@x"))
     await db.delete("users/ada")
     denied: list[Any] = []
-    monkeypatch.setattr(lookups, "confirm_stale", deny)
+    monkeypatch.setattr(lookups, "remove_orphans", deny)
 
     for _ in range(3):
         assert await found(declare(db, BY_CITY), city="York") == []
@@ -511,7 +511,7 @@ async def test_entries_stop_expiring_if_a_raw_write_has_extended_their_record(db
 
 @shards
 async def test_with_shards_entries_outlive_their_record_until_a_sweep(db: Any, users: Users, monkeypatch: Any) -> None:
-    monkeypatch.setattr(writes, "WRITES_PER_SWEEP", 1)
+    monkeypatch.setattr(cleanup, "WRITES_PER_STEP", 1)
     async with db.lease() as lease:
         await users.put("ada", User("a@x"), lease=lease)
         await cleaned(db)

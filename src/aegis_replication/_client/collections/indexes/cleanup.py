@@ -1,21 +1,42 @@
-"""The removal of stale index entries."""
+"""The removal of stale index entries.
 
-from collections.abc import Coroutine, Sequence
+Whether an entry matches its record depends on the class that reads the record, and programs may differ in that. So
+background cleanups remove only orphans: entries whose record is absent. A repair removes all stale entries.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextvars import Context
 from functools import partial
 from typing import Any, Final
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 from aegis_replication._client.collections.indexes.layout import IndexSet, StoredIndex
 from aegis_replication._client.transactions.transaction import Transaction
 from aegis_replication.errors import AegisError, LimitExceeded, PermissionDenied
-from aegis_replication.state_machine.commands import KeyValue
+from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX, KeyValue
 
 STEP_ENTRIES: Final = 500
-WRITES_PER_SWEEP: Final = 64
+WRITES_PER_STEP: Final = 64  # far fewer than a step visits, so that orphans stay a small part of an index
+OWN_STEPS_MAX: Final = 200  # per sweep, for the client's own writes
+LEFT_STEPS_MAX: Final = 20  # per sweep, for other clients; few enough for a client that is about to close
+CLOSE_SECONDS: Final = 1.0  # how long a closing client keeps sweeping
+
+_Finder = Callable[[Any, StoredIndex, Sequence[KeyValue]], Awaitable[list[bytes]]]
+
+
+class _Sweeps:
+    """The sweeps of one client."""
+
+    def __init__(self) -> None:
+        self.due: dict[bytes, int] = {}  # the steps that no sweep has begun, by the `sweep_key` of their index
+        self.tasks = WeakSet[asyncio.Task[None]]()  # weak, because a task refers to the client
+
 
 STARTED: Final = WeakKeyDictionary[object, set[object]]()
 """The running and the denied cleanups of each client's Exchange. A forked child has a new one."""
+
+_SWEEPS: Final = WeakKeyDictionary[object, _Sweeps]()  # likewise by Exchange
 
 
 async def find_stale(source: Any, index: StoredIndex, entries: Sequence[KeyValue]) -> list[bytes]:
@@ -24,12 +45,20 @@ async def find_stale(source: Any, index: StoredIndex, entries: Sequence[KeyValue
     return [entry.key for entry, owner in zip(entries, owners, strict=True) if index.is_stale(entry.key, owner)]
 
 
-async def confirm_stale(client: Any, index: StoredIndex, suspects: list[bytes], *, remove: bool) -> int:
+async def find_orphans(source: Any, index: StoredIndex, entries: Sequence[KeyValue]) -> list[bytes]:
+    """Return the keys of those `entries` whose record is absent in `source`, a client or a transaction."""
+    owners = await source.get_many([index.owner_of(entry) for entry in entries])
+    return [entry.key for entry, owner in zip(entries, owners, strict=True) if owner is None]
+
+
+async def confirm_stale(
+    client: Any, index: StoredIndex, suspects: list[bytes], *, remove: bool, find: _Finder = find_stale
+) -> int:
     """Return how many of the entries `suspects` are stale at one moment, and optionally remove those."""
 
     async def confirm(tx: Transaction) -> int:
         """Read the entries and their records again."""
-        stale = await find_stale(tx, index, [entry for entry in await tx.get_many(suspects) if entry])
+        stale = await find(tx, index, [entry for entry in await tx.get_many(suspects) if entry])
         for key in stale if remove else ():
             await tx.delete(key)
         return len(stale)
@@ -39,23 +68,43 @@ async def confirm_stale(client: Any, index: StoredIndex, suspects: list[bytes], 
     except LimitExceeded:
         if not (half := len(suspects) // 2):
             raise
-    return sum([await confirm_stale(client, index, part, remove=remove) for part in (suspects[:half], suspects[half:])])
+    parts = suspects[:half], suspects[half:]
+    return sum([await confirm_stale(client, index, part, remove=remove, find=find) for part in parts])
 
 
-async def sweep(indexes: IndexSet) -> None:
-    """Remove the stale entries in the next part of each index. All clients share the position."""
-    client = indexes.client
-    for index in indexes.declared:
-        position = await client.get(index.sweep_key)
-        page = await client.list(prefix=index.entries, cursor=position and position.value, limit=STEP_ENTRIES)
-        await confirm_stale(client, index, await find_stale(client, index, page.items), remove=True)
-        if page.cursor or position:
-            await (client.put(index.sweep_key, page.cursor) if page.cursor else client.delete(index.sweep_key))
+async def remove_orphans(client: Any, index: StoredIndex, suspects: list[bytes]) -> None:
+    """Remove those of the entries `suspects` whose record is absent."""
+    await confirm_stale(client, index, suspects, remove=True, find=find_orphans)
 
 
 def clean_in_background(indexes: IndexSet, clean: partial[Coroutine[Any, Any, Any]]) -> None:
     """Start `clean`, unless the client runs it for this collection or was denied it. No result depends on it."""
-    exchange, job = indexes.client._exchange, (indexes.root, clean.func)
+    _start(indexes.client._exchange, (indexes.root, clean.func), clean)
+
+
+def sweep_for_write(indexes: IndexSet) -> None:
+    """Do a write's share of the sweeping, in the background: now and then, one step in each index.
+
+    Chance decides, not a count, so that clients that write only once do their share too.
+    """
+    client = indexes.client
+    if client._random.randrange(WRITES_PER_STEP):
+        return
+    sweeps = _SWEEPS.setdefault(client._exchange, _Sweeps())
+    for index in indexes.declared:
+        sweeps.due[index.sweep_key] = min(sweeps.due.get(index.sweep_key, 0) + 1, OWN_STEPS_MAX)
+        if task := _start(client._exchange, index.sweep_key, partial(_sweep_while_due, client, index, sweeps)):
+            sweeps.tasks.add(task)
+
+
+async def finish_sweeps(client: Any) -> None:
+    """Before `client` closes, wait briefly for its sweeps. Other cleanups aren't waited for."""
+    if (sweeps := _SWEEPS.get(client._exchange)) and (running := [each for each in sweeps.tasks if not each.done()]):
+        await asyncio.wait(running, timeout=CLOSE_SECONDS)
+
+
+def _start(exchange: Any, job: object, clean: Callable[[], Awaitable[Any]]) -> asyncio.Task[None] | None:
+    """Return a new task that runs `clean`; None if `job` is running or was denied, or the client is closed."""
 
     async def run() -> None:
         """Run the cleanup, and allow the next one."""
@@ -67,6 +116,49 @@ def clean_in_background(indexes: IndexSet, clean: partial[Coroutine[Any, Any, An
             pass
         started.remove(job)
 
-    if job not in (started := STARTED.setdefault(exchange, set())) and not exchange.is_closed:
-        started.add(job)
-        Context().run(exchange.spawn, run())  # outside the caller's transaction and lease
+    if job in (started := STARTED.setdefault(exchange, set())) or exchange.is_closed:
+        return None
+    started.add(job)
+    task: asyncio.Task[None] = Context().run(exchange.spawn, run())  # outside the caller's transaction and lease
+    return task
+
+
+async def _sweep_while_due(client: Any, index: StoredIndex, sweeps: _Sweeps) -> None:
+    """Remove the orphans in the next part of `index`, until no step is due.
+
+    The steps that became due during one sweep run concurrently in the next, so more writers get larger sweeps.
+    """
+
+    async def step(entries: Sequence[KeyValue]) -> None:
+        """Remove the orphans among `entries`. Only those take part in a transaction."""
+        await remove_orphans(client, index, await find_orphans(client, index, entries))
+
+    while due := sweeps.due.pop(index.sweep_key, 0):
+        entries = await _claim_entries(client, index, due)
+        steps = [step(entries[start : start + STEP_ENTRIES]) for start in range(0, len(entries), STEP_ENTRIES)]
+        for error in await asyncio.gather(*steps, return_exceptions=True):  # no step outlives the sweep
+            if error is not None:
+                raise error
+
+
+async def _claim_entries(client: Any, index: StoredIndex, steps: int) -> list[KeyValue]:
+    """Return the entries for the next `steps` steps, and move the position that all clients share past them.
+
+    If another client moves it first, return none, and leave the steps to the next sweep of any client.
+    """
+    left_key = index.sweep_key + b"-left"
+    position, counter = await client.get_many([index.sweep_key, left_key])
+    left = max(int(counter.value), 0) if counter else 0  # negative if two sweeps have taken the same steps
+    wanted, entries = (steps + min(left, LEFT_STEPS_MAX)) * STEP_ENTRIES, list[KeyValue]()
+    cursor: bytes | None = position.value if position else b""
+    while cursor is not None and len(entries) < wanted:
+        limit = min(wanted - len(entries), KEYS_PER_REPLY_MAX)
+        page = await client.list(prefix=index.entries, cursor=cursor, limit=limit)
+        entries += page.items
+        cursor = page.cursor
+    if not await client.cas(index.sweep_key, cursor or b"", expect_version=position.version if position else 0):
+        await client.increment(left_key, steps)
+        return []
+    if left:
+        await client.increment(left_key, -left)
+    return entries

@@ -5,7 +5,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from aegis_replication._client.arguments import async_form, page_limit, seconds_until
-from aegis_replication._client.collections.indexes.cleanup import STEP_ENTRIES, clean_in_background, confirm_stale
+from aegis_replication._client.collections.indexes.cleanup import STEP_ENTRIES, clean_in_background, remove_orphans
 from aegis_replication._client.collections.indexes.layout import IndexSet, StoredIndex
 from aegis_replication._client.collections.indexes.queries import Query
 from aegis_replication._client.collections.pages import Entry, EntryPage, decode_cursor, encode_cursor
@@ -115,7 +115,7 @@ class Lookups:
             if is_tentative and (stale or not (is_done or query.is_fixed)):
                 raise _Unsure
             if stale and self._scope is None:
-                remove = partial(confirm_stale, self._client, index, stale[:STEP_ENTRIES], remove=True)
+                remove = partial(remove_orphans, self._client, index, stale[:STEP_ENTRIES])
                 clean_in_background(self._indexes, remove)
             if is_done:
                 return items, count, cursor

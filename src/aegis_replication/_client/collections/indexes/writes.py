@@ -6,7 +6,7 @@ from functools import partial
 from typing import Any, Final
 
 from aegis_replication._client.arguments import NOTHING_TO_COMPARE, async_form, seconds_until, whole
-from aegis_replication._client.collections.indexes.cleanup import WRITES_PER_SWEEP, clean_in_background, sweep
+from aegis_replication._client.collections.indexes.cleanup import sweep_for_write
 from aegis_replication._client.collections.indexes.layout import EXPIRING, PERMANENT, IndexSet, StoredIndex
 from aegis_replication._client.guards import Guards, LeaseLike, Ttl, ttl_ms_of
 from aegis_replication._client.outcomes import settled_as
@@ -302,9 +302,8 @@ def _stored_entries(indexes: IndexSet, found: KeyValue | None) -> _Entries:
 def _expiry_of_entries(indexes: IndexSet, ttl: Ttl | None, lease: LeaseLike | None) -> tuple[bytes, Any, Any]:
     """Return `expiry_in_layout`, and sometimes start a sweep if the entries will outlive their record."""
     expiry = expiry_in_layout(indexes.client, ttl, lease)
-    will_be_stale = expiry[0] == PERMANENT and (ttl is not None or lease is not None)
-    if will_be_stale and indexes.client._random.randrange(WRITES_PER_SWEEP) == 0:
-        clean_in_background(indexes, partial(sweep, indexes))
+    if expiry[0] == PERMANENT and (ttl is not None or lease is not None):
+        sweep_for_write(indexes)
     return expiry
 
 
