@@ -1,12 +1,32 @@
-"""The indexed collections of a client, whose indexes its snapshots include."""
+"""The indexed collections of a client, whose indexes its snapshots include, and what it knows of their status."""
 
 from typing import Any, Final
 from weakref import ref
 
 from aegis_replication.state_machine.commands import prefix_end
+from aegis_replication.state_machine.index_commands import state_of
 from aegis_replication.state_machine.message import Span, intersection
 
 SEPARATE_RANGES_MAX: Final = 32
+STATUSES_MAX: Final = 10_000
+
+
+class KnownStatus:
+    """The status of one index as a client has last read it. Each use is validated, so it may be outdated."""
+
+    __slots__ = ("copies", "is_known", "repair_at", "reported", "state", "value")
+
+    def __init__(self) -> None:
+        self.is_known = False
+        self.value: bytes | None = None
+        self.state = b""
+        self.copies: tuple[object, dict[int, bytes]] = (None, {})  # a layout, and a status key in each of its shards
+        self.repair_at = 0.0  # the time of the event loop at which the next background repair may begin
+        self.reported: object = None  # the problems that were logged last
+
+    def learn(self, value: bytes | None) -> None:
+        """Remember the value of a status key; None if it is absent."""
+        self.is_known, self.value, self.state = True, value, state_of(value)
 
 
 class IndexedRanges:
@@ -18,6 +38,13 @@ class IndexedRanges:
 
     def __init__(self) -> None:
         self._references: set[ref[Any]] = set()  # unlike a WeakSet, this can be copied while other threads add to it
+        self._statuses: dict[bytes, KnownStatus] = {}
+
+    def status_of(self, base: bytes) -> KnownStatus:
+        """Return the status of the index whose keys begin with `base`. All collections of the client share it."""
+        if len(self._statuses) >= STATUSES_MAX:
+            self._statuses = {}
+        return self._statuses.get(base) or self._statuses.setdefault(base, KnownStatus())
 
     def add(self, indexes: Any) -> None:
         """Remember the IndexSet of a collection."""

@@ -19,6 +19,7 @@ FORMAT_COUNTED_SPLITS = 4
 FORMAT_QUEUES = 5
 FORMAT_SHARDING = 6
 FORMAT_INTERLEAVING = 7
+FORMAT_INDEXES = 8
 
 ENTRY_FORMATS = {
     FORMAT_LOWEST: "commands and configurations",
@@ -28,6 +29,7 @@ ENTRY_FORMATS = {
     FORMAT_QUEUES: "queues",
     FORMAT_SHARDING: "changes to shards in a running cluster",
     FORMAT_INTERLEAVING: "merges that keep versions and histories",
+    FORMAT_INDEXES: "indexes that notice bypassing writes",
 }
 """The entry formats that this release reads and writes, with what each adds, as error messages name it.
 

@@ -45,9 +45,9 @@ class Report(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class Settle(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """A transaction resolution command, addressed to the leader of the shard named in its packet."""
+    """A resolution command or an announcement, addressed to the leader of the shard named in its packet."""
 
-    command: bytes  # an encoded Decide, Resolve or Forget
+    command: bytes  # an encoded Decide, Resolve, Forget or Announcement
     hops: int = 2  # how often it may still be sent on: to a node that holds the shard, and from there to its leader
 
 

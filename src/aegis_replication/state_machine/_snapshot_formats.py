@@ -15,3 +15,4 @@ class SnapshotFormat(IntEnum):
     DELIMITED = 6  # as INHERITANCE, but a GENERATION head follows the pieces, whose number isn't given
     MERGES = 7  # of a shard that has taken part in a merge, with the blocks that it has staged
     INSTANCES = 9  # absent if there are no instances
+    INDEXES = 10  # the registered indexes and their marks; absent if there never were any

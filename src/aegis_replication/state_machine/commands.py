@@ -13,6 +13,7 @@ from aegis_replication._base.arguments import as_builtin_value, as_real_number, 
 from aegis_replication._base.ids import SessionId
 from aegis_replication.errors import InvalidArgument, InvalidCommand, LimitExceeded
 from aegis_replication.log import FORMAT_COORDINATION, FORMAT_LOWEST
+from aegis_replication.state_machine.index_commands import AnyIndexGuard, FlagStatus, Indexed, ReadMarks, is_status_key
 from aegis_replication.state_machine.limits import (
     INTEGER_HIGHEST,
     INTEGER_LOWEST,
@@ -34,6 +35,7 @@ from aegis_replication.state_machine.message import (
     reads_range,
     writes_key,
 )
+from aegis_replication.state_machine.message import prefix_end as prefix_end
 
 SESSION_BYTES = 16
 
@@ -349,12 +351,12 @@ class Condition(StrictArray, frozen=True):
         _validate_comparison(self)
 
 
-Guard: TypeAlias = CheckRange | MarkRevision | Priority
-"""The operations that write nothing and name their shard."""
+Guard: TypeAlias = CheckRange | MarkRevision | Priority | AnyIndexGuard
+"""The operations that write no key and name their shard."""
 
 Operation: TypeAlias = (
     Put | Delete | Take | CompareAndSet | Increment | DeleteRange | Store | CompareAndStore | Touch | Guard
-)
+) | (Indexed | FlagStatus)
 
 
 class Batch(Message, frozen=True, tag=7):
@@ -405,8 +407,14 @@ class Batch(Message, frozen=True, tag=7):
             operation.validate(limits)
 
     def check_length(self) -> None:
-        """Raise LimitExceeded if there are too many conditions and operations. One Priority per shard is exempt."""
+        """Raise LimitExceeded if there are too many conditions and operations.
+
+        What a client adds to its user's requests is exempt: one Priority per shard, and the upkeep of indexes.
+        """
         count = len(self.operations) + len(self.conditions)
+        if OPERATIONS_PER_BATCH_MAX < count <= 2 * OPERATIONS_PER_BATCH_MAX:
+            count -= sum(isinstance(each, Indexed | AnyIndexGuard) for each in self.operations)
+            count -= sum(is_status_key(each.key) for each in self.conditions)
         if count > OPERATIONS_PER_BATCH_MAX:
             count -= len({each.shard for each in self.operations[-OPERATIONS_PER_BATCH_MAX:] if type(each) is Priority})
         if count > OPERATIONS_PER_BATCH_MAX:
@@ -549,7 +557,7 @@ class Stats(Message, frozen=True, tag=38):
     validate = accept_any
 
 
-Query: TypeAlias = Get | GetMany | Range | ReverseRange | Summarize | Keys | Count | Stats
+Query: TypeAlias = Get | GetMany | Range | ReverseRange | Summarize | Keys | Count | Stats | ReadMarks
 
 
 # --- bytes ----------------------------------------------------------------------------------------------------------
@@ -600,12 +608,6 @@ def keys_of(command: Message | Condition) -> Sequence[bytes]:
     """Return the single keys that a command reads or writes. Ranges are left out."""
     footprint = command.footprint()
     return footprint.read + footprint.written
-
-
-def prefix_end(prefix: bytes) -> bytes | None:
-    """Return the exclusive end of the range of keys that begin with `prefix`, or None if it is unbounded."""
-    kept = prefix.rstrip(b"\xff")
-    return kept[:-1] + bytes([kept[-1] + 1]) if kept else None
 
 
 def encoded_text(text: str) -> bytes:

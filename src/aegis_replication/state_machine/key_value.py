@@ -83,6 +83,20 @@ from aegis_replication.state_machine.commands import (
     Touch,
 )
 from aegis_replication.state_machine.coordination import DELETE, PUT, Track, TrackingQuery
+from aegis_replication.state_machine.index_commands import (
+    MARKED,
+    SEALED,
+    TOKEN_BYTES,
+    AnyIndexGuard,
+    ClearMarks,
+    FlagStatus,
+    Indexed,
+    IndexGuard,
+    ReadMarks,
+    state_of,
+    status_keys_of,
+)
+from aegis_replication.state_machine.index_marks import Bypass, IndexMarks, Registration
 from aegis_replication.state_machine.limits import REVISION_HIGHEST, KeyValueLimits, incremented
 from aegis_replication.state_machine.memory_store import MemoryStore
 from aegis_replication.state_machine.message import Message
@@ -159,6 +173,7 @@ class KeyValueMachine(MachineBase):
         self.tracked: TrackedState | None = None
         self.make_tables: Callable[[], Tables] = Tables
         self.instances = Instances(self)
+        self.marks = IndexMarks()
         self.now_ms = self.term = 0  # the Unix time and the term of the last entry
         # What each operation does. A long one returns Steps.
         self._operation_handlers: dict[type, Callable[[Any], Any]] = {
@@ -174,6 +189,9 @@ class KeyValueMachine(MachineBase):
             CheckRange: self._check_range,
             MarkRevision: self._mark_revision,
             Priority: lambda command: None,
+            Indexed: lambda command: self.marks.pending.append(command),
+            FlagStatus: self._flag_status,
+            **dict.fromkeys(get_args(AnyIndexGuard), self._stage_index_guard),
         }
         # The handlers of clients' writes, and of all commands. Subclasses add to the latter.
         self._handlers_by_write_type = self._write_handlers()
@@ -192,6 +210,7 @@ class KeyValueMachine(MachineBase):
             Keys: self._range_keys,
             Count: self._count,
             Stats: lambda query: MachineStats(len(self.store), self._revision),
+            ReadMarks: lambda query: self.marks.read(query, self._revision),
             Txn: partial(answer_txn, self),
             **TrackingQueries(self).handlers(),
             **self.instances.query_handlers(),
@@ -243,7 +262,7 @@ class KeyValueMachine(MachineBase):
         self._rebuild_handlers()
 
     def _rebuild_handlers(self) -> None:
-        """Replace the handlers of writes after the observer or the tracked state has changed."""
+        """Replace the handlers of writes after the observer, the tracked state or the indexes have changed."""
         self._handlers_by_write_type = self._write_handlers()
         self._update_handlers_in_place()
 
@@ -260,7 +279,14 @@ class KeyValueMachine(MachineBase):
         else:
             handlers |= {kind: self._operation_handlers[kind] for kind in _DIRECT_WRITE_TYPES}
             handlers[DeleteRange] = lambda command: first_step(self._delete_range(command))
+        for kind in (Put, CompareAndSet, Increment) if self.marks.by_prefix else ():
+            handlers[kind] = self._unless_indexed(handlers[kind])
         return handlers
+
+    def _unless_indexed(self, handler: Callable[[Any], Any]) -> Callable[[Any], Any]:
+        """Return `handler` for all keys but those of indexed collections, whose writes need a write set."""
+        covers = self.marks.covers
+        return lambda command: first_step(self._apply_single(command)) if covers(command.key) else handler(command)
 
     def _update_handlers_in_place(self) -> None:
         """Update `handlers` in place, so that the change takes effect within an entry."""
@@ -298,6 +324,8 @@ class KeyValueMachine(MachineBase):
         if self.tracked is not None:
             item = item_after_write(self.store.get(command.key), command.value, pending.version, lease, expires_ms)
         pending.changes.append((command.key, self.store.put(command.key, item), item))
+        if self.marks.by_prefix and self.marks.covers(command.key):
+            self.marks.pending.append(command.key)
         return pending.version
 
     def _put_tracked(self, tracked: TrackedState, command: Put) -> int | Steps:
@@ -413,6 +441,39 @@ class KeyValueMachine(MachineBase):
         """Return the id of the history and the current revision."""
         return NOT_TRACKED if self.tracked is None else (self.tracked.history.id, self._revision)
 
+    # --- indexes ---
+
+    def _stage_index_guard(self, command: IndexGuard) -> bool | Failure:
+        """Check an operation on an index, which takes effect at the end of its command."""
+        is_decided = self._pending_writes is not None and self._pending_writes.is_decided
+        return self.marks.stage(command, self.now_ms, is_decided=is_decided)
+
+    def _flag_status(self, command: FlagStatus) -> None:
+        """Change a status key from SEALED to MARKED."""
+        if (stored := self.store.get(command.key)) and state_of(stored[0]) == SEALED:
+            self._put(Put(command.key, stored[0][:TOKEN_BYTES] + MARKED))
+
+    def _unseal(self, indexes: Iterable[Registration]) -> Failure | None:
+        """Unseal the `indexes` that the current command bypasses, and return None; or return its refusal."""
+        for index in indexes:  # without shards, the status keys are here
+            for key in status_keys_of(index.prefix, index.name):
+                self._flag_status(FlagStatus(key))
+            self.marks.unseal(index, self.now_ms)
+        return None
+
+    def _commit_marks(self, bypasses: list[Bypass], operations: list[IndexGuard]) -> None:
+        """Mark the bypassing writes of a successful command, and apply its operations on indexes."""
+        had_indexes = bool(self.marks.by_prefix)
+        if any(type(each) is ClearMarks for each in operations):
+            self._revision += 1  # so that a snapshot's revision tells which marks were cleared after it
+        self.marks.commit(bypasses, operations, self._revision, self.now_ms)
+        if had_indexes != bool(self.marks.by_prefix):
+            self._rebuild_handlers()
+
+    def _may_mark(self, puts: Sequence[Any]) -> bool:
+        """Return whether any of `puts` writes a key of an indexed collection."""
+        return bool(self.marks.by_prefix) and any(self.marks.covers(put.key) for put in puts)
+
     # --- atomic writes ---
 
     def _apply_single(self, operation: Operation) -> Steps:
@@ -425,12 +486,14 @@ class KeyValueMachine(MachineBase):
         for position, condition in enumerate(command.conditions):
             if not self._matches_expected(condition):
                 return BatchResult(False, (), position)
-        if self.tracked is None and self._observer is None and not is_trial and _is_bulk_put(command.operations):
-            return (yield from self._put_all(command.operations))
-        if is_trial and _ONLY_PUTS.issuperset(map(type, command.operations)):  # they can't fail, and need no trial
-            self._revision += bool(command.operations)
-            return BatchResult(True, (self._revision,) * len(command.operations))
-        results, failure = yield from self._transact(command.operations, self._revision + 1, is_trial=is_trial)
+        operations = command.operations
+        is_plain = self.tracked is None and self._observer is None
+        if is_plain and not is_trial and _is_bulk_put(operations) and not self._may_mark(operations):
+            return (yield from self._put_all(operations))
+        if is_trial and _ONLY_PUTS.issuperset(map(type, operations)) and not self._may_mark(operations):
+            self._revision += bool(operations)  # they can't fail, and need no trial
+            return BatchResult(True, (self._revision,) * len(operations))
+        results, failure = yield from self._transact(operations, self._revision + 1, is_trial=is_trial)
         if failure is None:
             return BatchResult(True, tuple(results))
         return failure if type(failure) is Failure else BatchResult(False, (), len(command.conditions) + len(results))
@@ -466,7 +529,7 @@ class KeyValueMachine(MachineBase):
             result = self._operation_handlers[type(operation)](operation)
             if type(result) is GeneratorType:
                 result = yield from result
-            if type(result) is Failure or (type(result) is Swap and not result.succeeded):
+            if result is False or type(result) is Failure or (type(result) is Swap and not result.succeeded):
                 failure = result
                 break
             results.append(result)
@@ -474,13 +537,20 @@ class KeyValueMachine(MachineBase):
                 yield STEP_KEYS
             elif type(operation) is not Put and (work := writes.last_value_bytes() // _BYTES_PER_KEY):
                 yield work
+        bypasses, staged = self.marks.take_pending() if self.marks.pending else ([], [])
+        if bypasses and failure is None and not is_decided:
+            sealed = {(index.prefix, index.name): index for index, _ in bypasses if index.is_sealed}
+            failure = self._unseal(sealed.values()) if sealed else None
         self._pending_writes = None
         if failure is None and writes.changes and version > self._revision:
             self._revision = version
         if failure is not None or is_trial:
             yield from self._roll_back(writes.changes)
-        elif writes.changes:
+            return results, failure
+        if writes.changes:
             yield from self._publish_changes(writes, removal_cause)
+        if bypasses or staged:
+            self._commit_marks(bypasses, staged)
         return results, failure
 
     def _publish_changes(self, writes: _WriteSet, removal_cause: int) -> Steps:
@@ -551,7 +621,7 @@ class KeyValueMachine(MachineBase):
         """Return a consistent snapshot of the state, as pieces that are built on demand."""
         tracked = () if self.tracked is None else freeze_tracked(self.tracked, self.now_ms)
         rows = self.store.freeze(PIECE_BYTES)
-        return chain(self.instances.freeze(), [self._encode_head(len(self))], tracked, rows)
+        return chain(self.instances.freeze(), self.marks.freeze(), [self._encode_head(len(self))], tracked, rows)
 
     def comparable_pieces(self) -> Iterator[bytes]:
         """Return the state as the pieces by which replicas are compared."""
@@ -571,6 +641,7 @@ class KeyValueMachine(MachineBase):
         """Replace the state with the one that `freeze` wrote, in bounded steps (`base.restore_in_steps`)."""
         stream = iter(pieces)
         instance_tables, encoded_head = yield from self.instances.read_tables(stream)
+        marks, encoded_head = yield from IndexMarks.restore(encoded_head, stream)
         head = _HEAD_DECODER.decode(encoded_head)
         if head.kind != self.kind:
             raise WrongIdentity(
@@ -603,7 +674,7 @@ class KeyValueMachine(MachineBase):
         else:
             yield from self.store.restore(_check_row_count(map(decode, chain(first, stream)), head.keys))
         self.instances.replace_tables(instance_tables)
-        self._revision, self.tracked, self.now_ms = head.revision, tracked, now_ms
+        self._revision, self.tracked, self.now_ms, self.marks = head.revision, tracked, now_ms, marks
         self._rebuild_handlers()
         self._pending_writes = None  # a snapshot may replace a half-applied entry
 

@@ -1,6 +1,6 @@
 """The base class of key-value commands and queries. Each declares its footprint, its limits and its result."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, ClassVar, Final, TypeAlias
 
 import msgspec
@@ -112,6 +112,18 @@ def check_key(self: Any, limits: KeyValueLimits) -> None:
 def contains(span: Span, key: bytes) -> bool:
     """Return whether `key` lies in `span`."""
     return span[0] <= key and (span[1] is None or key < span[1])
+
+
+def prefix_end(prefix: bytes) -> bytes | None:
+    """Return the exclusive end of the range of keys that begin with `prefix`, or None if it is unbounded."""
+    kept = prefix.rstrip(b"\xff")
+    return kept[:-1] + bytes([kept[-1] + 1]) if kept else None
+
+
+def hull(spans: Sequence[Span]) -> Span:
+    """Return the smallest range that includes all `spans`, of which there is at least one."""
+    ends = [end for _, end in spans if end is not None]
+    return min(start for start, _ in spans), max(ends) if len(ends) == len(spans) else None
 
 
 def intersection(one: Span, other: Span) -> Span | None:

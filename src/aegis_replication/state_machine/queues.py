@@ -156,5 +156,5 @@ def apply_claim(machine: TrackingMachine, transact: Callable[[Iterable[Put], int
     until_ms = now_ms + command.visibility_ms
     puts = [Put(key, encode_job(attempt + 1, until_ms, body)) for key, attempt, body in scan.take(command.count)]
     yield scan.cost
-    yield from transact(puts, version)
-    return Claimed(now_ms, tuple([KeyValue(put.key, put.value, version) for put in puts]))
+    _, refusal = yield from transact(puts, version)
+    return refusal or Claimed(now_ms, tuple([KeyValue(put.key, put.value, version) for put in puts]))

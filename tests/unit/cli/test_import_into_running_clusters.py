@@ -21,7 +21,6 @@ import msgspec
 import pytest
 
 from aegis_replication import Compacted, Index, IndexNotReady, IndexReport, Sharding, Unavailable, UniqueViolation, sync
-from aegis_replication._client.collections.indexes.layout import ROOT as INDEX_ROOT
 from aegis_replication._client.coordination.lease_requests import is_tracking
 from aegis_replication._tools.demo.progress import Progress
 from aegis_replication._tools.harness.processes import free_ports
@@ -31,6 +30,7 @@ from aegis_replication.cli.importing.indexes import IndexImport
 from aegis_replication.cli.importing.queues import QueueImport
 from aegis_replication.cli.importing.records import is_same_record
 from aegis_replication.cli.target import Target
+from aegis_replication.state_machine.index_commands import ROOT as INDEX_ROOT
 
 pytestmark = pytest.mark.usefixtures("small_segments")
 

@@ -151,6 +151,10 @@ class Snapshot:
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         self._marks, self._pasts = {}, {}
 
+    def _revisions(self) -> dict[tuple[GroupId, int], int]:
+        """Return the snapshot's revision in each shard, by its id and generation."""
+        return {(shard.id, shard.generation): after.revision - 1 for shard, after in self._marks.items()}
+
     @property
     def _parts(self) -> Sequence[Span]:
         """The ranges that are going to be read."""

@@ -26,6 +26,7 @@ from aegis_replication._client.transactions.enlistment import Enlistment
 from aegis_replication._client.transactions.ranges import Keyspace, Ranges
 from aegis_replication._client.transactions.resources import Resource
 from aegis_replication._client.transactions.tickets import ReadAhead, Ticket
+from aegis_replication._client.transactions.upkeep import IndexUpkeep
 from aegis_replication._core.transactions.atomic_commit import TransactionState
 from aegis_replication.errors import (
     AegisError,
@@ -57,6 +58,7 @@ from aegis_replication.state_machine.commands import (
     keys_of,
     text_key,
 )
+from aegis_replication.state_machine.index_commands import CheckMarks
 from aegis_replication.state_machine.limits import INTEGER_HIGHEST, INTEGER_LOWEST, incremented
 from aegis_replication.state_machine.message import NO_KEYS, Footprint, Span, contains, intersection
 
@@ -121,6 +123,7 @@ class Transaction:
         "_successor",
         "_ticket",
         "_tries",
+        "_upkeep",
         "_write_batch",
         "_write_commit",
         "_written",
@@ -167,6 +170,7 @@ class Transaction:
         self._enlistment: Enlistment | None = None
         self._write_commit: Write | None = None  # replaces `_write_batch` if the commit also ends jobs of a queue
         self._ranges = Ranges()
+        self._upkeep: IndexUpkeep | None = None  # from the first use of an index on
         self._ahead: ReadAhead | None = None
         self._begun_at: float | None = None  # the time of this attempt's first request
         self._submitted_at: float | None = None
@@ -382,6 +386,15 @@ class Transaction:
             self._expiring.pop(name, None)
         self._incremented.discard(name)
         self._written[name] = value
+        if self._upkeep is not None:
+            self._upkeep.note_write(name)
+
+    def _index_upkeep(self) -> IndexUpkeep:
+        """Return what indexed collections add to this attempt. Must be called on the event loop."""
+        self._require_open()
+        if self._upkeep is None:
+            self._upkeep = IndexUpkeep(self._written)
+        return self._upkeep
 
     async def _write_from_any_thread(
         self, name: bytes, value: bytes | None, ttl: Ttl | None = None, lease: LeaseLike | None = None
@@ -469,6 +482,8 @@ class Transaction:
         ]
         conditions += self._guards.fences
         await self._guards.prepare(self._time_left())
+        if self._upkeep is not None:
+            operations += await self._upkeep.operations(self._written)
         if decision is not None:
             operations += decision.operations
             conditions += decision.conditions
@@ -674,6 +689,8 @@ class Transaction:
     def _require_capacity(self, more: int) -> None:
         """Raise LimitExceeded if `more` keys are too many for one commit."""
         count = len(self._read) + len(self._written) + len(self._ranges) + more
+        if count > OPERATIONS_PER_BATCH_MAX and self._upkeep is not None:
+            count -= len(self._upkeep.status_keys)  # the caller hasn't asked for these reads
         if count > OPERATIONS_PER_BATCH_MAX:
             raise LimitExceeded("a transaction", count, OPERATIONS_PER_BATCH_MAX, "keys read and written")
 
@@ -706,6 +723,9 @@ def _first_written(write: Footprint, keys: Collection[bytes], spans: Sequence[Sp
 
 def _conflict_at(failed: Condition | Operation) -> Conflict:
     """Return the error for the condition or range check that failed at the commit."""
+    if isinstance(failed, CheckMarks):
+        why = f"a key with the prefix {failed.prefix[:60]!r} has bypassed its index since this transaction's lookup"
+        return Conflict(failed.prefix, why)
     if not isinstance(failed, CheckRange):
         return Conflict(keys_of(failed)[0])
     end = "the last" if failed.end is None else repr(failed.end[:60])

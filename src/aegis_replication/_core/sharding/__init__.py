@@ -13,7 +13,7 @@ Reading order:
 6. `splits`, `splitter`, `sizing`, `preparation`, `shard_machine`: a split, from the order to the first snapshot.
 7. `merges`, `merger`, `merge_machine`: a merge, from the order to the takeover.
 8. `load`, `adapting`, `balancing`: the measured load, and the splits, merges and moves that follow from it.
-9. `resolver`, `backups`: abandoned transactions, and consistent backups of all shards.
+9. `resolver`, `announcements`, `backups`: abandoned transactions, bypassed indexes, and backups of all shards.
 
 Invariants (docs/internals/why-it-is-safe.md has the arguments):
 

@@ -158,7 +158,7 @@ class MergingState(ShardState):
         yield from self.absorb(donor, command)
 
     def absorb(self, machine: SessionMachine, command: TakeOver) -> Steps:
-        """Add the keys, leases, history, instances and sessions of a donor's machine, which is unusable afterwards."""
+        """Add the keys, leases, history, instances, marks and sessions of a donor's machine, which it uses up."""
         donor = shard_state_of(machine)
         if donor.tracked is not None:
             history = donor.tracked.history
@@ -170,6 +170,8 @@ class MergingState(ShardState):
         if self.tracked is not None:
             yield from self._join_leases(self.tracked, donor.tracked, command.lease_clock_ms)
         yield from self.instances.absorb(donor.instances)
+        self.marks.absorb(donor.marks)
+        self._rebuild_handlers()
         self._adopt_sessions(machine)
         self.generation, self.staged, self.split_off = command.generation, [], None  # a recovery ignores releases
         self.merges = replace(self.merges, takeovers=(*self.merges.takeovers, command)[-_TAKEOVERS_KEPT:])

@@ -1,6 +1,7 @@
-"""Resolution of abandoned transactions by the shard leaders."""
+"""The steps that shard leaders take for each other: resolving abandoned transactions, and announcements."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
 from math import inf
 from random import Random
 from typing import Final
@@ -12,6 +13,8 @@ from aegis_replication._core.protocol import wire
 from aegis_replication._core.replica.effects import Effects
 from aegis_replication._core.replica.events import Requested
 from aegis_replication._core.replica.replica import Replica
+from aegis_replication._core.sharding.announcements import Announcement, announcements_of
+from aegis_replication._core.sharding.replica import ShardReplica
 from aegis_replication._core.sharding.saved_catalog import SavedCatalog
 from aegis_replication._core.transactions import resolution
 from aegis_replication._core.transactions.commands import ABORT_AFTER_MS, Resolution
@@ -32,14 +35,14 @@ PENDING_MAX: Final = 1_024
 _CONNECTION: Final = -(2**62)
 """The connection number that identifies the resolver's own requests."""
 
-_RESOLUTION_DECODER: Final = msgspec.msgpack.Decoder(Resolution)
+_STEP_DECODER: Final = msgspec.msgpack.Decoder(Resolution | Announcement)
 
 
 class Resolver:
     """Resolves overdue transactions in the shards that one node leads, and forwards the follow-up steps.
 
-    Steps travel between nodes as Settle messages, which have no reply. `touch` returns the node's replica of a shard,
-    if it has one, and schedules it for `collect`.
+    It does the same for announcements. Steps travel between nodes as Settle messages, which have no reply.
+    `touch` returns the node's replica of a shard, if it has one, and schedules it for `collect`.
     """
 
     def __init__(
@@ -51,24 +54,31 @@ class Resolver:
         random: Random,
     ) -> None:
         self._home, self._replicas, self._touch, self._saved, self._random = home, replicas, touch, saved, random
-        self.due_ms = inf  # of the next scan; infinite while no transaction is unresolved
+        self.due_ms = inf  # of the next scan; infinite while nothing is unresolved
         # The commands that this node's replicas have yet to answer, by request number.
-        self.pending: dict[int, tuple[GroupId, Resolution]] = {}
+        self.pending: dict[int, tuple[GroupId, Resolution | Announcement]] = {}
         self._number = 0
+        self._continuations: dict[int, Announcement] = {}  # of the pending steps of announcements
 
     def watch(self, replicas: Iterable[Replica], now_ms: float) -> None:
-        """Schedule the next scan if any of `replicas` holds an unresolved transaction."""
+        """Schedule the next scan if any of `replicas` holds an unresolved transaction, or has to announce."""
         if self.due_ms == inf:
             for replica in replicas:
                 if waits := _waits_if_unresolved(replica):
-                    self.due_ms = now_ms + CHECK_MS
+                    self.due_ms = min(self.due_ms, now_ms + CHECK_MS)
                     waits.update_ages(now_ms)
+                if type(replica) is ShardReplica and replica.state.marks.unsealing:
+                    self.due_ms = now_ms  # a write is waiting
 
     def scan(self, now_ms: float, effects: Effects) -> None:
         """Update the ages of all unresolved transactions, and send the first step for those that are overdue."""
         steps: list[resolution.Step] = []
         self.due_ms = inf
         for shard, replica in self._replicas.items():
+            if type(replica) is ShardReplica and replica.state.marks.unsealing:
+                self.due_ms = now_ms + CHECK_MS
+                for announcement in announcements_of(shard, replica.state.marks) if replica.raft.is_leader else ():
+                    self._announce(announcement, effects)
             if (waits := _waits_if_unresolved(replica)) is None:
                 continue
             self.due_ms = now_ms + CHECK_MS
@@ -95,7 +105,10 @@ class Resolver:
             for packet in packets:
                 number, status, body = wire.decode_reply(packet[wire.LENGTH.size :])
                 shard, command = self.pending.pop(number)
-                if status == wire.OK:
+                rest = self._continuations.pop(number, None)
+                if status == wire.OK and rest is not None:
+                    self._announce(rest, effects)
+                elif status == wire.OK and not isinstance(command, Announcement):
                     steps += resolution.steps_after(shard, command, msgspec.msgpack.decode(body))
             self._send(steps, effects)
 
@@ -106,6 +119,11 @@ class Resolver:
                 self._send(resolution.steps_after(shard, command, [False] * len(command.items)), effects)
             else:
                 self.on_message(shard, Settle(msgspec.msgpack.encode(command)), effects)
+
+    def _announce(self, announcement: Announcement, effects: Effects) -> None:
+        """Send an announcement towards the leader of its next shard."""
+        shard = announcement.destination(self._saved.catalog)
+        self.on_message(shard, Settle(msgspec.msgpack.encode(announcement)), effects)
 
     def _next_hop(self, shard: GroupId, replica: Replica | None) -> NodeId | None:
         """Return a node that leads `shard`, or else one that holds it, a connected one if any is known; or None."""
@@ -119,14 +137,24 @@ class Resolver:
     def _propose(self, replica: Replica, encoded: bytes, effects: Effects) -> None:
         """Submit a resolution command to a leader replica, unless the same command is already pending there."""
         try:
-            command = _RESOLUTION_DECODER.decode(encoded)
+            command = _STEP_DECODER.decode(encoded)
         except UNDECODABLE:
             return
-        if len(self.pending) < PENDING_MAX and (replica.group, command) not in self.pending.values():
-            self._number += 1
+        if len(self.pending) >= PENDING_MAX or (replica.group, command) in self.pending.values():
+            return
+        self._number += 1
+        request = partial(Requested, _CONNECTION, self._number, wire.COMMAND, replica.group)
+        if not isinstance(command, Announcement):
             self.pending[self._number] = (replica.group, command)
-            body = encode_command(NO_SESSION, 0, 0, command)
-            replica.on_request(Requested(_CONNECTION, self._number, wire.COMMAND, replica.group, body), effects)
+            replica.on_request(request(encode_command(NO_SESSION, 0, 0, command)), effects)
+        elif type(replica) is ShardReplica:
+            self.pending[self._number] = (replica.group, command)
+            batch, rest = command.step(replica.group, catalog := self._saved.catalog)
+            if rest is not None:
+                self._continuations[self._number] = rest
+            # With the catalog's generation, the step is refused if its keys have moved to another shard.
+            generation = wire.GENERATION.pack(catalog.placements[replica.group].shard.generation)
+            replica.on_routed(request(generation + encode_command(NO_SESSION, 0, 0, batch)), effects)
 
 
 def _waits_if_unresolved(replica: Replica) -> LockWaits | None:

@@ -35,6 +35,7 @@ from aegis_replication.state_machine._snapshot_formats import SnapshotFormat
 from aegis_replication.state_machine.base import INVALID, REFUSED, Failure, Steps
 from aegis_replication.state_machine.coordination import EXPIRY
 from aegis_replication.state_machine.footprints import LockSet
+from aegis_replication.state_machine.index_marks import Registration
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.limits import KeyValueLimits
 from aegis_replication.state_machine.message import Footprint, Message, Span
@@ -47,6 +48,9 @@ UNSETTLED_MAX: Final = 20_000
 _LOCKED: Final = "locked by transaction "
 _TOO_MANY_UNRESOLVED: Final = Failure(REFUSED, "too many transactions are unsettled in this shard: see `aegis tx list`")
 _EXPIRING: Final = Failure(REFUSED, "a key of this transaction expires as soon as it is unlocked: send again")
+_SEALED: Final = Failure(
+    REFUSED, "this write bypasses an index, and the shards of the index's status haven't recorded that yet: send again"
+)
 _DUE_KEYS_EXAMINED: Final = 100  # for a range lock. Replicated state depends on it: never change it.
 _KEYS_SHOWN: Final = 10
 _KEY_BYTES_SHOWN: Final = 100
@@ -108,6 +112,12 @@ class Participant(KeyValueMachine):
         """Apply a plain write, or refuse it."""
         return self._refusal_of(command) or self._handlers_by_write_type[type(command)](command)
 
+    def _unseal(self, indexes: Iterable[Registration]) -> Failure | None:
+        """Refuse a write that bypasses sealed `indexes`, until the leader has had their status keys flagged."""
+        for index in indexes:
+            self.marks.request_unsealing(index)
+        return _SEALED
+
     def query(self, query: bytes) -> Any:
         """Return the answer to an encoded query, or a Failure. Changes nothing."""
         try:
@@ -165,7 +175,7 @@ class Participant(KeyValueMachine):
         version = self._revision + 1
         result = yield from self._apply_batch(command.part, is_trial=True)
         if type(result) is Failure:
-            return result
+            return _vote_if_sealed(result)
         if not result:
             return Vote("changed", (), result.failed)
         self.intents.hold(Intent(command, version, self.now_ms), locks)
@@ -182,7 +192,7 @@ class Participant(KeyValueMachine):
             return refusal
         result = yield from self._apply_batch(command.part)
         if type(result) is Failure:
-            return result
+            return _vote_if_sealed(result)
         if not result:
             return Vote("changed", (), result.failed)
         self.intents.records[command.transaction] = Record(command.others, self.now_ms)
@@ -293,6 +303,11 @@ class Participant(KeyValueMachine):
 def is_locked(result: Any) -> bool:
     """Return whether a result is the refusal of a request that conflicted with a lock."""
     return type(result) is Failure and result.status == REFUSED and result.detail.startswith(_LOCKED)
+
+
+def _vote_if_sealed(failure: Failure) -> Failure | Vote:
+    """Return the answer to a part that has failed. A transaction that waited for a seal could be locking its status."""
+    return Vote("locked") if failure is _SEALED else failure
 
 
 def _select_transactions(transactions: Iterable[TransactionId], only: TransactionId | None) -> Iterator[TransactionId]:

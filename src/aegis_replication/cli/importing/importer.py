@@ -8,7 +8,6 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from aegis_replication._client.client import Client
-from aegis_replication._client.collections.indexes.layout import ROOT as INDEX_ROOT
 from aegis_replication.cli.importing.backup_source import BackupSource
 from aegis_replication.cli.importing.copied_indexes import unchecked_records
 from aegis_replication.cli.importing.index_search import Index
@@ -19,6 +18,7 @@ from aegis_replication.cli.importing.queues import QueueImport, queue_key
 from aegis_replication.cli.output import counted
 from aegis_replication.cli.reading import Line
 from aegis_replication.errors import AegisError, PermissionDenied, Unavailable
+from aegis_replication.state_machine.index_commands import ROOT as INDEX_ROOT
 
 INTERNAL_PREFIX: Final = b"__aegis__/"
 ATTEMPTS_MAX: Final = 100  # to write a record that the application keeps changing

@@ -10,10 +10,10 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from aegis_replication._client.client import Client
-from aegis_replication._client.collections.indexes.layout import READY_COPIES, ROOT
 from aegis_replication.cli.importing.keys import quoted
 from aegis_replication.errors import PermissionDenied
 from aegis_replication.state_machine.commands import prefix_end
+from aegis_replication.state_machine.index_commands import ROOT, STATUS_COPIES
 
 _KEY: Final = re.compile(re.escape(ROOT) + rb"((?:[^\0]|\0\xff)*+)\0([^\0]*)\0")
 _SCOPE_BYTES_MAX: Final = 256
@@ -37,7 +37,7 @@ class Index(NamedTuple):
     @property
     def ready_keys(self) -> list[bytes]:
         """The keys that exist while the index is complete."""
-        return [self.base + b"%d" % copy for copy in range(READY_COPIES)]
+        return [self.base + b"%d" % copy for copy in range(STATUS_COPIES)]
 
     @property
     def state_keys(self) -> list[bytes]:

@@ -13,7 +13,7 @@ from contextlib import nullcontext
 from typing import Final, TypeAlias
 
 from aegis_replication._client.client import Client
-from aegis_replication._client.collections.indexes.layout import EXPIRING, ROOT
+from aegis_replication._client.collections.indexes.layout import EXPIRING
 from aegis_replication._client.collections.indexes.writes import checks_for, expiry_in_layout
 from aegis_replication._client.guards import Guards
 from aegis_replication.cli.importing.backup_source import BackupSource
@@ -24,6 +24,7 @@ from aegis_replication.cli.reading import Line
 from aegis_replication.errors import Conflict
 from aegis_replication.state_machine.commands import Batch, Condition, Delete, Put
 from aegis_replication.state_machine.coordination import WholeItem
+from aegis_replication.state_machine.index_commands import ROOT
 
 _REMOVALS_MAX: Final = 64  # concurrent ones
 

@@ -1,23 +1,23 @@
 """The declarations of indexes, and the keys in which they are stored. docs/data-files.md describes the layout.
 
-Every record has its entries. An entry whose record is absent or doesn't match is stale: it is ignored, and may be
-replaced or removed.
+Every record has its entries, or is marked in its shard. An entry whose record is absent or doesn't match is stale: it
+is ignored, and may be replaced.
 """
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any
 
 from aegis_replication._client.arguments import async_form
 from aegis_replication._client.collections.indexes.values import NONE, Field, encode_value
 from aegis_replication._client.collections.schema import Schema
-from aegis_replication.errors import InvalidArgument, InvalidValue, PermissionDenied, UniqueViolation
+from aegis_replication._client.indexed_ranges import KnownStatus
+from aegis_replication.errors import IndexNotReady, InvalidArgument, InvalidValue, PermissionDenied, UniqueViolation
 from aegis_replication.state_machine.commands import KeyValue
+from aegis_replication.state_machine.index_commands import base_of, overlaps_indexes, root_of, status_keys_of
 from aegis_replication.state_machine.limits import KEY_BYTES_HIGHEST
 
-ROOT: Final = b"__aegis__/index/"
 PERMANENT, EXPIRING = b"p", b"x"  # the first byte of an entry's value; the record's key follows
-READY_COPIES: Final = 8  # a lookup reads any one, so that no hash shard serves all lookups
 
 
 @dataclass(frozen=True, init=False, repr=False)
@@ -42,14 +42,14 @@ class Index:
 class StoredIndex:
     """The keys of one index. Its `name` states the whole definition, so a changed definition is a new index."""
 
-    def __init__(self, declared: Index, schema: Schema[Any, Any], kind: Any, root: bytes) -> None:
+    def __init__(self, declared: Index, schema: Schema[Any, Any], kind: Any, client: Any) -> None:
         self.declared, self.schema = declared, schema
         self.fields = [Field(kind, path) for path in declared.fields]
         self.name = "unique " * declared.unique + ",".join(f"{each.path}:{each.type_name}" for each in self.fields)
-        base = root + self.name.encode() + b"\0"
+        self.base = base = base_of(schema.prefix, self.name.encode())
         self.entries, self.build_key, self.sweep_key = base + b"e", base + b"build", base + b"cursor"
-        self.ready_keys = [base + b"%d" % copy for copy in range(READY_COPIES)]
-        self.ready_token: bytes | None = None  # the value of the ready keys when a lookup last read one
+        self.status_keys = status_keys_of(schema.prefix, self.name.encode())
+        self.known: KnownStatus = KnownStatus() if client is None else client._indexed.status_of(base)
 
     def __str__(self) -> str:
         return f"{self.declared!r} of {self.schema!r}"
@@ -68,6 +68,27 @@ class StoredIndex:
         text = key.decode(errors="surrogateescape")
         raise InvalidValue(f"key {text!r:.200} doesn't fit {self}: {why}", text, self.declared.fields[0])
 
+    def stored_entry_of(self, stored: KeyValue) -> bytes:
+        """Return the key of the entry for a stored record. Raises InvalidValue."""
+        return self.entry_of(stored.key, self.schema.entry(stored).value)[0]
+
+    def entry_if_valid(self, stored: KeyValue) -> bytes | None:
+        """Return the key of the entry for a stored record, or None if the record is invalid."""
+        try:
+            return self.stored_entry_of(stored)
+        except InvalidValue:
+            return None
+
+    def may_be_record(self, invalid: KeyValue) -> bool:
+        """Return whether another version of the program might index a value that this one can't.
+
+        A value that doesn't name any indexed field is other data under the same prefix. If it stayed marked, enough of
+        it would stop all lookups. Case and separators are ignored, because a codec may rename the fields.
+        """
+        text = invalid.value.lower().translate(None, b"_-")
+        names = [path.partition(".")[0].encode() for path in self.declared.fields]
+        return any(name.lower().translate(None, b"_-") in text for name in names)
+
     def value_of(self, key: bytes, lifetime: bytes = PERMANENT) -> bytes:
         """Return the value of an entry for the record at `key`."""
         return lifetime + key[len(self.schema.prefix) :]
@@ -82,6 +103,10 @@ class StoredIndex:
             return owner is None or self.entry_of(owner.key, self.schema.value(owner))[0] != entry
         except InvalidValue:
             return False
+
+    def not_built(self) -> IndexNotReady:
+        """Return the error for a lookup on the index before its build."""
+        return IndexNotReady(f"{self} isn't built, or was dropped: call build_indexes()")
 
     def violation(self, key: bytes, other: bytes, advice: str) -> UniqueViolation:
         """Return the error for two records with the same unique values."""
@@ -99,13 +124,14 @@ class IndexSet:
 
     def __init__(self, client: Any, schema: Schema[Any, Any], kind: Any = None, declared: object = ()) -> None:
         self.client = async_form(client)
-        self.schema, self.root = schema, ROOT + schema.prefix.replace(b"\0", b"\0\xff") + b"\0"
+        self.schema, self.root = schema, root_of(schema.prefix)
         given = [*declared] if isinstance(declared, Iterable) else None
         if given is None or not all(isinstance(each, Index) for each in given):
             raise InvalidArgument(f"indexes = {declared!r:.200}: give a list such as [aegis.Index('email')]")
-        if given and (ROOT.startswith(schema.prefix) or schema.prefix.startswith(ROOT)):
+        if given and overlaps_indexes(schema.prefix):
             raise InvalidArgument(f"{schema!r} would contain its own indexes: give it a prefix such as 'users/'")
-        self.declared = [StoredIndex(each, schema, kind, self.root) for each in dict.fromkeys(given)]
+        self.declared = [StoredIndex(each, schema, kind, self.client) for each in dict.fromkeys(given)]
+        self.names = tuple([index.name.encode() for index in self.declared])
         self.chosen: dict[object, StoredIndex] = {}  # by the fields of a query
 
     def key_for_batch(self, key: object) -> bytes:

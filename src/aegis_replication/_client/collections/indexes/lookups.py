@@ -2,31 +2,31 @@
 
 from collections.abc import Sequence
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from aegis_replication._client.arguments import async_form, page_limit, seconds_until
 from aegis_replication._client.collections.indexes.cleanup import STEP_ENTRIES, clean_in_background, remove_orphans
-from aegis_replication._client.collections.indexes.layout import IndexSet, StoredIndex
+from aegis_replication._client.collections.indexes.layout import IndexSet
+from aegis_replication._client.collections.indexes.live import LiveReads
+from aegis_replication._client.collections.indexes.maintenance import repair_in_background
+from aegis_replication._client.collections.indexes.overlay import (
+    Matches,
+    Paging,
+    marked_in_snapshot,
+    marked_in_transaction,
+    marked_meanwhile,
+    overlaid,
+)
 from aegis_replication._client.collections.indexes.queries import Query
+from aegis_replication._client.collections.indexes.statuses import learn_status, status_key_in
 from aegis_replication._client.collections.pages import Entry, EntryPage, decode_cursor, encode_cursor
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS
 from aegis_replication._client.sharding.snapshot import Snapshot
-from aegis_replication.errors import IndexNotReady
 from aegis_replication.state_machine.commands import Get, KeyValue, Page, prefix_end
+from aegis_replication.state_machine.index_commands import MARKED, SEALED, TOKEN_BYTES, state_of
 from aegis_replication.state_machine.message import Span
 
 _LINEARIZABLE: Final = READ_OPTIONS[QUORUM]
-
-
-class _Paging(NamedTuple):
-    """The part of a range to read. Without a `limit`, all records are counted and none is kept."""
-
-    limit: int | None = None
-    cursor: bytes | None = None
-    reverse: bool = False
-
-
-_Matches = tuple[list[Entry[Any, Any]], int, bytes | None]  # the records, their number, and the next cursor
 
 
 class _Unsure(Exception):
@@ -43,33 +43,71 @@ class Lookups:
         self, query: Query, limit: int, cursor: str | None, reverse: bool, timeout: float | None
     ) -> EntryPage[Any, Any]:
         """Return one page of the records that match `query`."""
-        paging = _Paging(page_limit(limit), decode_cursor(query.span, reverse, cursor), reverse)
+        paging = Paging(page_limit(limit), decode_cursor(query.span, reverse, cursor), reverse)
         items, _, position = await self._read(query, paging, timeout)
         return EntryPage(tuple(items), encode_cursor(query.span, reverse, position))
 
     async def count(self, query: Query, timeout: float | None) -> int:
         """Return the number of records that match `query`."""
-        return (await self._read(query, _Paging(), timeout))[1]
+        return (await self._read(query, Paging(), timeout))[1]
 
-    async def _read(self, query: Query, paging: _Paging, timeout: float | None) -> _Matches:
-        """Return the matches of `query`. Raises IndexNotReady unless the index was complete during all reads."""
-        index, scope = query.stored, self._scope
-        ready_key = self._client._random.choice(index.ready_keys)
+    async def _read(self, query: Query, paging: Paging, timeout: float | None) -> Matches:
+        """Return the matches of `query`. Raises IndexNotReady unless the index was built during all reads."""
+        index, known = query.stored, query.stored.known
         with self._indexes:
-            if scope is not None:
-                _require_ready(index, await scope.get(ready_key))
-                return await self._collect(query, paging, scope, scope)
-            live = _Live(self._client, self._client._deadline(timeout), ready_key)
-            while True:
-                if (token := index.ready_token) is None:
-                    await live.get_many([])
-                    token = index.ready_token = _require_ready(index, live.ready)
-                found = await self._collect_live(query, paging, live)
-                if live.ready is not None and live.ready.value == token:
+            if self._scope is not None:
+                return await self._read_in_scope(query, paging)
+            live = _Live(self._client, self._client._deadline(timeout), self._client._random.choice(index.status_keys))
+            has_changed = False
+            if known.value is None or known.state == MARKED:
+                await live.get_many([])
+                learn_status(self._indexes, index, live.ready)
+            elif not known.state:
+                repair_in_background(self._indexes, index)
+            while (status := known.value) is not None:
+                # Each seal has its own value. If that is still there after the reads, no write has bypassed the index.
+                if known.state == MARKED or (known.state and has_changed):
+                    found = await self._read_with_marks(query, paging, live)
+                    is_valid = live.ready is not None and live.ready.value[:TOKEN_BYTES] == status[:TOKEN_BYTES]
+                else:
+                    found = await self._collect_live(query, paging, live)
+                    if live.ready is not None and live.ready.value == status:
+                        return found
+                    is_valid, has_changed = False, True
+                learn_status(self._indexes, index, live.ready)
+                if is_valid:
                     return found
-                index.ready_token = None  # the index was dropped, and perhaps built again
+            raise index.not_built()
 
-    async def _collect_live(self, query: Query, paging: _Paging, live: "_Live") -> _Matches:
+    async def _read_with_marks(self, query: Query, paging: Paging, live: "_Live") -> Matches:
+        """Return the matches among the entries and among the marked records."""
+        paging = paging._replace(counted=set())
+        collect = partial(self._collect_live, query, paging, live)
+        found, marked = await marked_meanwhile(query, LiveReads(self._client, live._deadline), collect)
+        return overlaid(query, paging, found, marked)
+
+    async def _read_in_scope(self, query: Query, paging: Paging) -> Matches:
+        """Return the matches in the transaction or snapshot."""
+        indexes, index, scope = self._indexes, query.stored, self._scope
+        is_snapshot = isinstance(scope, Snapshot)
+        choose = self._client._random.choice
+        key = choose(index.status_keys) if is_snapshot else status_key_in(scope, indexes, index, ())
+        if (status := await scope.get(key)) is None:
+            raise index.not_built()
+        if state_of(status.value) != SEALED:
+            repair_in_background(indexes, index)
+        has_marks = state_of(status.value) == MARKED
+        if not is_snapshot:
+            reads = LiveReads(self._client, self._client._deadline(scope._time_left()))
+            marked = await marked_in_transaction(query, reads, scope, has_marks=has_marks)
+        else:
+            marked = await marked_in_snapshot(query, LiveReads(self._client), scope) if has_marks else []
+        if not marked:
+            return await self._collect(query, paging, scope, scope)
+        paging = paging._replace(counted=set())
+        return overlaid(query, paging, await self._collect(query, paging, scope, scope), marked)
+
+    async def _collect_live(self, query: Query, paging: Paging, live: "_Live") -> Matches:
         """Return the matches without a scope. A snapshot is taken only if plain reads could miss a moving record."""
         try:
             if query.is_fixed or query.is_point:
@@ -89,10 +127,12 @@ class Lookups:
             return await self._collect(query, paging, view, view)
 
     async def _collect(
-        self, query: Query, paging: _Paging, entries: Any, records: Any, *, is_tentative: bool = False
-    ) -> _Matches:
+        self, query: Query, paging: Paging, entries: Any, records: Any, *, is_tentative: bool = False
+    ) -> Matches:
         """Return the matches in two sources. If `is_tentative`, raise _Unsure if a record may have been missed."""
-        index, (start, end), (limit, cursor, reverse) = query.stored, query.span, paging
+        index, (start, end), (limit, cursor, reverse, counted) = query.stored, query.span, paging
+        if counted:
+            counted.clear()  # of an earlier attempt
         items: list[Entry[Any, Any]] = []
         schema, count, size = index.schema, 0, limit or STEP_ENTRIES
         while True:
@@ -110,6 +150,8 @@ class Lookups:
                     stale.append(entry.key)
                 else:
                     count += 1
+                    if counted is not None:
+                        counted.add(owner.key)
                     items += [Entry(schema.short_key(owner.key), record, owner.version)] if limit else ()
             is_done = cursor is None or count == limit
             if is_tentative and (stale or not (is_done or query.is_fixed)):
@@ -152,10 +194,3 @@ class _Live:
         """Return a snapshot of `spans`, whose reads end at the deadline."""
         client, seconds = self._client, seconds_until(self._deadline)
         return Snapshot(client._on_layout, client._write, (b"", None), seconds, parts=spans, deadline=self._deadline)
-
-
-def _require_ready(index: StoredIndex, ready: KeyValue | None) -> bytes:
-    """Return the value of a ready key. Raises IndexNotReady if it is absent."""
-    if ready is None:
-        raise IndexNotReady(f"{index} isn't built, or was dropped: call build_indexes() once all writers declare it")
-    return ready.value

@@ -1,20 +1,43 @@
-"""Building, checking and dropping indexes, in short transactions that run beside the writers."""
+"""Building, checking and dropping the indexes of a collection, at a caller's request or in the background."""
 
-from collections.abc import AsyncIterator, Awaitable, Callable
+import logging
+from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from inspect import iscoroutinefunction
-from secrets import token_bytes
 from typing import Any, Final, Literal, NamedTuple
 
-from aegis_replication._client.collections.indexes.cleanup import STEP_ENTRIES, confirm_stale, find_stale
-from aegis_replication._client.collections.indexes.layout import EXPIRING, IndexSet, StoredIndex
+from aegis_replication._base.short_paths import loop_time
+from aegis_replication._client.collections.indexes.builds import Build
+from aegis_replication._client.collections.indexes.cleanup import (
+    STEP_ENTRIES,
+    clean_in_background,
+    confirm_stale,
+    find_stale,
+)
+from aegis_replication._client.collections.indexes.layout import IndexSet, StoredIndex
+from aegis_replication._client.collections.indexes.registry import Registry
+from aegis_replication._client.collections.indexes.repairs import LISTED_MAX, Repair
 from aegis_replication._client.transactions.transaction import Transaction
-from aegis_replication.errors import InvalidArgument, InvalidValue, LimitExceeded, UniqueViolation
-from aegis_replication.state_machine.commands import prefix_end
+from aegis_replication.errors import (
+    AegisError,
+    DiskFull,
+    InvalidArgument,
+    InvalidCommand,
+    InvalidValue,
+    PermissionDenied,
+    UniqueViolation,
+)
+from aegis_replication.state_machine.commands import Condition, prefix_end
+
+log: Final = logging.getLogger("aegis.client")
 
 STEP_RECORDS: Final = 1_000
-LISTED_MAX: Final = 1_000
+
+REPAIR_PAUSE_SECONDS: Final = 1.0
+REGISTRATION_PAUSE_SECONDS: Final = 60.0
+"""The pause after a client's background repair of an index, and after its attempt to register one."""
 
 
 class IndexProgress(NamedTuple):
@@ -34,7 +57,7 @@ class IndexReport:
     `duplicates` and `invalid` hold an error for each of the first 1,000 such records, which you must change yourself.
     """
 
-    missing: int = 0  # entries that records lack, so that lookups don't find them
+    missing: int = 0  # entries that records lack
     stale: int = 0  # entries without a matching record, which only take space
     duplicates: list[UniqueViolation] = field(default_factory=list)
     invalid: list[InvalidValue] = field(default_factory=list)
@@ -58,7 +81,6 @@ class Maintenance:
             raise InvalidArgument(f"progress = {progress!r:.60}: give a plain function, such as print")
         self.progress = progress or (lambda step: None)
         self._indexes, self._client, self._steps = indexes, indexes.client, work(self)
-        self._step_size = STEP_RECORDS
         self.report, self.dropped = IndexReport(), list[str]()
 
     async def step(self) -> IndexProgress | None:
@@ -67,18 +89,23 @@ class Maintenance:
             return await anext(self._steps, None)
 
     async def build(self) -> AsyncIterator[IndexProgress]:
-        """Build each index that isn't ready. Raises InvalidValue at once, and UniqueViolation at the end."""
+        """Build or repair each index. For a new one, raises InvalidValue at once, and UniqueViolation at the end."""
+        obstacle: AegisError | None = None
         for index in self._indexes.declared:
-            if await self._client.get(index.ready_keys[0], consistency="quorum"):
-                continue
-            total, done, known = await self._client.count(prefix=index.schema.prefix), 0, len(self.report.duplicates)
-            cursor: bytes | None = b""
-            while cursor is not None and len(self.report.duplicates) == known:
-                cursor, done = await self._transact(partial(self._build_step, index))
-                yield IndexProgress(index.name, "records", done, max(done, total))
-            while cursor is not None:  # only to list the other duplicates; the next build resumes before the first one
-                cursor, count = await self._transact(partial(self._visit, index, cursor, True))
-                yield IndexProgress(index.name, "records", done := done + count, max(done, total))
+            build = Build(self._client, index, STEP_RECORDS)
+            build.obstacle = obstacle  # finding it again would take another timeout
+            try:
+                async for done, total in build.run():
+                    yield IndexProgress(index.name, "records", done, total)
+            except (PermissionDenied, DiskFull):
+                if not build.is_built:  # otherwise, a program that can only read may start
+                    raise
+            if obstacle := build.obstacle:
+                log.warning("%s won't notice writers that bypass it until it is built again: %s", index, obstacle)
+            if build.is_built:
+                _log_problems(index, build.repair)
+            else:
+                self._report_problems(index, build.repair, "change or delete one of them")
         if duplicates := self.report.duplicates:
             first = duplicates[0]
             first.duplicates = tuple((each.key, each.other_key) for each in duplicates)
@@ -89,14 +116,20 @@ class Maintenance:
         """Compare the records of each built index with its entries, in both directions."""
         client = self._client
         for index in self._indexes.declared:
-            if not await client.get(index.ready_keys[0], consistency="quorum"):
+            await (build := Build(client, index, STEP_RECORDS)).read_status()
+            if not build.is_built:
                 self.report.unbuilt.append(index.name)
                 continue
-            total, done = await client.count(prefix=index.schema.prefix), 0
-            cursor: bytes | None = b""
-            while cursor is not None:
-                cursor, count = await self._transact(partial(self._visit, index, cursor, repair))
-                yield IndexProgress(index.name, "records", done := done + count, max(done, total))
+            has_marks = repair and bool(index.known.state)
+            records = Repair(client, index, STEP_RECORDS, is_dry=not repair)
+            async for done, total in records.visit_all(is_registered=has_marks):
+                yield IndexProgress(index.name, "records", done, total)
+            if has_marks:
+                async for _ in build.run(only_if_built=True):  # this clears the marks of single keys
+                    pass
+            self.report.missing += records.missing
+            again = "" if index.known.state else ", then repair again"  # only a marked record is indexed by itself
+            self._report_problems(index, records, f"change or delete one of them{again}")
             total, done, cursor = await client.count(prefix=index.entries), 0, b""
             while cursor is not None:
                 page = await client.list(prefix=index.entries, cursor=cursor, limit=STEP_ENTRIES)
@@ -114,78 +147,59 @@ class Maintenance:
             if text not in declared:
                 total, done = await self._client.count(prefix=base), 0
                 while count := await self._client.transact(partial(_drop_step, base, not done)):
+                    if not done:
+                        await self._unregister(name, base)
                     yield IndexProgress(text, "entries", done := done + count, max(done, total))
                 self.dropped.append(text)
 
-    async def _transact(self, step: Callable[[IndexReport, Transaction], Awaitable[Any]]) -> Any:
-        """Commit `step`, add its findings to the report, and return its result. Too large a step is halved."""
+    async def _unregister(self, name: bytes, base: bytes) -> None:
+        """Remove a dropped index from its shards, unless a new build has begun."""
+        registry = Registry(self._client, self._indexes.schema.prefix, name)
+        absent = [Condition(base + suffix, None, 0) for suffix in (b"0", b"build")]
+        with suppress(InvalidCommand):  # a cluster of an earlier release has registered nothing
+            if await registry.read():
+                await registry.unregister(absent)
 
-        async def attempt(tx: Transaction) -> tuple[IndexReport, Any]:
-            """Run the step with an empty report."""
-            return (found := IndexReport()), await step(found, tx)
-
-        try:
-            found, result = await self._client.transact(attempt)
-        except LimitExceeded:
-            if self._step_size == 1:
-                raise
-            self._step_size //= 2
-            return await self._transact(step)
+    def _report_problems(self, index: StoredIndex, repair: Repair, advice: str) -> None:
+        """Add the duplicates and the invalid records of `repair` to the report."""
         report = self.report
-        report.missing += found.missing
-        report.duplicates += found.duplicates[: max(LISTED_MAX - len(report.duplicates), 0)]
-        report.invalid = [*{each.key: each for each in report.invalid + found.invalid}.values()][:LISTED_MAX]
-        return result
+        duplicates = [index.violation(key, other, advice) for key, other in repair.duplicates.items()]
+        report.duplicates = (report.duplicates + duplicates)[:LISTED_MAX]
+        report.invalid = [*{each.key: each for each in (*report.invalid, *repair.invalid.values())}.values()]
+        del report.invalid[LISTED_MAX:]
 
-    async def _build_step(self, index: StoredIndex, found: IndexReport, tx: Transaction) -> tuple[bytes | None, int]:
-        """Index the records at the stored position. Return the next position, and the number of records before it."""
-        state, ready = await tx.get_many([index.build_key, index.ready_keys[0]])
-        done, _, position = (state.value if state else b"0 ").partition(b" ")
-        if ready:  # another builder has finished
-            return None, int(done)
-        cursor, count = await self._visit(index, position, True, found, tx)
-        if found.invalid:
-            raise found.invalid[0]
-        if not found.duplicates and cursor is not None:
-            await tx.put(index.build_key, b"%d %s" % (int(done) + count, cursor))
-        elif not found.duplicates:
-            token = token_bytes(8)
-            await tx.delete(index.build_key)
-            for key in index.ready_keys:
-                await tx.put(key, token)
-        return cursor, int(done) + count
 
-    async def _visit(
-        self, index: StoredIndex, cursor: bytes, repair: bool, found: IndexReport, tx: Transaction
-    ) -> tuple[bytes | None, int]:
-        """Check the entries of one page of records. Return the next cursor, and the number of records."""
-        page, wanted = await tx.list(prefix=index.schema.prefix, cursor=cursor, limit=self._step_size), []
-        for each in page.items:
-            try:
-                wanted.append((each.key, index.entry_of(each.key, index.schema.entry(each).value)[0]))
-            except InvalidValue as error:
-                found.invalid.append(error)
-        stored = await tx.get_many([entry for _, entry in wanted])
-        foreign = [held for (key, _), held in zip(wanted, stored, strict=True) if held and index.owner_of(held) != key]
-        stale, versions = {*await find_stale(tx, index, foreign)}, {each.key: each.version for each in page.items}
-        for held in stored:  # a record that was rewritten without its expiring entry may outlive that entry
-            if held and held.value[:1] == EXPIRING and versions.get(index.owner_of(held), held.version) != held.version:
-                stale.add(held.key)
-        owners = {held.key: index.owner_of(held) for held in stored if held and held.key not in stale}
-        for key, entry in wanted:
-            if entry not in owners:
-                owners[entry], found.missing = key, found.missing + 1
-                if repair:
-                    await tx.put(entry, index.value_of(key))
-            elif owners[entry] != key:
-                found.duplicates.append(index.violation(key, owners[entry], "change or delete one of them"))
-        return page.cursor, len(page.items)
+def repair_in_background(indexes: IndexSet, index: StoredIndex) -> None:
+    """Start a build of `index`, which is built but not sealed, unless the client's last one has only just ended."""
+    if loop_time() >= index.known.repair_at:
+        clean_in_background(indexes, partial(_repair, indexes, index))
+
+
+async def _repair(indexes: IndexSet, index: StoredIndex) -> None:
+    """Index the marked records of a built index, and register it first if necessary."""
+    build, known = Build(indexes.client, index, STEP_RECORDS), index.known
+    try:
+        async for _ in build.run(only_if_built=True):
+            pass
+    finally:
+        is_registered = known.state or known.value is None
+        known.repair_at = loop_time() + (REPAIR_PAUSE_SECONDS if is_registered else REGISTRATION_PAUSE_SECONDS)
+    _log_problems(index, build.repair)
+
+
+def _log_problems(index: StoredIndex, repair: Repair) -> None:
+    """Log the duplicates and invalid records that writers have stored past a built index, unless that was done."""
+    problems = [*repair.duplicates][:1], [*repair.invalid][:1]
+    if any(problems) and problems != index.known.reported:
+        index.known.reported = problems
+        counts = len(repair.duplicates), len(repair.invalid)
+        log.warning("%s has duplicate (%d) or invalid (%d) records: check_indexes() lists them", index, *counts)
 
 
 async def _drop_step(base: bytes, is_first: bool, tx: Transaction) -> int:
     """Remove the first keys of an index, and return their number. Remove none if a new build has begun meanwhile.
 
-    The ready keys and the build's position sort before the entries, so the first step removes them.
+    The status keys and the build key sort before the entries, so the first step removes them.
     """
     if not is_first and any(await tx.get_many([base + b"0", base + b"build"])):
         return 0

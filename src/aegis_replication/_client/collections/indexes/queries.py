@@ -44,7 +44,7 @@ class Query(NamedTuple):
 
     stored: StoredIndex
     span: Span
-    is_point: bool  # the range is one unique entry
+    is_point: bool  # the range is one unique entry, and the places of its duplicates
     is_fixed: bool  # no record can move to another entry of the range, and no entry to another record
     values: dict[str, Any]  # by the path of each field
 
@@ -77,7 +77,7 @@ def _range_of(index: StoredIndex, values: dict[str, Any], equal: int) -> Query:
     prefix = index.entries + b"".join(parts)
     is_complete = equal == len(index.fields)
     if is_complete and index.declared.unique and NONE not in parts:
-        return Query(index, (prefix, prefix + b"\0"), True, False, values)
+        return Query(index, (prefix, prefix + b"\1"), True, False, values)
     low, high = _bounds(index, equal, values[index.fields[equal].path]) if equal < len(values) else (b"", _AFTER_VALUES)
     return Query(index, (prefix + low, prefix + max(low, high)), False, is_complete, values)
 

@@ -8,6 +8,15 @@ from typing import Any, Final
 from aegis_replication._client.arguments import NOTHING_TO_COMPARE, async_form, seconds_until, whole
 from aegis_replication._client.collections.indexes.cleanup import sweep_for_write
 from aegis_replication._client.collections.indexes.layout import EXPIRING, PERMANENT, IndexSet, StoredIndex
+from aegis_replication._client.collections.indexes.live import LiveReads
+from aegis_replication._client.collections.indexes.maintenance import repair_in_background
+from aegis_replication._client.collections.indexes.statuses import (
+    learn_status,
+    maintained,
+    read_marked,
+    status_key_beside,
+    status_key_in,
+)
 from aegis_replication._client.guards import Guards, LeaseLike, Ttl, ttl_ms_of
 from aegis_replication._client.outcomes import settled_as
 from aegis_replication._client.rpc.interruptions import unknown_if_interrupted
@@ -29,9 +38,11 @@ from aegis_replication.state_machine.commands import (
     CheckRange,
     Condition,
     KeyValue,
+    Operation,
     Swap,
     keys_of,
 )
+from aegis_replication.state_machine.index_commands import MARKED, state_of
 from aegis_replication.state_machine.limits import TTL_MS_MAX
 
 TTL_MARGIN_MS: Final = 1_000  # keys with one deadline may be removed in several steps
@@ -42,10 +53,13 @@ _Expiry = tuple[Ttl | None, LeaseLike | None]
 
 
 class TransactionWrites:
-    """Adds records to a transaction, together with the changes of their entries."""
+    """Adds records to a transaction, together with the changes of their entries.
 
-    def __init__(self, indexes: IndexSet, tx: Any) -> None:
-        self._indexes = indexes
+    The transaction `is_one_call` if it commits within the call of its user that has begun it.
+    """
+
+    def __init__(self, indexes: IndexSet, tx: Any, *, is_one_call: bool = False) -> None:
+        self._indexes, self._is_one_call = indexes, is_one_call
         self._tx: Transaction = async_form(tx)
 
     async def put(
@@ -101,9 +115,13 @@ class TransactionWrites:
         tx, (found, old, owners) = self._tx, await self._read(key, new)
         if not is_expected(found[key]):
             return found[key]
-        for entry, (index, _) in new.items():
+        taken = _taken(key, new, old, owners)
+        for entry, index in taken.items():
             if (owner := owners.get(entry, key)) != key and not index.is_stale(entry, found[owner]):
                 raise index.violation(key, owner, "nothing was written")
+            for other in self._unindexed(index, entry):
+                if other != key and (stored := found[other]) and index.entry_if_valid(stored) == entry:
+                    raise index.violation(key, other, "nothing was written")
         lifetime, ttl, lease = _expiry_of_entries(self._indexes, *expiry)
         checks = checks_for(self._indexes.root, lifetime)
         tx._require_capacity(1 + len(old | new) + len(checks))
@@ -116,7 +134,19 @@ class TransactionWrites:
         for entry in old:
             if entry not in new and owners.get(entry, key) == key:
                 await tx.delete(entry)
+        upkeep = tx._index_upkeep()
+        upkeep.bypassing.difference_update((key,), new, old)
+        if data is not None and (operation := maintained(self._indexes, key)):
+            upkeep.maintained[key] = operation
+        for entry, index in taken.items():
+            upkeep.taken.setdefault(index.base, set()).add(entry)
         return found[key]
+
+    def _unindexed(self, index: StoredIndex, entry: bytes) -> list[bytes]:
+        """Return the keys of the records that might have the values of a unique `entry` without owning it."""
+        upkeep, prefix = self._tx._index_upkeep(), index.schema.prefix
+        own = [key for key in upkeep.bypassing if key.startswith(prefix)]
+        return [*upkeep.marked.get(index.base, {}).get(entry, ()), *sorted(own)]
 
     async def _read(
         self, key: bytes, new: _Entries
@@ -125,17 +155,27 @@ class TransactionWrites:
 
         The last round reads all items again from the transaction, so that none of its other tasks can intervene.
         """
-        needed = [key, *new]
+        tx, indexes = self._tx, self._indexes
+        statuses = {status_key_in(tx, indexes, index, (key, *new)): index for index in _to_check(new)}
+        needed = [key, *new, *statuses]
         while True:
-            with self._indexes:
-                found = dict(zip(needed, await self._tx.get_many(needed), strict=True))
+            with indexes:
+                found = dict(zip(needed, await tx.get_many(needed), strict=True))
             old = _stored_entries(self._indexes, found[key])
             owners = {
                 each: index.owner_of(held) for each, (index, _) in (old | new).items() if (held := found.get(each))
             }
             unique = [entry for entry, (_, is_unique) in old.items() if is_unique]
-            needed = [key, *new, *unique, *[owners[entry] for entry in new if entry in owners]]
-            if found.keys() >= {*needed}:
+            taken, is_complete = _taken(key, new, old, owners), True
+            for status, index in statuses.items():
+                learn_status(indexes, index, stored := found[status])
+                is_marked = stored is not None and state_of(stored.value) == MARKED
+                if is_marked and index in taken.values() and index.base not in tx._index_upkeep().marked:
+                    await read_marked(tx, indexes, index, is_validated=not self._is_one_call)
+                    is_complete = False
+            others = [other for entry, index in taken.items() for other in self._unindexed(index, entry)]
+            needed = [key, *new, *statuses, *unique, *[owners[entry] for entry in new if entry in owners], *others]
+            if is_complete and found.keys() >= {*needed}:
                 return found, old, owners
 
 
@@ -223,20 +263,40 @@ class ClientWrites:
             record = guards.put(key, data, ttl, lease)
             if client._key_router is None:
                 await client._route(record, timeout)
+            if unknown := [index for index in self._indexes.declared if not index.known.is_known]:
+                await self._read_statuses(unknown, key, deadline)
             lifetime, *expiry = _expiry_of_entries(self._indexes, ttl, lease)
             puts = [guards.put(e, index.value_of(key, lifetime), *expiry) for e, (index, _) in entries.items()]
-            batch = Batch(
-                (record, *puts, *checks_for(self._indexes.root, lifetime)),
-                tuple([Condition(each, None, 0) for each in (key, *[e for e in entries if entries[e][1]])]),
-            )
-            seconds = await guards.prepare(seconds_until(deadline))
-            with suppress(Conflict):  # the cluster has gained shards
-                if done := await self._send(batch, key, partial(result, None), consistency, seconds):
-                    return result(None, done.results[0])
+            if batch := self._insertion(key, entries, [record, *puts, *checks_for(self._indexes.root, lifetime)]):
+                seconds = await guards.prepare(seconds_until(deadline))
+                with suppress(Conflict):  # the cluster has gained shards
+                    if done := await self._send(batch, key, partial(result, None), consistency, seconds):
+                        return result(None, done.results[0])
         work = partial(
             TransactionWrites._write, key=key, data=data, new=entries, expiry=(ttl, lease), is_expected=is_expected
         )
         return await self._run(key, work, result, consistency, seconds_until(deadline))
+
+    async def _read_statuses(self, unknown: list[StoredIndex], key: bytes, deadline: float) -> None:
+        """Read the status of indexes that the client uses for the first time."""
+        keys = [status_key_beside(self._indexes, index, (key,)) for index in unknown]
+        with self._indexes:
+            for index, status in zip(unknown, await LiveReads(self._client, deadline).get_many(keys), strict=True):
+                learn_status(self._indexes, index, status)
+
+    def _insertion(self, key: bytes, entries: _Entries, operations: list[Operation]) -> Batch | None:
+        """Return the batch that inserts a record if the statuses are as known; None if marked records must be read."""
+        conditions = [Condition(each, None, 0) for each in (key, *[e for e in entries if entries[e][1]])]
+        for index in _to_check(entries):
+            if (known := index.known).state == MARKED:
+                return None
+            if known.value is not None and not known.state:
+                repair_in_background(self._indexes, index)
+            status = status_key_beside(self._indexes, index, (key, *entries))
+            conditions.append(Condition(status, known.value, 0 if known.value is None else None))
+        if operation := maintained(self._indexes, key):
+            operations.append(operation)
+        return Batch(tuple(operations), tuple(conditions))
 
     async def _run(
         self,
@@ -261,7 +321,7 @@ class ClientWrites:
         while True:
             try:
                 async with tx:
-                    outcome = await work(TransactionWrites(self._indexes, tx))
+                    outcome = await work(TransactionWrites(self._indexes, tx, is_one_call=True))
                     if not tx._written:  # the outcome follows from one read, which needs no validation
                         await tx.rollback()
                 return result(outcome, version)
@@ -289,6 +349,20 @@ def _entries_of(indexes: IndexSet, key: bytes, data: bytes | None) -> _Entries:
     record = indexes.schema.decode(key, data)
     pairs = [(index, index.entry_of(key, record)) for index in indexes.declared]
     return {entry: (index, is_unique) for index, (entry, is_unique) in pairs}
+
+
+def _to_check(entries: _Entries) -> list[StoredIndex]:
+    """Return the indexes whose status a write of `entries` reads: for uniqueness, or to learn of their registration."""
+    return [index for index, is_unique in entries.values() if is_unique or not index.known.state]
+
+
+def _taken(key: bytes, new: _Entries, old: _Entries, owners: dict[bytes, bytes]) -> dict[bytes, StoredIndex]:
+    """Return the unique entries of `new` that the record at `key` doesn't have yet, with their indexes."""
+    return {
+        entry: index
+        for entry, (index, is_unique) in new.items()
+        if is_unique and not (entry in old and owners.get(entry) == key)
+    }
 
 
 def _stored_entries(indexes: IndexSet, found: KeyValue | None) -> _Entries:

@@ -1,0 +1,119 @@
+"""The build of one index: it is registered, its marked records are indexed, and then it is sealed."""
+
+from collections.abc import AsyncIterator
+from secrets import token_bytes
+from typing import Any, Final
+
+from aegis_replication._client.collections.indexes.layout import StoredIndex
+from aegis_replication._client.collections.indexes.live import LiveReads
+from aegis_replication._client.collections.indexes.registry import Registry
+from aegis_replication._client.collections.indexes.repairs import Repair
+from aegis_replication.errors import AegisError, InvalidCommand, Unavailable
+from aegis_replication.state_machine.commands import Condition, Delete, Operation, Put
+from aegis_replication.state_machine.index_commands import MARKED, SEALED, TOKEN_BYTES, FlagStatus, state_of
+
+# The values of the build key. A release that stores its position there reads both as "at the first record".
+_REGISTERED: Final = b"00 "
+_UNREGISTERED: Final = b"0 "
+
+_PASSES_MAX: Final = 3  # bypassing writers can mark a range again while it is being repaired
+
+
+class Build:
+    """Makes one index complete, whatever state an earlier build, writer or release has left it in."""
+
+    def __init__(self, client: Any, index: StoredIndex, step_records: int) -> None:
+        self._client, self._index, self._step_records = client, index, step_records
+        self._registry = Registry(client, index.schema.prefix, index.name.encode())
+        self._statuses: list[bytes | None] = []
+        self._build_value: bytes | None = None
+        self.repair = Repair(client, index, step_records)
+        self.obstacle: AegisError | None = None  # why the cluster can't register the index
+
+    @property
+    def is_built(self) -> bool:
+        """Whether all status keys existed when they were last read."""
+        return bool(self._statuses) and None not in self._statuses
+
+    async def read_status(self) -> None:
+        """Read the status keys and the build key."""
+        found = await LiveReads(self._client).get_many([*self._index.status_keys, self._index.build_key])
+        *self._statuses, self._build_value = [each.value if each else None for each in found]
+        self._index.known.learn(self._statuses[0])
+
+    async def run(self, *, only_if_built: bool = False) -> AsyncIterator[tuple[int, int]]:
+        """Take all steps, and yield their progress. An index with duplicates remains unbuilt, if it was."""
+        while True:
+            await self.read_status()
+            if only_if_built and not self.is_built:
+                return
+            self.repair = Repair(self._client, self._index, self._step_records, is_built=self.is_built)
+            if not await self._begin():
+                continue
+            if self.obstacle is not None and self.is_built:
+                return
+            async for progress in self.repair.visit_all(is_registered=False) if self.obstacle else self._catch_up():
+                yield progress
+            if (self.repair.duplicates and not self.is_built) or await self._finish():
+                return
+
+    async def _begin(self) -> bool:
+        """Register the index unless it is, or else note the obstacle. Return False if its keys must be read again."""
+        index, status = self._index, self._statuses[0]
+        unchanged = [_expecting(index.status_keys[0], status), _expecting(index.build_key, self._build_value)]
+        if self.obstacle is None:
+            try:
+                # Without these values, an earlier release may have dropped the entries and left the registration.
+                if (self._is_finished or self._build_value == _REGISTERED) and await self._registry.read():
+                    return True
+                flags = map(FlagStatus, index.status_keys)
+                await self._registry.register([Put(index.build_key, _REGISTERED), *flags], unchanged)
+                return False
+            except (InvalidCommand, Unavailable) as error:
+                self.obstacle = error
+        if self.is_built:
+            return True
+        self._build_value = _UNREGISTERED
+        return await self._registry.write([Put(index.build_key, _UNREGISTERED)], unchanged)
+
+    @property
+    def _is_finished(self) -> bool:
+        """Whether a build has completed after it had registered the index."""
+        return all(map(state_of, self._statuses))
+
+    async def _catch_up(self) -> AsyncIterator[tuple[int, int]]:
+        """Index the marked records."""
+        for _ in range(_PASSES_MAX):
+            async for progress in self.repair.visit_marked():
+                yield progress
+            marks = await self._registry.read()
+            if not (marks and marks.span) or self.repair.duplicates or self.repair.invalid:
+                return
+
+    async def _finish(self) -> bool:
+        """Write the status keys, and seal the index if possible. Return False if another client has interfered."""
+        index = self._index
+        if self._build_value is not None and (self.obstacle or self._build_value == _REGISTERED):
+            status = token_bytes(TOKEN_BYTES) + (b"" if self.obstacle else MARKED)
+            operations: list[Operation] = [Delete(index.build_key), *[Put(key, status) for key in index.status_keys]]
+            if not await self._registry.write(operations, [Condition(index.build_key, self._build_value)]):
+                return False
+        if self.obstacle is None:
+            await self._seal()
+        await self.read_status()
+        return True
+
+    async def _seal(self) -> None:
+        """Make the status keys say whether there are marks."""
+        await self.read_status()
+        states, marks = {*map(state_of, self._statuses)}, await self._registry.read()
+        if marks is None or not self._is_finished or (states == {SEALED} and marks.is_sealed and marks.is_empty):
+            return
+        is_sealed = marks.is_empty and await self._registry.seal(self._statuses[0] or b"")
+        if not is_sealed and SEALED in states:  # as after a copy of all keys, which includes these
+            await self._registry.write(map(FlagStatus, self._index.status_keys))
+
+
+def _expecting(key: bytes, value: bytes | None) -> Condition:
+    """Return the condition that `key` has `value`, or is absent if that is None."""
+    return Condition(key, value, 0 if value is None else None)

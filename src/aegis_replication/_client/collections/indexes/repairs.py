@@ -1,0 +1,121 @@
+"""The indexing of records that lack their entries, in short transactions that run beside the writers."""
+
+from collections.abc import AsyncIterator, Sequence
+from functools import partial
+from typing import Any, Final
+
+from aegis_replication._client.collections.indexes.findings import Findings, examine
+from aegis_replication._client.collections.indexes.layout import StoredIndex
+from aegis_replication._client.collections.indexes.live import LiveReads
+from aegis_replication._client.collections.indexes.registry import MarkSet, Registry
+from aegis_replication._client.transactions.transaction import Transaction
+from aegis_replication.errors import InvalidValue, LimitExceeded
+from aegis_replication.state_machine.commands import KeyValue
+from aegis_replication.state_machine.message import Span, intersection, prefix_end
+
+LISTED_MAX: Final = 1_000
+_REMEMBERED_MAX: Final = 1_000_000
+
+
+class Repair:
+    """Adds the missing entries of one index or, if `is_dry`, only counts them. Its iterators yield (done, total).
+
+    A duplicate or an invalid record can't get an entry, so it stays marked. Unless the index `is_built`, the first
+    invalid record raises InvalidValue.
+    """
+
+    def __init__(
+        self, client: Any, index: StoredIndex, step_records: int, *, is_built: bool = True, is_dry: bool = False
+    ) -> None:
+        self._client, self._reads, self._index, self._step_records = client, LiveReads(client), index, step_records
+        self._is_built, self._is_dry = is_built, is_dry
+        self._registry = Registry(client, index.schema.prefix, index.name.encode())
+        self._records: Span = index.schema.prefix, prefix_end(index.schema.prefix)
+        self._lacking: dict[bytes, bytes] = {}  # in a dry run, the owner of each missing unique entry
+        self.missing = 0
+        # The first LISTED_MAX of each kind, as in Findings.
+        self.duplicates: dict[bytes, bytes] = {}
+        self.invalid: dict[bytes, InvalidValue] = {}
+
+    async def visit_all(self, *, is_registered: bool) -> AsyncIterator[tuple[int, int]]:
+        """Handle every record. If the index `is_registered`, clear the marked range on the way."""
+        start, end = self._records
+        done, total, rest = 0, await self._reads.count(start=start, end=end), self._records
+        while True:
+            count, cursor = await self._scan(rest, await self._registry.read() if is_registered else None)
+            yield (done := done + count), max(done, total)
+            if cursor is None:
+                return
+            rest = cursor, end
+
+    async def visit_marked(self) -> AsyncIterator[tuple[int, int]]:
+        """Handle the marked records once. Keys that are marked meanwhile come first, so that they don't pile up."""
+        marks, ahead, done, total = None, self._records, 0, 0
+        while marks := await self._registry.read(newer_than=marks):
+            keys, span = marks.keys, marks.span and intersection(marks.span, ahead)
+            if span and not total:
+                total = await self._reads.count(start=ahead[0], end=ahead[1])
+                done = max(total - await self._reads.count(start=span[0], end=span[1]), 0)
+            for first in range(0, len(keys), self._step_records):
+                part = keys[first : first + self._step_records]
+                await self._registry.clear(marks, {*part}, None, await self._visit(await self._reads.get_many(part)))
+                if not total:
+                    yield first + len(part), len(keys)
+            if not span:
+                return
+            count, cursor = await self._scan(span, marks)
+            yield (done := done + count), max(done, total)
+            if cursor is None:
+                return
+            ahead = cursor, ahead[1]
+
+    async def _scan(self, span: Span, marks: MarkSet | None) -> tuple[int, bytes | None]:
+        """Handle the first page of `span`, and clear it in `marks`. Return its length, and where to continue."""
+        page = await self._reads.list(start=span[0], end=span[1], limit=self._step_records)
+        kept = await self._visit(page.items)
+        if marks and not await self._registry.clear(marks, (), (span[0], page.cursor or span[1]), kept):
+            return 0, span[0]  # the shards have changed
+        return len(page.items), page.cursor
+
+    async def _visit(self, records: Sequence[KeyValue | None]) -> set[bytes]:
+        """Handle `records`, and return the keys of those that must stay marked.
+
+        Plain reads suffice for a record that has its entry: a later write either maintains that, or leaves a new mark.
+        """
+        present = {each.key: each for each in records if each}
+        suspects = (await examine(self._reads, self._index, records)).keys if self._is_built else [*present]
+        kept: set[bytes] = set()
+        for found in await self._confirm(suspects):
+            if found.invalid and not self._is_built:
+                raise next(iter(found.invalid.values()))
+            self.missing += len(found.missing)
+            _add_listed(self.duplicates, found.duplicates)
+            _add_listed(self.invalid, found.invalid)
+            kept.update(found.duplicates, [key for key in found.invalid if self._index.may_be_record(present[key])])
+        return kept
+
+    async def _confirm(self, keys: list[bytes]) -> list[Findings]:
+        """Examine and index the records at `keys` in one transaction, or in several if that would be too large."""
+        try:
+            found: Findings | None = await self._client.transact(partial(self._index_in, keys)) if keys else None
+        except LimitExceeded:
+            if not (half := len(keys) // 2):
+                raise
+            return await self._confirm(keys[:half]) + await self._confirm(keys[half:])
+        if found and self._is_dry and self._index.declared.unique and len(self._lacking) < _REMEMBERED_MAX:
+            self._lacking |= {entry: key for key, entry in found.missing.items()}
+        return [found] if found else []
+
+    async def _index_in(self, keys: list[bytes], tx: Transaction) -> Findings:
+        """Add the missing entries of the records at `keys`, and return the findings."""
+        found = await examine(tx, self._index, await tx.get_many(keys), self._lacking)
+        for key, entry in () if self._is_dry else found.missing.items():
+            await tx.put(entry, self._index.value_of(key))
+        return found
+
+
+def _add_listed(listed: dict[bytes, Any], found: dict[bytes, Any]) -> None:
+    """Add the items of `found` to `listed`, until it has LISTED_MAX."""
+    for key, item in found.items():
+        if len(listed) < LISTED_MAX:
+            listed[key] = item
