@@ -6,7 +6,8 @@ from functools import cache, wraps
 from inspect import signature
 from typing import Any, Final
 
-from aegis_replication._base import clock
+from aegis_replication._base.short_paths import loop_time
+from aegis_replication._client.arguments import seconds_until
 from aegis_replication._client.collections.indexes import mistakes
 from aegis_replication._client.collections.indexes.calls import on_loop
 from aegis_replication._client.collections.indexes.layout import IndexSet
@@ -88,20 +89,21 @@ class Finder:
         query = plan_query(self._indexes, fields, values)
         if not query.is_point:
             self._warn(mistakes.none_as_identifier(self._indexes, query) or mistakes.unnormalized_bound(query))
-        page, warning = await self._page(query, 1, None, reverse, timeout)
-        self._warn(warning)
-        return page.items[0] if page.items else None
+        began = loop_time()
+        entry: Entry[Any, Any] | None = await self._lookups.find_one(query, reverse, timeout)
+        if entry is None and not query.is_literal():
+            entry, warning = await self._after_miss(self._lookups.find_one, query, timeout, began, reverse)
+            self._warn(warning)
+        return entry
 
     async def count(self, query: Query, timeout: float | None = None) -> int:
         """Return the number of matches."""
-        began = clock.now_seconds()
-        count: int = await self._lookups.count(query, timeout)
-        if not count and (other := normalized_query(query)):
-            query = other
-            count = await self._lookups.count(query, self._time_left(timeout, began))
-        if not count:
-            self._warn(await self._zone_mismatch(query, timeout, began))
-        return count
+        began = loop_time()
+        count: int | None = await self._lookups.count(query, timeout)
+        if not (count or query.is_literal()):
+            count, warning = await self._after_miss(self._lookups.count, query, timeout, began)
+            self._warn(warning)
+        return count or 0
 
     async def scan(
         self,
@@ -129,29 +131,27 @@ class Finder:
         self, query: Query, limit: int, cursor: str | None, reverse: bool, timeout: float | None
     ) -> tuple[EntryPage[Any, Any], str | None]:
         """Return one page of the matches, and a warning if there are none for a suspicious reason."""
-        began = clock.now_seconds()
+        began = loop_time()
         try:
             page = await self._lookups.find(query, limit, cursor, reverse, timeout)
         except InvalidCursor:  # the first page may have been that of the normalized query
             if (other := normalized_query(query)) is None:
                 raise
             return await self._lookups.find(other, limit, cursor, reverse, timeout), None
-        if page.items or page.cursor or cursor:
+        if page.items or page.cursor or cursor or query.is_literal():
             return page, None
-        if other := normalized_query(query):
-            query = other
-            page = await self._lookups.find(query, limit, None, reverse, self._time_left(timeout, began))
-        return page, None if page else await self._zone_mismatch(query, timeout, began)
+        found, warning = await self._after_miss(self._lookups.find, query, timeout, began, limit, None, reverse)
+        return found or page, warning
 
-    async def _zone_mismatch(self, query: Query, timeout: float | None, began: float) -> str | None:
-        """Return a warning if the time zone of a datetime is why `query` has no matches."""
-        check = mistakes.ZoneCheck(self._indexes.client, query)
-        return await on_loop(self._owner, check).mismatch(self._time_left(timeout, began)) if check.times else None
-
-    def _time_left(self, timeout: float | None, began: float) -> float:
-        """Return the rest of the timeout of a call that `began` earlier."""
-        seconds = float(self._indexes.client.timeout if timeout is None else timeout)
-        return max(began + seconds - clock.now_seconds(), 0.001)
+    async def _after_miss(
+        self, lookup: Callable[..., Any], query: Query, timeout: float | None, began: float, *arguments: object
+    ) -> tuple[Any, str | None]:
+        """Return what `lookup` finds with normalized values, or else None and perhaps a warning about a time zone."""
+        deadline = began + self._indexes.client._seconds(timeout)
+        if (other := normalized_query(query)) and (found := await lookup(other, *arguments, seconds_until(deadline))):
+            return found, None
+        check = mistakes.ZoneCheck(self._indexes.client, other or query)
+        return None, await on_loop(self._owner, check).mismatch(seconds_until(deadline)) if check.times else None
 
     def _warn(self, message: str | None) -> None:
         """Issue a LookupWarning, unless `message` is None."""

@@ -97,4 +97,5 @@ def decode_cursor(span: Span, reverse: bool, cursor: object) -> bytes | None:
 
 def _shared(span: Span) -> bytes:
     """Return the bytes with which all positions in `span` begin."""
-    return span[0][: common_prefix_length(*span)]
+    start, end = span
+    return start if end and end.startswith(start) else start[: common_prefix_length(start, end)]

@@ -7,10 +7,10 @@ import builtins
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Protocol, Unpack, overload
 
-from aegis_replication._base import clock
 from aegis_replication._base.arguments import several
 from aegis_replication._base.options import ReadLevel, ReadOptions, ReadReplica, WriteOptions
-from aegis_replication._client.arguments import TIMEOUT_SECONDS, comparison, seconds_of
+from aegis_replication._base.short_paths import loop_time
+from aegis_replication._client.arguments import TIMEOUT_SECONDS, comparison, deadline_in, seconds_of, seconds_until
 from aegis_replication._client.collections.codecs import T
 from aegis_replication._client.collections.expiries import Expiries, Expiry
 from aegis_replication._client.collections.generics import K, Keyed
@@ -181,7 +181,7 @@ class Collection(Keyed[T, K]):
         matches throughout the call, and returns none twice. For several objects as of one moment, use a snapshot.
 
         A value without a match is looked up again as the field's own validators would normalize it, for example in
-        lowercase. `scan` iterates over the entries of all pages.
+        lowercase. A page ends after `limit` entries or about 1 MiB per shard. `scan` iterates over all pages.
 
         Raises InvalidArgument if no index serves the query, and IndexNotReady if that index isn't built.
         """
@@ -296,12 +296,16 @@ class Collection(Keyed[T, K]):
         bounds = self._schema.bounds_to_delete(prefix, start, end, all_keys)
         return self._writes.delete_range(**bounds, limit=limit, **options)
 
+    def _deadline(self, options: WriteOptions) -> float:
+        """Return the deadline of a write that starts now, which all of its requests share."""
+        timeout = options.get("timeout")
+        return deadline_in(seconds_of(self._default_timeout() if timeout is None else timeout))
+
     def _read_before_write(self, name: bytes, options: WriteOptions) -> KeyValue | None:
         """Read the stored key `name`, and leave the rest of the timeout in `options`."""
-        timeout, began = options.get("timeout"), clock.now_seconds()
-        found = self._client.get(name, consistency="quorum", timeout=timeout)
-        seconds = float(self._default_timeout() if timeout is None else timeout)
-        options["timeout"] = max(began + seconds - clock.now_seconds(), 0.001)
+        deadline = self._deadline(options)
+        found = self._client.get(name, consistency="quorum", timeout=options.get("timeout"))
+        options["timeout"] = seconds_until(deadline)
         return found
 
     def _swap_keeping_expiry(
@@ -315,18 +319,17 @@ class Collection(Keyed[T, K]):
     ) -> Swap:
         """Set the stored key `name` with the expiry that it has, unless it differs from what is expected."""
         expiries = on_loop(self._client, Expiries(self._indexes.client))
-        timeout = options.get("timeout")
-        deadline = clock.now_seconds() + seconds_of(self._default_timeout() if timeout is None else timeout)
+        deadline = self._deadline(options)
         while True:
-            found, (ttl, lease) = expiries.read(name, if_absent, max(deadline - clock.now_seconds(), 0.001))
+            found, (ttl, lease) = expiries.read(name, if_absent, seconds_until(deadline))
             value, version = (None, 0) if found is None else (found.value, found.version)
             if expect not in (None, value) or expect_version not in (None, version):
                 return Swap(False, version)
-            options["timeout"] = max(deadline - clock.now_seconds(), 0.001)
+            options["timeout"] = seconds_until(deadline)
             swap = self._writes.cas(name, data, expect=None, expect_version=version, ttl=ttl, lease=lease, **options)
             if swap:
                 return swap
-            if clock.now_seconds() >= deadline:
+            if loop_time() >= deadline:
                 raise Conflict(name, f"other writers kept changing the key {name[:60]!r}, and nothing was written")
 
     # --- indexes ---

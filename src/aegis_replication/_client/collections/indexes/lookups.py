@@ -1,12 +1,13 @@
 """The lookups of an indexed collection."""
 
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any, Final
 
 from aegis_replication._client.arguments import async_form, page_limit, seconds_until
 from aegis_replication._client.collections.indexes.cleanup import STEP_ENTRIES, clean_in_background, remove_orphans
-from aegis_replication._client.collections.indexes.layout import IndexSet
+from aegis_replication._client.collections.indexes.layout import IndexSet, StoredIndex
 from aegis_replication._client.collections.indexes.live import LiveReads
 from aegis_replication._client.collections.indexes.maintenance import repair_in_background
 from aegis_replication._client.collections.indexes.overlay import (
@@ -18,15 +19,27 @@ from aegis_replication._client.collections.indexes.overlay import (
     overlaid,
 )
 from aegis_replication._client.collections.indexes.queries import Query
+from aegis_replication._client.collections.indexes.records import FEW_KEYS, read_first, read_first_in
 from aegis_replication._client.collections.indexes.statuses import learn_status, status_key_in
 from aegis_replication._client.collections.pages import Entry, EntryPage, decode_cursor, encode_cursor
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS
 from aegis_replication._client.sharding.snapshot import Snapshot
-from aegis_replication.state_machine.commands import Get, KeyValue, Page, prefix_end
+from aegis_replication._client.spans import range_query
+from aegis_replication.errors import DiskFull
+from aegis_replication.state_machine.commands import (
+    KEYS_PER_REPLY_MAX,
+    REPLY_BYTES_MAX,
+    Get,
+    KeyValue,
+    Page,
+    prefix_end,
+)
 from aegis_replication.state_machine.index_commands import MARKED, SEALED, TOKEN_BYTES, state_of
 from aegis_replication.state_machine.message import Span
 
 _LINEARIZABLE: Final = READ_OPTIONS[QUORUM]
+_FIRST: Final = Paging(1)
+_LAST: Final = Paging(1, reverse=True)
 
 
 class _Unsure(Exception):
@@ -46,6 +59,11 @@ class Lookups:
         paging = Paging(page_limit(limit), decode_cursor(query.span, reverse, cursor), reverse)
         items, _, position = await self._read(query, paging, timeout)
         return EntryPage(tuple(items), encode_cursor(query.span, reverse, position))
+
+    async def find_one(self, query: Query, reverse: bool, timeout: float | None) -> Entry[Any, Any] | None:
+        """Return the first record that matches `query`, or None."""
+        items, _, _ = await self._read(query, _LAST if reverse else _FIRST, timeout)
+        return items[0] if items else None
 
     async def count(self, query: Query, timeout: float | None) -> int:
         """Return the number of records that match `query`."""
@@ -110,9 +128,11 @@ class Lookups:
     async def _collect_live(self, query: Query, paging: Paging, live: "_Live") -> Matches:
         """Return the matches without a scope. A snapshot is taken only if plain reads could miss a moving record."""
         try:
-            if query.is_fixed or query.is_point:
+            if query.is_point and paging.cursor is None:
+                return await self._collect_one(query, paging, live)
+            if query.is_fixed:
                 # A page from one shard also notices a value that has passed from one record to another.
-                is_tentative = query.is_point or bool(paging.limit and not live.spans_shards(query.span))
+                is_tentative = bool(paging.limit and not live.spans_shards(query.span))
                 return await self._collect(query, paging, live, live, is_tentative=is_tentative)
             if not live.spans_shards(query.span):
                 found = await self._collect(query, paging, live, live, is_tentative=True)
@@ -126,42 +146,102 @@ class Lookups:
             await live.get_many([])
             return await self._collect(query, paging, view, view)
 
+    async def _collect_one(self, query: Query, paging: Paging, live: "_Live") -> Matches:
+        """Return the match of a unique value. This is a short path of `_collect`, for the most common lookup."""
+        index, schema = query.stored, query.stored.schema
+        if (entry := await live.get(query.span[0])) is None:
+            await live.get_many([])
+            return [], 0, None
+        [owner] = await live.get_many([index.owner_of(entry)])
+        if owner is None or index.entry_of(owner.key, record := schema.decode(owner.key, owner.value))[0] != entry.key:
+            await self._skip(index, [entry], live)
+            return [], 0, None
+        if paging.counted is not None:
+            paging.counted.add(owner.key)
+        return [Entry(schema.short_key(owner.key), record, owner.version)] if paging.limit else [], 1, None
+
     async def _collect(
         self, query: Query, paging: Paging, entries: Any, records: Any, *, is_tentative: bool = False
     ) -> Matches:
-        """Return the matches in two sources. If `is_tentative`, raise _Unsure if a record may have been missed."""
-        index, (start, end), (limit, cursor, reverse, counted) = query.stored, query.span, paging
-        if counted:
-            counted.clear()  # of an earlier attempt
-        items: list[Entry[Any, Any]] = []
-        schema, count, size = index.schema, 0, limit or STEP_ENTRIES
+        """Return the matches in two sources. If `is_tentative`, raise _Unsure if a record may have been missed.
+
+        A record that matches throughout the call has an entry in any one read of the range, and a write that moves the
+        record changes that entry. So no record is missed if all entries come from one read, and the stale ones among
+        them are unchanged after their records were read.
+        """
+        index, (start, end), (limit, cursor, reverse, _) = query.stored, query.span, paging
+        needs_one_read = is_tentative and not query.is_fixed
+        found, size = _Tally(index, paging), limit or KEYS_PER_REPLY_MAX
         while True:
             if query.is_point and cursor is None:
                 page = Page((entry,) if (entry := await entries.get(start)) else (), None)
             else:
                 page = await entries.list(start=start, end=end, limit=size, cursor=cursor, reverse=reverse)
-            owners, cursor, stale = await records.get_many([*map(index.owner_of, page.items)]), page.cursor, []
-            for entry, owner in zip(page.items, owners, strict=True):
-                if count == limit:
-                    cursor = entry.key + b"\0" if reverse else entry.key
-                    break
-                record = schema.value(owner)
-                if owner is None or index.entry_of(owner.key, record)[0] != entry.key:
-                    stale.append(entry.key)
-                else:
-                    count += 1
-                    if counted is not None:
-                        counted.add(owner.key)
-                    items += [Entry(schema.short_key(owner.key), record, owner.version)] if limit else ()
-            is_done = cursor is None or count == limit
-            if is_tentative and (stale or not (is_done or query.is_fixed)):
+            if needs_one_read and page.cursor and not limit:
                 raise _Unsure
-            if stale and self._scope is None:
-                remove = partial(remove_orphans, self._client, index, stale[:STEP_ENTRIES])
-                clean_in_background(self._indexes, remove)
-            if is_done:
-                return items, count, cursor
-            size = max(size, min(2 * size, STEP_ENTRIES))
+            stale, rest = await found.add(page.items, records)
+            if stale:
+                await self._skip(index, stale, records if is_tentative else None)
+            if rest:
+                return found.items, found.count, rest[0].key + b"\0" if reverse else rest[0].key
+            if page.cursor is None or found.is_full:
+                return found.items, found.count, page.cursor
+            if not needs_one_read:
+                cursor, size = page.cursor, max(size, min(2 * size, STEP_ENTRIES))
+            elif len(page.items) == size < KEYS_PER_REPLY_MAX:  # stale entries have left room: begin again with more
+                found, size = _Tally(index, paging), min(8 * size, KEYS_PER_REPLY_MAX)
+            else:
+                raise _Unsure
+
+    async def _skip(self, index: StoredIndex, entries: list[KeyValue], live: "_Live | None") -> None:
+        """Start the cleanup of stale `entries`. With `live`, first raise _Unsure if any of them has changed."""
+        stale = [each.key for each in entries]
+        if live is not None and await live.get_many(stale) != entries:
+            raise _Unsure
+        if self._scope is None:
+            remove = partial(remove_orphans, self._client, index, stale[:STEP_ENTRIES])
+            clean_in_background(self._indexes, remove)
+
+
+class _Tally:
+    """The matches of a lookup so far. Without a `limit`, they are only counted."""
+
+    __slots__ = ("_bytes", "_counted", "_index", "_limit", "count", "is_full", "items")
+
+    def __init__(self, index: StoredIndex, paging: Paging) -> None:
+        self._index, self._limit, self._counted = index, paging.limit, paging.counted
+        if self._counted:
+            self._counted.clear()  # of an earlier attempt
+        self._bytes = self.count = 0
+        self.items: list[Entry[Any, Any]] = []
+        self.is_full = False  # whether the page has reached its limit, or the size of a page of `list`
+
+    async def add(self, entries: Sequence[KeyValue], source: Any) -> tuple[list[KeyValue], Sequence[KeyValue]]:
+        """Add the records of `entries` until the page is full. Return the stale entries, and the remaining ones."""
+        index, schema, limit = self._index, self._index.schema, self._limit
+        read = source.get_many if type(source) is _Live else partial(read_first_in, source)
+        stale: list[KeyValue] = []
+        # Between two reads, a record can move to a stale entry of its own.
+        seen = set[bytes]() if self._counted is None else self._counted
+        while True:
+            wanted = limit - self.count + len(stale) if limit else STEP_ENTRIES
+            done = 0
+            for entry, owner in zip(entries, await read([*map(index.owner_of, entries[:wanted])]), strict=False):
+                done += 1
+                if owner is None or index.entry_of(owner.key, record := schema.value(owner))[0] != entry.key:
+                    stale.append(entry)
+                elif owner.key not in seen:
+                    seen.add(owner.key)
+                    self.count += 1
+                    if limit:
+                        self.items.append(Entry(schema.short_key(owner.key), record, owner.version))
+                        self._bytes += len(owner.value)
+                        if self.count == limit:
+                            break
+            entries = entries[done:]
+            self.is_full = self.count == limit or self._bytes >= REPLY_BYTES_MAX
+            if self.is_full or not entries:
+                return stale, entries
 
 
 class _Live:
@@ -176,21 +256,34 @@ class _Live:
         item = await self._client._read(Get(key), _LINEARIZABLE, seconds_until(self._deadline))
         return None if item is None else KeyValue(key, item.value, item.version)
 
-    async def list(self, **arguments: Any) -> Any:
+    async def list(self, *, start: bytes, end: bytes | None, limit: int, cursor: bytes | None, reverse: bool) -> Any:
         """Read one page."""
-        return await self._client.list(**arguments, consistency=QUORUM, timeout=seconds_until(self._deadline))
+        query = range_query((start, end), limit, reverse, cursor)
+        return await self._client._read(query, _LINEARIZABLE, seconds_until(self._deadline))
 
     async def get_many(self, keys: Sequence[bytes]) -> Any:
-        """Read `keys` and the ready key."""
-        seconds = seconds_until(self._deadline)
-        *found, self.ready = await self._client._get_many([*keys, self._ready_key], _LINEARIZABLE, seconds)
+        """Read the ready key, and `keys`; only the first of them if their values are large."""
+        names, seconds = [self._ready_key, *keys], seconds_until(self._deadline)
+        if len(keys) <= FEW_KEYS:
+            self.ready, *found = await self._client._get_many(names, _LINEARIZABLE, seconds)
+        else:
+            self.ready, *found = await read_first(self._client, names, seconds)
         return found
 
     def spans_shards(self, span: Span) -> bool:
         """Return whether a read of `span` goes to several shards."""
         return self._client._routes.map is not None and len(self._client._key_router.layout.ids_of_range(*span)) > 1
 
-    def snapshot(self, *spans: Span) -> Snapshot:
-        """Return a snapshot of `spans`, whose reads end at the deadline."""
-        client, seconds = self._client, seconds_until(self._deadline)
-        return Snapshot(client._on_layout, client._write, (b"", None), seconds, parts=spans, deadline=self._deadline)
+    @asynccontextmanager
+    async def snapshot(self, *spans: Span) -> AsyncIterator[Snapshot]:
+        """Open a snapshot of `spans`, whose reads end at the deadline."""
+        client, deadline = self._client, self._deadline
+        view = Snapshot(
+            client._on_layout, client._write, (b"", None), seconds_until(deadline), parts=spans, deadline=deadline
+        )
+        try:
+            async with view:
+                yield view
+        except DiskFull as error:
+            error.args = (f"unlike other reads, this lookup needs a write to the log, for a snapshot: {error}",)
+            raise

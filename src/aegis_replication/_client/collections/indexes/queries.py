@@ -3,7 +3,10 @@
 import sys
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, Final, NamedTuple, Self
+from operator import attrgetter
+from typing import Any, Final, Self
+
+import msgspec
 
 from aegis_replication._client.collections.indexes.layout import Index, IndexSet, StoredIndex
 from aegis_replication._client.collections.indexes.values import NONE, Field
@@ -13,6 +16,7 @@ from aegis_replication.state_machine.message import Span
 
 _AFTER_VALUES: Final = b"\xff"
 _SURROGATES: Final = range(0xD800, 0xE000)  # UTF-8 can't encode them
+_IS_LITERAL: Final = attrgetter("is_literal")
 _READ_OPTIONS: Final = frozenset(("consistency", "replica", "max_staleness"))
 
 
@@ -39,7 +43,7 @@ class Interval:
         return cls(prefix, stem[:-1] + chr(_SURROGATES.stop if following in _SURROGATES else following))
 
 
-class Query(NamedTuple):
+class Query(msgspec.Struct, frozen=True):
     """A range of an index."""
 
     stored: StoredIndex
@@ -48,6 +52,10 @@ class Query(NamedTuple):
     is_fixed: bool  # no record can move to another entry of the range, and no entry to another record
     values: dict[str, Any]  # by the path of each field
 
+    def is_literal(self) -> bool:
+        """Return whether an empty result is final, because no value can have been given in the wrong form."""
+        return all(map(_IS_LITERAL, self.stored.fields[: len(self.values)]))
+
 
 def plan_query(indexes: IndexSet, where: Any, values: dict[str, Any]) -> Query:
     """Return the range of an index that holds the matches of a query."""
@@ -55,7 +63,8 @@ def plan_query(indexes: IndexSet, where: Any, values: dict[str, Any]) -> Query:
         if not isinstance(where, Mapping) or where.keys() & values.keys():
             raise InvalidArgument(f"{where!r:.60}: give each field once, as a keyword argument or in a mapping")
         values = {**where, **values}
-    ranged = tuple([name for name in values if type(values[name]) is Interval])
+    has_interval = Interval in map(type, values.values())
+    ranged = tuple(name for name in values if type(values[name]) is Interval) if has_interval else ()
     return _range_of(_choose_index(indexes, tuple(values), ranged), values, len(values) - len(ranged))
 
 

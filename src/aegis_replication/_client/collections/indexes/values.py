@@ -21,6 +21,8 @@ NONE: Final = b"\x00"
 _NUMBER, _NAIVE_TIME, _DATE = b"\x41", b"\x42", b"\x43"
 _MINUS_INFINITY, _NEGATIVE, _ZERO, _POSITIVE, _INFINITY, _NAN = (_NUMBER + bytes([each]) for each in range(1, 7))
 _COMPLEMENT: Final = bytes(range(255, -1, -1))
+_SHORT_INT_HEADS: Final = [_POSITIVE + encode(exponent) for exponent in range(20)]
+_SHORT_INT_END: Final[int] = 10 ** len(_SHORT_INT_HEADS)
 
 _KINDS: Final = (bool, int, float, Decimal, str, bytes, UUID, datetime, date)  # each before its base class
 _PYDANTIC_KINDS: Final = {"EmailStr": str, "PastDate": date, "FutureDate": date} | {
@@ -86,6 +88,11 @@ class Field:
         return results[0]
 
     @cached_property
+    def is_literal(self) -> bool:
+        """Whether each value has only one form: the field has no conversion, and holds no datetimes."""
+        return not self._normalizers and datetime not in self._kinds
+
+    @cached_property
     def _normalizers(self) -> list[Normalizer]:
         """The field's conversion in each class that has it. The outermost one counts, as it may configure the rest."""
         for depth, owners in enumerate(self._owners):
@@ -105,6 +112,9 @@ def encode_value(value: Any) -> bytes:
     """Return bytes that compare as the values do. The first byte is the same for all values that Python can order."""
     if type(value) is str:
         return encode(value)
+    if type(value) is int and 0 < value < _SHORT_INT_END:  # the most common numbers need no Decimal
+        digits = b"%d" % value
+        return _SHORT_INT_HEADS[len(digits) - 1] + digits.rstrip(b"0") + b"\0"
     if isinstance(value, Enum):
         value = value.value
     if value is None:

@@ -1,0 +1,87 @@
+"""Reads the records of a lookup in parts of a limited size. `get_many` would fetch all of them, however large they are.
+
+Each function returns the items of the first `keys`: at least one, and as many as one reply of each shard holds.
+"""
+
+from functools import partial
+from itertools import takewhile
+from typing import Any, Final
+
+from aegis_replication._base.ids import GroupId
+from aegis_replication._base.short_paths import move_to_loop
+from aegis_replication._client.arguments import deadline_in
+from aegis_replication._client.rpc.groups import key_values
+from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS
+from aegis_replication._client.sharding.layouts import Layout
+from aegis_replication._client.sharding.snapshot import Snapshot
+from aegis_replication._client.transactions.transaction import Found
+from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX, CheckRange, GetMany, KeyValue
+
+FEW_KEYS: Final = 8  # so many are read in the ordinary way, which is a little faster
+KEPT_BYTES_MAX: Final = 16 * 1024  # a transaction keeps only the version of a larger record
+
+_LINEARIZABLE: Final = READ_OPTIONS[QUORUM]
+_READ: Final = "a lookup"
+
+
+async def read_first(client: Any, keys: list[bytes], seconds: float) -> Found:
+    """Return the items of the first `keys`, with a linearizable read."""
+    if hasattr(client, "_read_locally") and client._may_be_local(_LINEARIZABLE):  # an embedded node needs no request
+        query = GetMany(tuple(keys[:KEYS_PER_REPLY_MAX]))
+        if body := await client._read_locally(query, keys, _LINEARIZABLE, seconds):
+            return key_values(keys, GetMany.decode_result(body))
+    await move_to_loop()
+    found: Found = await client._on_layout(partial(_ask_shards, keys), seconds, _READ)
+    return found
+
+
+async def read_first_in(scope: Any, keys: list[bytes]) -> Found:
+    """Return the items of the first `keys`, as the snapshot or transaction `scope` sees them."""
+    if len(keys) <= FEW_KEYS:
+        found: Found = await scope.get_many(keys)
+        return found
+    if not isinstance(scope, Snapshot):
+        return await _read_first_in_transaction(scope, keys)
+    scope._has_keys((min(keys), max(keys) + b"\0"))  # raises for keys outside the snapshot
+    return await scope._read(partial(_ask_shards, keys), [(key, key + b"\0") for key in keys])
+
+
+async def _read_first_in_transaction(tx: Any, keys: list[bytes]) -> Found:
+    """Return the items of the first `keys`. The commit validates a large one as a range, so `tx` needn't keep it."""
+    keyspace, attempt = tx._open_keyspace(), tx._tries
+    unknown = [key for key in dict.fromkeys(keys) if not (key in tx._read or key in tx._written)]
+    unknown = [key for key in unknown if not tx._ranges.is_cleared(key)]
+    large: dict[bytes, KeyValue] = {}
+
+    async def fetch(layout: Layout, seconds: float) -> int:
+        """Add the first of the unknown keys to the transaction's reads, and return their number."""
+        found = await _ask_shards(unknown, layout, seconds)
+        tx._require_attempt(attempt)
+        tx._require_capacity(len(found))
+        for key, item in zip(unknown, found, strict=False):
+            if item is None or len(item.value) <= KEPT_BYTES_MAX:
+                tx._read.setdefault(key, item)
+            else:
+                shard, large[key] = layout.map.shard_for_key(key), item
+                tx._ranges.checks[CheckRange(shard.id, shard.generation, key, key + b"\0", 1, item.version)] = None
+        return len(found)
+
+    if unknown and (count := await keyspace._on_layout(fetch, tx._time_left(), _READ)) < len(unknown):
+        keys = keys[: keys.index(unknown[count])]
+    return [large.get(key) or tx._visible_item(key) for key in keys]
+
+
+async def _ask_shards(keys: list[bytes], layout: Layout, seconds: float) -> Found:
+    """Send one request to each shard of `keys`, and return the items up to the first that no reply holds."""
+    keys = keys[:KEYS_PER_REPLY_MAX]
+    if len(layout.groups) == 1:
+        group = layout.group_of(keys[0])
+        return key_values(keys, await group.read(GetMany(tuple(keys)), _LINEARIZABLE, seconds, _READ))
+    parts: dict[GroupId, list[bytes]] = {}
+    for key in keys:
+        parts.setdefault(layout.id_of(key), []).append(key)
+    queries = {shard: GetMany(tuple(part)) for shard, part in parts.items()}
+    found: dict[bytes, KeyValue | None] = {}
+    for shard, items in (await layout.read_each(queries, _LINEARIZABLE, deadline_in(seconds), _READ)).items():
+        found.update(zip(parts[shard], key_values(parts[shard], items), strict=False))
+    return [found[key] for key in takewhile(found.__contains__, keys)]
