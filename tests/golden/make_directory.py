@@ -10,6 +10,7 @@ python tests/golden/make_directory.py tests/golden/frames-4 4
 python tests/golden/make_directory.py tests/golden/frames-5 5
 python tests/golden/make_directory.py tests/golden/frames-6 6
 python tests/golden/make_directory.py tests/golden/frames-7 7
+python tests/golden/make_directory.py tests/golden/frames-8 8
 """
 
 import json

@@ -11,9 +11,9 @@ from uuid import UUID
 import pytest
 
 import aegis_replication as aegis
-from aegis_replication._client.collections.indexes import maintenance
+from aegis_replication._client.collections.indexes import builds, maintenance, registry
 
-GOLDEN = Path(__file__).with_name("indexes-1.json")
+UNREGISTERED, REGISTERED = (Path(__file__).with_name(f"indexes-{layout}.json") for layout in (1, 2))
 NOON = datetime(2026, 1, 1, 12, tzinfo=UTC)
 ID, DAY = UUID(int=7), NOON.date()
 
@@ -46,7 +46,8 @@ async def written(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
     def interrupt(step: Any) -> None:
         raise InterruptedError
 
-    monkeypatch.setattr(maintenance, "token_bytes", bytes)
+    monkeypatch.setattr(builds, "token_bytes", bytes)
+    monkeypatch.setattr(registry, "token_bytes", bytes)
     monkeypatch.setattr(maintenance, "STEP_RECORDS", 1)
     async with aegis.open() as db:
         await collection(db, *BUILT).put("a", RECORDS["a"])
@@ -58,19 +59,21 @@ async def written(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
 
 
 async def test_indexes_are_written_as_in_the_golden_file(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert await written(monkeypatch) == json.loads(GOLDEN.read_text())
+    assert await written(monkeypatch) == json.loads(REGISTERED.read_text())
 
 
-async def test_the_golden_indexes_serve_lookups_and_resume_their_build() -> None:
+@pytest.mark.parametrize("golden", [UNREGISTERED, REGISTERED], ids=lambda path: path.name)
+async def test_the_golden_indexes_serve_lookups_and_finish_their_build(golden: Path) -> None:
     async with aegis.open() as db:
         batch = db.batch()  # an expiring entry has the version of its record
-        for key, value in json.loads(GOLDEN.read_text()).items():
+        for key, value in json.loads(golden.read_text()).items():
             batch.put(key.encode("latin-1"), value.encode("latin-1"))
         await batch.commit()
-        records, steps = collection(db, *BUILT, UNFINISHED), []
+        records = collection(db, *BUILT, UNFINISHED)
+        assert (await records.check_indexes()) == aegis.IndexReport(unbuilt=["count:int"])
 
-        await records.build_indexes(progress=steps.append)
+        await records.build_indexes()
 
-        assert [(each.name, each.done) for each in steps] == [("count:int", 2)]
+        assert [each.key for each in await records.find(count=aegis.Interval())] == ["a", "b"]
         assert {each.key: each.value for each in await records.find(flag=True)} == RECORDS
         assert await records.check_indexes() == aegis.IndexReport()

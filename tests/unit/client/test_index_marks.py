@@ -1,0 +1,401 @@
+"""Built indexes cover the records of writers that bypass them."""
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+
+import aegis_replication as aegis
+from aegis_replication import Index, Interval, sync
+from aegis_replication._client.collections.indexes import maintenance, marked
+from aegis_replication._client.collections.indexes.registry import Registry
+from aegis_replication.state_machine import index_marks
+from aegis_replication.state_machine.index_commands import MARKED, SEALED, state_of
+
+BY_EMAIL, BY_CITY = Index("email", unique=True), Index("city")
+
+
+@dataclass
+class User:
+    email: str | None
+    city: str = "York"
+
+
+@pytest.fixture(params=[{}, {"shards": 3}], ids=["one group", "shards"])
+async def db(request: pytest.FixtureRequest) -> AsyncIterator[aegis.Client]:
+    async with aegis.open(**request.param) as database:
+        yield database
+
+
+one_group = pytest.mark.parametrize("db", [{}], indirect=True, ids=["one group"])
+
+
+@pytest.fixture
+async def users(db: aegis.Client) -> Any:
+    users = db.collection("users/", User, indexes=[BY_EMAIL, BY_CITY])
+    await users.build_indexes()
+    return users
+
+
+@pytest.fixture
+def old(db: aegis.Client) -> Any:
+    """The collection as a release without the declaration has it."""
+    return db.collection("users/", User)
+
+
+@pytest.fixture(autouse=True)
+def repairs(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
+    """Collect the background repairs instead of starting them, so that each test decides when they run."""
+    started: list[Any] = []
+    monkeypatch.setattr(maintenance, "clean_in_background", lambda indexes, repair: started.append(repair))
+    monkeypatch.setattr(maintenance, "REPAIR_PAUSE_SECONDS", 0)
+    monkeypatch.setattr(index_marks, "UNSEALED_MS", 0)
+    return started
+
+
+async def found(source: Any, **query: Any) -> list[str]:
+    return [entry.key for entry in await source.find(**query)]
+
+
+async def states(db: aegis.Client, users: Any) -> set[bytes]:
+    keys = [key for index in users._indexes.declared for key in index.status_keys]
+    return {state_of(each and each.value) for each in await db.get_many(keys)}
+
+
+async def marks(db: aegis.Client, name: str = "unique email:str") -> Any:
+    return await Registry(db, b"users/", name.encode()).read()
+
+
+async def in_transaction(db: aegis.Client, value: str) -> None:
+    async with db.transaction() as tx:
+        for key in ("a", "b", "c", "users/ada"):
+            await tx.put(key, value)
+
+
+async def in_bulk(db: aegis.Client, value: str) -> None:
+    batch = db.batch().put("users/ada", value)
+    for number in range(200):
+        batch.put(f"other/{number}", "")
+    await batch.commit()
+
+
+async def with_history(db: aegis.Client, value: str) -> None:
+    async with db.snapshot():
+        await db.put("users/ada", value)
+
+
+BYPASSES = {
+    "put": lambda db, value: db.put("users/ada", value),
+    "ttl": lambda db, value: db.put("users/ada", value, ttl=1_000),
+    "cas": lambda db, value: db.cas("users/ada", value, expect_version=0),
+    "transaction": in_transaction,
+    "bulk": in_bulk,
+    "history": with_history,
+}
+
+
+@pytest.mark.parametrize("bypass", BYPASSES.values(), ids=BYPASSES)
+async def test_a_bypassing_write_is_found_and_keeps_its_unique_value(db: Any, users: Any, bypass: Any) -> None:
+    await users.put("bob", User("b@x"))
+    assert await found(users, city="York") + await found(users, email="a@x") == ["bob"]
+
+    await bypass(db, '{"email": "a@x"}')
+
+    with pytest.raises(aegis.UniqueViolation) as raised:
+        await users.put("eve", User("a@x"))
+    assert raised.value.other_key == "ada"
+    assert await found(users, city="York") + await found(users, email="a@x") == ["ada", "bob", "ada"]
+    assert await users.count(city="York") == 2
+
+
+async def test_writes_through_the_collection_leave_the_index_sealed(db: Any, users: Any) -> None:
+    await users.put("ada", User("a@x"))
+    await users.put("ada", User("b@x", "Hull"))
+    await users.touch("ada", 1_000)
+    await db.transact(lambda tx: users.within(tx).put("bob", User("a@x")))
+    await db.delete("users/bob")
+    await db.put("users", "outside")
+
+    assert await states(db, users) == {SEALED}
+
+
+async def test_a_release_marks_only_the_indexes_that_it_lacks(db: Any, users: Any) -> None:
+    await db.collection("users/", User, indexes=[BY_EMAIL]).put("ada", User("a@x"))
+
+    assert ((await marks(db)).keys, (await marks(db, "city:str")).keys) == ([], [b"users/ada"])
+
+
+async def test_a_lookup_starts_a_repair_that_seals_the_index_again(db: Any, users: Any, old: Any, repairs: Any) -> None:
+    await old.put("ada", User("a@x"))
+    assert await states(db, users) == {MARKED}
+
+    await asyncio.gather(users.find(email=""), users.find(city=""))
+    for repair in repairs:
+        await repair()
+
+    assert await states(db, users) == {SEALED}
+    assert await users.check_indexes() == aegis.IndexReport()
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+async def test_pages_hold_marked_records_and_duplicates_in_order(users: Any, old: Any, reverse: bool) -> None:
+    for key, email in dict(a="1", c="2", e="4").items():
+        await users.put(key, User(email))
+    for key, email in dict(b="2", d="3", e="0", f="2", g="3").items():
+        await old.put(key, User(email))
+
+    for query, expected in [(Interval(), "eacbfdg"), ("2", "cbf"), (Interval("1", "3"), "acbf")]:
+        for size in (1, 2, 10):
+            keys = [each.key async for each in users.scan(email=query, page_size=size, reverse=reverse)]
+            assert "".join(keys) == expected[:: -1 if reverse else 1]
+        assert await users.count(email=query) == len(expected)
+
+
+@pytest.mark.parametrize("deleted", ["ada", "bob"])
+async def test_either_duplicate_may_be_deleted(db: Any, users: Any, old: Any, deleted: str, caplog: Any) -> None:
+    await users.put("ada", User("a@x"))
+    await old.put("bob", User("a@x"))
+    with caplog.at_level(logging.WARNING, "aegis.client"):
+        await users.build_indexes()
+        await users.build_indexes()
+    assert caplog.text.count("check_indexes() lists them") == 1
+    await users.put("ada", User("a@x", "Hull"))
+
+    await users.delete(deleted)
+
+    assert await found(users, email="a@x") == sorted({"ada", "bob"} - {deleted})
+    with pytest.raises(aegis.UniqueViolation):
+        await users.put("eve", User("a@x"))
+    await users.build_indexes()
+    assert await states(db, users) == {SEALED}
+
+
+@one_group
+async def test_a_record_that_only_a_newer_class_reads_stays_marked(db: Any, users: Any) -> None:
+    @dataclass
+    class NewUser:
+        email: str | None
+        city: str | None
+
+    await db.put("users/ada", '{"email": "a@x", "city": null}')
+    await db.put("users/ada/avatar", b"\x89PNG")
+
+    await users.build_indexes()
+
+    assert await found(users, email="a@x") == []
+    assert await found(db.collection("users/", NewUser, indexes=[BY_EMAIL]), email="a@x") == ["ada"]
+    assert (await marks(db)).keys == [b"users/ada"]
+
+
+async def test_too_many_marks_raise_until_the_next_build(db: Any, users: Any, old: Any, monkeypatch: Any) -> None:
+    monkeypatch.setattr(index_marks, "KEYS_MAX", 4)
+    monkeypatch.setattr(marked, "RECORDS_MAX", 20)
+    monkeypatch.setattr(maintenance, "STEP_RECORDS", 7)
+    for number in range(20):
+        await old.put(f"{number:02}", User(str(number)))
+    assert await users.count(city="York") == 20
+    await old.put("20", User("20"))
+
+    for call in (users.find(city="York"), users.put("new", User("n@x"))):
+        with pytest.raises(aegis.IndexNotReady, match=r"may lack 21 records.*call build_indexes\(\)"):
+            await call
+    await users.build_indexes()
+
+    assert await users.count(city="York") == 21
+    assert await states(db, users) == {SEALED}
+
+
+@one_group
+async def test_a_repair_clears_too_many_marks(db: Any, users: Any, old: Any, monkeypatch: Any) -> None:
+    monkeypatch.setattr(index_marks, "KEYS_MAX", 4)
+    for number in range(7):
+        await old.put(str(number), User(str(number)))
+
+    assert (await users.check_indexes(repair=True)).missing == 14
+    assert await states(db, users) == {SEALED}
+
+
+async def test_a_lookup_finds_a_record_that_moves_and_is_repaired_meanwhile(
+    db: Any, users: Any, old: Any, monkeypatch: Any
+) -> None:
+    async def move_first(*arguments: Any) -> Any:
+        monkeypatch.setattr(lookups, "_collect_live", collect)
+        await old.put("ada", User("2"))
+        result = await collect(*arguments)
+        await users.build_indexes()
+        return result
+
+    await users.put("ada", User("1"))
+    await old.put("bob", User("9"))
+    lookups = users._finder._lookups
+    collect = lookups._collect_live
+    monkeypatch.setattr(lookups, "_collect_live", move_first)
+
+    assert await found(users, email=Interval("1", "3")) == ["ada"]
+
+
+async def test_a_snapshot_finds_the_records_that_were_marked_at_its_time(db: Any, users: Any, old: Any) -> None:
+    await old.put("ada", User("a@x"))
+
+    async with db.snapshot(prefix="users/") as view:
+        await users.build_indexes()
+        await old.put("bob", User("b@x"))
+
+        assert await found(users.within(view), city="York") == ["ada"]
+
+
+@pytest.mark.parametrize("has_marks", [False, True])
+async def test_a_bypassing_write_aborts_a_transaction_that_has_looked_up(
+    db: Any, users: Any, old: Any, has_marks: bool
+) -> None:
+    if has_marks:
+        await old.put("bob", User("b@x", "Hull"))
+    tx = db.transaction()
+    assert await found(users.within(tx), city="York") == []
+    await tx.put("nobody", "in York")
+
+    await old.put("ada", User("a@x"))
+
+    with pytest.raises(aegis.Conflict):
+        await tx.commit()
+
+
+@pytest.mark.parametrize("has_marks", [False, True])
+async def test_a_commit_fails_if_its_unique_value_was_taken_meanwhile(
+    db: Any, users: Any, old: Any, has_marks: bool
+) -> None:
+    if has_marks:
+        await old.put("bob", User("b@x"))
+    tx = db.transaction()
+    await users.within(tx).put("eve", User("a@x"))
+
+    await old.put("ada", User("a@x"))
+
+    with pytest.raises(aegis.Conflict):
+        await tx.commit()
+
+
+@one_group
+async def test_other_bypassing_writes_do_not_abort_a_write(db: Any, users: Any, old: Any) -> None:
+    await old.put("bob", User("b@x"))
+
+    async with db.transaction() as tx:
+        await users.within(tx).put("eve", User("e@x"))
+        await old.put("ada", User("a@x"))
+
+    assert await found(users, email="e@x") == ["eve"]
+
+
+async def test_a_transaction_sees_its_own_bypassing_writes(db: Any, users: Any, old: Any) -> None:
+    async with db.transaction() as tx:
+        await old.within(tx).put("ada", User("a@x"))
+        await users.within(tx).put("bob", User("b@x"))
+        await old.within(tx).put("bob", User("c@x"))
+
+        assert await found(users.within(tx), email=Interval()) == ["ada", "bob"]
+        with pytest.raises(aegis.UniqueViolation):
+            await users.within(tx).put("eve", User("c@x"))
+
+    assert await found(users, email="c@x") == ["bob"]
+
+
+@one_group
+async def test_the_upkeep_takes_nothing_from_the_size_of_a_transaction(db: Any) -> None:
+    users = db.collection("users/", User, indexes=[BY_EMAIL])
+    await users.build_indexes()
+
+    async with db.transaction() as tx:
+        await users.within(tx).get_many(map(str, range(2_500)))
+        for number in range(2_499):
+            await users.within(tx).put(str(number), User(str(number)))
+        for key in "abc":
+            await tx.put(key, "")
+
+    assert await users.count() == 2_499
+
+
+async def test_writes_between_a_failed_build_and_the_next_are_indexed(db: Any, old: Any, monkeypatch: Any) -> None:
+    monkeypatch.setattr(maintenance, "STEP_RECORDS", 2)
+    for key in "abcde":
+        await old.put(key, User(key))
+    await old.put("z", User("e"))
+    users = db.collection("users/", User, indexes=[BY_EMAIL])
+    with pytest.raises(aegis.UniqueViolation):
+        await users.build_indexes()
+
+    await old.put("a", User("new"))
+    await old.delete("e")
+    await users.build_indexes()
+
+    assert await found(users, email=Interval()) == ["b", "c", "d", "z", "a"]
+
+
+async def test_dropping_an_index_unregisters_it(db: Any, users: Any, old: Any) -> None:
+    await db.collection("users/", User, indexes=[BY_CITY]).drop_undeclared_indexes()
+
+    assert await marks(db) is None
+    assert await marks(db, "city:str") is not None
+
+
+async def test_a_build_starts_over_if_the_keys_of_the_index_were_deleted(db: Any, users: Any) -> None:
+    await users.put("ada", User("a@x"))
+    await db.delete_range(prefix="__aegis__/index/")  # as an earlier release drops an index
+
+    await users.build_indexes()
+
+    assert await found(users, email="a@x") == ["ada"]
+
+
+async def test_a_build_registers_an_index_whose_keys_were_copied(db: Any, users: Any) -> None:
+    await users.put("ada", User("a@x"))
+    async with aegis.open() as target:
+        async for item in db.scan():
+            await target.put(item.key, item.value)
+        await target.put("users/bob", '{"email": "b@x"}')
+        copied = target.collection("users/", User, indexes=[BY_EMAIL, BY_CITY])
+
+        await copied.build_indexes()
+
+        assert await found(copied, city="York") == ["ada", "bob"]
+        assert await states(target, copied) == {SEALED}
+
+
+@pytest.mark.parametrize("store", ["memory", "disk"])
+async def test_an_index_of_entry_format_7_is_registered_after_the_upgrade(
+    tmp_path: Any, store: str, repairs: Any, caplog: Any
+) -> None:
+    def options(format_highest: int) -> dict[str, Any]:
+        (config := tmp_path / "node.toml").write_text(f"[raft]\nformat_highest = {format_highest}\n")
+        return {"config": config, "store": store}
+
+    async with aegis.open(tmp_path / "data", **options(7)) as db:
+        users = db.collection("users/", User, indexes=[BY_EMAIL])
+        await users.build_indexes()
+        await users.put("ada", User("a@x"))
+        await db.put("users/bob", '{"email": "b@x"}')
+        assert "won't notice writers that bypass it" in caplog.text
+
+    async with aegis.open(tmp_path / "data", **options(8)) as db:
+        users = db.collection("users/", User, indexes=[BY_EMAIL])
+        await users.find(email="a@x")
+        await repairs[-1]()
+        await db.put("users/eve", '{"email": "e@x"}')
+
+    async with aegis.open(tmp_path / "data", **options(8)) as db:
+        assert await found(db.collection("users/", User, indexes=[BY_EMAIL]), email=Interval()) == ["ada", "bob", "eve"]
+
+
+def test_the_blocking_api_finds_a_bypassing_write() -> None:
+    with sync.open() as db:
+        users = db.collection("users/", User, indexes=[BY_EMAIL])
+        users.build_indexes()
+        db.put("users/ada", '{"email": "a@x"}')
+
+        assert users.find_one(email="a@x").key == "ada"
+        with db.snapshot() as view:
+            assert users.within(view).count(email="a@x") == 1
+        with db.transaction() as tx, pytest.raises(aegis.UniqueViolation):
+            users.within(tx).put("eve", User("a@x"))
