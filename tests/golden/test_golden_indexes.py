@@ -13,7 +13,7 @@ import pytest
 import aegis_replication as aegis
 from aegis_replication._client.collections.indexes import builds, maintenance, registry
 
-UNREGISTERED, REGISTERED = (Path(__file__).with_name(f"indexes-{layout}.json") for layout in (1, 2))
+UNREGISTERED, REGISTERED = (json.loads(Path(__file__).with_name(f"indexes-{n}.json").read_text()) for n in (1, 2))
 NOON = datetime(2026, 1, 1, 12, tzinfo=UTC)
 ID, DAY = UUID(int=7), NOON.date()
 
@@ -59,14 +59,14 @@ async def written(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
 
 
 async def test_indexes_are_written_as_in_the_golden_file(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert await written(monkeypatch) == json.loads(REGISTERED.read_text())
+    assert await written(monkeypatch) == REGISTERED
 
 
-@pytest.mark.parametrize("golden", [UNREGISTERED, REGISTERED], ids=lambda path: path.name)
-async def test_the_golden_indexes_serve_lookups_and_finish_their_build(golden: Path) -> None:
+@pytest.mark.parametrize("golden", [UNREGISTERED, REGISTERED], ids=["unregistered", "registered"])
+async def test_the_golden_indexes_serve_lookups_and_finish_their_build(golden: dict[str, str]) -> None:
     async with aegis.open() as db:
         batch = db.batch()  # an expiring entry has the version of its record
-        for key, value in json.loads(golden.read_text()).items():
+        for key, value in golden.items():
             batch.put(key.encode("latin-1"), value.encode("latin-1"))
         await batch.commit()
         records = collection(db, *BUILT, UNFINISHED)

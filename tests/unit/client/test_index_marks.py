@@ -142,9 +142,9 @@ async def test_a_lookup_starts_a_repair_that_seals_the_index_again(db: Any, user
 
 @pytest.mark.parametrize("reverse", [False, True])
 async def test_pages_hold_marked_records_and_duplicates_in_order(users: Any, old: Any, reverse: bool) -> None:
-    for key, email in dict(a="1", c="2", e="4").items():
+    for key, email in {"a": "1", "c": "2", "e": "4"}.items():
         await users.put(key, User(email))
-    for key, email in dict(b="2", d="3", e="0", f="2", g="3").items():
+    for key, email in {"b": "2", "d": "3", "e": "0", "f": "2", "g": "3"}.items():
         await old.put(key, User(email))
 
     for query, expected in [(Interval(), "eacbfdg"), ("2", "cbf"), (Interval("1", "3"), "acbf")]:
@@ -278,9 +278,21 @@ async def test_a_commit_fails_if_its_unique_value_was_taken_meanwhile(
         await tx.commit()
 
 
-@one_group
-async def test_other_bypassing_writes_do_not_abort_a_write(db: Any, users: Any, old: Any) -> None:
-    await old.put("bob", User("b@x"))
+async def test_a_repair_does_not_abort_a_transaction_on_other_values(db: Any, users: Any, old: Any) -> None:
+    await old.put("ada", User("a@x"))
+
+    async with db.transaction() as tx:
+        assert await found(users.within(tx), email="e@x") == []
+        await users.within(tx).put("eve", User("e@x"))
+        await users.build_indexes()
+
+    assert await states(db, users) == {SEALED}
+
+
+@pytest.mark.parametrize("has_marks", [False, True])
+async def test_other_bypassing_writes_do_not_abort_a_write(db: Any, users: Any, old: Any, has_marks: bool) -> None:
+    if has_marks:
+        await old.put("bob", User("b@x"))
 
     async with db.transaction() as tx:
         await users.within(tx).put("eve", User("e@x"))

@@ -483,7 +483,7 @@ class Transaction:
         conditions += self._guards.fences
         await self._guards.prepare(self._time_left())
         if self._upkeep is not None:
-            operations += await self._upkeep.operations(self._written)
+            operations += await self._upkeep.operations(self)
         if decision is not None:
             operations += decision.operations
             conditions += decision.conditions
@@ -499,7 +499,10 @@ class Transaction:
             assert result.failed is not None, "a batch that was not carried out names no condition"
             failed = (command.conditions + command.operations)[result.failed]
             self._guards.check(failed)
-            raise _conflict_at(failed)
+            if not (index := self._upkeep and self._upkeep.index_of(failed)):
+                raise _conflict_at(failed)
+            self._read[index.status_key] = await index.renew(self)
+            await self._submit(decision)
 
     async def rollback(self) -> None:
         """End the transaction without writing anything. Does nothing if it has already ended."""
@@ -690,7 +693,7 @@ class Transaction:
         """Raise LimitExceeded if `more` keys are too many for one commit."""
         count = len(self._read) + len(self._written) + len(self._ranges) + more
         if count > OPERATIONS_PER_BATCH_MAX and self._upkeep is not None:
-            count -= len(self._upkeep.status_keys)  # the caller hasn't asked for these reads
+            count -= len(self._upkeep.indexes)  # the caller hasn't asked for the reads of their status
         if count > OPERATIONS_PER_BATCH_MAX:
             raise LimitExceeded("a transaction", count, OPERATIONS_PER_BATCH_MAX, "keys read and written")
 

@@ -94,7 +94,8 @@ class Build:
         """Write the status keys, and seal the index if possible. Return False if another client has interfered."""
         index = self._index
         if self._build_value is not None and (self.obstacle or self._build_value == _REGISTERED):
-            status = token_bytes(TOKEN_BYTES) + (b"" if self.obstacle else MARKED)
+            token = self._statuses[0] if self.is_built else None  # running lookups stay valid
+            status = (token or token_bytes(TOKEN_BYTES))[:TOKEN_BYTES] + (b"" if self.obstacle else MARKED)
             operations: list[Operation] = [Delete(index.build_key), *[Put(key, status) for key in index.status_keys]]
             if not await self._registry.write(operations, [Condition(index.build_key, self._build_value)]):
                 return False

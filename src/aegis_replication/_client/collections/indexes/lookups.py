@@ -20,7 +20,8 @@ from aegis_replication._client.collections.indexes.overlay import (
 )
 from aegis_replication._client.collections.indexes.queries import Query
 from aegis_replication._client.collections.indexes.records import FEW_KEYS, read_first, read_first_in
-from aegis_replication._client.collections.indexes.statuses import learn_status, status_key_in
+from aegis_replication._client.collections.indexes.statuses import learn_status
+from aegis_replication._client.collections.indexes.uses import IndexUse
 from aegis_replication._client.collections.pages import Entry, EntryPage, decode_cursor, encode_cursor
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS
 from aegis_replication._client.sharding.snapshot import Snapshot
@@ -107,19 +108,16 @@ class Lookups:
     async def _read_in_scope(self, query: Query, paging: Paging) -> Matches:
         """Return the matches in the transaction or snapshot."""
         indexes, index, scope = self._indexes, query.stored, self._scope
-        is_snapshot = isinstance(scope, Snapshot)
-        choose = self._client._random.choice
-        key = choose(index.status_keys) if is_snapshot else status_key_in(scope, indexes, index, ())
-        if (status := await scope.get(key)) is None:
+        use = None if isinstance(scope, Snapshot) else IndexUse.of(scope, indexes, index)
+        status = await scope.get(use.status_key if use else self._client._random.choice(index.status_keys))
+        if status is None:
             raise index.not_built()
-        if state_of(status.value) != SEALED:
+        if (state := state_of(status.value)) != SEALED:
             repair_in_background(indexes, index)
-        has_marks = state_of(status.value) == MARKED
-        if not is_snapshot:
-            reads = LiveReads(self._client, self._client._deadline(scope._time_left()))
-            marked = await marked_in_transaction(query, reads, scope, has_marks=has_marks)
+        if use is not None:
+            marked = await marked_in_transaction(query, use, scope, has_marks=state == MARKED)
         else:
-            marked = await marked_in_snapshot(query, LiveReads(self._client), scope) if has_marks else []
+            marked = await marked_in_snapshot(query, LiveReads(self._client), scope) if state == MARKED else []
         if not marked:
             return await self._collect(query, paging, scope, scope)
         paging = paging._replace(counted=set())

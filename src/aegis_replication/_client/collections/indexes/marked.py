@@ -28,32 +28,32 @@ class MarkedRecords:
     """Reads the marks of `index` and their records."""
 
     def __init__(self, index: StoredIndex, reads: LiveReads) -> None:
-        self._index, self._reads = index, reads
+        self._index, self.reads = index, reads
         self.registry = Registry(reads.client, index.schema.prefix, index.name.encode())
 
     async def marks(self, since: Mapping[Generation, int] | None = None) -> MarkSet:
         """Return the result of `Registry.read`. Raises IndexNotReady if the index isn't registered."""
-        if (marks := await self.registry.read(self._reads.timeout, since=since)) is None:
+        if (marks := await self.registry.read(self.reads.timeout, since=since)) is None:
             raise self._index.not_built()
         return marks
 
-    async def keys_by_entry(self, marks: MarkSet) -> dict[bytes, list[bytes]]:
+    async def keys_by_entry(self) -> dict[bytes, list[bytes]]:
         """Return the keys of the marked records by the entries that they should have."""
         keys: dict[bytes, list[bytes]] = {}
-        async for entry, stored in self._with_entries(self._reads, marks):
+        async for entry, stored in self._with_entries(self.reads, await self.marks()):
             keys.setdefault(entry, []).append(stored.key)
         return keys
 
     async def within(self, span: Span, marks: MarkSet, source: Any = None) -> list[KeyValue]:
         """Return the marked records whose entries would lie in `span`, as `source` has them, or else the leaders."""
-        return [each async for entry, each in self._with_entries(source or self._reads, marks) if contains(span, entry)]
+        return [each async for entry, each in self._with_entries(source or self.reads, marks) if contains(span, entry)]
 
     async def placed(self, span: Span, records: Iterable[KeyValue | None], source: Any = None) -> list[Match]:
         """Return those of `records` that belong in `span`. A duplicate follows the record that has its unique entry."""
         index, entries = self._index, _entries_of(self._index, records)
         matches = {each.key: Match(entry, each) for entry, each in entries if contains(span, entry)}
         if index.declared.unique and matches:
-            found = await examine(source or self._reads, index, [matches[key].stored for key in sorted(matches)])
+            found = await examine(source or self.reads, index, [matches[key].stored for key in sorted(matches)])
             for key in found.duplicates:
                 entry, stored = matches[key]
                 matches[key] = Match(entry + b"\0" + key[len(index.schema.prefix) :], stored)
@@ -63,7 +63,7 @@ class MarkedRecords:
         """Raise IndexNotReady if there are too many marked records for one call."""
         count = len(marks.keys_outside_span)
         if span := marks.span:
-            count += await (source or self._reads).count(start=span[0], end=span[1])
+            count += await (source or self.reads).count(start=span[0], end=span[1])
         if count > RECORDS_MAX:
             raise IndexNotReady(
                 f"{self._index} may lack {count:,} records, because writers have bypassed it: call build_indexes(), or "

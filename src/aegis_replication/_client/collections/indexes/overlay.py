@@ -6,6 +6,7 @@ from typing import Any, NamedTuple, TypeAlias
 from aegis_replication._client.collections.indexes.live import LiveReads
 from aegis_replication._client.collections.indexes.marked import MarkedRecords, Match
 from aegis_replication._client.collections.indexes.queries import Query
+from aegis_replication._client.collections.indexes.uses import IndexUse
 from aegis_replication._client.collections.pages import Entry
 from aegis_replication._client.sharding.snapshot import Snapshot
 from aegis_replication._client.transactions.transaction import Transaction
@@ -52,20 +53,17 @@ async def marked_in_snapshot(query: Query, reads: LiveReads, view: Snapshot) -> 
         raise
 
 
-async def marked_in_transaction(query: Query, reads: LiveReads, tx: Transaction, *, has_marks: bool) -> list[Match]:
+async def marked_in_transaction(query: Query, use: IndexUse, tx: Transaction, *, has_marks: bool) -> list[Match]:
     """Return the matching records that are marked, or that `tx` has written past the index.
 
-    The commit fails if another record is marked before it. Only the matches are read through `tx`: any other marked
-    record can come to match only with a new mark or a new entry.
+    Only the matches are read through `tx`: any other marked record can come to match only with a new mark or a new
+    entry, and either fails the commit.
     """
-    index, upkeep = query.stored, tx._index_upkeep()
-    records = MarkedRecords(index, reads)
-    keys = {key for key in upkeep.bypassing if key.startswith(index.schema.prefix)}
+    records, use.has_lookups = use.records(tx), True
+    keys = {key for key in tx._index_upkeep().bypassing if key.startswith(query.stored.schema.prefix)}
     if has_marks:
-        marks = await records.marks()
-        upkeep.checks.setdefault(index.base, records.registry.checks_of(marks))
-        keys.update(each.key for each in await records.within(query.span, marks))
-    return await records.placed(query.span, await tx.get_many(keys), tx) if keys else []
+        keys.update(each.key for each in await records.within(query.span, await use.marks_for_lookup(tx)))
+    return await records.placed(query.span, await tx.get_many(sorted(keys)), tx) if keys else []
 
 
 def overlaid(query: Query, paging: Paging, found: Matches, marked: list[Match]) -> Matches:

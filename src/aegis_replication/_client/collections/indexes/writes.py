@@ -10,13 +10,8 @@ from aegis_replication._client.collections.indexes.cleanup import sweep_for_writ
 from aegis_replication._client.collections.indexes.layout import EXPIRING, PERMANENT, IndexSet, StoredIndex
 from aegis_replication._client.collections.indexes.live import LiveReads
 from aegis_replication._client.collections.indexes.maintenance import repair_in_background
-from aegis_replication._client.collections.indexes.statuses import (
-    learn_status,
-    maintained,
-    read_marked,
-    status_key_beside,
-    status_key_in,
-)
+from aegis_replication._client.collections.indexes.statuses import learn_status, maintained, status_key_beside
+from aegis_replication._client.collections.indexes.uses import IndexUse
 from aegis_replication._client.guards import Guards, LeaseLike, Ttl, ttl_ms_of
 from aegis_replication._client.outcomes import settled_as
 from aegis_replication._client.rpc.interruptions import unknown_if_interrupted
@@ -42,7 +37,7 @@ from aegis_replication.state_machine.commands import (
     Swap,
     keys_of,
 )
-from aegis_replication.state_machine.index_commands import MARKED, state_of
+from aegis_replication.state_machine.index_commands import MARKED
 from aegis_replication.state_machine.limits import TTL_MS_MAX
 
 TTL_MARGIN_MS: Final = 1_000  # keys with one deadline may be removed in several steps
@@ -139,14 +134,14 @@ class TransactionWrites:
         if data is not None and (operation := maintained(self._indexes, key)):
             upkeep.maintained[key] = operation
         for entry, index in taken.items():
-            upkeep.taken.setdefault(index.base, set()).add(entry)
+            IndexUse.of(tx, self._indexes, index).taken.add(entry)
         return found[key]
 
     def _unindexed(self, index: StoredIndex, entry: bytes) -> list[bytes]:
         """Return the keys of the records that might have the values of a unique `entry` without owning it."""
-        upkeep, prefix = self._tx._index_upkeep(), index.schema.prefix
-        own = [key for key in upkeep.bypassing if key.startswith(prefix)]
-        return [*upkeep.marked.get(index.base, {}).get(entry, ()), *sorted(own)]
+        marked = IndexUse.of(self._tx, self._indexes, index).marked or {}
+        own = [key for key in self._tx._index_upkeep().bypassing if key.startswith(index.schema.prefix)]
+        return [*marked.get(entry, ()), *sorted(own)]
 
     async def _read(
         self, key: bytes, new: _Entries
@@ -156,7 +151,8 @@ class TransactionWrites:
         The last round reads all items again from the transaction, so that none of its other tasks can intervene.
         """
         tx, indexes = self._tx, self._indexes
-        statuses = {status_key_in(tx, indexes, index, (key, *new)): index for index in _to_check(new)}
+        uses = {index: IndexUse.of(tx, indexes, index, (key, *new)) for index in _to_check(new)}
+        statuses = [use.status_key for use in uses.values()]
         needed = [key, *new, *statuses]
         while True:
             with indexes:
@@ -167,11 +163,10 @@ class TransactionWrites:
             }
             unique = [entry for entry, (_, is_unique) in old.items() if is_unique]
             taken, is_complete = _taken(key, new, old, owners), True
-            for status, index in statuses.items():
-                learn_status(indexes, index, stored := found[status])
-                is_marked = stored is not None and state_of(stored.value) == MARKED
-                if is_marked and index in taken.values() and index.base not in tx._index_upkeep().marked:
-                    await read_marked(tx, indexes, index, is_validated=not self._is_one_call)
+            for index, use in uses.items():
+                learn_status(indexes, index, found[use.status_key])
+                if index.known.state == MARKED and use.marked is None and index in taken.values():
+                    await use.read_marked(tx, again_at_commit=not self._is_one_call)
                     is_complete = False
             others = [other for entry, index in taken.items() for other in self._unindexed(index, entry)]
             needed = [key, *new, *statuses, *unique, *[owners[entry] for entry in new if entry in owners], *others]
