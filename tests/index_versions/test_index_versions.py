@@ -1,0 +1,26 @@
+"""Three versions of an application, with different indexes, get SQLite's results through deploys and rollbacks."""
+
+import pytest
+
+from tests.index_versions.scenario import run_seed
+from tests.support.variants import long
+
+
+@pytest.mark.parametrize("seed", [0, 1, 2, *long(*range(3, 24))])
+def test_versions_side_by_side_match_sqlite(seed: int) -> None:
+    outcome = run_seed(seed)
+
+    assert not outcome.problems, outcome.report()
+    assert all(outcome.counts[name] for name in ("lookups (live)", "raw puts", "builds of new indexes")), outcome.counts
+
+
+@pytest.mark.parametrize("seed", long(0, 1, 2))
+def test_instances_of_one_version_match_sqlite(seed: int) -> None:
+    outcome = run_seed(seed, one_version=True)
+
+    assert not outcome.problems, outcome.report()
+
+
+@pytest.mark.long
+def test_seed_determines_the_run() -> None:
+    assert run_seed(1) == run_seed(1)
