@@ -1,6 +1,7 @@
 """What indexes cost, beside a collection without indexes and beside PostgreSQL; and an index that is built under load.
 
     python benchmarks/indexes.py [--parts rates pages build] [--systems 0 8 postgresql] [--records 1000000] [-o json]
+    python benchmarks/indexes.py --parts versions bypass --against PYTHON [--systems 0 8] [--turns 25]
 
 A system is three of our nodes with that many shards, or one PostgreSQL server. All run on loopback and flush to the
 same disk; PostgreSQL has no replica. Figures are medians of rounds in which the compared workloads take turns.
@@ -13,19 +14,33 @@ same disk; PostgreSQL has no replica. Figures are medians of rounds in which the
 
 `build` and `pages` share their records, which are loaded once for each system. The targets apply without shards.
 
+Two more parts run only if they are named. They use one node in memory, in the client's process.
+
+    versions  calls per second of CPU time, of the client and the node together, in this version and in the one that
+              the interpreter --against has installed: writes outside the indexed collection, indexed inserts, and
+              lookups. In each round, two new processes take --turns short turns. A ratio is the median of the turns'
+    bypass    --records writes that bypass a built index, to 1,000 keys and to distinct keys, on the first system only.
+              Nothing looks them up. Reports by how much the state then exceeds that of the same writes without an
+              index, what the first lookup does, and how long `build_indexes` takes
+
+For a small run, give --records 30000 --rounds 1 --turns 3.
+
 Needs Linux; for PostgreSQL also Debian's postgresql and psycopg (`make bench-peers`).
 """
 
 import argparse
 import asyncio
 import multiprocessing
+import os
+import shutil
 import statistics
+import subprocess
 import sys
 import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, ExitStack
 from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
@@ -44,7 +59,7 @@ from aegis_replication.cli.loops import run
 from aegis_replication.cli.output import print_rows
 
 NODES, CALLERS, WRITERS = 3, 64, 4
-CITIES, PAGE, LOOKED_UP, LOAD_BATCH = 20, 20, 2_000, 1_000
+CITIES, PAGE, LOOKED_UP, LOAD_BATCH, FEW_KEYS = 20, 20, 2_000, 1_000, 1_000
 WARM_UP_SECONDS, WRITER_PAUSE_SECONDS, TIMEOUT_SECONDS = 0.3, 0.02, 60.0
 BY_EMAIL, BY_CITY = aegis.Index("email", unique=True), aegis.Index("city", "joined")
 
@@ -52,6 +67,13 @@ RATIOS = {  # name: the measured workload, the workload that it is compared with
     "insert with two indexes": ("indexed insert", "plain insert", 1 / 4),
     "unique lookup": ("unique lookup", "get", 1 / 3),
     "page from many records": ("page of many", "page of few", 1 / 2),
+}
+TURNS = {  # of the part `versions`, by workload: the callers, the calls of each in a turn, and the least ratio
+    "plain write": (16, 16, 0.98),
+    "indexed insert": (16, 2, 0.9),
+    "unique hit": (16, 4, 0.9),
+    "unique miss": (16, 4, 0.9),
+    "page": (1, 3, 0.9),
 }
 
 Call: TypeAlias = Callable[[int], Awaitable[object]]
@@ -288,6 +310,152 @@ async def measure_ours(url: str, options: argparse.Namespace) -> tuple[Figures, 
         return rates | (await our_pages(db, options) if "pages" in options.parts else {}), build
 
 
+# --- beside an earlier version ---
+
+
+def in_memory(shards: int) -> aegis.Database:
+    """Return a node in this process, with that many hash shards."""
+    return aegis.open(shards=local_sharding(shards or None, 1), timeout=TIMEOUT_SECONDS)
+
+
+async def take_turns(shards: int) -> None:
+    """Run a turn of the workload that each line of the input names, and print its CPU seconds."""
+    async with in_memory(shards) as db:
+        numbers = count(LOOKED_UP)
+        read, written = (db.collection(name, User, key=int, indexes=[BY_EMAIL, BY_CITY]) for name in ("read/", "new/"))
+        await load(db, "read/", LOOKED_UP)
+        await read.build_indexes()
+        await written.build_indexes()
+
+        async def look_up(number: int) -> None:
+            found = await read.find_one(email=user(number).email)
+            expect((found is not None) == (number < LOOKED_UP), "a lookup had a wrong result")
+
+        async def read_page() -> None:
+            city, since = page_start()
+            page = await read.find(city=city, joined=aegis.Interval(since), limit=PAGE)
+            expect(len(page.items) == PAGE, "a page was not full")
+
+        calls: dict[str, Callable[[], Awaitable[object]]] = {
+            "plain write": lambda: db.put(f"plain/{random.randrange(LOOKED_UP)}", b"x" * 64),
+            "indexed insert": lambda: written.put(number := next(numbers), user(number)),
+            "unique hit": lambda: look_up(random.randrange(LOOKED_UP)),
+            "unique miss": lambda: look_up(LOOKED_UP + random.randrange(LOOKED_UP)),
+            "page": read_page,
+        }
+
+        async def work(name: str) -> None:
+            for _ in range(TURNS[name][1]):
+                await calls[name]()
+
+        while name := (await asyncio.to_thread(sys.stdin.readline)).strip():
+            begun = time.process_time()
+            await asyncio.gather(*(work(name) for _ in range(TURNS[name][0])))
+            print(time.process_time() - begun, flush=True)
+
+
+def ask_for_turn(worker: subprocess.Popen[str], name: str) -> float:
+    """Return the CPU seconds of one turn of a process that runs `take_turns`."""
+    assert worker.stdin
+    assert worker.stdout
+    print(name, file=worker.stdin, flush=True)
+    expect(answer := worker.stdout.readline(), f"a turn failed: {worker.args!r}")
+    return float(answer)
+
+
+def compare_versions(system: str, options: argparse.Namespace) -> list[dict[str, Any]]:
+    """Return a row for each workload, with the rates of this version and the earlier one."""
+    seconds: dict[str, list[tuple[float, float]]] = defaultdict(list)  # ours, and the earlier version's
+    for number in range(options.rounds):  # two processes of one version can differ by more than the targets allow
+        say(f"  round {number + 1} of {options.rounds}: {', '.join(TURNS)}")
+        with ExitStack() as stack:
+            pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+            environment = os.environ | {"PYTHONHASHSEED": str(number), "PYTHONPATH": ""}
+            workers = [
+                stack.enter_context(
+                    subprocess.Popen([each, __file__, "--take-turns", system], env=environment, **pipes)
+                )
+                for each in (sys.executable, options.against)
+            ]
+            for turn in range(1 + options.turns):
+                for name in TURNS:
+                    order = (-1) ** turn
+                    ours, earlier = [ask_for_turn(worker, name) for worker in workers[::order]][::order]
+                    seconds[name] += [(ours, earlier)] if turn else []  # the first turn warms up
+    return [version_row(name, pairs) for name, pairs in seconds.items()]
+
+
+def version_row(name: str, seconds: list[tuple[float, float]]) -> dict[str, Any]:
+    """Return the figures of a workload, given both versions' seconds in each turn."""
+    callers, calls, target = TURNS[name]
+    ours, earlier = map(statistics.median, zip(*seconds, strict=True))
+    lower, ratio, upper = statistics.quantiles([other / own for own, other in seconds], method="inclusive")
+    return {
+        "workload": name,
+        "per_cpu_second": round(callers * calls / ours),
+        "earlier": round(callers * calls / earlier),
+        "ratio": round(ratio, 3),
+        "quartiles": f"{lower:.2f} to {upper:.2f}",
+        "target": target,
+        "holds": ratio >= target,
+    }
+
+
+# --- writes that bypass an index ---
+
+
+async def put_raw(db: aegis.Client, writes: int, keys: int) -> None:
+    """Write different records to `keys` keys in turn, in batches and without a collection."""
+    say(f"  {writes:,} writes to {keys:,} keys")
+    for first in range(0, writes, LOAD_BATCH):
+        batch = db.batch()
+        for number in range(first, min(first + LOAD_BATCH, writes)):
+            batch.put(b"many/%d" % (number % keys), msgspec.json.encode(user(number)))
+        await batch.commit()
+
+
+async def state_bytes(db: aegis.Client) -> int:
+    """Return the size of a backup, which holds the snapshots of all groups."""
+    with tempfile.TemporaryDirectory(prefix="aegis-indexes-") as directory:
+        await db.backup(path := Path(directory, "backup"))
+        return (await asyncio.to_thread(path.stat)).st_size
+
+
+async def first_lookup(users: Any, email: str) -> str:
+    """Return what a lookup of a stored address does."""
+    try:
+        return "found" if await users.find_one(email=email) else "MISSED"
+    except aegis.IndexNotReady:
+        return "IndexNotReady"
+
+
+async def bypass(shards: int, writes: int, keys: int) -> dict[str, Any]:
+    """Return the figures of `writes` to `keys` keys that bypass a unique index."""
+    async with in_memory(shards) as db:
+        await put_raw(db, writes, keys)
+        without_index = await state_bytes(db)
+    async with in_memory(shards) as db:
+        users = db.collection("many/", User, indexes=[BY_EMAIL])
+        await users.build_indexes()
+        await put_raw(db, writes, keys)
+        with_index = await state_bytes(db)
+        email, begun = (await users.get(str(keys - 1))).email, time.perf_counter()
+        outcome, looked_up = await first_lookup(users, email), time.perf_counter()
+        say("  building the index")
+        await users.build_indexes()
+        built = time.perf_counter()
+        return {
+            "writes": writes,
+            "keys": keys,
+            "bytes_without_index": without_index,
+            "extra_bytes": with_index - without_index,
+            "first_lookup": outcome,
+            "lookup_ms": round(1000 * (looked_up - begun), 1),
+            "build_seconds": round(built - looked_up, 2),
+            "lookup_after_build": await first_lookup(users, email),
+        }
+
+
 # --- PostgreSQL ---
 
 
@@ -389,25 +557,43 @@ def main() -> None:
     """Measure as the command line says, and print the figures."""
     parts, systems = ["rates", "build", "pages"], ["0", "8", "postgresql"]
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--parts", nargs="+", choices=parts, default=parts)
+    parser.add_argument("--parts", nargs="+", choices=[*parts, "versions", "bypass"], default=parts)
     parser.add_argument("--systems", nargs="+", choices=systems, default=systems)
     parser.add_argument("--records", type=int, default=1_000_000)
     parser.add_argument("--few-records", type=int, default=10_000)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=1.5)
     parser.add_argument("-o", "--output", choices=("table", "json"), default="table")
+    parser.add_argument("--against", metavar="PYTHON", help="an interpreter with an earlier version, for `versions`")
+    parser.add_argument("--turns", type=int, default=25)
+    parser.add_argument("--take-turns", type=int, help=argparse.SUPPRESS)
     options = parser.parse_args()
+    if options.take_turns is not None:
+        asyncio.run(take_turns(options.take_turns))
+        return
+    if "versions" in options.parts and not (options.against and shutil.which(options.against) and options.turns > 1):
+        parser.error(
+            "the part `versions` needs --against with the path of a Python interpreter, and at least 2 --turns"
+        )
     if min(options.rounds, options.seconds) <= 0 or min(options.records, options.few_records) < 2_000:
         parser.error("--rounds and --seconds must be above 0, and --records and --few-records at least 2000")
-    if "postgresql" in options.systems:
+    has_servers = bool({*parts} & {*options.parts})
+    if "postgresql" in options.systems and has_servers:
         postgres_programs()
-    tables: dict[str, list[dict[str, Any]]] = {"ratios": [], "builds": []}
+    tables: dict[str, list[dict[str, Any]]] = {"ratios": [], "builds": [], "versions": [], "bypass": []}
     for system in options.systems:
         name = {"0": "no shards", "postgresql": "PostgreSQL"}.get(system, f"{system} shards")
+        if system == "postgresql" and not has_servers:
+            continue
         say(name)
-        rates, build = measure(system, options)
+        rates, build = measure(system, options) if has_servers else ({}, {})
         tables["ratios"] += ratio_rows(name, rates, has_targets=system == "0")
         tables["builds"] += [{"system": name, **build}] if build else []
+        if system != "postgresql" and "versions" in options.parts:
+            tables["versions"] += [{"system": name, **row} for row in compare_versions(system, options)]
+        if system != "postgresql" and "bypass" in options.parts and not tables["bypass"]:
+            for keys in FEW_KEYS, options.records:
+                tables["bypass"].append({"system": name, **asyncio.run(bypass(int(system), options.records, keys))})
     if options.output == "json":
         print(msgspec.json.format(msgspec.json.encode(tables)).decode())
         return
