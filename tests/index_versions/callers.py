@@ -97,6 +97,8 @@ class Caller:
             assert index not in world.built.since(scope.began), f"not ready although built: {call}"
             world.note(call, "lookups that weren't ready")
             return False
+        if method != "count":
+            found = _with_duplicates_as_in(rows, found, index)
         assert found == expected, f"wrong result: {call}\n  found    {found}\n  expected {expected}"
         world.note(call, f"lookups ({scope.name})", found)
         values = [scope.table.holders(index, record) for _, record in rows]
@@ -217,17 +219,18 @@ class Caller:
         ttl: float | None = None,
         event: str = "writes",
     ) -> bool:
-        """Make a call that stores `record`, and return whether it was accepted. Check that against the model."""
+        """Make a call that stores `record`, and return whether it was accepted. Check that against the model.
+
+        A record that is a duplicate already may keep its value, or be refused.
+        """
         holders = {index: scope.table.holders(index, record) for index in scope.instance.version.indexes}
         what = f"{scope.instance}, {scope.name}: {key} = {record}, whose values are held by {holders}"
         try:
             await call()
         except aegis.UniqueViolation as error:
             keys, other = holders[error.index], error.other_key
-            is_built = error.index in self._world.built.since(scope.began)
             assert other in {*keys} - {key}, f"refused without a duplicate: {what}"
-            assert not (is_built and key in keys), f"refused a record's own value: {what}"
-            self._world.note(what, "refused duplicates")
+            self._world.note(what, "refused updates of duplicates" if key in keys else "refused duplicates")
             return False
         for index in self._world.built.since(scope.began) & {*holders}:
             assert key in holders[index] or not holders[index], f"accepted a duplicate: {what}"
@@ -309,3 +312,15 @@ async def _read(users: Any, method: str, query: dict[str, Any], reverse: bool, s
             assert max(map(len, pages)) <= size, f"a page has more than {size} entries: {pages}"
             entries = [entry for page in pages for entry in page]
     return [(entry.key, entry.value) for entry in entries]
+
+
+def _with_duplicates_as_in(rows: list[Any], found: list[Any], index: aegis.Index) -> list[Any]:
+    """Return `found` with each duplicate swapped for the one of `rows` at its place, because their order is open."""
+
+    def claim(row: Any) -> list[object] | None:
+        values = [getattr(row[1], name) for name in index.fields]
+        return values if index.unique and None not in values else None
+
+    is_plausible = len({*found}) == len(found) <= len(rows) and {*found} <= {*rows}
+    pairs = zip(found, rows, strict=False)
+    return [row if claim(row) and claim(row) == claim(each) else each for each, row in pairs] if is_plausible else found
