@@ -97,6 +97,10 @@ class Caller:
             assert index not in world.built.since(scope.began), f"not ready although built: {call}"
             world.note(call, "lookups that weren't ready")
             return False
+        except aegis.InvalidValue:  # an entry may lead to a record that has become invalid
+            assert scope.table.invalid or world.is_concurrent, f"no record is invalid: {call}"
+            world.note(call, "lookups that met an invalid record")
+            return True
         if method != "count":
             found = _with_duplicates_as_in(rows, found, index)
         assert found == expected, f"wrong result: {call}\n  found    {found}\n  expected {expected}"
@@ -208,7 +212,10 @@ class Caller:
         if rivals and keys:
             wins = sum(await asyncio.gather(*[claim(self.live(random.choice(rivals)), key) for key in keys]))
             if index in world.built.since(began):
-                assert wins == (not holders), f"{wins} of {keys} got {record.email}, which {holders} had before"
+                is_free, may_be_held = not holders, bool(holders or world.table.invalid)
+                assert (not may_be_held) <= wins <= is_free, (
+                    f"{wins} of {keys} got {record.email}, which {holders} had before"
+                )
 
     async def _store(
         self,
@@ -229,7 +236,8 @@ class Caller:
             await call()
         except aegis.UniqueViolation as error:
             keys, other = holders[error.index], error.other_key
-            assert other in {*keys} - {key}, f"refused without a duplicate: {what}"
+            suspects = {*keys, *scope.table.invalid} - {key}  # an invalid record keeps the entries that it had
+            assert other in suspects, f"refused without a duplicate: {what}"
             self._world.note(what, "refused updates of duplicates" if key in keys else "refused duplicates")
             return False
         for index in self._world.built.since(scope.began) & {*holders}:
