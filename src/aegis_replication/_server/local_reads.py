@@ -20,6 +20,7 @@ from aegis_replication._base.greenlets import threads_are_greenlets
 from aegis_replication._base.interruptions import handles_signals, raise_unless_own
 from aegis_replication._base.loop_thread import LoopThread
 from aegis_replication._base.short_paths import move_to_loop, running_loop
+from aegis_replication._client.arguments import seconds_of
 from aegis_replication._client.instances import InstancesClient
 from aegis_replication._client.rpc.groups import key_values
 from aegis_replication._client.rpc.levels import READ_OPTIONS, ReadOptions
@@ -105,7 +106,7 @@ class LocalReads(InstancesClient):
         """Return the reply body of a query on `keys`, or None. Pauses now and then, so that the node keeps running."""
         notice_fork()
         if timeout is not None:
-            self._seconds(timeout)  # validates it
+            seconds_of(timeout)  # validates it
         staleness_ms = (options or READ_OPTIONS[self._exchange.consistency_level]).staleness_ms
         if (loop := running_loop()) is None:
             body = None if threads_are_greenlets() else self._try_read(query, keys, staleness_ms, None)

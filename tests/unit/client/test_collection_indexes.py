@@ -468,7 +468,8 @@ async def test_calls_need_a_fixed_number_of_requests(users: Users, size: int, mo
         monkeypatch.setattr(group, method, record(getattr(group, method)))
 
     assert await requests(users.put("ada", User("a@x"))) == ["Batch"]
-    assert await requests(users.find_one(email="a@x")) == ["Get", 2]
+    assert await requests(users.find_one(email="a@x")) == [2, "Get"]
+    assert await requests(users.find_one(email="nobody")) == [2]
     assert await requests(users.find(city="York", limit=20)) == ["Range", 21]
 
 

@@ -80,20 +80,20 @@ class Lookups:
             has_changed = False
             if known.value is None or known.state == MARKED:
                 await live.get_many([])
-                learn_status(self._indexes, index, live.ready)
+                learn_status(self._indexes, index, live.status)
             elif not known.state:
                 repair_in_background(self._indexes, index)
             while (status := known.value) is not None:
                 # Each seal has its own value. If that is still there after the reads, no write has bypassed the index.
                 if known.state == MARKED or (known.state and has_changed):
                     found = await self._read_with_marks(query, paging, live)
-                    is_valid = live.ready is not None and live.ready.value[:TOKEN_BYTES] == status[:TOKEN_BYTES]
+                    is_valid = live.status is not None and live.status.value[:TOKEN_BYTES] == status[:TOKEN_BYTES]
                 else:
                     found = await self._collect_live(query, paging, live)
-                    if live.ready is not None and live.ready.value == status:
+                    if live.status is not None and live.status.value == status:
                         return found
                     is_valid, has_changed = False, True
-                learn_status(self._indexes, index, live.ready)
+                learn_status(self._indexes, index, live.status)
                 if is_valid:
                     return found
             raise index.not_built()
@@ -147,10 +147,13 @@ class Lookups:
     async def _collect_one(self, query: Query, paging: Paging, live: "_Live") -> Matches:
         """Return the match of a unique value. This is a short path of `_collect`, for the most common lookup."""
         index, schema = query.stored, query.stored.schema
-        if (entry := await live.get(query.span[0])) is None:
-            await live.get_many([])
+        entry, has_status = await live.get_entry(query.span[0])
+        if entry is None:
+            if not has_status:
+                await live.get_many([])
             return [], 0, None
-        [owner] = await live.get_many([index.owner_of(entry)])
+        key = index.owner_of(entry)
+        owner = await live.get(key) if has_status else (await live.get_many([key]))[0]
         if owner is None or index.entry_of(owner.key, record := schema.decode(owner.key, owner.value))[0] != entry.key:
             await self._skip(index, [entry], live)
             return [], 0, None
@@ -243,16 +246,22 @@ class _Tally:
 
 
 class _Live:
-    """Linearizable reads through the client, which share a deadline. Each `get_many` also updates `ready`."""
+    """Linearizable reads through the client, which share a deadline. Each `get_many` also updates `status`."""
 
-    def __init__(self, client: Any, deadline: float, ready_key: bytes) -> None:
-        self._client, self._deadline, self._ready_key = client, deadline, ready_key
-        self.ready: KeyValue | None = None
+    def __init__(self, client: Any, deadline: float, status_key: bytes) -> None:
+        self._client, self._deadline, self._status_key = client, deadline, status_key
+        self.status: KeyValue | None = None
 
     async def get(self, key: bytes) -> KeyValue | None:
         """Read one key."""
         item = await self._client._read(Get(key), _LINEARIZABLE, seconds_until(self._deadline))
         return None if item is None else KeyValue(key, item.value, item.version)
+
+    async def get_entry(self, key: bytes) -> tuple[KeyValue | None, bool]:
+        """Read one entry, and also return whether `status` is of the same moment. That takes a single group."""
+        if self._client._routes.map is not None:
+            return await self.get(key), False
+        return (await self.get_many([key]))[0], self._client._routes.map is None
 
     async def list(self, *, start: bytes, end: bytes | None, limit: int, cursor: bytes | None, reverse: bool) -> Any:
         """Read one page."""
@@ -260,12 +269,12 @@ class _Live:
         return await self._client._read(query, _LINEARIZABLE, seconds_until(self._deadline))
 
     async def get_many(self, keys: Sequence[bytes]) -> Any:
-        """Read the ready key, and `keys`; only the first of them if their values are large."""
-        names, seconds = [self._ready_key, *keys], seconds_until(self._deadline)
+        """Read the status key, and `keys`; only the first of them if their values are large."""
+        names, seconds = [self._status_key, *keys], seconds_until(self._deadline)
         if len(keys) <= FEW_KEYS:
-            self.ready, *found = await self._client._get_many(names, _LINEARIZABLE, seconds)
+            self.status, *found = await self._client._get_many(names, _LINEARIZABLE, seconds)
         else:
-            self.ready, *found = await read_first(self._client, names, seconds)
+            self.status, *found = await read_first(self._client, names, seconds)
         return found
 
     def spans_shards(self, span: Span) -> bool:
