@@ -13,6 +13,7 @@ from aegis_replication._core.transactions.participant import is_locked
 from aegis_replication.state_machine import commands as kv
 from aegis_replication.state_machine.base import STEP_KEYS, finish
 from aegis_replication.state_machine.coordination import Track
+from aegis_replication.state_machine.index_commands import SEALED, FlagStatus, Indexed
 from aegis_replication.state_machine.key_value import KeyValueMachine
 
 IDS = [transaction_id(3, bytes(16), sequence) for sequence in (1, 2)]
@@ -31,7 +32,7 @@ def observe(machine):
 
 def operations(random):
     key, other = (b"%d" % random.randrange(8) for _ in range(2))
-    value = random.choice((b"1", b"text"))
+    value = random.choice((b"1", b"text", b"12345678" + SEALED))
     return [
         kv.Put(key, value),
         kv.Delete(key),
@@ -42,6 +43,8 @@ def operations(random):
         kv.Store(key, value, ttl_ms=5),
         kv.CompareAndStore(key, b"2", value, ttl_ms=7),
         kv.Touch(key, 9),
+        FlagStatus(key),
+        Indexed(key, 1, ()),
     ]
 
 
@@ -57,7 +60,7 @@ def test_each_operation_writes_only_within_its_footprint():
             assert key in footprint.written or any(start <= key < end for start, end in footprint.cleared), operation
             checked.add(type(operation))
 
-    assert checked == set(get_args(kv.Operation)) - set(get_args(kv.Guard))
+    assert checked == set(get_args(kv.Operation)) - {Indexed, *get_args(kv.Guard)}
 
 
 @pytest.mark.parametrize("seed", range(3))

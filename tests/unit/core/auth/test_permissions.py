@@ -17,6 +17,7 @@ from aegis_replication._core.transactions import commands as tx
 from aegis_replication._core.transactions.reservations import Reserve
 from aegis_replication.state_machine import commands as kv
 from aegis_replication.state_machine import coordination as co
+from aegis_replication.state_machine import index_commands as ix
 from aegis_replication.state_machine.queues import Claim
 
 SHOP = Rights("shop", [Role("read", b"r"), Role("write", b"w"), Role("admin", b"a")])
@@ -38,7 +39,8 @@ def wrapped(batch: kv.Batch) -> list[Any]:
 def writes(key: bytes) -> list[Any]:
     swap, clear = kv.CompareAndSet(key, b"", b""), kv.DeleteRange(key, kv.prefix_end(key))
     expiring = kv.Store(key, b""), kv.CompareAndStore(key, b"", b""), kv.Touch(key, 1)
-    return [kv.Put(key, b""), kv.Delete(key), kv.Take(key), kv.Increment(key), swap, clear, *expiring]
+    upkeep = ix.Indexed(key, 1, ()), ix.FlagStatus(key)
+    return [kv.Put(key, b""), kv.Delete(key), kv.Take(key), kv.Increment(key), swap, clear, *expiring, *upkeep]
 
 
 def reads(key: bytes) -> list[Any]:
@@ -48,6 +50,7 @@ def reads(key: bytes) -> list[Any]:
     ]
     return [
         kv.Get(key),
+        ix.ReadMarks(key, b"index"),
         co.AsOf(1, 1, kv.GetMany((key,))),
         kv.GetMany((b"r", key)),
         *ranges,
@@ -59,6 +62,16 @@ def test_permission_tests_cover_every_command_and_query() -> None:
     assert {*map(type, writes(b"k")), kv.Batch, *get_args(kv.Guard)} == {*get_args(kv.Command)}
     without_keys = {kv.Stats, co.TrackingStats, co.Leases, co.LeaseKeys}
     assert {*map(type, reads(b"k")), *without_keys} == {*get_args(kv.Query | co.TrackingQuery)}
+
+
+@pytest.mark.parametrize("kind", [each for each in get_args(ix.AnyIndexGuard) if each is not ix.CheckMarks])
+def test_changing_the_marks_of_an_index_needs_write_on_its_keys(kind: Any) -> None:
+    numbers = (1,) if kind in (ix.ClearMarks, ix.UnsealIndex) else ()
+    body = GENERATION + kv.encode_command(OWN, 1, 1, kv.Batch((kind(2, 1, b"w", b"index", *numbers),)))
+
+    for role, is_allowed in (("read", False), ("write", True)):
+        rights = Rights("shop", [Role("write", b"w"), Role(role, ix.ROOT + b"w")])
+        assert (SHARDED.check(rights, wire.COMMAND, body) is None) == is_allowed
 
 
 @pytest.mark.parametrize("owner", [SHOP.session_prefix, OTHERS[:5], co.ANY_OWNER])
