@@ -33,8 +33,10 @@ from aegis_replication.state_machine._coordination.items import OVERDUE_EXPIRES_
 from aegis_replication.state_machine._coordination.state import TrackedState
 from aegis_replication.state_machine._snapshot_formats import SnapshotFormat
 from aegis_replication.state_machine.base import INVALID, REFUSED, Failure, Steps
+from aegis_replication.state_machine.commands import Batch, Lift
 from aegis_replication.state_machine.coordination import EXPIRY
 from aegis_replication.state_machine.footprints import LockSet
+from aegis_replication.state_machine.index_commands import FlagStatus, status_keys_of
 from aegis_replication.state_machine.index_marks import Registration
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.limits import KeyValueLimits
@@ -117,6 +119,18 @@ class Participant(KeyValueMachine):
         for index in indexes:
             self.marks.request_unsealing(index)
         return _SEALED
+
+    def _lift_revision(self, command: Lift) -> Steps:
+        """Lift the revision, and have the status keys of all indexes flagged.
+
+        In a recovery, a shard can lose the flag that another shard's marks rely on, or the seal that a status promises.
+        """
+        yield from super()._lift_revision(command) or ()
+        for index in self.marks:
+            self.marks.request_unsealing(index)
+            # An announcement takes time, so the keys that are here don't wait for it.
+            keys = [key for key in status_keys_of(index.prefix, index.name) if not self.is_key_locked(key)]
+            yield from self._apply_batch(Batch(tuple(map(FlagStatus, keys))))
 
     def query(self, query: bytes) -> Any:
         """Return the answer to an encoded query, or a Failure. Changes nothing."""
