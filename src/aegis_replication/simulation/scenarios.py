@@ -15,6 +15,7 @@ from aegis_replication.simulation.instances import InstanceRun
 from aegis_replication.simulation.objects.scenario import ObjectRun
 from aegis_replication.simulation.queues import make_queue_run
 from aegis_replication.simulation.replication import ReplicationRun
+from aegis_replication.simulation.shards.indexes import IndexRun
 from aegis_replication.simulation.shards.scenario import ReplicationFactorRun, ShardedRun
 from aegis_replication.simulation.shards.transactions import RangeRun, TransactionRun
 from aegis_replication.simulation.subject import KeyValueSubject
@@ -40,6 +41,7 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
         "transactions on the disk store", partial(DiskStoreRun, TransactionRun), shards_min=2
     ),
     "ranges": Scenario("range reads, snapshots and reservations", RangeRun, shards_min=2),
+    "indexes": Scenario("a secondary index is bypassed, repaired and sealed", IndexRun, shards_min=2),
     "instances": Scenario("instances of a class, spread over shards", InstanceRun, shards_min=1, accepts_machine=True),
     "disk-store-instances": Scenario("instances on the disk store", partial(DiskStoreRun, InstanceRun), shards_min=1),
     "coordination": Scenario("watches, expiring keys, leases and locks", CoordinationRun),

@@ -69,8 +69,9 @@ class MachineChecker:
         if index > self.last_checked_index:
             self.last_checked_index = index
             self.entries.append(entry)
-            expected = self.model.apply(entry)
             answers = [to_model_answer(result) for result in results]
+            self.model.on_answers(answers)
+            expected = self.model.apply(entry)
             if answers != expected:
                 raise self._broken(
                     self.model.promise,

@@ -88,6 +88,9 @@ class SessionModel:
             del self.sessions[name]
         return [self._apply_command(entry.index, *command) for command in self.decode(entry.payload)]
 
+    def on_answers(self, answers: Sequence[Answer]) -> None:
+        """Look at a machine's answers to the entry that is applied next."""
+
     def on_state(self, index: int, machine: Machine) -> None:
         """Look at the machine of a replica that has just applied entry `index`."""
 

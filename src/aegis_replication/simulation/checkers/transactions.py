@@ -198,7 +198,7 @@ class ShardModel(KeyValueModel):
         plain = getattr(body, "part", body)
         batch = plain if isinstance(plain, commands.Batch) else commands.Batch((plain,))
         self._check_keys(body, commands.keys_of(batch))
-        if any(_batches_conflict(batch, held) for held, _ in self.prepared.values()):
+        if any(_batches_conflict(self._locks_of(batch), self._locks_of(held)) for held, _ in self.prepared.values()):
             return failure_answer(REFUSED) if getattr(body, "may_wait", True) else ["locked", [], None]
         before = dict(self.items)
         answer = super().execute(plain)
@@ -208,6 +208,10 @@ class ShardModel(KeyValueModel):
                 self.append_serial_state(batch, writes)
             return answer
         return self._vote_on_part(body, answer, before, writes)
+
+    def _locks_of(self, batch: commands.Batch) -> commands.Batch:
+        """Return a batch that reads and writes the keys that `batch` locks."""
+        return batch
 
     def _vote_on_part(self, body: Prepare | Commit, answer: Answer, before: Items, writes: Writes) -> Answer:
         """Return the vote on a part that was just carried out, with `answer`. A Prepare goes back to `before`."""

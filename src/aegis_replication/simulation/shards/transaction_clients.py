@@ -256,12 +256,12 @@ class BankClient(ScriptedClient):
             writes = [
                 commands.Put(key, b"%d" % left) if left else commands.Delete(key) for key, left in balances.items()
             ]
-            yield from self._commit(commands.batch(writes, _unchanged(keys, found)))
+            yield from self._commit(commands.batch(writes, conditions_of(keys, found)))
 
     def _audit(self) -> Script:
         """Add up all accounts in a transaction."""
         found = yield from self._read(self.accounts)
-        if found is not None and (yield from self._commit(commands.batch((), _unchanged(self.accounts, found)))):
+        if found is not None and (yield from self._commit(commands.batch((), conditions_of(self.accounts, found)))):
             check_sum(found, "a committed transaction")
 
     def _read(self, keys: list[bytes], *, is_scan: bool = False) -> Script:
@@ -288,6 +288,6 @@ def check_sum(items: Items, what: str) -> None:
         raise InvariantBroken("no money is lost", f"{what} shows {total} instead of 0")
 
 
-def _unchanged(keys: list[bytes], found: Items) -> list[commands.Condition]:
+def conditions_of(keys: list[bytes], found: Items) -> list[commands.Condition]:
     """Return the conditions that `keys` are still as they were found."""
     return [commands.Condition(key, expect_version=found[key][1] if key in found else 0) for key in keys]

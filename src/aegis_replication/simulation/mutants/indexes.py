@@ -1,0 +1,108 @@
+"""Mutants of the marks and seals of secondary indexes, and of the announcements that unseal them."""
+
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from msgspec.structs import replace
+
+from aegis_replication._core.sharding import resolver
+from aegis_replication._core.transactions.commands import Prepare
+from aegis_replication._core.transactions.participant import Participant
+from aegis_replication.simulation.mutants.mutant import MutantGroup, around, instead, replaced
+from aegis_replication.state_machine import index_commands
+from aegis_replication.state_machine.base import Steps
+from aegis_replication.state_machine.index_commands import ClearMarks, IndexGuard, SealIndex, UnsealIndex
+from aegis_replication.state_machine.index_marks import IndexMarks, Registration
+
+bugs = MutantGroup(shards=3, scenario="indexes")
+
+
+def _without_marks(indexes: Iterable[Registration]) -> list[Registration]:
+    """Return copies of `indexes` in which no key is marked."""
+    return [each.select(lambda key: False) for each in indexes]
+
+
+# --- marks ---
+
+
+@bugs.around(Registration, "clear")
+def newer_marks_cleared(clear: Any, index: Registration, command: ClearMarks, revision: int) -> None:
+    """ClearMarks removes marks that are newer than its sequence."""
+    clear(index, replace(command, sequence=2**62), revision)
+
+
+@bugs.around(IndexMarks, "select")
+def split_drops_marks(select: Any, marks: IndexMarks, is_wanted: Callable[[bytes], bool]) -> Any:
+    """A split forgets the marked keys."""
+    return select(marks, lambda key: False)
+
+
+@bugs.around(IndexMarks, "absorb")
+def merge_drops_marks(absorb: Any, marks: IndexMarks, donor: IndexMarks) -> None:
+    """A merge forgets the donor's marked keys."""
+    absorb(marks, IndexMarks(_without_marks(donor), donor.sequence))
+
+
+@bugs.around(IndexMarks, "restore")
+def snapshot_drops_marks(restore: Any, first: bytes, stream: Any) -> Any:
+    """A replica that loads a snapshot forgets the marked keys."""
+    marks, following = yield from restore.__func__(IndexMarks, first, stream)
+    return IndexMarks(_without_marks(marks), marks.sequence), following
+
+
+# --- seals ---
+
+bugs.add(
+    "sealed_despite_marks",
+    "SealIndex succeeds in a shard that has marks",
+    instead(Registration, "may_seal", lambda index, now_ms: not index.unsealing),
+)
+bugs.add(
+    "seal_locks_no_records",
+    "records can be written between the check of a SealIndex and its commit",
+    instead(SealIndex, "footprint", index_commands._writes_marks),
+)
+
+
+@bugs.around(Participant, "_prepare")
+def prepare_ignores_seal(prepare: Any, state: Participant, command: Prepare) -> Steps:
+    """A sealed shard prepares a bypassing write."""
+    with replaced(state, "_unseal", lambda indexes: None):
+        return (yield from prepare(state, command))
+
+
+@bugs.around(Registration, "select")
+def split_drops_seal(select: Any, index: Registration, is_wanted: Callable[[bytes], bool]) -> Any:
+    """Both shards are unsealed after a split."""
+    return replace(select(index, is_wanted), is_sealed=False)
+
+
+@bugs.around(IndexMarks, "absorb")
+def merge_drops_seal(absorb: Any, marks: IndexMarks, donor: IndexMarks) -> None:
+    """A shard is unsealed after a merge."""
+    absorb(marks, donor)
+    for index in marks:
+        index.is_sealed = False
+
+
+# --- announcements ---
+
+bugs.add(
+    "never_announced", "no leader announces a bypassing write", instead(resolver, "announcements_of", lambda *_: ())
+)
+bugs.add(
+    "unsealed_without_flags",
+    "a shard unseals although no status key was flagged",
+    around(
+        resolver, "announcements_of", lambda original, *given: [replace(each, keys=()) for each in original(*given)]
+    ),
+)
+
+
+@bugs.around(IndexMarks, "_apply")
+def stale_unseal_accepted(apply: Any, marks: IndexMarks, operation: IndexGuard, revision: int, now_ms: int) -> None:
+    """A late UnsealIndex unseals a shard that has been sealed again."""
+    if isinstance(operation, UnsealIndex) and (index := marks.get(operation.prefix, operation.name)):
+        marks.unseal(index, now_ms)
+    else:
+        apply(marks, operation, revision, now_ms)
