@@ -1,13 +1,14 @@
 """The gateway's services on a cluster in virtual time, without sockets."""
 
 import asyncio
+from dataclasses import dataclass
 from itertools import product
 from random import Random
 
 import pytest
 from aiohttp.test_utils import make_mocked_request
 
-from aegis_replication import LocalCluster
+from aegis_replication import Index, LocalCluster, UniqueViolation
 from aegis_replication._gateway import backend, feeds, health, kv, statuses, watches
 from aegis_replication._gateway.api import Api
 from aegis_replication._gateway.requests import span_of
@@ -16,6 +17,7 @@ from aegis_replication.cluster import Cluster
 from aegis_replication.errors import AegisError, Compacted, ConfigError, Refused
 from aegis_replication.state_machine._coordination import queries, txn_plan
 from aegis_replication.state_machine.coordination import LimitHistory
+from aegis_replication.state_machine.index_commands import SEALED, is_status_key, state_of
 from tests.support import virtual_time
 from tests.support.etcd_calls import METHODS
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
@@ -633,3 +635,102 @@ async def test_calls_and_watches_report_that_the_cluster_has_gained_shards(call,
     assert (await call.db.get("k")).value == b"before"
     with pytest.raises(ConfigError, match="the cluster is sharded"):
         await watcher.task
+
+
+# --- indexed collections ---
+
+USERS = {"key": b"users/", "range_end": b"users0"}
+
+
+@dataclass
+class User:
+    email: str
+
+
+async def indexed_users(call):
+    users = call.db.collection("users/", User, indexes=[Index("email", unique=True)])
+    await users.build_indexes()
+    return users
+
+
+def user_put(name):
+    """Return the fields of the put of a user whose name is also the e-mail address."""
+    return {"key": b"users/" + name, "value": b'{"email":"%s"}' % name}
+
+
+async def until_sealed(call, users):
+    """Look up until the background repair has sealed the index."""
+    while {state_of(item.value) async for item in call.db.scan() if is_status_key(item.key)} != {SEALED}:
+        await users.find_one(email="")
+        await asyncio.sleep(1)
+
+
+@in_virtual_time
+async def test_records_from_put_and_txn_are_found_and_keep_their_unique_values(call, monkeypatch):
+    users, lease = await indexed_users(call), (await call("LeaseGrant", TTL=600)).ID
+    nested = {"request_txn": {"success": [{"request_put": user_put(b"c")}]}}
+    writes = {
+        "a": ("Put", user_put(b"a")),
+        "b": ("Txn", {"success": [{"request_put": user_put(b"b")}]}),
+        "c": ("Txn", {"success": [nested]}),
+        "d": ("Put", user_put(b"d") | {"lease": lease}),
+    }
+
+    for email, (name, fields) in writes.items():
+        await until_sealed(call, users)
+        await call(name, **fields)
+
+        with pytest.raises(UniqueViolation):
+            await users.put("other", User(email))
+        assert (await users.find_one(email=email)).key == email
+
+
+@in_virtual_time
+async def test_put_that_flags_the_status_keys_takes_one_revision(call, monkeypatch):
+    await indexed_users(call)
+    await call("Put", key=b"the history begins here")
+    watcher = await call.watch(USERS, ALL)
+    before = watcher.created[0].header.revision
+
+    done = await call("Txn", success=[{"request_put": user_put(b"a")}, {"request_range": USERS}])
+
+    put, read = done.responses[0].response_put, done.responses[1].response_range
+    now, past = await call("Range", **USERS), await call("Range", **ALL, revision=before)
+    assert {done.header.revision, put.header.revision, read.kvs[0].mod_revision, now.header.revision} == {before + 1}
+    assert (now.kvs, {state_of(each.value) for each in past.kvs if is_status_key(each.key)}) == (read.kvs, {SEALED})
+    events = events_of(await watcher.drain())
+    assert [each for each in events if not is_status_key(each[1])] == [(id, b"users/a", before + 1) for id in (0, 1)]
+    assert {(id, revision) for id, key, revision in events if is_status_key(key)} == {(1, before + 1)}
+
+
+@in_virtual_time
+async def test_revision_without_a_change_can_be_read_watched_and_compacted(call, monkeypatch):
+    users = await indexed_users(call)
+    watcher = await call.watch(ALL)
+    first = (await call("Put", **user_put(b"a"))).header.revision
+    await until_sealed(call, users)
+    events = events_of(await watcher.drain())
+    repaired = (await call("Range", **USERS)).header.revision
+    (empty,) = {*range(first, repaired + 1)} - {revision for _, _, revision in events}
+
+    last = (await call("Put", **user_put(b"b"))).header.revision
+
+    assert last == repaired + 1
+    assert [each.mod_revision for each in (await call("Range", **USERS, revision=empty)).kvs] == [first]
+    await call("Compact", revision=empty)
+    resumed = await call.watch(USERS | {"start_revision": empty})
+    assert events_of(await resumed.drain()) == [(0, b"users/b", last)]
+    assert (0, b"users/b", last) in events_of(await watcher.drain())
+
+
+@in_virtual_time
+async def test_progress_is_reported_when_the_last_revision_has_no_change(call, monkeypatch):
+    users = await indexed_users(call)
+    first = (await call("Put", **user_put(b"a"))).header.revision
+    watcher = await call.watch(USERS)
+
+    await users.build_indexes()  # too soon after the put to seal the index
+
+    now = (await call("Range", **ALL)).header.revision
+    assert first < max(each.mod_revision for each in (await call("Range", **ALL)).kvs) < now
+    assert (await watcher.ask(progress_request={})).header.revision == now
