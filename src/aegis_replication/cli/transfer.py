@@ -72,8 +72,9 @@ def import_file(
     instances and objects are left out.
 
     Keys keep their expiry times, and no key is ever deleted. Expired and internal keys, locks, and jobs that are still
-    in their queue are left out. A backup's records are written with their index entries. A record from another
-    format that is new or has another value marks its collection's indexes as unbuilt, until build_indexes() is called.
+    in their queue are left out. A backup's records are written with their index entries. Lookups find other
+    records too, and index them in the background. If an index isn't registered, as before entry format 8, such a
+    record makes it unbuilt until build_indexes() is called.
 
     If the import stops early, repeat it, or resume from the line that it prints.
 

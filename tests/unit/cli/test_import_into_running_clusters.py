@@ -20,7 +20,18 @@ from uuid import UUID
 import msgspec
 import pytest
 
-from aegis_replication import Compacted, Index, IndexNotReady, IndexReport, Sharding, Unavailable, UniqueViolation, sync
+from aegis_replication import (
+    Compacted,
+    Index,
+    IndexNotReady,
+    IndexReport,
+    InvalidValue,
+    Sharding,
+    Unavailable,
+    UniqueViolation,
+    sync,
+)
+from aegis_replication._client.collections.indexes import maintenance, marked
 from aegis_replication._client.coordination.lease_requests import is_tracking
 from aegis_replication._tools.demo.progress import Progress
 from aegis_replication._tools.harness.processes import free_ports
@@ -30,6 +41,8 @@ from aegis_replication.cli.importing.indexes import IndexImport
 from aegis_replication.cli.importing.queues import QueueImport
 from aegis_replication.cli.importing.records import is_same_record
 from aegis_replication.cli.target import Target
+from aegis_replication.log import FORMAT_INDEXES
+from aegis_replication.state_machine.index_commands import MARKED, SEALED, TOKEN_BYTES, is_status_key, state_of
 from aegis_replication.state_machine.index_commands import ROOT as INDEX_ROOT
 
 pytestmark = pytest.mark.usefixtures("small_segments")
@@ -43,6 +56,13 @@ CLUSTERS = [
 ]
 on_all_clusters = pytest.mark.parametrize("db", CLUSTERS, indirect=True)
 from_both_sources = pytest.mark.parametrize("save", ["backup", "export"], indirect=True)
+with_and_without_shards = pytest.mark.parametrize("db", [("memory", None), ("memory", 2)], indirect=True)
+with_unregistered_indexes = pytest.mark.parametrize("formats", [{"format_highest": FORMAT_INDEXES - 1}], ids=["old"])
+with_both_kinds_of_index = pytest.mark.parametrize(
+    "formats", [{}, pytest.param({"format_highest": FORMAT_INDEXES - 1}, marks=pytest.mark.long)], ids=["new", "old"]
+)
+
+MARKS_NOTE = "until the background repair or build_indexes() has run"
 
 
 @dataclass
@@ -52,13 +72,26 @@ class User:
 
 
 @pytest.fixture
-def db(aegis, request, monkeypatch, tmp_path):
+def formats():
+    """The options of the node that limit its entry format."""
+    return {}
+
+
+@pytest.fixture(autouse=True)
+def no_background_repair(monkeypatch):
+    """Leave the indexes as the import has left them. A repair would run at any time, in the node's thread."""
+    monkeypatch.setattr(maintenance, "clean_in_background", lambda *_: None)
+
+
+@pytest.fixture
+def db(aegis, request, monkeypatch, tmp_path, formats):
     """A node of the cluster "orders" that commands connect to. The parameter is its store and its `shards`."""
     (store, shards), address = getattr(request, "param", ("memory", None)), f"127.0.0.1:{free_ports(1)[0]}"
     monkeypatch.setenv("AEGIS_ENDPOINTS", address)
     monkeypatch.setenv("AEGIS_TIMEOUT", "60")
     where = tmp_path / "data" if store == "disk" else None
-    with sync.open(where, listen=address, cluster="orders", store=store, shards=shards, timeout=60) as database:
+    options = {"listen": address, "cluster": "orders", "store": store, "shards": shards, "timeout": 60, **formats}
+    with sync.open(where, **options) as database:
         yield database
 
 
@@ -374,6 +407,7 @@ def owners(users, emails="abcd"):
 
 
 @on_all_clusters
+@with_both_kinds_of_index
 def test_records_of_a_backup_come_back_with_their_index_entries(db, save, users):
     undo = save()
     users.delete("a")
@@ -392,6 +426,7 @@ def test_records_of_a_backup_come_back_with_their_index_entries(db, save, users)
 
 
 @pytest.mark.parametrize("db", CLUSTERS[:2], indirect=True)
+@with_both_kinds_of_index
 def test_records_that_have_exchanged_unique_values_are_restored(save, users):
     undo = save()
     for key, email in [("a", None), ("b", "a"), ("c", "b"), ("a", "c")]:
@@ -405,6 +440,7 @@ def test_records_that_have_exchanged_unique_values_are_restored(save, users):
 
 @pytest.mark.parametrize("options", [(), ("--only-missing",)])
 @pytest.mark.parametrize("db", CLUSTERS[:2], indirect=True)
+@with_both_kinds_of_index
 def test_record_whose_unique_value_is_taken_is_refused(save, users, options):
     undo = save()
     for key in "abd":
@@ -441,6 +477,7 @@ def test_import_gives_up_on_a_record_that_keeps_changing(save, users, monkeypatc
 
 @on_all_clusters
 @pytest.mark.parametrize("save", ["export"], indirect=True)
+@with_unregistered_indexes
 def test_records_without_entries_mark_the_index_as_unbuilt(save, users):
     undo = save()
     assert "unbuilt" not in undo()
@@ -457,6 +494,7 @@ def test_records_without_entries_mark_the_index_as_unbuilt(save, users):
 
 
 @pytest.mark.parametrize("save", ["export"], indirect=True)
+@with_unregistered_indexes
 def test_unbuilding_is_announced_while_lookups_still_work(save, users, monkeypatch):
     undo, seen = save(), []
     users.delete("a")
@@ -467,6 +505,7 @@ def test_unbuilding_is_announced_while_lookups_still_work(save, users, monkeypat
     assert seen == [(True, "b"), (True, "b")]
 
 
+@with_unregistered_indexes
 def test_record_that_is_refused_does_not_mark_the_index_as_unbuilt(aegis, users, tmp_path, monkeypatch):
     (tmp_path / "in.csv").write_text("key,value\nusers/e,{}\n")
     log_in(aegis, monkeypatch, "__aegis__/index/users/", readable="users/")
@@ -510,6 +549,7 @@ def test_entries_are_permanent_if_shards_are_enabled_during_the_import(db, save,
 
 @pytest.mark.parametrize(("db", "ttl"), [(("memory", None), 9e4), (("memory", 2), inf)], indirect=["db"])
 @from_both_sources
+@with_both_kinds_of_index
 def test_record_that_differs_only_in_expiry_keeps_its_indexes_built(db, save, users, ttl):
     users.touch("a", 9e4)
     users.touch("b", 9e4)
@@ -547,6 +587,7 @@ def test_records_with_other_values_or_types_are_not_the_same(other):
 @pytest.mark.parametrize(
     ("save", "mistake"), [("backup", "changed"), ("backup", "deleted"), ("export", "changed")], indirect=["save"]
 )
+@with_unregistered_indexes
 def test_key_without_an_entry_keeps_the_indexes_built(db, save, users, mistake):
     db.put("users/next_id", "5")
     undo = save()
@@ -559,6 +600,7 @@ def test_key_without_an_entry_keeps_the_indexes_built(db, save, users, mistake):
 
 
 @pytest.mark.parametrize(("taken", "code"), [("a", exit_codes.OK), ("new", exit_codes.CONFLICT)])
+@with_both_kinds_of_index
 def test_stale_entry_in_the_backup_is_not_a_duplicate(db, save, users, taken, code):
     db.delete("users/a")  # leaves its entries, as an expiry does with shards
     users.put("a", User("new"))
@@ -573,6 +615,7 @@ def test_stale_entry_in_the_backup_is_not_a_duplicate(db, save, users, taken, co
 
 
 @pytest.mark.parametrize("built", ["before the import", "during the import"])
+@with_unregistered_indexes
 def test_index_that_is_newer_than_the_backup_is_marked_as_unbuilt(db, save, users, monkeypatch, built):
     undo = save()
     users.delete("a")
@@ -590,6 +633,7 @@ def test_index_that_is_newer_than_the_backup_is_marked_as_unbuilt(db, save, user
 
 
 @pytest.mark.parametrize("save", ["export"], indirect=True)
+@with_unregistered_indexes
 def test_index_that_is_built_again_during_the_import_is_marked_as_unbuilt_again(save, users, monkeypatch):
     async def write_then_build(indexes, line, *given):
         if (is_written := await write(indexes, line, *given)) and line.key == b"users/a":
@@ -608,6 +652,7 @@ def test_index_that_is_built_again_during_the_import_is_marked_as_unbuilt_again(
 
 
 @pytest.mark.parametrize("save", ["export"], indirect=True)
+@with_both_kinds_of_index
 def test_export_is_copied_into_an_empty_cluster_with_its_indexes(db, save, users):
     undo, before = save(), [item.key for item in db.scan()]
     db.delete_range(start="\0")
@@ -691,6 +736,7 @@ def test_copy_of_a_quiet_cluster_keeps_indexes_of_all_types_and_names_unchecked_
 
 @pytest.mark.parametrize("end", ["success", "bad line", "error", "interruption"])
 @pytest.mark.parametrize("is_empty", [True, False])
+@with_unregistered_indexes
 def test_index_built_during_an_import_is_unbuilt_however_it_ends(aegis, db, tmp_path, monkeypatch, is_empty, end):
     async def build_then_put(job, line):
         users.build_indexes()
@@ -735,6 +781,7 @@ def test_failed_import_names_the_keys_that_lookups_can_miss(aegis, users, tmp_pa
 
 @pytest.mark.parametrize("options", [(), ("--only-missing",)])
 @pytest.mark.parametrize("db", CLUSTERS[:2], indirect=True)
+@with_both_kinds_of_index
 def test_equal_record_gets_its_missing_entries_from_a_backup(db, save, users, options):
     undo, (a, b, c) = save(), db.get_many(["users/a", "users/b", "users/c"])
     users.delete("a")
@@ -749,6 +796,7 @@ def test_equal_record_gets_its_missing_entries_from_a_backup(db, save, users, op
 
 
 @pytest.mark.parametrize("save", ["export"], indirect=True)
+@with_unregistered_indexes
 def test_equal_record_whose_missing_entries_are_unknown_is_named(db, save, users):
     undo, records = save(), db.get_many(["users/a", "users/b"])
     users.delete("a")
@@ -815,7 +863,8 @@ def log_in(aegis, monkeypatch, *writable, readable=None):
 
 
 @pytest.mark.parametrize("index_role", ["", "users/a", "users/"])
-def test_user_without_a_role_on_the_indexes_is_warned(aegis, save, users, monkeypatch, index_role):
+@with_both_kinds_of_index
+def test_user_without_a_role_on_the_indexes_is_warned(aegis, save, users, monkeypatch, index_role, formats):
     undo = save()
     users.delete("a")
     log_in(aegis, monkeypatch, "users/", *[f"__aegis__/index/{index_role}"] * bool(index_role))
@@ -823,7 +872,7 @@ def test_user_without_a_role_on_the_indexes_is_warned(aegis, save, users, monkey
     told = undo("--prefix", "users/")
 
     assert ("check_indexes(repair=True): 'users/a'" in told) == (index_role != "users/")
-    assert owners(users) == ("abcd" if index_role == "users/" else "-bcd")
+    assert owners(users) == ("-bcd" if formats and index_role != "users/" else "abcd")
 
 
 def test_user_with_roles_on_several_collections_imports_the_entries_of_each(aegis, db, save, monkeypatch):
@@ -891,6 +940,207 @@ def test_stale_entry_in_the_cluster_is_no_duplicate(db, save, users):
     undo()
 
     assert owners(users, "a") == "a"
+
+
+# --- registered indexes ---
+
+MSGPACK = SimpleNamespace(encode=msgspec.msgpack.encode, decode=msgspec.msgpack.Decoder(User).decode)
+
+
+def states(db):
+    """Return the states in all status keys."""
+    return {state_of(item.value) for item in db.scan(prefix=INDEX_ROOT) if is_status_key(item.key)}
+
+
+@with_and_without_shards
+def test_backup_with_current_entries_leaves_no_marks(db, save, users):
+    undo = save()
+    users.delete("a")
+    users.put("b", User("wrong"))
+
+    assert MARKS_NOTE not in undo("--dry-run") + undo()
+
+    assert (states(db), owners(users), users.check_indexes()) == ({SEALED}, "abcd", IndexReport())
+
+
+@with_and_without_shards
+def test_records_without_entries_are_found_and_unique_without_a_repair(aegis, db, users, tmp_path):
+    file = write_lines(tmp_path / "in.jsonl", user_line("e"), user_line("f"), user_line("x") | {"key": "users/a"})
+    before = list(db.scan())
+
+    dry = aegis("import", file, "--dry-run").err
+    assert list(db.scan()) == before
+    told = aegis("import", file).err
+
+    for each in (dry, told):
+        assert (each.count(MARKS_NOTE), "unbuilt" in each, "repair=True" in each) == (1, False, False)
+    assert (states(db), owners(users, "abefx")) == ({MARKED}, "-befa")
+    with pytest.raises(UniqueViolation):
+        users.put("g", User("e"))
+
+
+def test_build_ends_the_errors_that_a_large_import_announces(aegis, users, tmp_path, monkeypatch):
+    monkeypatch.setattr(marked, "RECORDS_MAX", 1)
+
+    assert MARKS_NOTE in aegis("import", write_lines(tmp_path / "in.jsonl", *map(user_line, "ef"), "oops")).err
+
+    with pytest.raises(IndexNotReady, match="build_indexes"):
+        owners(users)
+    users.build_indexes()
+    assert owners(users, "aef") == "aef"
+
+
+def test_duplicate_without_entries_is_imported_and_listed(aegis, users, tmp_path):
+    ran = aegis("import", write_lines(tmp_path / "in.jsonl", user_line("a") | {"key": "users/e"}))
+
+    assert (ran.code, "check_indexes() lists any duplicates" in ran.err) == (exit_codes.OK, True)
+    assert [entry.key for entry in users.find(email="a").items] == ["a", "e"]
+    assert [(each.key, each.other_key) for each in users.check_indexes().duplicates] == [("e", "a")]
+
+
+@from_both_sources
+def test_backup_and_export_print_the_same_reminders(db, save, users):
+    undo = save()
+    users.delete("a")
+    newer = db.collection("users/", User, indexes=[Index("city", "email")])
+    newer.build_indexes()
+    newer.drop_undeclared_indexes()
+
+    told = undo()
+
+    assert (told.count(MARKS_NOTE), told.count("aren't imported: call build_indexes()")) == (1, 1)
+    assert newer.count(city="York") == 4
+
+
+@pytest.mark.parametrize("codec", [None, MSGPACK], ids=["json", "msgpack"])
+def test_record_that_was_marked_in_the_backup_keeps_the_entry_from_its_repair(db, save, monkeypatch, codec):
+    rows = db.collection("rows/", User, codec=codec, indexes=[Index("email")])
+    rows.build_indexes()
+    rows.put("a", User("old"))
+    db.collection("rows/", User, codec=codec).put("a", User("a"))
+    undo = save()
+    rows.put("a", User("wrong"))
+    before_first_call(monkeypatch, IndexImport, "remove_stale", rows.build_indexes)
+
+    assert MARKS_NOTE in undo()
+
+    assert owners(rows, "a") == "a"
+
+
+def test_interrupted_exchange_of_unique_values_hides_no_record(save, users, monkeypatch):
+    async def write_then_fail(*given):
+        await write(*given)
+        raise Unavailable("no leader")
+
+    undo, write = save(), IndexImport.write
+    for key, email in [("a", None), ("b", "a"), ("a", "b")]:
+        users.put(key, User(email))
+    monkeypatch.setattr(IndexImport, "write", write_then_fail)
+
+    undo(code=exit_codes.UNAVAILABLE)
+
+    assert sum(users.count(email=email) for email in "ab") == 2
+
+
+def test_entries_of_an_inner_collection_do_not_hide_a_record_from_the_outer_one(db, save):
+    inner = db.collection("users/vip/", User, indexes=[Index("email")])
+    inner.build_indexes()
+    inner.put("a", User("a"))
+    undo = save()
+    inner.delete("a")
+    outer = db.collection("users/", User, indexes=[Index("email")])
+    outer.build_indexes()
+
+    undo()
+
+    assert (owners(inner, "a"), owners(outer, "a")) == ("a", "vip/a")
+
+
+@pytest.mark.parametrize("moment", ["_put_key", "_send"])
+def test_index_that_is_registered_during_the_import_stays_built(aegis, db, users, tmp_path, monkeypatch, moment):
+    for item in db.scan(prefix=INDEX_ROOT):
+        if is_status_key(item.key):
+            db.put(item.key, item.value[:TOKEN_BYTES])  # as an earlier release builds it
+    before_first_call(monkeypatch, IndexImport if moment == "_send" else importer.Importer, moment, users.build_indexes)
+
+    assert MARKS_NOTE in aegis("import", write_lines(tmp_path / "in.jsonl", user_line("e"))).err
+
+    assert owners(users, "ae") == "ae"
+
+
+def test_index_whose_first_build_is_unfinished_keeps_its_progress(aegis, db, tmp_path):
+    users = db.collection("users/", User, indexes=[Index("email", unique=True)])
+    db.put("users/bad", '{"email": 1}')
+    with pytest.raises(InvalidValue):
+        users.build_indexes()
+    before = list(db.scan(prefix=INDEX_ROOT))
+
+    assert "unbuilt" not in aegis("import", write_lines(tmp_path / "in.jsonl", user_line("a"))).err
+
+    assert list(db.scan(prefix=INDEX_ROOT)) == before
+
+
+@pytest.fixture
+def exported(aegis, db, users):
+    """The lines of an export of `users`. The cluster is then empty, and has no registered index."""
+    lines = [json.loads(line) for line in aegis("export").out.splitlines()]
+    db.collection("users/", User).drop_undeclared_indexes()
+    db.delete_range(start="\0")
+    return lines
+
+
+@with_and_without_shards
+def test_copied_index_is_built_but_not_registered(aegis, db, users, exported, tmp_path):
+    base = INDEX_ROOT.decode() + "users/\0city:str\0"
+    upkeep = [{"key": base + name, "value": "00 "} for name in ("build", "cursor", "cursor-left")]
+
+    assert aegis("import", write_lines(tmp_path / "in.jsonl", *upkeep, *exported)).code == exit_codes.OK
+
+    assert (states(db), db.get_many([line["key"] for line in upkeep])) == ({b""}, [None] * 3)
+    assert owners(users) == "abcd"
+    db.put("users/e", json.dumps(user_line("e")["value"]))
+    users.build_indexes()
+    assert (states(db), owners(users, "ae")) == ({SEALED}, "ae")
+
+
+@with_and_without_shards
+@pytest.mark.parametrize("moment", ["put", "mark_ready"])
+def test_copy_leaves_an_index_alone_that_the_target_has_registered(
+    aegis, db, users, exported, tmp_path, monkeypatch, moment
+):
+    def start_application():
+        users.build_indexes()
+        users.put("new", User("new" if moment == "mark_ready" else "a"))
+
+    before_first_call(monkeypatch, importer.Importer if moment == "put" else IndexImport, moment, start_application)
+
+    told = aegis("import", write_lines(tmp_path / "in.jsonl", *exported)).err
+
+    assert (b"" in states(db), "unbuilt" in told, MARKS_NOTE in told) == (False, False, True)
+    assert sum(users.count(email=email) for email in [*"abcd", "new"]) == 5
+
+
+def test_copy_of_a_marked_index_stays_unbuilt_if_its_entries_cannot_be_checked(aegis, db, tmp_path):
+    rows = db.collection("rows/", User, codec=MSGPACK, indexes=[Index("email")])
+    rows.build_indexes()
+    rows.put("a", User("old"))
+    db.collection("rows/", User, codec=MSGPACK).put("a", User("a"))
+    assert aegis("export", file := str(tmp_path / "all.jsonl")).code == exit_codes.OK
+    db.delete_range(start="\0")
+
+    assert "stays unbuilt until you call build_indexes()" in aegis("import", file).err
+
+    with pytest.raises(IndexNotReady):
+        owners(rows)
+
+
+@with_and_without_shards
+def test_record_from_kv_put_is_found_and_keeps_its_unique_value(aegis, users):
+    assert aegis("kv", "put", "users/e", '{"email": "e"}').code == exit_codes.OK
+
+    assert (owners(users, "e"), users.count(city="York")) == ("e", 5)
+    with pytest.raises(UniqueViolation):
+        users.put("f", User("e"))
 
 
 # --- resuming, and busy queues ---

@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from aegis_replication._client.client import Client
+from aegis_replication._client.collections.indexes.marked import RECORDS_MAX
 from aegis_replication.cli.importing.backup_source import BackupSource
 from aegis_replication.cli.importing.copied_indexes import unchecked_records
 from aegis_replication.cli.importing.index_search import Index
@@ -18,6 +19,7 @@ from aegis_replication.cli.importing.queues import QueueImport, queue_key
 from aegis_replication.cli.output import counted
 from aegis_replication.cli.reading import Line
 from aegis_replication.errors import AegisError, PermissionDenied, Unavailable
+from aegis_replication.state_machine.index_commands import MARKED, state_of
 from aegis_replication.state_machine.index_commands import ROOT as INDEX_ROOT
 
 INTERNAL_PREFIX: Final = b"__aegis__/"
@@ -28,9 +30,20 @@ _ABORT_SECONDS_MAX: Final = 5.0  # so that Ctrl-C also works during an outage
 # The messages about keys that need the operator's attention.
 _OUTLIVED: Final = "expired by now according to the input, but with a longer life in the cluster, and not deleted"
 _UNLEASED: Final = "leased in the backup, but without a lease in the cluster, and not deleted"
-_REPAIR: Final = "if they are records, lookups can miss them until you call check_indexes(repair=True)"
+_REPAIR: Final = (
+    "if they are records, lookups can raise IndexNotReady or, on an unregistered index, miss them until you call "
+    "check_indexes(repair=True)"
+)
 _UNSEEN: Final = f"for which this user found no index, but can't read all of {INDEX_ROOT.decode()}; {_REPAIR}"
-_NO_ENTRY: Final = f"of an indexed collection, but without an index entry; {_REPAIR}"
+_NO_ENTRY: Final = (
+    "of an indexed collection, but without an index entry; if they are records, lookups can miss them until you call "
+    "check_indexes(repair=True)"
+)
+_MARKED: Final = (
+    f"lookups find the records that the application has yet to index, but with more than {RECORDS_MAX:,} of them, "
+    "lookups and writes of unique values raise IndexNotReady until the background repair or build_indexes() has run; "
+    "check_indexes() lists any duplicates"
+)
 _UNCHECKED: Final = (
     "whose copied index entries can't be checked; if they were written during the export, lookups can miss them "
     "until you call check_indexes(repair=True)"
@@ -96,8 +109,8 @@ class Importer:
     async def put(self, line: Line) -> None:
         """Write, defer or leave out one line. Calls for the same key must not overlap."""
         self.deferred.pop(line.key, None)
-        if self._is_copy and (index := Index.of(line.key)) and line.key in index.state_keys:
-            self.deferred[line.key] = line  # until the index has been checked
+        if self._is_copy and (index := Index.of(line.key)) and not line.key.startswith(index.base + b"e"):
+            self.deferred[line.key] = line  # the state of an index isn't copied, but follows from a check at the end
         elif line.key.startswith(INTERNAL_PREFIX) and not self._is_copy:
             self.left_out["internal key"] += 1  # old index entries and decisions could contradict the current ones
             self._input_indexes.update(filter(None, [Index.of(line.key)]))
@@ -122,6 +135,7 @@ class Importer:
         for line in lines.values():
             if rivals := await self._put_key(line, replaced):
                 self._note(_DUPLICATE, f"{quoted(line.key)} (held by {quoted(rivals[0])})")
+        await self._indexes.settle_contested()
         for index in sorted({*filter(None, map(Index.of, self.deferred))}):
             await self._finish_copy(index)
         self.deferred.clear()
@@ -163,27 +177,32 @@ class Importer:
         for message, keys in (_NO_ENTRY, self._indexes.without_entry), (_UNCHECKED, self._unchecked):
             noted += [(message, len(keys), [*map(quoted, sorted(keys)[:_EXAMPLES_MAX])])] if keys else []
         warnings = [f"{counted({'key': count})} {message}: {', '.join(names)}" for message, count, names in noted]
+        if self._indexes.has_marked:
+            warnings.append("after the import, " * self.options.dry_run + _MARKED)
         if self._written:
             lowest, highest = map(quoted, self._written)
             warnings.append(f"an index built during the import may lack keys from {lowest} to {highest}; {_REPAIR}")
         return warnings
 
     async def _unbuild_new_indexes(self) -> None:
-        """Mark the indexes as unbuilt that were built beside the import, and so may lack its records."""
+        """Make the unregistered indexes unbuilt that were built beside the import, and so may lack its records."""
         if self._written:
             await self._indexes.unbuild_new(*self._written)
             self._written = None
 
     async def _finish_copy(self, index: Index) -> None:
         """Make a copied `index` ready if it was in the export, and no record lacks its entry."""
+        if (unregistered := await self._indexes.read_status(index)) is None:
+            return  # an application has built it beside the import
+        statuses = [self.deferred[key].value for key in index.ready_keys if key in self.deferred]
         unchecked = None
-        if all(key in self.deferred for key in index.ready_keys):
+        if len(statuses) == len(index.ready_keys):
             unchecked = [] if self.options.dry_run else await unchecked_records(index, self._keys)
-        if unchecked is None:
+        if unchecked is None or (unchecked and MARKED in map(state_of, statuses)):  # an export doesn't hold the marks
             self._tell(f"aegis: {index} is incomplete in the export, and stays unbuilt until you call build_indexes()")
             return
         self._unchecked.update(unchecked)
-        await self._indexes.mark_ready(index, self.deferred[index.ready_keys[0]].value)
+        await self._indexes.mark_ready(index, statuses[0], unregistered)
         self.found["missing" if self.compares else "not compared"] += len(index.ready_keys)
 
     async def _put_lock_or_queue_key(self, line: Line) -> bool:
@@ -232,13 +251,13 @@ class Importer:
                 owners, conditions = await self._indexes.rivals(line)
                 if rivals := [owner for owner in owners if owner not in replaced]:
                     return rivals
-                if not await self._indexes.write(line, current, conditions):
+                if not await self._indexes.write(line, current, conditions, bool(owners)):
                     continue
                 if state == "equal":
                     self._note(_RESTORED, quoted(line.key))
             elif self.options.dry_run:
                 pass
-            elif not self.options.only_missing:
+            elif not (self.options.only_missing or line.key.startswith(INDEX_ROOT)):  # a copied entry may be stale
                 await self._database.put(line.key, line.value, ttl=ttl_of(line))
             elif not await self._database.cas(line.key, line.value, expect_version=0, ttl=ttl_of(line)):
                 state = "differing"  # an application has created the key since the read

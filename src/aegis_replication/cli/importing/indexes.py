@@ -1,9 +1,10 @@
 """Keep the indexes of collections correct while their records are imported.
 
 Only the application can compute a record's entries, but a backup holds them, and so does the cluster if the record's
-value stays the same. A record is therefore written together with its entries. If these are unknown, the same write
-marks the index as unbuilt, so that lookups raise IndexNotReady instead of missing the record. Stale entries are
-harmless, so those of overwritten records are removed only at the end.
+value stays the same. A record is therefore written together with its entries. Unless these are certain, a registered
+index marks the record. An unregistered one can't: if the entries are unknown, the same write makes it unbuilt, so that
+lookups raise IndexNotReady instead of missing the record. Stale entries are harmless, so those of overwritten records
+are removed only at the end.
 """
 
 import asyncio
@@ -13,6 +14,7 @@ from contextlib import nullcontext
 from typing import Final, TypeAlias
 
 from aegis_replication._client.client import Client
+from aegis_replication._client.collections.indexes.builds import REGISTERED
 from aegis_replication._client.collections.indexes.layout import EXPIRING
 from aegis_replication._client.collections.indexes.writes import checks_for, expiry_in_layout
 from aegis_replication._client.guards import Guards
@@ -24,7 +26,7 @@ from aegis_replication.cli.reading import Line
 from aegis_replication.errors import Conflict
 from aegis_replication.state_machine.commands import Batch, Condition, Delete, Put
 from aegis_replication.state_machine.coordination import WholeItem
-from aegis_replication.state_machine.index_commands import ROOT
+from aegis_replication.state_machine.index_commands import ROOT, TOKEN_BYTES, Indexed, state_of
 
 _REMOVALS_MAX: Final = 64  # concurrent ones
 
@@ -39,26 +41,41 @@ class IndexImport:
     ) -> None:
         self._database, self._prefix, self._is_dry, self._tell = database, prefix, is_dry, tell
         self.search = IndexSearch(database)
-        self.without_entry: set[bytes] = set()  # imported keys for which a complete index had no current entry
+        self.has_marked = False  # whether a registered index has marked an imported key
+        self.without_entry: set[bytes] = set()  # imported keys without a current entry in a built, unregistered index
+        self._is_registered: dict[Index, bool] = {}  # as last read
         self._unread_backup, self._loading = backup, asyncio.Lock()
         self._saved: dict[Index, _Entries] = {}  # the indexes that were complete in the backup
         self._stored: dict[Index, _Entries] = {}  # those of the cluster, as far as they were needed
         self._versions: dict[bytes, int] = {}  # of the records that are known to be as in the backup
         self._overwritten = defaultdict[Index, set[bytes]](set)
+        self._contested: list[tuple[Line, int]] = []  # records that were written without entries, with their versions
         self._unbuilding, self._unbuilt = asyncio.Lock(), set[Index]()
         self._copied: set[Index] = set()  # those whose ready keys came from the input
 
     async def covers(self, key: bytes) -> bool:
         """Return whether an index covers `key`. Only then may the other methods be called for it."""
         await self.search.extend(key)
-        if not self.search.of(key):
+        if not (indexes := self.search.of(key)):
             return False
+        for index in indexes:
+            if index not in self._is_registered:
+                await self.read_status(index)
         if self._unread_backup is not None:
             async with self._loading:
                 if self._unread_backup is not None:
                     await asyncio.to_thread(self._load, self._unread_backup.items(ROOT))
                     self._unread_backup = None
         return True
+
+    async def read_status(self, index: Index) -> Condition | None:
+        """Return the condition that `index` stays unregistered, or None if it is registered."""
+        build, status = await self._database.get_many(index.state_keys[:2], consistency="quorum")
+        is_registered = bool(state_of(status.value) if status else build and build.value == REGISTERED)
+        if is_registered and not self._is_registered.get(index):
+            self._overwritten.pop(index, None)  # its build may have added entries that the backup lacks
+        self._is_registered[index] = is_registered
+        return None if is_registered else Condition(index.ready_keys[0], None, status.version if status else 0)
 
     def note_equal(self, key: bytes, version: int) -> None:
         """Record that this version of a record is as in the input."""
@@ -74,39 +91,62 @@ class IndexImport:
                 is_needed |= not all(entry and index.owner_of(entry.value) == key for entry in held)
                 # An entry expires with its record only if one write made both.
                 is_needed |= any(entry and entry.value[:1] == EXPIRING and entry.version != version for entry in held)
-            else:
+            elif not self._is_registered[index]:
                 entries = [*await self._stored_entries(index, key)]
-            if matching(index, key, line.value, entries) == [] and await self.is_ready(index):
-                self.without_entry.add(key)
+                if matching(index, key, line.value, entries) == [] and await self.is_ready(index):
+                    self.without_entry.add(key)
         return is_needed
 
-    async def write(self, line: Line, current: WholeItem | None, conditions: list[Condition]) -> bool:
+    async def write(self, line: Line, current: WholeItem | None, conditions: list[Condition], has_rivals: bool) -> bool:
         """Replace the `current` record, under the conditions from `rivals`. Return False if any has failed."""
-        key, ttl, unknown = line.key, ttl_of(line), list[Index]()
+        key, ttl, unknown, maintained = line.key, ttl_of(line), list[Index](), list[Index]()
+        indexes = self.search.of(key)
         lifetime, *expiry = expiry_in_layout(self._database, ttl, None)
         writes, checks = [Guards().put(key, line.value, ttl, None)], []
         conditions = [Condition(key, None, current.version if current else 0), *conditions]
-        for index in self.search.of(key):
+        for index in indexes:
+            is_registered = self._is_registered[index]
+            if is_registered and has_rivals:  # they aren't marked, so they keep their entries until they are replaced
+                continue
             if entries := self._saved_entries(index, line):
-                # The other entries of an unchanged record are stale only if the saved ones are known to be current.
-                is_current = current is None or current.value != line.value or matching(index, key, line.value, entries)
-                if current and is_current and not self._is_dry:
+                # Unless the saved entries are known to be current, the right one may exist, or come from a repair.
+                is_changed = current is not None and current.value != line.value and not is_registered
+                if current and (is_changed or matching(index, key, line.value, entries)) and not self._is_dry:
                     self._overwritten[index].add(key)
             elif current and is_same_record(current.value, line.value):  # its entries must get the new expiry
                 versions = await self._stored_entries(index, key)
                 entries = [*versions]
                 conditions += [Condition(entry, None, version) for entry, version in versions.items()]
+            elif is_registered:
+                continue
             elif index not in self._saved and not (current and await self._is_foreign(index, key)):
                 unknown.append(index)
                 continue
             if entries:
                 checks = checks_for(index.base, lifetime)
-            if matching(index, key, line.value, entries) == []:
+            if (found := matching(index, key, line.value, entries)) and is_registered:
+                maintained.append(index)
+            elif found == [] and not is_registered:
                 self.without_entry.add(key)
             writes += [Guards().put(entry, lifetime + key[len(index.prefix) :], *expiry) for entry in entries]
-        if (version := await self._commit(Batch((*writes, *checks), (*conditions,)), unknown)) is not None:
-            self.note_equal(key, current.version if current and self._is_dry else version)
-        return version is not None
+        # Indexed concerns one collection, and would exempt the record from the indexes of those around it.
+        outermost = min(len(index.prefix) for index in indexes)
+        maintained = [index for index in maintained if len(index.prefix) == outermost]
+        stated = [Indexed(key, outermost, (*[index.name.encode() for index in maintained],))] if maintained else []
+        if (version := await self._commit(Batch((*writes, *checks, *stated), (*conditions,)), unknown)) is None:
+            return False
+        self.note_equal(key, current.version if current and self._is_dry else version)
+        self.has_marked |= any(self._is_registered[index] and index not in maintained for index in indexes)
+        if has_rivals and any(self._is_registered[index] for index in indexes):
+            self._contested.append((line, version))
+        return True
+
+    async def settle_contested(self) -> None:
+        """Give the records that were written beside their rivals their entries, if the rivals have been replaced."""
+        for line, version in self._contested:
+            owners, conditions = await self.rivals(line)
+            if not owners:
+                await self.write(line, WholeItem(line.value, version), conditions, False)
 
     async def rivals(self, line: Line) -> tuple[list[bytes], list[Condition]]:
         """Return the other records that hold the unique values of `line`, and the conditions under which that holds."""
@@ -137,17 +177,25 @@ class IndexImport:
             staying += blocked
         return result
 
-    async def mark_ready(self, index: Index, token: bytes) -> None:
-        """Write the ready keys of a copied `index` that has been checked."""
-        await self._send(Batch((*[Put(key, token) for key in index.ready_keys],)))
-        self._copied.add(index)
+    async def mark_ready(self, index: Index, status: bytes, unregistered: Condition) -> None:
+        """Make a copied and checked `index` built. The state in its exported `status` isn't true of this cluster."""
+        puts = [Put(key, status[:TOKEN_BYTES]) for key in index.ready_keys]
+        if await self._send(Batch((*puts,), (unregistered,))) is not None:
+            self._copied.add(index)
 
     async def unbuild_new(self, lowest: bytes, highest: bytes) -> None:
-        """Mark as unbuilt each index that an application has added, if it may cover a key in this written range."""
-        for index in await self.search.added():
-            if index not in self._copied and lowest[: len(index.prefix)] <= index.prefix <= highest:
-                await self._announce_unbuilding(index)
-                await self._send(Batch((*map(Delete, index.state_keys),)))
+        """Make each new, unregistered index unbuilt, if it may cover a key in this written range.
+
+        An index that was registered is new if an earlier release has dropped it and built it again.
+        """
+        for index in sorted({*await self.search.added(), *self._is_registered} - self._copied):
+            if lowest[: len(index.prefix)] <= index.prefix <= highest:
+                is_added, was_registered = self.search.lacks(index), self._is_registered.get(index)
+                while (unregistered := await self.read_status(index)) and (is_added or was_registered):
+                    await self._announce_unbuilding(index)
+                    if await self._send(Batch((*map(Delete, index.state_keys),), (unregistered,))) is not None:
+                        break
+                self.has_marked |= not unregistered and (is_added or not was_registered)
 
     async def remove_stale(self) -> None:
         """Remove the former entries of the overwritten records."""
@@ -209,9 +257,12 @@ class IndexImport:
             for index in unknown:
                 if index in self._unbuilt:
                     conditions += [Condition(key, None, 0) for key in index.state_keys[:2]]
-                else:
+                elif unregistered := await self.read_status(index):
                     await self._announce_unbuilding(index)
                     writes += map(Delete, index.state_keys)  # its entries stay
+                    conditions.append(unregistered)
+                else:
+                    return None  # an application has registered it meanwhile
             if (version := await self._send(Batch((*writes,), (*conditions,)))) is None:
                 self._unbuilt.difference_update(unknown)  # the application may have begun a build
             else:

@@ -13,7 +13,7 @@ from aegis_replication.state_machine.commands import Condition, Delete, Operatio
 from aegis_replication.state_machine.index_commands import MARKED, SEALED, TOKEN_BYTES, FlagStatus, state_of
 
 # The values of the build key. A release that stores its position there reads both as "at the first record".
-_REGISTERED: Final = b"00 "
+REGISTERED: Final = b"00 "
 _UNREGISTERED: Final = b"0 "
 
 _PASSES_MAX: Final = 3  # bypassing writers can mark a range again while it is being repaired
@@ -64,10 +64,10 @@ class Build:
         if self.obstacle is None:
             try:
                 # Without these values, an earlier release may have dropped the entries and left the registration.
-                if (self._is_finished or self._build_value == _REGISTERED) and await self._registry.read():
+                if (self._is_finished or self._build_value == REGISTERED) and await self._registry.read():
                     return True
                 flags = map(FlagStatus, index.status_keys)
-                await self._registry.register([Put(index.build_key, _REGISTERED), *flags], unchanged)
+                await self._registry.register([Put(index.build_key, REGISTERED), *flags], unchanged)
                 return False
             except (InvalidCommand, Unavailable) as error:
                 self.obstacle = error
@@ -93,7 +93,7 @@ class Build:
     async def _finish(self) -> bool:
         """Write the status keys, and seal the index if possible. Return False if another client has interfered."""
         index = self._index
-        if self._build_value is not None and (self.obstacle or self._build_value == _REGISTERED):
+        if self._build_value is not None and (self.obstacle or self._build_value == REGISTERED):
             token = self._statuses[0] if self.is_built else None  # running lookups stay valid
             status = (token or token_bytes(TOKEN_BYTES))[:TOKEN_BYTES] + (b"" if self.obstacle else MARKED)
             operations: list[Operation] = [Delete(index.build_key), *[Put(key, status) for key in index.status_keys]]
