@@ -39,6 +39,8 @@ INDEXES_MAX: Final = 100_000
 UNSEALED_MS: Final = 2_000
 """How long an index stays unsealed at least, so that the write which has waited for that can be sent again."""
 
+_STEMS_MAX: Final = 16
+
 _encode = msgspec.msgpack.Encoder().encode
 _HEAD_PREFIX: Final = _encode((KEYS_AND_VALUES, SnapshotFormat.INDEXES, 0, 0))[:-2]
 _HEAD_DECODER: Final = msgspec.msgpack.Decoder(tuple[str, int, int, int])  # kind, format, indexes, sequence
@@ -151,6 +153,7 @@ class IndexMarks:
         self.pending: list[Any] = []  # the written keys and the operations of the current command
         # These follow from `by_prefix`.
         self.unsealing: dict[tuple[bytes, bytes], Registration] = {}
+        self.stems: tuple[bytes, ...] = ()  # each covered key begins with one of these; cheaper to test than `covers`
         self._lengths: list[int] = []
         self._count = 0
         for each in registrations:
@@ -272,6 +275,7 @@ class IndexMarks:
         """Add an index that isn't registered."""
         self.by_prefix.setdefault(index.prefix, {})[index.name] = index
         self._count += 1
+        self._update_stems()
         if len(index.prefix) not in self._lengths:
             self._lengths = sorted([*self._lengths, len(index.prefix)])
         if index.unsealing:
@@ -286,6 +290,11 @@ class IndexMarks:
             if not self.by_prefix[prefix]:
                 del self.by_prefix[prefix]
                 self._lengths = sorted({*map(len, self.by_prefix)})
+                self._update_stems()
+
+    def _update_stems(self) -> None:
+        """Derive `stems` from the prefixes."""
+        self.stems = tuple(self.by_prefix) if len(self.by_prefix) <= _STEMS_MAX else (b"",)
 
     # --- splits, merges and snapshots ---
 

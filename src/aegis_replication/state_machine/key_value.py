@@ -126,6 +126,7 @@ _DIRECT_WRITE_TYPES: Final = (Put, Delete, Take, CompareAndSet, Increment)
 """The operations that write at most once and can't fail afterwards. On their own, they need no write set."""
 
 _ONLY_PUTS: Final = frozenset((Put,))
+_CANNOT_FAIL: Final = frozenset((Put, Indexed))  # unless a put bypasses a sealed index
 
 
 class _WriteSet(msgspec.Struct, frozen=True, gc=False):
@@ -285,8 +286,15 @@ class KeyValueMachine(MachineBase):
 
     def _unless_indexed(self, handler: Callable[[Any], Any]) -> Callable[[Any], Any]:
         """Return `handler` for all keys but those of indexed collections, whose writes need a write set."""
-        covers = self.marks.covers
-        return lambda command: first_step(self._apply_single(command)) if covers(command.key) else handler(command)
+        marks = self.marks
+
+        def handle(command: Any) -> Any:
+            """Apply one write."""
+            if command.key.startswith(marks.stems) and marks.covers(command.key):
+                return first_step(self._apply_single(command))
+            return handler(command)
+
+        return handle
 
     def _update_handlers_in_place(self) -> None:
         """Update `handlers` in place, so that the change takes effect within an entry."""
@@ -470,9 +478,12 @@ class KeyValueMachine(MachineBase):
         if had_indexes != bool(self.marks.by_prefix):
             self._rebuild_handlers()
 
-    def _may_mark(self, puts: Sequence[Any]) -> bool:
-        """Return whether any of `puts` writes a key of an indexed collection."""
-        return bool(self.marks.by_prefix) and any(self.marks.covers(put.key) for put in puts)
+    def _is_bypassing(self, operations: Sequence[Any]) -> bool:
+        """Return whether `operations`, each a Put or an Indexed, would leave a mark."""
+        if not (marks := self.marks).by_prefix:
+            return False
+        marks.pending = [each.key if type(each) is Put else each for each in operations if marks.covers(each.key)]
+        return bool(marks.pending and marks.take_pending()[0])
 
     # --- atomic writes ---
 
@@ -488,11 +499,11 @@ class KeyValueMachine(MachineBase):
                 return BatchResult(False, (), position)
         operations = command.operations
         is_plain = self.tracked is None and self._observer is None
-        if is_plain and not is_trial and _is_bulk_put(operations) and not self._may_mark(operations):
+        if is_plain and not is_trial and _is_bulk_put(operations) and not self._is_bypassing(operations):
             return (yield from self._put_all(operations))
-        if is_trial and _ONLY_PUTS.issuperset(map(type, operations)) and not self._may_mark(operations):
-            self._revision += bool(operations)  # they can't fail, and need no trial
-            return BatchResult(True, (self._revision,) * len(operations))
+        if is_trial and _CANNOT_FAIL.issuperset(map(type, operations)) and not self._is_bypassing(operations):
+            self._revision += Put in map(type, operations)  # they need no trial
+            return BatchResult(True, tuple([self._revision if type(each) is Put else None for each in operations]))
         results, failure = yield from self._transact(operations, self._revision + 1, is_trial=is_trial)
         if failure is None:
             return BatchResult(True, tuple(results))

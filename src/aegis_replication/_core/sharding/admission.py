@@ -24,7 +24,7 @@ def refusal_reason(command: SessionCommand[Any], shard: Shard, catalog: Catalog)
     if not shard.start and shard.end is None:
         return ""  # the only shard holds every key
     strategy = catalog.sharding.strategy
-    for key in (body.key,) if type(body) is Put else () if body is None else keys_of(body):
+    for key in (body.key,) if type(body) is Put else () if body is None else dict.fromkeys(keys_of(body)):
         token = token_of(strategy, key)
         if token < shard.start or (shard.end is not None and token >= shard.end):
             owner = ShardMap(strategy, catalog.shards).shard_for_key(key).id
