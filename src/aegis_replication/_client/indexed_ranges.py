@@ -14,7 +14,7 @@ STATUSES_MAX: Final = 10_000
 class KnownStatus:
     """The status of one index as a client has last read it. Each use is validated, so it may be outdated."""
 
-    __slots__ = ("copies", "is_known", "repair_at", "reported", "state", "value")
+    __slots__ = ("copies", "is_known", "repair_at", "state", "unrepairable", "value", "wait_until")
 
     def __init__(self) -> None:
         self.is_known = False
@@ -22,7 +22,13 @@ class KnownStatus:
         self.state = b""
         self.copies: tuple[object, dict[int, bytes]] = (None, {})  # a layout, and a status key in each of its shards
         self.repair_at = 0.0  # the time of the event loop at which the next background repair may begin
-        self.reported: object = None  # the problems that were logged last
+        self.wait_until: float | None = None  # until when calls wait for the first attempt to register the index
+        self.unrepairable = 0  # about how many duplicates and invalid records the last repair has left marked
+
+    @property
+    def is_unregistered(self) -> bool:
+        """Whether the index is built, but doesn't notice bypassing writes."""
+        return self.value is not None and not self.state
 
     def learn(self, value: bytes | None) -> None:
         """Remember the value of a status key; None if it is absent."""

@@ -4,14 +4,17 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
-from typing import Any
+from enum import Enum
+from typing import Any, Literal
 
+import msgspec
 import pytest
 
 import aegis_replication as aegis
 from aegis_replication import Index, Interval, sync
-from aegis_replication._client.collections.indexes import maintenance, marked
+from aegis_replication._client.collections.indexes import cleanup, maintenance, marked, statuses
 from aegis_replication._client.collections.indexes.registry import Registry
+from aegis_replication._client.collections.indexes.uses import IndexUse
 from aegis_replication.state_machine import index_marks
 from aegis_replication.state_machine.index_commands import MARKED, SEALED, state_of
 
@@ -173,6 +176,78 @@ async def test_either_duplicate_may_be_deleted(db: Any, users: Any, old: Any, de
     assert await states(db, users) == {SEALED}
 
 
+@pytest.mark.parametrize("writes_per_commit", [0, 1])
+async def test_transact_with_a_lookup_commits_beside_bypassing_writes(
+    db: Any, users: Any, old: Any, writes_per_commit: int, monkeypatch: Any
+) -> None:
+    async def work(tx: Any) -> None:
+        attempts.append(await found(users.within(tx), email="a@x"))
+        await tx.put("done", "")
+        if len(attempts) == 1:
+            await old.put("bob", User("b@x"))
+
+    async def checks_then_write(use: Any, tx: Any) -> Any:
+        for _ in range(writes_per_commit if len(attempts) == 1 else 0):
+            await old.put("bob", User("b@x"))
+        return await checks(use, tx)
+
+    attempts, checks = [], IndexUse.checks
+    monkeypatch.setattr(IndexUse, "checks", checks_then_write)
+
+    await db.transact(work)
+
+    assert attempts == [[]] * (1 + writes_per_commit)
+
+
+async def test_a_transaction_sees_its_writes_through_another_declaration(db: Any, users: Any) -> None:
+    async with db.transaction() as tx:
+        await db.collection("users/", User, indexes=[BY_CITY]).within(tx).put("ada", User("a@x"))
+
+        assert await found(users.within(tx), email="a@x") == ["ada"]
+        with pytest.raises(aegis.UniqueViolation):
+            await users.within(tx).put("eve", User("a@x"))
+
+
+@one_group
+@pytest.mark.parametrize("options", [{"omit_defaults": True}, {"rename": {"city": "town"}}, {"array_like": True}])
+async def test_an_unreadable_record_stays_marked_without_the_name_of_its_field(db: Any, options: Any) -> None:
+    first, second = (
+        msgspec.defstruct("User", [("plan", plans), ("city", str, "York")], **options)
+        for plans in (Literal["free"], Literal["free", "pro"])
+    )
+    await (users := db.collection("users/", first, indexes=[BY_CITY])).build_indexes()
+    await db.collection("users/", second).put("ada", second("pro"))
+
+    await users.build_indexes()
+
+    assert await found(db.collection("users/", second, indexes=[BY_CITY]), city="York") == ["ada"]
+
+
+@one_group
+async def test_a_record_that_is_read_with_a_fallback_stays_marked(db: Any) -> None:
+    plans = Enum("Plan", {"OTHER": "other"}), Enum("Plan", {"OTHER": "other", "PRO": "pro"})
+    plans[0]._missing_ = classmethod(lambda cls, value: cls.OTHER)
+    kinds = [msgspec.defstruct("User", [("plan", plan)]) for plan in plans]
+    first, second = (db.collection("users/", kind, indexes=[Index("plan")]) for kind in kinds)
+    await first.build_indexes()
+    await db.put("users/ada", '{"plan": "pro"}')
+
+    await first.build_indexes()
+
+    assert await found(first, plan=plans[0].OTHER) == await found(second, plan=plans[1].PRO) == ["ada"]
+
+
+@one_group
+async def test_too_many_invalid_records_are_named_as_the_cause(db: Any, users: Any, monkeypatch: Any) -> None:
+    monkeypatch.setattr(marked, "RECORDS_MAX", 2)
+    for key in "abc":
+        await db.put(f"users/{key}", '{"email": 1}')
+    await users.build_indexes()
+
+    with pytest.raises(aegis.IndexNotReady, match=r"invalid for this class. Correct those that check_indexes\(\)"):
+        await users.find(email="a@x")
+
+
 @one_group
 async def test_a_record_that_only_a_newer_class_reads_stays_marked(db: Any, users: Any) -> None:
     @dataclass
@@ -182,6 +257,7 @@ async def test_a_record_that_only_a_newer_class_reads_stays_marked(db: Any, user
 
     await db.put("users/ada", '{"email": "a@x", "city": null}')
     await db.put("users/ada/avatar", b"\x89PNG")
+    await db.put("users/ada/session", '{"token": "t"}')
 
     await users.build_indexes()
 
@@ -377,12 +453,14 @@ async def test_a_build_registers_an_index_whose_keys_were_copied(db: Any, users:
 
 @pytest.mark.parametrize("store", ["memory", "disk"])
 async def test_an_index_of_entry_format_7_is_registered_after_the_upgrade(
-    tmp_path: Any, store: str, repairs: Any, caplog: Any
+    tmp_path: Any, store: str, monkeypatch: Any, caplog: Any
 ) -> None:
     def options(format_highest: int) -> dict[str, Any]:
         (config := tmp_path / "node.toml").write_text(f"[raft]\nformat_highest = {format_highest}\n")
         return {"config": config, "store": store}
 
+    monkeypatch.setattr(maintenance, "clean_in_background", cleanup.clean_in_background)
+    monkeypatch.setattr(statuses, "REGISTRATION_WAIT_SECONDS", 60)
     async with aegis.open(tmp_path / "data", **options(7)) as db:
         users = db.collection("users/", User, indexes=[BY_EMAIL])
         await users.build_indexes()
@@ -392,8 +470,7 @@ async def test_an_index_of_entry_format_7_is_registered_after_the_upgrade(
 
     async with aegis.open(tmp_path / "data", **options(8)) as db:
         users = db.collection("users/", User, indexes=[BY_EMAIL])
-        await users.find(email="a@x")
-        await repairs[-1]()
+        assert await found(users, email="b@x") == ["bob"]
         await db.put("users/eve", '{"email": "e@x"}')
 
     async with aegis.open(tmp_path / "data", **options(8)) as db:

@@ -56,6 +56,7 @@ class Schema(Keyed[T, K]):
         self.keys: KeyCodec[K] = KeyCodec(self.prefix, key)
         self.whole_key, self.short_key = self.keys.encode, self.keys.decode
         self._codec: Codec[T] = json_codec(kind) if codec is None else codec
+        self.is_json = codec is None
         self._type_name, self._holds_counters = name_of(kind), kind is int and codec is None
 
     def __repr__(self) -> str:

@@ -58,7 +58,6 @@ from aegis_replication.state_machine.commands import (
     keys_of,
     text_key,
 )
-from aegis_replication.state_machine.index_commands import CheckMarks
 from aegis_replication.state_machine.limits import INTEGER_HIGHEST, INTEGER_LOWEST, incremented
 from aegis_replication.state_machine.message import NO_KEYS, Footprint, Span, contains, intersection
 
@@ -726,9 +725,6 @@ def _first_written(write: Footprint, keys: Collection[bytes], spans: Sequence[Sp
 
 def _conflict_at(failed: Condition | Operation) -> Conflict:
     """Return the error for the condition or range check that failed at the commit."""
-    if isinstance(failed, CheckMarks):
-        why = f"a key with the prefix {failed.prefix[:60]!r} has bypassed its index since this transaction's lookup"
-        return Conflict(failed.prefix, why)
     if not isinstance(failed, CheckRange):
         return Conflict(keys_of(failed)[0])
     end = "the last" if failed.end is None else repr(failed.end[:60])

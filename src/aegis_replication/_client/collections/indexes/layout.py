@@ -79,16 +79,6 @@ class StoredIndex:
         except InvalidValue:
             return None
 
-    def may_be_record(self, invalid: KeyValue) -> bool:
-        """Return whether another version of the program might index a value that this one can't.
-
-        A value that doesn't name any indexed field is other data under the same prefix. If it stayed marked, enough of
-        it would stop all lookups. Case and separators are ignored, because a codec may rename the fields.
-        """
-        text = invalid.value.lower().translate(None, b"_-")
-        names = [path.partition(".")[0].encode() for path in self.declared.fields]
-        return any(name.lower().translate(None, b"_-") in text for name in names)
-
     def value_of(self, key: bytes, lifetime: bytes = PERMANENT) -> bytes:
         """Return the value of an entry for the record at `key`."""
         return lifetime + key[len(self.schema.prefix) :]

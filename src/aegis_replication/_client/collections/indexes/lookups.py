@@ -20,7 +20,7 @@ from aegis_replication._client.collections.indexes.overlay import (
 )
 from aegis_replication._client.collections.indexes.queries import Query
 from aegis_replication._client.collections.indexes.records import FEW_KEYS, read_first, read_first_in
-from aegis_replication._client.collections.indexes.statuses import learn_status
+from aegis_replication._client.collections.indexes.statuses import await_registration, learn_status
 from aegis_replication._client.collections.indexes.uses import IndexUse
 from aegis_replication._client.collections.pages import Entry, EntryPage, decode_cursor, encode_cursor
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS
@@ -81,8 +81,8 @@ class Lookups:
             if known.value is None or known.state == MARKED:
                 await live.get_many([])
                 learn_status(self._indexes, index, live.status)
-            elif not known.state:
-                repair_in_background(self._indexes, index)
+            if not known.state and known.is_unregistered:
+                await await_registration(self._indexes, index, timeout)
             while (status := known.value) is not None:
                 # Each seal has its own value. If that is still there after the reads, no write has bypassed the index.
                 if known.state == MARKED or (known.state and has_changed):
@@ -115,6 +115,8 @@ class Lookups:
         if (state := state_of(status.value)) != SEALED:
             repair_in_background(indexes, index)
         if use is not None:
+            if not state:
+                await await_registration(indexes, index, scope._time_left())
             marked = await marked_in_transaction(query, use, scope, has_marks=state == MARKED)
         else:
             marked = await marked_in_snapshot(query, LiveReads(self._client), scope) if state == MARKED else []

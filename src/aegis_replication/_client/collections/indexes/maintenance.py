@@ -188,12 +188,10 @@ async def _repair(indexes: IndexSet, index: StoredIndex) -> None:
 
 
 def _log_problems(index: StoredIndex, repair: Repair) -> None:
-    """Log the duplicates and invalid records that writers have stored past a built index, unless that was done."""
-    problems = [*repair.duplicates][:1], [*repair.invalid][:1]
-    if any(problems) and problems != index.known.reported:
-        index.known.reported = problems
-        counts = len(repair.duplicates), len(repair.invalid)
-        log.warning("%s has duplicate (%d) or invalid (%d) records: check_indexes() lists them", index, *counts)
+    """Log that writers have stored duplicates or invalid records past a built index, unless that is known."""
+    if repair.kept and not index.known.unrepairable:
+        log.warning("%s has duplicate or invalid records: check_indexes() lists them", index)
+    index.known.unrepairable = repair.kept
 
 
 async def _drop_step(base: bytes, is_first: bool, tx: Transaction) -> int:

@@ -37,10 +37,10 @@ class MarkedRecords:
             raise self._index.not_built()
         return marks
 
-    async def keys_by_entry(self) -> dict[bytes, list[bytes]]:
+    async def keys_by_entry(self, marks: MarkSet | None = None) -> dict[bytes, list[bytes]]:
         """Return the keys of the marked records by the entries that they should have."""
         keys: dict[bytes, list[bytes]] = {}
-        async for entry, stored in self._with_entries(self.reads, await self.marks()):
+        async for entry, stored in self._with_entries(self.reads, marks or await self.marks()):
             keys.setdefault(entry, []).append(stored.key)
         return keys
 
@@ -64,12 +64,15 @@ class MarkedRecords:
         count = len(marks.keys_outside_span)
         if span := marks.span:
             count += await (source or self.reads).count(start=span[0], end=span[1])
-        if count > RECORDS_MAX:
-            raise IndexNotReady(
-                f"{self._index} may lack {count:,} records, because writers have bypassed it: call build_indexes(), or "
-                "try again when the background repair is done. If this persists, check_indexes() lists the duplicate "
-                "and invalid records to correct"
+        if count <= RECORDS_MAX:
+            return
+        advice = "call build_indexes(), or try again when the background repair is done"
+        if 2 * self._index.known.unrepairable > RECORDS_MAX:
+            advice = (
+                "most are duplicates, or invalid for this class. Correct those that check_indexes() lists, or move "
+                "them to another prefix, and call build_indexes()"
             )
+        raise IndexNotReady(f"{self._index} may lack {count:,} records, because writers have bypassed it: {advice}")
 
     async def _with_entries(self, source: Any, marks: MarkSet) -> AsyncIterator[tuple[bytes, KeyValue]]:
         """Yield each valid marked record with its entry. Raises IndexNotReady if there are too many."""

@@ -57,10 +57,11 @@ async def marked_in_transaction(query: Query, use: IndexUse, tx: Transaction, *,
     """Return the matching records that are marked, or that `tx` has written past the index.
 
     Only the matches are read through `tx`: any other marked record can come to match only with a new mark or a new
-    entry, and either fails the commit.
+    entry, and the commit notices both.
     """
-    records, use.has_lookups = use.records(tx), True
-    keys = {key for key in tx._index_upkeep().bypassing if key.startswith(query.stored.schema.prefix)}
+    index, records = query.stored, use.records(tx)
+    keys = {*tx._index_upkeep().bypassed(index.schema.prefix, index.name.encode())}
+    use.spans.add(query.span)
     if has_marks:
         keys.update(each.key for each in await records.within(query.span, await use.marks_for_lookup(tx)))
     return await records.placed(query.span, await tx.get_many(sorted(keys)), tx) if keys else []

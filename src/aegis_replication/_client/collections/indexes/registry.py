@@ -109,12 +109,9 @@ class Registry:
         marks: MarkSet | None = await self._client._on_layout(attempt, timeout, _NAME)
         return marks
 
-    def checks_of(self, marks: MarkSet, sequence: int | None = None) -> list[CheckMarks]:
-        """Return the operations that fail a commit if a mark is newer than `marks`, or than `sequence` if given."""
-        return [
-            CheckMarks(*shard, *self._index, each.sequence if sequence is None else sequence)
-            for shard, each in marks.by_shard.items()
-        ]
+    def checks_of(self, marks: MarkSet) -> list[CheckMarks]:
+        """Return the operations that fail a commit if a record has been marked since `marks`."""
+        return [CheckMarks(*shard, *self._index, each.sequence) for shard, each in marks.by_shard.items()]
 
     async def register(self, operations: Iterable[Operation], conditions: Iterable[Condition]) -> bool:
         """Register the index with all records marked, atomically with `operations`."""

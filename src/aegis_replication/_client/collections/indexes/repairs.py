@@ -4,6 +4,7 @@ from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from typing import Any, Final
 
+from aegis_replication._client.collections.indexes.doubts import has_fallback, may_be_record
 from aegis_replication._client.collections.indexes.findings import Findings, examine
 from aegis_replication._client.collections.indexes.layout import StoredIndex
 from aegis_replication._client.collections.indexes.live import LiveReads
@@ -32,7 +33,7 @@ class Repair:
         self._registry = Registry(client, index.schema.prefix, index.name.encode())
         self._records: Span = index.schema.prefix, prefix_end(index.schema.prefix)
         self._lacking: dict[bytes, bytes] = {}  # in a dry run, the owner of each missing unique entry
-        self.missing = 0
+        self.missing = self.kept = 0  # the entries that were missing, and the records that stay marked
         # The first LISTED_MAX of each kind, as in Findings.
         self.duplicates: dict[bytes, bytes] = {}
         self.invalid: dict[bytes, InvalidValue] = {}
@@ -58,7 +59,10 @@ class Repair:
                 done = max(total - await self._reads.count(start=span[0], end=span[1]), 0)
             for first in range(0, len(keys), self._step_records):
                 part = keys[first : first + self._step_records]
-                await self._registry.clear(marks, {*part}, None, await self._visit(await self._reads.get_many(part)))
+                records = await self._reads.get_many(part)
+                # A scan doesn't keep these marked, so that they can't fill the limit for good.
+                doubtful = {each.key for each in records if each and has_fallback(self._index, each)}
+                await self._registry.clear(marks, {*part}, None, await self._visit(records) | doubtful)
                 if not total:
                     yield first + len(part), len(keys)
             if not span:
@@ -91,7 +95,8 @@ class Repair:
             self.missing += len(found.missing)
             _add_listed(self.duplicates, found.duplicates)
             _add_listed(self.invalid, found.invalid)
-            kept.update(found.duplicates, [key for key in found.invalid if self._index.may_be_record(present[key])])
+            kept.update(found.duplicates, [key for key in found.invalid if may_be_record(self._index, present[key])])
+        self.kept += len(kept)
         return kept
 
     async def _confirm(self, keys: list[bytes]) -> list[Findings]:

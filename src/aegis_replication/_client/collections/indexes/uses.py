@@ -1,7 +1,7 @@
 """What a transaction has assumed about an index, and how its commit validates that."""
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import cast
+from typing import Final, cast
 
 from aegis_replication._client.collections.indexes.layout import IndexSet, StoredIndex
 from aegis_replication._client.collections.indexes.live import LiveReads
@@ -12,18 +12,22 @@ from aegis_replication._client.transactions.transaction import Transaction
 from aegis_replication.errors import Conflict
 from aegis_replication.state_machine.commands import KeyValue
 from aegis_replication.state_machine.index_commands import MARKED, TOKEN_BYTES, CheckMarks, state_of
+from aegis_replication.state_machine.message import Span, contains, prefix_end
+
+_RENEWALS_MAX: Final = 4
 
 
 class IndexUse:
     """One index in one attempt of a transaction.
 
-    The commit depends on the status key. A change of that alone is no conflict: the transaction's own bypassing write
-    causes one, and so does a repair. The commit is then sent again, with checks of the marks.
+    The commit depends on the status key, and after a lookup on the marks. A change of these alone is no conflict: a
+    repair causes one, and so does any bypassing write. The commit is sent again unless a marked record matches.
     """
 
     def __init__(self, indexes: IndexSet, index: StoredIndex, status_key: bytes) -> None:
         self._indexes, self._index, self.status_key = indexes, index, status_key
-        self.has_lookups = False
+        self.spans: set[Span] = set()  # the ranges of the index that were looked up
+        self._renewals = 0
         self._checks: list[CheckMarks] = []  # that no record was marked after the first lookup
         # For writes: the unique entries that they take, and the keys of the marked records by their entries, if read.
         self.taken: set[bytes] = set()
@@ -44,7 +48,7 @@ class IndexUse:
         return MarkedRecords(self._index, LiveReads(client, client._deadline(tx._time_left())))
 
     async def marks_for_lookup(self, tx: Transaction) -> MarkSet:
-        """Return the marks. The commit fails if another record is marked after the first such call."""
+        """Return the marks. The commit notices if another record is marked after the first such call."""
         marks = await (records := self.records(tx)).marks()
         self._checks = self._checks or records.registry.checks_of(marks)
         return marks
@@ -65,14 +69,30 @@ class IndexUse:
         return self._checks
 
     async def renew(self, tx: Transaction) -> KeyValue | None:
-        """Return the current status, and adapt the checks to it. Raises Conflict if a lookup's index was dropped."""
+        """Return the current status, and adapt the checks to it. Raises Conflict if a lookup's result has changed."""
         records, before = self.records(tx), tx._read[self.status_key]
         [status] = await records.reads.get_many([self.status_key])
         learn_status(self._indexes, self._index, status)
-        if self.has_lookups and not (status and before and status.value[:TOKEN_BYTES] == before.value[:TOKEN_BYTES]):
+        if self.spans and not (status and before and status.value[:TOKEN_BYTES] == before.value[:TOKEN_BYTES]):
             raise Conflict(self.status_key, f"{self._index} was dropped since this transaction's lookup")
         if status is not None and state_of(status.value) == MARKED:
             self._is_read_again = True
-            if self.has_lookups and not self._checks:  # the lookups have assumed that there are no marks
-                self._checks = records.registry.checks_of(await records.marks(), sequence=0)
+            if self.spans:
+                await self._renew_checks(tx, records)
+        else:
+            self._checks = []  # a sealed status stands for them
         return status
+
+    async def _renew_checks(self, tx: Transaction, records: MarkedRecords) -> None:
+        """Raise Conflict if a marked record matches a lookup, unless `tx` has read it. Otherwise accept these marks."""
+        marks, prefix = await records.marks(), self._index.schema.prefix
+        self._renewals += 1
+        if self._renewals > _RENEWALS_MAX:
+            tx._ranges.scanned.append((prefix, prefix_end(prefix)))  # the next attempt makes those writers wait
+            raise Conflict(prefix, f"writers kept bypassing {self._index} during this transaction's commit")
+        for entry, keys in (await records.keys_by_entry(marks)).items():
+            if any(contains(span, entry) for span in self.spans):
+                for key in keys:
+                    if key not in tx._read and key not in tx._written:
+                        raise Conflict(key)
+        self._checks = records.registry.checks_of(marks)

@@ -55,6 +55,16 @@ class Field:
         self._kinds = {kind for kind in _KINDS if kind in map(_kind_of, hints)}
         self.type_name = "|".join(kind.__name__ for kind in _KINDS if kind in self._kinds)
 
+    @property
+    def has_enums(self) -> bool:
+        """Whether the field may hold a member of an enum."""
+        return bool(self._enums)
+
+    @property
+    def siblings(self) -> list[str]:
+        """The names of all fields of the record."""
+        return [name for hint in self._owners[0] for name in field_types(hint) or ()]
+
     def read(self, record: Any) -> object:
         """Return the value of this field in `record`; None if the field or an object on its path is missing."""
         for step in self._steps:

@@ -9,8 +9,12 @@ from aegis_replication._client.arguments import NOTHING_TO_COMPARE, async_form, 
 from aegis_replication._client.collections.indexes.cleanup import sweep_for_write
 from aegis_replication._client.collections.indexes.layout import EXPIRING, PERMANENT, IndexSet, StoredIndex
 from aegis_replication._client.collections.indexes.live import LiveReads
-from aegis_replication._client.collections.indexes.maintenance import repair_in_background
-from aegis_replication._client.collections.indexes.statuses import learn_status, maintained, status_key_beside
+from aegis_replication._client.collections.indexes.statuses import (
+    await_registration,
+    learn_status,
+    maintained,
+    status_key_beside,
+)
 from aegis_replication._client.collections.indexes.uses import IndexUse
 from aegis_replication._client.guards import Guards, LeaseLike, Ttl, ttl_ms_of
 from aegis_replication._client.outcomes import settled_as
@@ -130,9 +134,7 @@ class TransactionWrites:
             if entry not in new and owners.get(entry, key) == key:
                 await tx.delete(entry)
         upkeep = tx._index_upkeep()
-        upkeep.bypassing.difference_update((key,), new, old)
-        if data is not None and (operation := maintained(self._indexes, key)):
-            upkeep.maintained[key] = operation
+        upkeep.note_maintained((key, *new, *old), None if data is None else maintained(self._indexes, key))
         for entry, index in taken.items():
             IndexUse.of(tx, self._indexes, index).taken.add(entry)
         return found[key]
@@ -140,8 +142,7 @@ class TransactionWrites:
     def _unindexed(self, index: StoredIndex, entry: bytes) -> list[bytes]:
         """Return the keys of the records that might have the values of a unique `entry` without owning it."""
         marked = IndexUse.of(self._tx, self._indexes, index).marked or {}
-        own = [key for key in self._tx._index_upkeep().bypassing if key.startswith(index.schema.prefix)]
-        return [*marked.get(entry, ()), *sorted(own)]
+        return [*marked.get(entry, ()), *self._tx._index_upkeep().bypassed(index.schema.prefix, index.name.encode())]
 
     async def _read(
         self, key: bytes, new: _Entries
@@ -153,7 +154,7 @@ class TransactionWrites:
         tx, indexes = self._tx, self._indexes
         uses = {index: IndexUse.of(tx, indexes, index, (key, *new)) for index in _to_check(new)}
         statuses = [use.status_key for use in uses.values()]
-        needed = [key, *new, *statuses]
+        needed, is_first = [key, *new, *statuses], True
         while True:
             with indexes:
                 found = dict(zip(needed, await tx.get_many(needed), strict=True))
@@ -168,6 +169,10 @@ class TransactionWrites:
                 if index.known.state == MARKED and use.marked is None and index in taken.values():
                     await use.read_marked(tx, again_at_commit=not self._is_one_call)
                     is_complete = False
+                elif index.known.is_unregistered and is_first and not index.known.repair_at:
+                    await await_registration(indexes, index, tx._time_left())  # an entry that it adds fails the commit
+                    is_complete = False
+            is_first = False
             others = [other for entry, index in taken.items() for other in self._unindexed(index, entry)]
             needed = [key, *new, *statuses, *unique, *[owners[entry] for entry in new if entry in owners], *others]
             if is_complete and found.keys() >= {*needed}:
@@ -258,8 +263,8 @@ class ClientWrites:
             record = guards.put(key, data, ttl, lease)
             if client._key_router is None:
                 await client._route(record, timeout)
-            if unknown := [index for index in self._indexes.declared if not index.known.is_known]:
-                await self._read_statuses(unknown, key, deadline)
+            if unsure := [index for index in self._indexes.declared if not index.known.state]:
+                await self._prepare_statuses(unsure, key, deadline)
             lifetime, *expiry = _expiry_of_entries(self._indexes, ttl, lease)
             puts = [guards.put(e, index.value_of(key, lifetime), *expiry) for e, (index, _) in entries.items()]
             if batch := self._insertion(key, entries, [record, *puts, *checks_for(self._indexes.root, lifetime)]):
@@ -272,12 +277,16 @@ class ClientWrites:
         )
         return await self._run(key, work, result, consistency, seconds_until(deadline))
 
-    async def _read_statuses(self, unknown: list[StoredIndex], key: bytes, deadline: float) -> None:
-        """Read the status of indexes that the client uses for the first time."""
+    async def _prepare_statuses(self, unsure: list[StoredIndex], key: bytes, deadline: float) -> None:
+        """Read the status of indexes that the client uses for the first time, and await their registration."""
+        unknown = [index for index in unsure if not index.known.is_known]
         keys = [status_key_beside(self._indexes, index, (key,)) for index in unknown]
         with self._indexes:
             for index, status in zip(unknown, await LiveReads(self._client, deadline).get_many(keys), strict=True):
                 learn_status(self._indexes, index, status)
+        for index in unsure:
+            if index.known.is_unregistered:
+                await await_registration(self._indexes, index, seconds_until(deadline))
 
     def _insertion(self, key: bytes, entries: _Entries, operations: list[Operation]) -> Batch | None:
         """Return the batch that inserts a record if the statuses are as known; None if marked records must be read."""
@@ -285,8 +294,6 @@ class ClientWrites:
         for index in _to_check(entries):
             if (known := index.known).state == MARKED:
                 return None
-            if known.value is not None and not known.state:
-                repair_in_background(self._indexes, index)
             status = status_key_beside(self._indexes, index, (key, *entries))
             conditions.append(Condition(status, known.value, 0 if known.value is None else None))
         if operation := maintained(self._indexes, key):

@@ -1,0 +1,56 @@
+"""Which stored values another version of the program might read differently. A repair leaves those marked."""
+
+from enum import Enum
+from typing import Any
+
+import msgspec
+
+from aegis_replication._client.collections.indexes.layout import StoredIndex
+from aegis_replication.errors import UNDECODABLE, InvalidValue
+from aegis_replication.state_machine.commands import KeyValue
+
+
+def may_be_record(index: StoredIndex, invalid: KeyValue) -> bool:
+    """Return False if a value that the class can't read is other data under the collection's prefix.
+
+    If such data stayed marked, enough of it would stop all lookups.
+    """
+    try:
+        index.schema.short_key(invalid.key)
+    except InvalidValue:
+        return False
+    if not index.schema.is_json:
+        return True
+    if isinstance(parsed := _parsed(invalid), dict):
+        return not parsed or not {*map(_plain, parsed)}.isdisjoint(map(_plain, index.fields[0].siblings))
+    return isinstance(parsed, list)
+
+
+def has_fallback(index: StoredIndex, stored: KeyValue) -> bool:
+    """Return whether the class reads an indexed field as an enum member that isn't the stored value."""
+    fields = [each for each in index.fields if each.has_enums]
+    if not (fields and index.schema.is_json and index.entry_if_valid(stored)):
+        return False
+    record, parsed = index.schema.value(stored), _parsed(stored)
+    for field in fields:
+        member, value = field.read(record), field.read(parsed)
+        if (
+            isinstance(member, Enum)
+            and isinstance(value, str | int)
+            and _plain(str(value)) != _plain(str(member.value))
+        ):
+            return True
+    return False
+
+
+def _parsed(stored: KeyValue) -> Any:
+    """Return a JSON value as dicts and lists; None if it isn't JSON."""
+    try:
+        return msgspec.json.decode(stored.value)
+    except UNDECODABLE:
+        return None
+
+
+def _plain(name: str) -> str:
+    """Return `name` without case and separators, in which a codec's spelling may differ."""
+    return name.casefold().replace("_", "").replace("-", "")
