@@ -214,7 +214,7 @@ class Writer:
         result = f"{thread}().call({made})" if is_awaited else f"{twin}.around({made}, {thread}())"
         if original.name == "open":
             self.needed.add("from aegis_replication.sync._starting import StartingThread")
-            result = f"{twin}.around(database := {made}, StartingThread(database._start_on_demand))"
+            result = f"{twin}.around(database := {made}, StartingThread(database._start_on_demand, shared))"
         return f"def {original.name}({signature(original)}) -> {twin}:\n{docstring(original, 1)}    return {result}"
 
     def class_(self, original: ast.ClassDef, source: "Source") -> str:

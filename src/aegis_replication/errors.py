@@ -380,7 +380,7 @@ class CorruptRecord(StorageError):
 class DirectoryInUse(StorageError):
     """Another process or node uses this data directory. Deleting its file `lock` doesn't help.
 
-    To share the data among processes, open it in one of them with `listen=`, and `connect` from the others.
+    To share the data among processes, open it with `shared=True` in all of them.
     """
 
 

@@ -40,6 +40,7 @@ from aegis_replication.state_machine._user.instance_classes import check_classes
 from aegis_replication.state_machine._user.machine import machine_for
 from aegis_replication.state_machine._user.member_programs import describe_commands
 from aegis_replication.state_machine.base import CommandMachine, DurableCommandMachine, Machine, contract_of
+from aegis_replication.storage import sharing
 from aegis_replication.storage.base import FORMAT_FIRST, FORMAT_SHARDED, Identity, Storage
 from aegis_replication.storage.directory import DirectoryStorage, check_identity, has_identity, holds_data
 from aegis_replication.storage.memory import MemoryStorage
@@ -53,6 +54,7 @@ from aegis_replication.transport.tcp_clients import TcpClientPort, port_limits
 from aegis_replication.transport.tcp_links import called_within
 from aegis_replication.transport.tcp_peers import TcpPeerTransport
 from aegis_replication.transport.tls import Credentials, load_credentials
+from aegis_replication.transport.unix_clients import UnixClientPort
 
 PEER_QUEUE_BYTES: Final = wire.limits_for(None).frame_bytes
 """The size of the send queue to each peer, which must fit the largest entry."""
@@ -76,6 +78,7 @@ class NodeParts(msgspec.Struct, frozen=True, kw_only=True):
     machines: Iterable[type[StateMachine]] = ()  # empty: the classes of `node.machines`
     transport: PeerTransport | MemoryNetwork | None = None  # None: the peer port, if the configuration has one
     local_ports: LocalPorts | None = None  # where to register a client port in memory; None: the node has none
+    socket_path: str = ""  # of a Unix socket for the processes that share the directory
     credentials: Credentials | None = None  # set by `checked_parts`
     random: Random | None = None  # seeds the election timeouts of each start
     joins: bool = False  # whether new storage waits to be added to a cluster, even without `cluster.join`
@@ -329,6 +332,9 @@ def _make_client_ports(
         local = MemoryClientPort(own)
         parts.local_ports[config.node_id] = LocalPort(local, asyncio.get_running_loop())
         yield local
+    if path := parts.socket_path:
+        limits = port_limits(config.raft.max_uncommitted_bytes)
+        yield UnixClientPort(own, listen=Port(f"the socket {path}", [sharing.bind(path)], path), limits=limits)
     if port is not None:
         _, make = port_factories(config.transport.kind)
         limits = port_limits(

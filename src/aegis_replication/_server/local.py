@@ -23,12 +23,13 @@ from aegis_replication._client.arguments import TIMEOUT_SECONDS
 from aegis_replication._client.client import Client, TcpDialer
 from aegis_replication._client.coordination.lease_requests import wait_expired
 from aegis_replication._client.rpc.calls import why_leaderless
+from aegis_replication._client.rpc.levels import ReadOptions
 from aegis_replication._client.rpc.local_ports import LocalDialer
 from aegis_replication._client.rpc.tokens import Login
 from aegis_replication._core.consensus.cluster_settings import DefaultLevel
 from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication._core.sharding.engine import ShardedEngine
-from aegis_replication._server.assembly import LocalPorts, MachineLike, NodeParts
+from aegis_replication._server.assembly import LocalPorts, MachineLike, NodeParts, checked_parts
 from aegis_replication._server.assembly import make_node as make_node
 from aegis_replication._server.embedded import EmbeddedNode, embed, raise_failure
 from aegis_replication._server.joining import should_join_as_voter
@@ -37,8 +38,12 @@ from aegis_replication._server.node import Node
 from aegis_replication._server.node.event_streams import BUFFERED_EVENTS_DEFAULT, EventStream
 from aegis_replication._server.offline.restoring import Restored
 from aegis_replication._server.offline.restoring import restore as restore_backup
+from aegis_replication._server.sharing.client import SharedClient
+from aegis_replication._server.sharing.dialer import SharedDialer
+from aegis_replication._server.sharing.wishes import not_shared_error, wishes_of
 from aegis_replication.config.arguments import ConfigLike, config_from_arguments, config_from_raft
 from aegis_replication.config.options import RaftOptions
+from aegis_replication.config.remembered import directory_of
 from aegis_replication.config.sharding import ShardCount
 from aegis_replication.errors import AegisError, ConfigError, InvalidArgument, NodeFailed, Unavailable, WrongIdentity
 from aegis_replication.shard.catalog import Sharding
@@ -47,7 +52,7 @@ from aegis_replication.state_machine._user.api import StateMachine
 from aegis_replication.state_machine._user.instance_classes import check_classes
 from aegis_replication.state_machine.key_value import key_value_of
 from aegis_replication.storage.base import StoreKind
-from aegis_replication.storage.directory import has_identity, read_identity
+from aegis_replication.storage.directory import absolute_path, has_identity, read_identity
 from aegis_replication.storage.files import RealFiles
 from aegis_replication.transport.kinds import TransportKind, dialed_by
 from aegis_replication.transport.memory import MemoryNetwork
@@ -60,6 +65,7 @@ START_SECONDS: Final = 60.0  # for the first election; even a machine that is sh
 def open(
     path: str | os.PathLike[str] | None = None,
     *,
+    shared: bool = False,
     config: ConfigLike = None,
     node_id: int | str | None = None,
     peers: Iterable[int | str] | Mapping[int, str] | Mapping[str, str] = (),
@@ -93,7 +99,12 @@ def open(
             await db.put("greeting", "hello")
 
     Without `path`, the data is kept in memory until the block ends. With `path`, every acknowledged write is durable in
-    that directory and is recovered at the next start. Only one process at a time can use a directory.
+    that directory and is recovered at the next start. Only one process at a time can use a directory, unless all of
+    them pass `shared=True`.
+
+    With `shared=True`, any number of processes on this machine, such as web workers, use `path` at once. The first call
+    starts the node in a process of its own, which ends after the last of them. Each may end or fork at any time. The
+    node imports the classes of `machines`, and takes no arguments for peers, ports or TLS.
 
     Instead of using a block, you can call `start` and `close`. A database of the blocking API also starts by itself at
     its first call, which then raises the errors of `start`.
@@ -167,6 +178,15 @@ def open(
         "replication.consistency_level": consistency_level,
         "limits.value_bytes": value_bytes,
     }
+    if shared:
+        if path is None or not directory_of(path):
+            raise ConfigError("shared=True needs a directory: give one, as in open('data', shared=True)")
+        if others := [name for name, value in (("config", config), ("peers", peers), ("joins", joins)) if value]:
+            raise not_shared_error(others[0])
+        wishes = wishes_of(arguments, raft, machines := check_classes(machines), state_machine)
+        checked = config_from_arguments(None, arguments, (), raft)
+        checked_parts(checked, NodeParts(storage=path, state_machine=state_machine, machines=machines))
+        return _SharedDatabase(SharedDialer(absolute_path(os.fspath(path)), wishes), checked.node_id, timeout, token)
     member = embed(
         config_from_arguments(config, arguments, peers, raft, joins=joins),
         NodeParts(storage=path, state_machine=state_machine, machines=machines, joins=joins, join_token=token),
@@ -420,6 +440,49 @@ class Database(LocalReads, Client):
         failure = self._member.failure
         await self.close()
         raise_failure(failure, error)
+
+
+class _SharedDatabase(SharedClient, Database):
+    """A Database whose node runs in a process of its own. It is a client, so it also works after a fork."""
+
+    @property
+    def node(self) -> Node:
+        """Raise InvalidArgument, because the node isn't in this process."""
+        raise InvalidArgument("with shared=True, the node runs in another process: use status() to learn its state")
+
+    @property
+    def http_address(self) -> str:
+        """An empty text, because the node has no ports."""
+        return ""
+
+    async def wait_failed(self) -> NodeFailed | None:
+        """Raise InvalidArgument, because the next call replaces a failed node."""
+        raise InvalidArgument("with shared=True, the next call replaces a failed node: handle the errors of calls")
+
+    async def start(self) -> Self:
+        """Start the node unless it runs, and connect to it."""
+        notice_fork()
+        if self._exchange.is_closed:
+            raise ConfigError("this database is closed: call open() again")
+        await self._start_on_demand()
+        return self
+
+    async def _start_on_demand(self) -> None:
+        """Start the node before a blocking call, unless the database is closed."""
+        notice_fork()
+        if not self._exchange.is_closed:
+            await self._route("open", None)
+
+    async def close(self) -> None:
+        """Close the client, and stop the node if this was its last one."""
+        await Client.close(self)
+
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        await self.close()
+
+    def _may_be_local(self, options: ReadOptions | None) -> bool:
+        """Return False: every read goes to the node's process."""
+        return False
 
 
 def _closed_error() -> Unavailable:

@@ -79,6 +79,8 @@ def etcd(
         tls = Tls(listen_cert, listen_key or "", listen_ca or "", client_cert=listen_client_cert, version_min="1.2")
     elif listen_key or listen_ca or cert_tokens:
         raise ConfigError("--listen-key, --listen-ca and --cert-tokens need TLS: give --listen-cert too")
+    if target.directory:
+        raise ConfigError("the gateway needs nodes with ports: run the directory with `aegis node start`")
     nodes = target.url(",".join(target.addresses()))
     gateway = serve_etcd(
         make_client_factory(

@@ -1,7 +1,10 @@
 """The command `aegis status`: roles, replication lag, disk latency and health problems."""
 
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
+from aegis_replication._client.client import Client
 from aegis_replication._client.rpc.blocking import ask_overview, ask_status
 from aegis_replication._core.protocol.management import ShardOverview
 from aegis_replication._core.protocol.status import StatusReport, parse_status
@@ -54,6 +57,19 @@ def status(*, target: Target = TARGET, format: Format = FORMAT) -> int:
     shards. Nodes whose settings differ are reported, but don't make the cluster unhealthy.
     """
     load_credentials(target.tls())  # bad files are the caller's mistake, not a problem of each node
+    if target.directory:  # this starts the node if no process of the application has done so yet
+        return target.call(lambda db: _while_connected(db, partial(_print_status, target, format)))
+    return _print_status(target, format)
+
+
+async def _while_connected(db: Client, work: Callable[[], int]) -> int:
+    """Return the result of the blocking `work`, while `db` keeps its node running."""
+    await db._route("status", None)
+    return work()
+
+
+def _print_status(target: Target, format: Format) -> int:
+    """Print the status, and return the exit code."""
     nodes = fetch_all_statuses(target)
     refusals = [node.error for node in nodes if isinstance(node.error, Unauthenticated)]
     if refusals and all(node.error for node in nodes):
@@ -84,6 +100,7 @@ def _fetch_shard_overview(nodes: list[SurveyedNode], target: Target) -> ShardOve
             cluster=target.cluster,
             tls=target.tls(),
             login=target.login(),
+            connect=target.connect_socket(),
         )
     except (AegisError, OSError) as error:
         return error
@@ -97,7 +114,11 @@ def fetch_all_statuses(target: Target) -> list[SurveyedNode]:
     def ask(address: str) -> StatusReport | Exception:
         url = target.url(address)
         try:
-            return parse_status(ask_status(url, timeout=timeout, cluster=survey.cluster, tls=tls, login=login))
+            return parse_status(
+                ask_status(
+                    url, timeout=timeout, cluster=survey.cluster, tls=tls, login=login, connect=target.connect_socket()
+                )
+            )
         except (AegisError, OSError, ValueError) as error:
             return error
 

@@ -1,19 +1,23 @@
 """The options that say which cluster a command talks to."""
 
+import os
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Annotated
 
 from cyclopts import Parameter
 
 from aegis_replication._client.client import Client, connect
+from aegis_replication._client.rpc.blocking import Connect
 from aegis_replication._client.rpc.endpoints import parse_endpoints
 from aegis_replication._client.rpc.tokens import Login, find_token
 from aegis_replication._tools.demo.control import expand_demo_addresses
 from aegis_replication.cli.loops import Result, run
 from aegis_replication.cli.options import COMMON_OPTIONS_GROUP, Format
 from aegis_replication.errors import InvalidArgument
+from aegis_replication.storage import sharing
+from aegis_replication.storage.sharing import SharedFiles
 from aegis_replication.transport.kinds import kind_of, with_scheme
 from aegis_replication.transport.tls import Tls
 
@@ -32,6 +36,9 @@ class Target:
     The leader is discovered automatically. For gRPC, add the prefix grpc://. If `aegis demo` is running at the default
     address, all its nodes are used.
     """
+
+    directory: Annotated[str, Parameter(env_var="AEGIS_DIRECTORY", show_default=False)] = ""
+    """Use the data directory that an application opens with shared=True, instead of --endpoints."""
 
     cluster: Annotated[str, Parameter(env_var="AEGIS_CLUSTER")] = ""
     """The expected cluster name. Nodes of other clusters are rejected. Default: any cluster."""
@@ -71,7 +78,7 @@ class Target:
 
     def login(self) -> Login:
         """Return the user's token, with where it may be sent."""
-        return Login(self.token, self.tls(), insecure=self.insecure)
+        return Login(self.token, self.tls(), insecure=self.insecure or bool(self.directory))
 
     def addresses(self) -> list[str]:
         """Return the endpoints one by one, each with its port.
@@ -82,6 +89,8 @@ class Target:
             raise InvalidArgument(
                 f"--timeout {self.timeout} is not a time in seconds: give a number above 0, such as 5"
             )
+        if self.directory:
+            return [self.directory]
         addresses = list(parse_endpoints(self.endpoints))
         return expand_demo_addresses(addresses[0]) if addresses == [DEFAULT_ENDPOINTS] else addresses
 
@@ -89,8 +98,18 @@ class Target:
         """Return `addresses` with the scheme of the endpoints."""
         return with_scheme(kind_of(self.endpoints), addresses)
 
+    def connect_socket(self) -> Connect:
+        """Return how a blocking request reaches the node of --directory, which must be running; None without one."""
+        path = SharedFiles(os.path.abspath(self.directory)).clients
+        return partial(sharing.connect, path, self.request_seconds) if self.directory else None
+
     def connect(self) -> Client:
         """Return a client of that cluster."""
+        if self.directory:
+            from aegis_replication._server.sharing.client import client_of  # few commands need the server's modules
+
+            self.addresses()  # checks the timeout
+            return client_of(self.directory, self.cluster, self.request_seconds, self.token)
         return connect(
             self.url(",".join(self.addresses())),
             cluster=self.cluster,

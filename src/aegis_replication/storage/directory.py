@@ -32,6 +32,7 @@ from aegis_replication.storage.files import Files, RealFiles, is_full, opened
 from aegis_replication.storage.flush_policy import FlushPolicy
 from aegis_replication.storage.recycling import Recycler
 from aegis_replication.storage.segments import SEGMENT_BYTES, SegmentFiles
+from aegis_replication.storage.sharing import SharedFiles
 from aegis_replication.storage.snapshots import FileSnapshots
 from aegis_replication.storage.wal import Wal
 from aegis_replication.storage.wal_opening import create_log, find_log, resume_log
@@ -91,7 +92,7 @@ class DirectoryStorage:
         with storage_errors(root):
             try:
                 if identity is not None:
-                    _make_directories(files, root)
+                    make_directories(files, root)
                 lock = take_lock(files, root)
             except NotADirectoryError:
                 raise StorageError(
@@ -319,7 +320,7 @@ def storage_errors(path: str) -> Iterator[None]:
         raise StorageError(f"{error.filename or path}: {error.strerror or error}: {cure_of(error)}") from error
 
 
-def _make_directories(files: Files, root: str) -> None:
+def make_directories(files: Files, root: str) -> None:
     """Make a directory and its missing parents, durably but for the name of `root` itself."""
     try:
         files.make_directory(root)
@@ -327,7 +328,7 @@ def _make_directories(files: Files, root: str) -> None:
         parent = parent_of(root)
         if parent in (root, "."):
             raise
-        _make_directories(files, parent)
+        make_directories(files, parent)
         files.make_directory(root)
         files.sync_directory(parent_of(parent))
 
@@ -343,6 +344,8 @@ def take_lock(files: Files, root: str, *, shared: bool = False) -> int:
     try:
         return files.lock_directory(root, path, owner) if isinstance(files, RealFiles) else files.lock(path, owner)
     except BlockingIOError as error:
+        if isinstance(files, RealFiles) and SharedFiles(root).stop_if_unused():  # its last process has just ended
+            return take_lock(files, root, shared=shared)
         if error.filename == root:  # the file was free, so it doesn't name the holder
             raise DirectoryInUse(
                 f"{root} is in use by a node whose file '{LOCK_NAME}' was deleted, or by a program such as flock: stop "
@@ -360,8 +363,8 @@ def take_lock(files: Files, root: str, *, shared: bool = False) -> int:
     raise DirectoryInUse(
         f"{root} is in use by process {process}: stop that process first, or give this node another directory. Don't "
         f"delete the file '{LOCK_NAME}': the lock ends with its process. If several processes need the data, such as "
-        "web workers or a reloader and its child, open it in one process with listen=, and let the others connect() "
-        "to that address"
+        "web workers or a reloader and its child, open it with shared=True in all of them, and give commands "
+        "--directory"
     )
 
 
@@ -380,7 +383,7 @@ def create_from_snapshots(
     """
     files = files or RealFiles()
     with storage_errors(path):
-        _make_directories(files, path)
+        make_directories(files, path)
         lock = take_lock(files, path)
         try:
             _initialize_directory(files, path, identity, segment_bytes, fill)

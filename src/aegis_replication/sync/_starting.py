@@ -30,12 +30,12 @@ class StartingThread(BackgroundThreadProxy):
 
     The database passes it on to its collections, queues, locks and proxies, so their calls start it too. Until then it
     belongs to no process, and a forked child can start it. `start` must serialize concurrent calls, and do nothing if
-    the database has been started or closed.
+    the database has been started or closed. A database that `is_shared` belongs to no process afterwards either.
     """
 
-    def __init__(self, start: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    def __init__(self, start: Callable[[], Coroutine[Any, Any, None]], is_shared: bool = False) -> None:
         super().__init__()
-        self._start = start
+        self._start, self._is_shared = start, is_shared
         self._home: LoopThread | None = None  # the thread on which the database has started
 
     def call(self, work: Coroutine[Any, Any, T], cancels: bool = True) -> T:
@@ -53,7 +53,7 @@ class StartingThread(BackgroundThreadProxy):
     def _start_before(self, work: Coroutine[Any, Any, Any]) -> LoopThread:
         """Start the database, and return its thread. If that fails, discard `work`."""
         try:
-            thread = background_thread()
+            thread = BackgroundThreadProxy() if self._is_shared else background_thread()
             thread.call(self._start())
         except BaseException:
             work.close()

@@ -221,6 +221,7 @@ class LocalCluster(GeneratedTwin):
 def open(
     path: str | os.PathLike[str] | None = None,
     *,
+    shared: bool = False,
     config: ConfigLike = None,
     node_id: int | str | None = None,
     peers: Iterable[int | str] | Mapping[int, str] | Mapping[str, str] = (),
@@ -254,7 +255,12 @@ def open(
             db.put("greeting", "hello")
 
     Without `path`, the data is kept in memory until the block ends. With `path`, every acknowledged write is durable in
-    that directory and is recovered at the next start. Only one process at a time can use a directory.
+    that directory and is recovered at the next start. Only one process at a time can use a directory, unless all of
+    them pass `shared=True`.
+
+    With `shared=True`, any number of processes on this machine, such as web workers, use `path` at once. The first call
+    starts the node in a process of its own, which ends after the last of them. Each may end or fork at any time. The
+    node imports the classes of `machines`, and takes no arguments for peers, ports or TLS.
 
     Instead of using a block, you can call `start` and `close`. A database of the blocking API also starts by itself at
     its first call, which then raises the errors of `start`.
@@ -311,6 +317,7 @@ def open(
     return Database.around(
         database := local.open(
             path,
+            shared=shared,
             config=config,
             node_id=node_id,
             peers=peers,
@@ -338,7 +345,7 @@ def open(
             value_bytes=value_bytes,
             **raft,
         ),
-        StartingThread(database._start_on_demand),
+        StartingThread(database._start_on_demand, shared),
     )
 
 

@@ -102,6 +102,21 @@ async def connect_tcp(
     return protocol
 
 
+async def connect_socket(
+    connected: socket.socket, name: str, hello: Hello, on_replies: OnReplies, on_lost: OnLost
+) -> ClientConnection:
+    """Shake hands with the node at the other end of a socket. `name` is used in errors, as in `connect_tcp`."""
+    factory = partial(TcpClientConnection, name, hello, on_replies, on_lost)
+    _, protocol = await asyncio.get_running_loop().create_connection(factory, sock=connected)
+    try:
+        await protocol.handshake
+    except BaseException:
+        protocol.close()
+        raise
+    protocol.keep_alive(PING_SECONDS)
+    return protocol
+
+
 class TcpClientConnection(WatchedProtocol):
     """A connection over TCP, or a gRPC stream.
 

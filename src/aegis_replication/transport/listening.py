@@ -33,11 +33,12 @@ _serving_ports: "set[Port]" = set()
 
 
 class Port:
-    """A TCP port that this process has bound. It accepts no connections before `serve`."""
+    """A TCP port, or the Unix socket at `path`, that this process has bound. It accepts nothing before `serve`."""
 
-    def __init__(self, setting: str, sockets: Sequence[socket.socket]) -> None:
-        host, self.number = sockets[0].getsockname()[:2]
-        self.address = str(Address(host, self.number))
+    def __init__(self, setting: str, sockets: Sequence[socket.socket], path: str = "") -> None:
+        self.number: int
+        host, self.number = ("", 0) if path else sockets[0].getsockname()[:2]
+        self.address = path or str(Address(host, self.number))
         self._setting = setting  # "key = value", for errors
         self._sockets = sockets
         for each in sockets:

@@ -5,8 +5,8 @@ import functools
 import socket
 import ssl
 import time
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Callable, Sequence
+from typing import Any, TypeAlias
 
 import msgspec
 
@@ -23,6 +23,9 @@ from aegis_replication.transport.names import NAMES
 from aegis_replication.transport.tls import Credentials, Tls, load_credentials, node_mismatch
 from aegis_replication.transport.tls_layer import certified_of, explain_failure, wrap_blocking
 
+Connect: TypeAlias = Callable[[], socket.socket] | None
+"""Makes the connection to a node that has no address, as that of a shared directory."""
+
 
 class Connection:
     """A blocking connection to a node's port for clients, with one request at a time; by gRPC to "grpc://host:port".
@@ -30,6 +33,7 @@ class Connection:
     `timeout` counts for the handshake as a whole, with the name lookup, and then for each request. Raises Unavailable
     when no node answers at `address`, ProtocolError when something else does, and Refused by a node of another
     `cluster`. With `tls` the connection is never plain, and Refused is also raised for either side's certificate.
+    If `connect` is given, it makes the connection, and `address` only names it.
     """
 
     def __init__(
@@ -40,6 +44,7 @@ class Connection:
         cluster: str = "",
         tls: Tls | Credentials | None = None,
         login: Login | None = None,
+        connect: Connect = None,
     ) -> None:
         credentials, certified = tls if isinstance(tls, Credentials) else load_credentials(tls), None
         is_grpc = kind_of(address) == "grpc"
@@ -47,7 +52,9 @@ class Connection:
         self._stream: Any = None  # the relay of a gRPC stream
         self._deadline = time.monotonic() + timeout
         try:
-            if is_grpc:
+            if connect is not None:
+                self.socket = connect()
+            elif is_grpc:
                 self.socket, self._stream = _open_bridge(without_scheme(address), credentials, timeout)
             else:
                 self.socket = self._connect(NAMES.resolve_blocking(host.strip("[]"), timeout), int(port))
@@ -185,14 +192,20 @@ def _bridges_thread() -> LoopThread:
 
 
 def ask_status(
-    address: str, *, timeout: float = 2.0, cluster: str = "", tls: Tls | None = None, login: Login | None = None
+    address: str,
+    *,
+    timeout: float = 2.0,
+    cluster: str = "",
+    tls: Tls | None = None,
+    login: Login | None = None,
+    connect: Connect = None,
 ) -> dict[str, Any]:
     """Return the status of the node at `address`, as `aegis status -o json` prints it.
 
     Raises Unavailable when no answer comes within `timeout` seconds, and Refused by a node of another `cluster`.
     """
     deadline = time.monotonic() + timeout
-    with Connection(address, timeout=timeout, cluster=cluster, tls=tls, login=login) as connection:
+    with Connection(address, timeout=timeout, cluster=cluster, tls=tls, login=login, connect=connect) as connection:
         status, answer = connection.ask(wire.STATUS, timeout=max(deadline - time.monotonic(), 0.001))
     if status != wire.OK or not isinstance(answer, dict):
         raise ProtocolError(f"{address} replied {wire.status_name(status)} to a status request")
@@ -200,10 +213,16 @@ def ask_status(
 
 
 def ask_overview(
-    address: str, *, timeout: float = 5.0, cluster: str = "", tls: Tls | None = None, login: Login | None = None
+    address: str,
+    *,
+    timeout: float = 5.0,
+    cluster: str = "",
+    tls: Tls | None = None,
+    login: Login | None = None,
+    connect: Connect = None,
 ) -> ShardOverview:
     """Return the shards as the catalog's leader at `address` sees them. Raises Unavailable if it doesn't say."""
-    with Connection(address, timeout=timeout, cluster=cluster, tls=tls, login=login) as connection:
+    with Connection(address, timeout=timeout, cluster=cluster, tls=tls, login=login, connect=connect) as connection:
         status, answer = connection.ask(wire.MANAGE, encode_management(Describe()))
     if status != wire.OK:
         raise Unavailable(f"the node at {address} is no longer the catalog's leader, or is busy: try again")

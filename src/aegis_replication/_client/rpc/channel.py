@@ -13,7 +13,7 @@ from typing import Final
 from aegis_replication._base.clock import system_time
 from aegis_replication._base.forks import close_socket_on_fork
 from aegis_replication._base.ids import GroupId
-from aegis_replication._client.rpc.blocking import Connection
+from aegis_replication._client.rpc.blocking import Connect, Connection
 from aegis_replication._client.rpc.links import Link
 from aegis_replication._client.rpc.tokens import Login
 from aegis_replication._core.protocol import wire
@@ -26,10 +26,17 @@ _NOT_READY: Final = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteErro
 
 
 class SocketChannel:
-    """A Channel over TCP. Raises what `Connection` raises, and Unavailable if it reaches another node than `link`."""
+    """A Channel on a socket. Raises what `Connection` raises, and Unavailable at another node than `link`."""
 
-    def __init__(self, link: Link, login: Login, credentials: Credentials | None, seconds: float) -> None:
-        connection = Connection(link.address, timeout=seconds, tls=credentials)
+    def __init__(
+        self,
+        link: Link,
+        login: Login,
+        credentials: Credentials | None,
+        seconds: float,
+        connect: Connect = None,
+    ) -> None:
+        connection = Connection(link.address, timeout=seconds, tls=credentials, connect=connect)
         self._socket = connection.socket
         self._hello = connection.hello
         self._received = connection.received

@@ -1,0 +1,38 @@
+"""The client of a shared directory."""
+
+from aegis_replication._base.forks import notice_fork
+from aegis_replication._base.ids import NodeId
+from aegis_replication._base.short_paths import move_to_loop
+from aegis_replication._client.client import Client
+from aegis_replication._client.rpc.tokens import Login
+from aegis_replication._client.sharding.shards import ShardedRouter
+from aegis_replication._server.sharing.dialer import SharedDialer, no_database_error
+from aegis_replication._server.sharing.wishes import Wishes
+from aegis_replication.storage.directory import absolute_path, has_identity, read_identity, storage_errors
+from aegis_replication.storage.files import RealFiles
+
+
+class SharedClient(Client):
+    """A client of the node `node`, which `dialer` starts when it is needed."""
+
+    def __init__(self, dialer: SharedDialer, node: NodeId, timeout: float, token: str) -> None:
+        Client.__init__(self, dialer, [node], login=Login(token, insecure=True), timeout=timeout, on_close=dialer.leave)
+        self._dialer = dialer
+
+    async def _route(self, request: object, timeout: float | None) -> tuple[ShardedRouter, float]:
+        """Route as any client does. The first call waits for the node's start, which may load a large state."""
+        notice_fork()
+        if self._key_router is None and not self._exchange.is_closed:
+            await move_to_loop()
+            await self._dialer.ensure_node()
+        return await super()._route(request, timeout)
+
+
+def client_of(directory: str, cluster: str, timeout: float, token: str) -> Client:
+    """Return a client of an existing shared directory, which takes the running node as it is."""
+    root = absolute_path(directory)
+    with storage_errors(root):
+        identity = read_identity(RealFiles(), root) if has_identity(root) else None
+    if identity is None:
+        raise no_database_error(root)
+    return SharedClient(SharedDialer(root, Wishes(), cluster, creates=False), identity.node, timeout, token)

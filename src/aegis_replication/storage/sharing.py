@@ -1,0 +1,92 @@
+"""The files through which processes find the node of a shared directory. docs/data-files.md lists them."""
+
+import contextlib
+import json
+import os
+import socket
+import tempfile
+import time
+from collections.abc import Iterator
+from typing import Any, Final
+
+from aegis_replication._base.forks import close_socket_on_fork
+
+KEEPING, STOPPING, STALLED = "keeping", "stopping", "stalled"
+"""What a node answers to a control request, and what stands for no answer in time."""
+
+_SOCKET_PATH_BYTES_MAX: Final = 100  # macOS allows 103, and Linux 107
+_ANSWER_SECONDS: Final = 5.0
+_STOP_SECONDS: Final = 60.0  # a node that stops may first have to write a snapshot
+_POLL_SECONDS: Final = 0.005
+
+
+class SharedFiles:
+    """The paths within the data directory `root`. Only its owner may enter their folder, and so connect."""
+
+    def __init__(self, root: str) -> None:
+        self.root, self.folder = root, f"{root}/shared"
+        self.clients, self.control = f"{self.folder}/clients", f"{self.folder}/control"
+        self.start_lock, self.node_lock = f"{self.folder}/start.lock", f"{self.folder}/node.lock"
+        self.log = f"{self.folder}/node.log"
+
+    def ask(self, request: dict[str, Any]) -> str | None:
+        """Send a control request, and return the node's answer; None if no node listens. Raises OSError."""
+        try:
+            with connect(self.control, _ANSWER_SECONDS) as connection, connection.makefile("rb") as answer:
+                connection.sendall(json.dumps(request).encode() + b"\n")
+                return answer.readline(100).decode().strip() or None
+        except (FileNotFoundError, ConnectionError):
+            return None
+        except (TimeoutError, BlockingIOError):
+            return STALLED
+
+    def stop_if_unused(self) -> bool:
+        """Stop the node if no client is connected, and wait for that. Return whether a node was stopped."""
+        with contextlib.suppress(OSError):
+            if self.ask({"stop_if_unused": True}) == STOPPING:
+                deadline = time.monotonic() + _STOP_SECONDS
+                while self.ask({}) in (STOPPING, STALLED) and time.monotonic() < deadline:
+                    time.sleep(_POLL_SECONDS)
+                return True
+        return False
+
+
+def connect(path: str, seconds: float) -> socket.socket:
+    """Return a blocking connection to the Unix socket at `path`, with a timeout of `seconds`. Raises OSError."""
+    with contextlib.ExitStack() as on_error, _short(path) as address:
+        connection = on_error.enter_context(socket.socket(socket.AF_UNIX))
+        close_socket_on_fork(connection)  # a child's copy would count as a client
+        connection.settimeout(seconds)
+        connection.connect(address)
+        on_error.pop_all()
+    return connection
+
+
+def bind(path: str) -> socket.socket:
+    """Return a non-blocking Unix socket at `path`, where it replaces that of an ended node. Raises OSError."""
+    with contextlib.suppress(FileNotFoundError):
+        os.unlink(path)
+    with contextlib.ExitStack() as on_error, _short(path) as address:
+        bound = on_error.enter_context(socket.socket(socket.AF_UNIX))
+        bound.setblocking(False)
+        bound.bind(address)
+        on_error.pop_all()
+    return bound
+
+
+@contextlib.contextmanager
+def _short(path: str) -> Iterator[str]:
+    """Yield a name of `path` that fits a socket's address."""
+    folder, name = os.path.split(path)
+    if len(os.fsencode(path)) <= _SOCKET_PATH_BYTES_MAX:
+        yield path
+    elif os.path.isdir("/proc/self/fd"):
+        descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            yield f"/proc/self/fd/{descriptor}/{name}"
+        finally:
+            os.close(descriptor)
+    else:
+        with tempfile.TemporaryDirectory(dir="/tmp") as links:  # TMPDIR itself may be too long
+            os.symlink(folder, f"{links}/to")
+            yield f"{links}/to/{name}"
