@@ -119,7 +119,7 @@ test-postgres: $(POSTGRES_INSTALLED) ## commits with two PostgreSQL servers, und
 	$(BIN)/pytest tests/postgres -n 2
 
 test-manual: install $(DOCS_INSTALLED) $(UWSGI_INSTALLED) ## the tutorial and the examples for web frameworks; needs curl and a C compiler
-	$(BIN)/pytest tests/manual
+	$(BIN)/pytest tests/manual -n 2 --dist worksteal
 
 test-grpc: install ## the tests with real processes, with nodes and clients that speak gRPC
 	PYTHONPATH=$(CURDIR)/tests/process/over_grpc $(BIN)/pytest $(if $(filter tests,$(TESTS)),tests/process,$(TESTS)) -m 'not tcp_only'

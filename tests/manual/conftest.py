@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.waiting import until
+
 DOCS = Path(__file__).parents[2] / "docs"
 
 
@@ -53,6 +55,30 @@ class Project:
         log.touch()
         return log.read_text
 
+    def edit(self, name: str, old: str, new: str) -> None:
+        """Replace a text in a file, at once, so that a reloader never reads half of it."""
+        text = (self.directory / name).read_text()
+        assert old in text
+        (self.directory / "edited").write_text(text.replace(old, new))
+        (self.directory / "edited").replace(self.directory / name)
+
+    def shared_nodes(self) -> list[int]:
+        """Return the ids of the processes that run the node of the shared directory `data`."""
+        arguments, found = f"\0aegis-shared-node\0{self.directory / 'data'}\0".encode(), []
+        for path in Path("/proc").glob("[0-9]*"):
+            with suppress(OSError):
+                if (path / "cmdline").read_bytes().endswith(arguments):
+                    found.append(int(path.name))
+        return found
+
+    def stop(self, process: subprocess.Popen[bytes]) -> int:
+        """Press Ctrl-C in a server's terminal, wait until its shared node has ended too, and return its exit code."""
+        assert self.shared_nodes()
+        os.killpg(process.pid, signal.SIGINT)
+        until("the server has ended", lambda: process.poll() is not None)
+        until("the node has ended", lambda: not self.shared_nodes())
+        return process.returncode
+
 
 @pytest.fixture
 def project(tmp_path: Path) -> Iterator[Project]:
@@ -65,3 +91,6 @@ def project(tmp_path: Path) -> Iterator[Project]:
         with suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
         process.wait()
+    for pid in project.shared_nodes():
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
