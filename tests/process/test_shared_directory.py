@@ -1,0 +1,477 @@
+"""Tests of a directory that several processes open with shared=True.
+
+Each `open` is a client of its own, so most tests let one stand for a process. The start of a node is what costs time.
+"""
+
+import importlib
+import multiprocessing
+import os
+import signal
+import stat
+import subprocess
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from functools import partial
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+import pytest
+
+import aegis_replication as aegis
+from aegis_replication import sync
+from aegis_replication.cli.target import Target
+from aegis_replication.errors import AegisError, ConfigError, DirectoryInUse, NotAcquired, StorageError
+from tests.process.copies import ORIGINAL
+from tests.support import disk_extra, variants
+from tests.support.free_ports import addresses
+from tests.support.shared_nodes import kill_nodes, no_node_left, node_of, wait_ended
+from tests.support.waiting import HUNG_SECONDS, until
+
+pytestmark = pytest.mark.usefixtures("small_segments")
+
+open_shared = partial(sync.open, shared=True, timeout=HUNG_SECONDS)
+
+KILL_ONCE = "if not os.path.exists(mark := f'{__file__}.killed'): os.mkdir(mark); os.kill(os.getpid(), 9)"
+
+SHOP = """
+import logging, os
+import aegis_replication as aegis
+
+class Till(aegis.StateMachine):
+    total: int = 0
+
+    @aegis.command
+    def add(self, amount: int) -> int:
+        self.total += amount
+        return self.total
+
+    @aegis.query
+    def release(self) -> str:
+        return "old"
+"""
+
+POOL = """
+import multiprocessing, sys
+from aegis_replication import sync
+
+db = sync.open("data", shared=True, timeout=60)
+
+def visit():
+    for _ in range(20):
+        db.increment("visits")
+
+if __name__ == "__main__":
+    if sys.argv[2] == "used":
+        db.get("visits")
+    workers = [multiprocessing.get_context(sys.argv[1]).Process(target=visit) for _ in range(2)]
+    for worker in workers:
+        worker.start()
+    for worker in workers:
+        worker.join()
+    print(int(db.get("visits").value))
+"""
+
+
+def variant(test: Any) -> Any:
+    """Mark a whole test as `variants.long` marks a parameter."""
+    return pytest.mark.long(pytest.mark.variant(test))
+
+
+def command(directory: Path, *words: str) -> str:
+    """Run `aegis` on a directory, and return its output."""
+    done = ORIGINAL.run(*words, "--directory", str(directory), "--timeout", "60", timeout=2 * HUNG_SECONDS, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+def ports() -> dict[str, str]:
+    """Return the arguments of `open` for a node with free ports."""
+    return dict(zip(("listen", "peer_listen"), addresses(2), strict=True))
+
+
+def rewrite(shop: ModuleType, source: str) -> None:
+    """Change the file of `shop`. Only new nodes run that code, because this process has imported the module."""
+    Path(shop.__file__).write_text(source)
+
+
+def has_killed_a_node(shop: ModuleType) -> bool:
+    """Return whether a node has run the line KILL_ONCE of `shop`."""
+    return os.path.exists(f"{shop.__file__}.killed")
+
+
+def write_and_be_killed(directory: Path) -> None:
+    """Let a forked process write the key "last", and end by SIGKILL while it is connected."""
+
+    def write() -> None:
+        db = open_shared(directory)
+        db.put("last", "words")
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    process = multiprocessing.get_context("fork").Process(target=write)
+    process.start()
+    process.join()
+    assert process.exitcode == -signal.SIGKILL
+
+
+@pytest.fixture
+def directory(tmp_path: Path) -> Iterator[Path]:
+    """Return the path of a data directory that doesn't exist yet."""
+    with no_node_left(tmp_path / "data") as path:
+        yield path
+
+
+@pytest.fixture
+def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ModuleType]:
+    """Return a module with a class, which a node finds only through this process's `sys.path`."""
+    (tmp_path / "shared_shop.py").write_text(SHOP)
+    monkeypatch.syspath_prepend(tmp_path)
+    yield importlib.import_module("shared_shop")
+    del sys.modules["shared_shop"]
+
+
+@pytest.fixture(scope="module")
+def application(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, sync.Database]]:
+    """Return a directory in use and its database, for the tests that leave the node running."""
+    with no_node_left(tmp_path_factory.mktemp("application") / "data") as path, open_shared(path) as db:
+        yield path, db
+
+
+Application = tuple[Path, sync.Database]
+
+
+async def test_async_and_blocking_clients_use_one_node(application: Application) -> None:
+    directory, blocking = application
+    node, db = node_of(directory), aegis.open(directory, shared=True, timeout=HUNG_SECONDS)
+
+    counts = [await db.increment("apis"), blocking.increment("apis"), await db.increment("apis")]
+    await db.close()
+
+    assert counts == [1, 2, 3]
+    assert node_of(directory) == node
+
+
+def test_killed_process_leaves_the_node_to_the_others(application: Application) -> None:
+    directory, db = application
+    node = node_of(directory)
+
+    write_and_be_killed(directory)
+
+    assert db.get("last").value == b"words"
+    assert node_of(directory) == node
+
+
+@pytest.mark.long
+def test_lock_and_claim_of_a_killed_process_lapse(application: Application) -> None:
+    _, db = application
+    jobs = db.queue("orphans", str, visibility=1)
+    jobs.put("job")
+
+    def take_and_die() -> None:
+        with db.lock("orphan", ttl=1):
+            assert jobs.get(timeout=HUNG_SECONDS)
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    process = multiprocessing.get_context("fork").Process(target=take_and_die)
+    process.start()
+    process.join()
+
+    assert process.exitcode == -signal.SIGKILL
+    with db.lock("orphan", timeout=HUNG_SECONDS):
+        assert jobs.get(timeout=HUNG_SECONDS).attempt == 2
+
+
+def test_commands_reach_the_application_by_its_directory(application: Application, tmp_path: Path) -> None:
+    directory, db = application
+    node = node_of(directory)
+    db.put("greeting", "hello")
+    db.queue("mail", str).put("ada")
+
+    assert command(directory, "kv", "get", "greeting").strip() == "hello"
+    assert "mail" in command(directory, "queue", "list")
+    assert "n1" in command(directory, "status")
+    command(directory, "backup", str(tmp_path / "shop.backup"))
+
+    assert node_of(directory) == node
+    sync.restore(tmp_path / "shop.backup", tmp_path / "restored", cluster="restored")
+    with sync.open(tmp_path / "restored") as restored:
+        assert restored.get("greeting").value == b"hello"
+
+
+def test_environment_names_the_directory_of_a_command(application: Application) -> None:
+    directory, db = application
+
+    done = ORIGINAL.run("kv", "put", "from", "command", timeout=HUNG_SECONDS, AEGIS_DIRECTORY=str(directory))
+
+    assert done.returncode == 0, done.stderr
+    assert db.get("from").value == b"command"
+
+
+def test_command_creates_no_database(directory: Path) -> None:
+    done = ORIGINAL.run("kv", "get", "key", "--directory", str(directory), timeout=HUNG_SECONDS, text=True)
+
+    assert done.returncode != 0
+    assert "holds no database" in done.stderr
+    assert not directory.exists()
+
+
+def test_only_the_owner_may_start_a_node_for_a_command(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    sync.open(directory).start().close()
+    monkeypatch.setattr(os, "geteuid", lambda: directory.stat().st_uid + 1)
+
+    with pytest.raises(StorageError, match="run this as the owner"):
+        Target(directory=str(directory)).call(lambda db: db.get("key"))
+
+    assert not (directory / "shared").exists()
+
+
+def test_only_the_owner_may_enter_the_folder_of_the_sockets(application: Application) -> None:
+    directory, _ = application
+
+    assert {path.parent for path in directory.rglob("*") if path.is_socket()} == {directory / "shared"}
+    assert stat.S_IMODE((directory / "shared").stat().st_mode) == 0o700
+
+
+@pytest.mark.linux
+def test_node_opens_no_port(application: Application) -> None:
+    node = Path(f"/proc/{node_of(application[0])}")
+
+    files = {os.path.basename(os.path.realpath(each)) for each in (node / "fd").iterdir()}
+    tables = [table.read_text() for table in map((node / "net").joinpath, ("tcp", "tcp6")) if table.exists()]
+
+    assert any(name.startswith("socket:") for name in files)
+    assert not files & {f"socket:[{row.split()[9]}]" for table in tables for row in table.splitlines()[1:]}
+
+
+def test_node_logs_into_the_directory(application: Application) -> None:
+    assert " INFO " in (application[0] / "shared" / "node.log").read_text()
+
+
+def test_plain_open_of_a_shared_directory_is_refused(application: Application) -> None:
+    directory, db = application
+    node = node_of(directory)
+
+    with pytest.raises(DirectoryInUse, match="shared=True"):
+        sync.open(directory).start()
+
+    assert db.put("still", "served")
+    assert node_of(directory) == node
+
+
+@pytest.mark.long
+def test_shared_open_is_refused_until_a_plain_one_has_closed(directory: Path) -> None:
+    with closing(open_shared(directory)) as db:
+        with sync.open(directory) as plain:
+            plain.put("key", "plain")
+            with pytest.raises(DirectoryInUse):
+                db.get("key")
+
+        assert db.get("key").value == b"plain"
+
+
+def test_node_runs_from_the_first_call_until_the_last_close(directory: Path) -> None:
+    first, second = open_shared(directory), open_shared(directory)
+    assert not directory.exists()
+
+    with ThreadPoolExecutor() as threads:
+        assert sorted(threads.map(lambda db: db.increment("count"), (first, second))) == [1, 2]
+    node = node_of(directory)
+    first.close()
+    assert (second.increment("count"), node_of(directory)) == (3, node)
+    second.close()
+
+    assert not any(path.is_socket() for path in directory.rglob("*"))
+    with sync.open(directory) as plain:
+        assert plain.increment("count") == 4
+    wait_ended(directory)
+
+
+@pytest.mark.long
+def test_node_ends_by_itself_after_its_last_process_was_killed(directory: Path) -> None:
+    write_and_be_killed(directory)
+
+    wait_ended(directory)
+
+
+@pytest.mark.long
+def test_plain_open_takes_the_directory_from_a_node_without_processes(directory: Path) -> None:
+    write_and_be_killed(directory)
+
+    with sync.open(directory) as db:
+        assert db.get("last").value == b"words"
+
+
+@pytest.mark.parametrize("layout", ["memory", pytest.param("disk", marks=pytest.mark.long), *variants.long("shards")])
+def test_lock_claim_watch_and_class_continue_after_a_kill_of_the_node(
+    directory: Path, shop: ModuleType, layout: str
+) -> None:
+    if layout == "disk":
+        disk_extra.skip_without_rocksdict()
+    arguments = {"machines": [shop.Till], **({"shards": 2} if layout == "shards" else {"store": layout})}
+    with (
+        open_shared(directory, **arguments) as db,
+        open_shared(directory, **arguments) as other,
+        db.watch("seen") as changes,
+        db.lock("nightly", ttl=600) as held,
+    ):
+        jobs, till = db.queue("jobs", str, visibility=600), db.machine(shop.Till)
+        jobs.put("job")
+        job = jobs.get(timeout=HUNG_SECONDS)
+        till.add(1)
+        other.put("seen", "before")
+        killed = node_of(directory)
+
+        kill_nodes(directory)
+        other.put("seen", "after")
+
+        assert node_of(directory) != killed
+        assert [changes.get(timeout=HUNG_SECONDS).value for _ in range(2)] == [b"before", b"after"]
+        assert till.add(2) == 3
+        assert other.queue("jobs", str).get(timeout=0) is None
+        with pytest.raises(NotAcquired), other.lock("nightly", timeout=0):
+            pass
+        with db.transaction() as tx:
+            tx.fence(held)
+            jobs.within(tx).ack(job)
+        assert (db.shard_map() is not None) == (layout == "shards")
+
+
+@pytest.mark.long
+@pytest.mark.xfail(reason="the first call does not start another node", strict=False)
+def test_first_call_outlasts_a_node_that_is_killed_while_it_starts(directory: Path, shop: ModuleType) -> None:
+    rewrite(shop, SHOP + KILL_ONCE)
+
+    with open_shared(directory, machines=[shop.Till]) as db:
+        assert db.machine(shop.Till).add(1) == 1
+
+    assert has_killed_a_node(shop)
+
+
+@variant
+def test_node_that_never_survives_its_start_fails_the_first_call(directory: Path, shop: ModuleType) -> None:
+    rewrite(shop, SHOP + "os._exit(1)")
+
+    with closing(open_shared(directory, machines=[shop.Till])) as db, pytest.raises(AegisError, match=r"node\.log"):
+        db.get("key")
+
+
+@variant
+def test_node_keeps_at_most_two_mebibytes_of_its_log(directory: Path, shop: ModuleType) -> None:
+    rewrite(shop, SHOP + "for _ in range(50): logging.warning('x' * 100_000)")
+
+    open_shared(directory, machines=[shop.Till]).start().close()
+
+    assert 2**20 < sum(path.stat().st_size for path in directory.glob("shared/node.log*")) <= 2 * 2**20
+
+
+@pytest.mark.long
+async def test_async_call_is_applied_once_if_the_node_is_killed_before_its_reply(
+    directory: Path, shop: ModuleType
+) -> None:
+    rewrite(shop, SHOP.replace("return self.total", f"{KILL_ONCE}\n        return self.total"))
+
+    async with aegis.open(directory, shared=True, machines=[shop.Till], timeout=HUNG_SECONDS) as db:
+        assert [await db.machine(shop.Till).add(1) for _ in range(2)] == [1, 2]
+
+    assert has_killed_a_node(shop)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("method", "parent"),
+    [("fork", "used"), ("spawn", "idle"), *variants.long(("fork", "idle"), ("forkserver", "used"))],
+)
+def test_database_of_a_module_serves_multiprocessing(directory: Path, method: str, parent: str) -> None:
+    (directory.parent / "pool.py").write_text(POOL)
+
+    done = subprocess.run(
+        [sys.executable, "pool.py", method, parent], cwd=directory.parent, capture_output=True, text=True, check=False
+    )
+
+    assert (done.returncode, done.stdout) == (0, "40\n"), done.stderr
+    wait_ended(directory)
+
+
+@pytest.mark.long
+def test_later_process_replaces_the_node_after_a_class_has_changed(directory: Path, shop: ModuleType) -> None:
+    with open_shared(directory, machines=[shop.Till]) as old:
+        till = old.machine(shop.Till)
+        till.add(1)
+        rewrite(shop, SHOP.replace('"old"', '"newer"'))
+
+        with open_shared(directory):  # it has no classes to give to a new node
+            assert till.release() == "old"
+        with open_shared(directory, machines=[shop.Till]):
+            assert (till.release(), till.add(2)) == ("newer", 3)
+
+
+@variant
+def test_later_process_replaces_a_node_that_lacks_its_setting(directory: Path) -> None:
+    with open_shared(directory, value_bytes=1024) as old:
+        old.put("key", "small")
+        replaced = node_of(directory)
+
+        with open_shared(directory, value_bytes=8192) as new:
+            node = node_of(directory)
+            new.put("large", bytes(4096))
+
+            assert old.get("key").value == b"small"
+            assert node_of(directory) == node != replaced
+
+
+@variant
+def test_process_with_a_class_replaces_a_node_without_it(directory: Path, shop: ModuleType) -> None:
+    with closing(open_shared(directory, machines=[shop.Till])) as earlier, open_shared(directory):
+        assert earlier.machine(shop.Till).add(1) == 1
+
+
+@variant
+def test_single_state_machine_is_shared(directory: Path, shop: ModuleType) -> None:
+    with open_shared(directory, state_machine=shop.Till) as one, open_shared(directory, state_machine=shop.Till) as two:
+        assert [db.machine(shop.Till).add(1) for db in (one, two)] == [1, 2]
+
+
+@variant
+def test_module_of_a_class_may_not_use_the_database_at_its_import(directory: Path, shop: ModuleType) -> None:
+    rewrite(shop, SHOP + f"from aegis_replication import sync; sync.open({str(directory)!r}, shared=True).get('key')")
+
+    with closing(open_shared(directory, machines=[shop.Till])) as db, pytest.raises(ConfigError, match="of their own"):
+        db.get("key")
+
+
+@pytest.mark.long
+def test_command_runs_a_node_only_while_it_needs_one(directory: Path) -> None:
+    with sync.open(directory) as db:
+        db.put("greeting", "hello")
+
+    assert command(directory, "kv", "get", "greeting").strip() == "hello"
+
+    assert not any(path.is_socket() for path in directory.rglob("*"))
+    wait_ended(directory)
+
+
+@pytest.mark.long
+def test_path_may_be_longer_than_a_sockets_address(tmp_path: Path) -> None:
+    with no_node_left(tmp_path / ("long " * 40) / "data") as directory, open_shared(directory) as db:
+        db.put("greeting", "hello")
+
+        assert command(directory, "kv", "get", "greeting").strip() == "hello"
+        assert "n1" in command(directory, "status")
+
+
+@pytest.mark.long
+def test_shared_directory_grows_into_a_cluster(directory: Path, tmp_path: Path) -> None:
+    with open_shared(directory) as db:
+        db.put("order/1", "tea")
+
+    with ExitStack() as stack:
+        first = ports()
+        stack.enter_context(sync.open(directory, timeout=HUNG_SECONDS, **first))
+        second = stack.enter_context(sync.open(tmp_path / "n2", node_id="n2", join=first["listen"], **ports()))
+        client = stack.enter_context(sync.connect(first["listen"], timeout=HUNG_SECONDS))
+        client.put("order/2", "cake")
+
+        assert len(client.members().members) == 2
+        until("n2 has both orders", lambda: all(second.get_many(["order/1", "order/2"], consistency="one")))
