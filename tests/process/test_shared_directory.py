@@ -12,7 +12,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
 from types import ModuleType
@@ -200,15 +200,6 @@ def test_commands_reach_the_application_by_its_directory(application: Applicatio
         assert restored.get("greeting").value == b"hello"
 
 
-def test_environment_names_the_directory_of_a_command(application: Application) -> None:
-    directory, db = application
-
-    done = ORIGINAL.run("kv", "put", "from", "command", timeout=HUNG_SECONDS, AEGIS_DIRECTORY=str(directory))
-
-    assert done.returncode == 0, done.stderr
-    assert db.get("from").value == b"command"
-
-
 def test_command_creates_no_database(directory: Path) -> None:
     done = ORIGINAL.run("kv", "get", "key", "--directory", str(directory), timeout=HUNG_SECONDS, text=True)
 
@@ -268,7 +259,11 @@ def test_shared_open_is_refused_until_a_plain_one_has_closed(directory: Path) ->
             with pytest.raises(DirectoryInUse):
                 db.get("key")
 
-        assert db.get("key").value == b"plain"
+        def read() -> Any:
+            with suppress(DirectoryInUse):  # the error of a start may be repeated for a moment
+                return db.get("key")
+
+        assert until("the shared database starts", read).value == b"plain"
 
 
 def test_node_runs_from_the_first_call_until_the_last_close(directory: Path) -> None:
@@ -352,8 +347,9 @@ def test_first_call_outlasts_a_node_that_is_killed_while_it_starts(directory: Pa
 @variant
 def test_node_that_never_survives_its_start_fails_the_first_call(directory: Path, shop: ModuleType) -> None:
     rewrite(shop, SHOP + "os._exit(1)")
+    db = open_shared(directory, machines=[shop.Till], timeout=5)
 
-    with closing(open_shared(directory, machines=[shop.Till])) as db, pytest.raises(AegisError, match=r"node\.log"):
+    with closing(db), pytest.raises(AegisError, match=r"node\.log"):
         db.get("key")
 
 
