@@ -27,7 +27,7 @@ from aegis_replication.errors import AegisError, ConfigError, DirectoryInUse, No
 from tests.process.copies import ORIGINAL
 from tests.support import disk_extra, variants
 from tests.support.free_ports import addresses
-from tests.support.shared_nodes import kill_nodes, no_node_left, node_of, wait_ended
+from tests.support.shared_nodes import kill_nodes, no_node_left, node_of, node_processes, wait_ended
 from tests.support.waiting import HUNG_SECONDS, until
 
 pytestmark = pytest.mark.usefixtures("small_segments")
@@ -334,7 +334,6 @@ def test_lock_claim_watch_and_class_continue_after_a_kill_of_the_node(
 
 
 @pytest.mark.long
-@pytest.mark.xfail(reason="the first call does not start another node", strict=False)
 def test_first_call_outlasts_a_node_that_is_killed_while_it_starts(directory: Path, shop: ModuleType) -> None:
     rewrite(shop, SHOP + KILL_ONCE)
 
@@ -421,6 +420,92 @@ def test_later_process_replaces_a_node_that_lacks_its_setting(directory: Path) -
 def test_process_with_a_class_replaces_a_node_without_it(directory: Path, shop: ModuleType) -> None:
     with closing(open_shared(directory, machines=[shop.Till])) as earlier, open_shared(directory):
         assert earlier.machine(shop.Till).add(1) == 1
+
+
+@pytest.mark.long
+def test_script_keeps_the_classes_of_the_application(directory: Path, shop: ModuleType) -> None:
+    with open_shared(directory, machines=[shop.Till]) as db:
+        db.machine(shop.Till).add(1)
+
+        with open_shared(directory, value_bytes=8192) as script:
+            kill_nodes(directory)
+            script.put("key", "restarts the node")
+
+        assert db.machine(shop.Till).add(1) == 2
+
+
+@variant
+def test_broken_code_and_wrong_names_leave_the_running_node_alone(directory: Path, shop: ModuleType) -> None:
+    with open_shared(directory, machines=[shop.Till]) as db:
+        node = node_of(directory)
+        rewrite(shop, SHOP + "raise RuntimeError('no setup')")
+
+        with pytest.raises(ConfigError, match="no setup"):
+            open_shared(directory, machines=[shop.Till]).start()
+        with pytest.raises(aegis.WrongIdentity):
+            open_shared(directory, cluster="mistyped").start()
+
+        assert db.machine(shop.Till).add(1) == 1
+        assert node in node_processes(directory)
+
+
+@variant
+def test_module_that_a_method_imports_counts_as_code(directory: Path, shop: ModuleType) -> None:
+    rewrite(shop, SHOP.replace('return "old"', "import shared_rates; return shared_rates.NAME"))
+    (rates := directory.parent / "shared_rates.py").write_text("NAME = 'old'")
+    with open_shared(directory, machines=[shop.Till]) as old:
+        assert old.machine(shop.Till).release() == "old"
+        before = rates.stat()
+        rates.write_text("NAME = 'newer'")
+        os.utime(rates, ns=(before.st_atime_ns, before.st_mtime_ns))
+
+        with open_shared(directory, machines=[shop.Till]) as new:
+            assert new.machine(shop.Till).release() == "newer"
+
+
+@variant
+def test_call_raises_why_a_node_cannot_replay_its_log(directory: Path, shop: ModuleType) -> None:
+    with open_shared(directory, machines=[shop.Till]) as db:
+        db.machine(shop.Till).add(1)
+
+    with closing(open_shared(directory)) as db, pytest.raises(AegisError, match="no class Till"):
+        db.get("key")
+
+
+@variant
+def test_first_call_times_out_while_the_node_is_paused(directory: Path) -> None:
+    with open_shared(directory), closing(open_shared(directory, timeout=0.1)) as db:
+        os.kill(node := node_of(directory), signal.SIGSTOP)
+        try:
+            with pytest.raises(aegis.Unavailable):
+                db.get("key")
+        finally:
+            os.kill(node, signal.SIGCONT)
+
+
+@variant
+def test_node_whose_sockets_were_deleted_is_replaced(directory: Path) -> None:
+    with open_shared(directory) as db:
+        db.put("key", "kept")
+        for name in ("clients", "control"):
+            (directory / "shared" / name).unlink()
+
+        wait_ended(directory)
+
+        assert db.get("key").value == b"kept"
+
+
+@variant
+def test_command_starts_a_node_under_the_directorys_name(directory: Path) -> None:
+    with sync.open(directory, node_id="shop") as db:
+        db.put("greeting", "hello")
+
+    assert command(directory, "kv", "get", "greeting").strip() == "hello"
+
+
+def test_command_refuses_a_directory_together_with_endpoints(directory: Path) -> None:
+    with pytest.raises(aegis.InvalidArgument, match="only one"):
+        Target(directory=str(directory), endpoints=addresses(1)[0]).connect()
 
 
 @variant

@@ -161,6 +161,11 @@ class EmbeddedNode:
         # A join that never finished has left a learner, which the node doesn't need.
         others = {member for group in groups for member in group.members if member not in group.promotions} - {self.id}
         has_peers = config.peers or config.peer_listen or not isinstance(parts.transport, MemoryNetwork | None)
+        if others and parts.socket_path:
+            raise ConfigError(
+                f"{parts.storage} is a member of a cluster with {', '.join(sorted(others))}, but shared=True runs a "
+                "single node: start it with `aegis node start`, and replace open() with connect()"
+            )
         if parts.checks_peers and others and not has_peers:
             raise ConfigError(
                 f"peers: the data directory of {self.id} also lists {', '.join(sorted(others))} as members, and their "

@@ -360,13 +360,22 @@ class Database(LocalReads, Client):
             return  # a new node has no keys, so `open` needn't wait for its first election
         if any(set(each.raft.configuration.voters) != {member.id} for each in replicas):
             return
+        client = Client(LocalDialer(member.local_ports), [member.id], timeout=self.timeout)
+
+        def refuse(ended: asyncio.Future[NodeFailed | None]) -> None:
+            """End the wait if the node fails while it replays its log."""
+            client._exchange.refuse(_not_started_error)
+
+        self._node_ended.add_done_callback(refuse)
         try:
             with contextlib.suppress(AegisError):  # the caller's first request reports a node that can't serve
-                async with Client(LocalDialer(member.local_ports), [member.id], timeout=self.timeout) as client:
+                async with client:
                     await wait_expired(await client._topology("open"))
         except BaseException:
             await run_shielded(self._stop_node())
             raise
+        finally:
+            self._node_ended.remove_done_callback(refuse)
 
     async def _start_node(self) -> None:
         """Start the node, on its own thread if it has one."""

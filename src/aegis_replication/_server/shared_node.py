@@ -1,31 +1,37 @@
-"""The process that runs the node of a shared directory. `sharing.dialer` starts it."""
+"""The process that runs the node of a shared directory. `sharing.launch` starts it."""
 
 import asyncio
 import contextlib
 import gc
-import json
 import logging
 import os
+import resource
 import signal
 import sys
+import time
 from importlib import import_module
 from importlib.util import find_spec
 from logging.handlers import RotatingFileHandler
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
+from aegis_replication._base.thread_pool import run_in_thread
 from aegis_replication._server.assembly import NodeParts
 from aegis_replication._server.embedded import embed
 from aegis_replication._server.local import Database
-from aegis_replication._server.sharing.dialer import LOCK_DESCRIPTOR, ORDER_VARIABLE, REPORT_DESCRIPTOR
-from aegis_replication._server.sharing.wishes import Wishes
+from aegis_replication._server.sharing.launch import LOCK_DESCRIPTOR, ORDER_VARIABLE, REPORT_DESCRIPTOR, Order, report
+from aegis_replication._server.sharing.wishes import SOLE_CLASS
 from aegis_replication.config.arguments import config_from_arguments
 from aegis_replication.config.classes import import_class
-from aegis_replication.errors import UNDECODABLE, AegisError, ConfigError
+from aegis_replication.config.remembered import stored_identity
+from aegis_replication.errors import AegisError, ConfigError, NodeFailed
 from aegis_replication.shard.catalog import Sharding
+from aegis_replication.state_machine._user.api import StateMachine
 from aegis_replication.storage import sharing
-from aegis_replication.storage.sharing import KEEPING, STOPPING, SharedFiles
+from aegis_replication.storage.directory import check_identity
+from aegis_replication.storage.sharing import Answer, SharedFiles
 from aegis_replication.transport.unix_clients import UnixClientPort
 
 log: Final = logging.getLogger("aegis.node")
@@ -35,88 +41,130 @@ LINGER_SECONDS: Final = 1.0
 
 _CHECK_SECONDS: Final = 0.1
 _LOG_BYTES: Final = 1024 * 1024
-
-
-class _Request(msgspec.Struct):
-    """A control request. One without fields only asks whether the node is stopping."""
-
-    wishes: Wishes | None = None
-    may_stop: bool = False  # for the wishes
-    stop_if_unused: bool = False
+_DESCRIPTORS_WANTED: Final = 10_240  # the most that macOS allows
 
 
 class SharedNode:
-    """Runs the node for `wishes` until it has no clients, fails, or must make way for another."""
+    """Runs the node of `order` until it has no clients, fails, or must make way for another."""
 
-    def __init__(self, files: SharedFiles, wishes: Wishes) -> None:
-        self._files, self._wishes = files, wishes
+    def __init__(self, order: Order) -> None:
+        self._order, self._wishes, self._files = order, order.wishes, SharedFiles(order.root)
         self._stop = asyncio.Event()
         self._unused_checks = 0  # counted, so that a pause of this process doesn't end it
         self._port: UnixClientPort
-        self._code: dict[str, int | None] = {}  # the modification time of each module's file
+        self._sockets: dict[str, os.stat_result] = {}  # this node's, by their paths
 
     async def run(self) -> None:
-        """Start the node, report that, and stop it in the end."""
-        loop = asyncio.get_running_loop()
+        """Take over from a running node, report the start, and stop in the end."""
+        loop, files = asyncio.get_running_loop(), self._files
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._stop.set)
+        database = self._open()  # first, so that broken code or a wrong setting leaves the running node alone
+        await run_in_thread(files.stop, "stop")
         try:
-            async with self._open() as database:
+            async with database:
                 [self._port] = [each for each in database.node.client_ports if isinstance(each, UnixClientPort)]
-                files = {getattr(module, "__file__", None) for module in [*sys.modules.values()]}
-                self._code = {path: _modified_ns(path) for path in files if isinstance(path, str)}
-                control = await asyncio.start_unix_server(self._answer, sock=sharing.bind(self._files.control))
-                gc.freeze()  # what was imported and loaded stays: never visit it again
-                _report(None)
+                self._sockets[files.clients] = os.stat(files.clients)
                 failed = asyncio.ensure_future(database.wait_failed())
+                await _wait_for_replay(database, failed)
+                if failed.done():
+                    return  # leaving the block raises the cause
+                control = await asyncio.start_unix_server(self._answer, sock=sharing.bind(files.control))
+                self._sockets[files.control] = os.stat(files.control)
+                gc.freeze()  # what was imported and loaded stays: never visit it again
+                os.close(LOCK_DESCRIPTOR)
+                report(None)
                 while not (self._stop.is_set() or failed.done() or self._is_abandoned()):
                     with contextlib.suppress(TimeoutError):
                         await asyncio.wait_for(self._stop.wait(), _CHECK_SECONDS)
                 self._stop.set()
-            control.close()
         finally:
-            for path in (self._files.clients, self._files.control):  # tools that copy a directory fail on sockets
+            for path in filter(self._owns, self._sockets):  # tools that copy a directory fail on sockets
                 with contextlib.suppress(OSError):
-                    if os.path.samestat(os.fstat(LOCK_DESCRIPTOR), os.stat(self._files.node_lock)):
-                        os.unlink(path)
+                    os.unlink(path)
+        control.close()
 
     def _open(self) -> Database:
-        """Return the database, not yet started."""
+        """Return the database, not yet started. Raises ConfigError, or WrongIdentity."""
         wishes, root = self._wishes, self._files.root
         arguments = {**wishes.settings, "node.data": root}
         if isinstance(arguments.get("sharding"), dict):
             arguments["sharding"] = msgspec.convert(arguments["sharding"], Sharding)
+        if identity := stored_identity(root):
+            node, cluster = arguments.setdefault("cluster.node_id", identity.node), arguments.get("cluster.name")
+            check_identity(root, identity, replace(identity, node=str(node), cluster=cluster or identity.cluster))
         raft = {key: tuple(value) if isinstance(value, list) else value for key, value in wishes.raft.items()}
-        try:
-            machines = [*map(import_class, wishes.machines)]
-            state_machine = import_class(wishes.state_machine) if wishes.state_machine else None
-        except Exception as error:
-            raise ConfigError(f"the node of {root} can't import the classes in its own process: {error}") from error
-        parts = NodeParts(storage=root, machines=machines, state_machine=state_machine, socket_path=self._files.clients)
+        classes = self._import_classes()
+        sole = classes.pop(SOLE_CLASS, None)
+        parts = NodeParts(
+            storage=root, machines=[*classes.values()], state_machine=sole, socket_path=self._files.clients
+        )
         return Database(embed(config_from_arguments(None, arguments, (), raft), parts))  # type: ignore[arg-type]
 
+    def _import_classes(self) -> dict[str, type[StateMachine]]:
+        """Return the classes that can be imported, and note the others. Raises ConfigError for a required one."""
+        code, classes = self._wishes.code, {}
+        # The classes of other processes may lie outside of the starter's path.
+        sys.path += sorted({place.folder for place in code.classes.values() if place.folder} - {*sys.path})
+        for name, place in [*code.classes.items()]:
+            try:
+                classes[name] = import_class(place.spec)
+            except Exception as error:
+                problem = f"the node of {self._files.root} can't import a class in its own process: {error}"
+                if name in self._order.required:
+                    raise ConfigError(problem) from error
+                log.warning("%s; it runs without that class", problem)
+                code.classes[name] = replace(place, folder="")
+        return classes
+
     def _is_abandoned(self) -> bool:
-        """Return whether the node has been without clients for long enough. Each call counts as one check."""
+        """Return whether the node has been without clients for long enough, or can't be reached any more.
+
+        Each call counts as one check.
+        """
         self._unused_checks = 0 if self._port.open_connections else self._unused_checks + 1
-        return self._unused_checks * _CHECK_SECONDS > LINGER_SECONDS
+        return self._unused_checks * _CHECK_SECONDS > LINGER_SECONDS or not all(map(self._owns, self._sockets))
+
+    def _owns(self, path: str) -> bool:
+        """Return whether `path` still leads to this node's socket."""
+        try:
+            return os.path.samestat(os.stat(path), self._sockets[path])
+        except OSError:
+            return False
 
     async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Answer one control request."""
-        with contextlib.closing(writer), contextlib.suppress(OSError, ValueError, *UNDECODABLE):
-            request = msgspec.json.decode(await reader.readline(), type=_Request)
-            is_in_the_way = request.wishes is not None and self._is_in_the_way_of(request.wishes)
-            if request.stop_if_unused:
+        with contextlib.closing(writer), contextlib.suppress(OSError, ValueError):
+            request, answer = (await reader.readline()).decode().strip(), Answer()
+            if request == "connect":
+                self._unused_checks = 0
+                answer = Answer(is_outdated=self._is_outdated(), wishes=msgspec.to_builtins(self._wishes))
+            elif request == "stop-if-unused":
                 await asyncio.sleep(0.005)  # the ends of the caller's connections may not have been read yet
-            if (is_in_the_way and request.may_stop) or (request.stop_if_unused and not self._port.open_connections):
+            if request == "stop" or (request == "stop-if-unused" and not self._port.open_connections):
                 self._stop.set()
-            if request.wishes is not None:
-                self._unused_checks = 0  # the caller is about to connect
-            writer.write(f"{STOPPING if is_in_the_way or self._stop.is_set() else KEEPING}\n".encode())
+            writer.write(msgspec.json.encode(replace(answer, is_stopping=self._stop.is_set())) + b"\n")
 
-    def _is_in_the_way_of(self, wishes: Wishes) -> bool:
-        """Return whether a process with `wishes` needs another node."""
-        is_outdated = any(_modified_ns(path) != modified for path, modified in self._code.items())
-        return wishes.replaces(self._wishes, is_outdated)
+    def _is_outdated(self) -> bool:
+        """Return whether the file of an imported module has changed since this process was started."""
+        now_ns = time.time_ns()  # a later time comes from another clock, and would restart the node again and again
+        for module in [*sys.modules.values()]:
+            # Not the modification time, which archives and reproducible builds set. A zipped module has no file.
+            with contextlib.suppress(OSError, TypeError, KeyError):
+                if self._order.given_ns <= os.stat(vars(module)["__file__"]).st_ctime_ns <= now_ns:
+                    return True
+        return False
+
+
+async def _wait_for_replay(database: Database, failed: asyncio.Future[NodeFailed | None]) -> None:
+    """Wait until the node has applied its log, or has `failed`, as it does if it lacks a class."""
+    replicas, deadline = database.node.engine.replicas, time.monotonic() + 1.0  # a full disk prevents the first commit
+    while True:
+        await asyncio.wait([failed], timeout=0.002)
+        is_committing = time.monotonic() < deadline
+        ends = [(each.raft.log, each.applied) for each in replicas.values()]
+        if failed.done() or all(at >= (log.last_index if is_committing else log.committed) for log, at in ends):
+            return
 
 
 def main() -> None:
@@ -124,30 +172,20 @@ def main() -> None:
     os.setsid()  # the end of the program's terminal isn't the end of the other programs
     for descriptor in (REPORT_DESCRIPTOR, LOCK_DESCRIPTOR):
         os.set_inheritable(descriptor, False)
-    order = json.loads(os.environ[ORDER_VARIABLE])
-    files = SharedFiles(order["root"])
-    handler = RotatingFileHandler(files.log, maxBytes=_LOG_BYTES, backupCount=1)
+    order = msgspec.json.decode(os.environ[ORDER_VARIABLE], type=Order)
+    with contextlib.suppress(ValueError, OSError):  # the starter's limit is meant for one process's connections
+        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        if 0 <= soft < _DESCRIPTORS_WANTED:
+            wanted = _DESCRIPTORS_WANTED if hard == resource.RLIM_INFINITY else min(hard, _DESCRIPTORS_WANTED)
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+    handler = RotatingFileHandler(SharedFiles(order.root).log, maxBytes=_LOG_BYTES, backupCount=1)
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s", handlers=[handler])
     factory = import_module("uvloop").new_event_loop if find_spec("uvloop") else None
     try:
         with asyncio.Runner(loop_factory=factory) as runner:
-            runner.run(SharedNode(files, msgspec.convert(order["wishes"], Wishes)).run())
+            runner.run(SharedNode(order).run())
     except Exception as error:
         log.error("the node has ended: %s", error, exc_info=not isinstance(error, AegisError))
-        _report((type(error).__name__, str(error)))
+        report(error)
     logging.shutdown()
-    os._exit(0)  # the next node waits for this one's lock, so don't take the time to free a large state
-
-
-def _report(failure: tuple[str, str] | None) -> None:
-    """Tell the process that has started this one whether the node runs. It reads only the first report, if any."""
-    with contextlib.suppress(OSError):
-        os.write(REPORT_DESCRIPTOR, json.dumps(failure).encode() + b"\n")
-
-
-def _modified_ns(path: str) -> int | None:
-    """Return the modification time of a file; None if it doesn't exist."""
-    try:
-        return os.stat(path).st_mtime_ns
-    except OSError:
-        return None
+    os._exit(0)  # the next node may be waiting, so don't take the time to free a large state

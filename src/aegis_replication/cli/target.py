@@ -37,7 +37,7 @@ class Target:
     address, all its nodes are used.
     """
 
-    directory: Annotated[str, Parameter(env_var="AEGIS_DIRECTORY", show_default=False)] = ""
+    directory: Annotated[str, Parameter(show_default=False)] = ""
     """Use the data directory that an application opens with shared=True, instead of --endpoints."""
 
     cluster: Annotated[str, Parameter(env_var="AEGIS_CLUSTER")] = ""
@@ -90,6 +90,8 @@ class Target:
                 f"--timeout {self.timeout} is not a time in seconds: give a number above 0, such as 5"
             )
         if self.directory:
+            if self.endpoints not in (DEFAULT_ENDPOINTS, os.environ.get("AEGIS_ENDPOINTS")):
+                raise InvalidArgument("--directory and --endpoints each name a database: give only one of them")
             return [self.directory]
         addresses = list(parse_endpoints(self.endpoints))
         return expand_demo_addresses(addresses[0]) if addresses == [DEFAULT_ENDPOINTS] else addresses

@@ -344,8 +344,14 @@ def take_lock(files: Files, root: str, *, shared: bool = False) -> int:
     try:
         return files.lock_directory(root, path, owner) if isinstance(files, RealFiles) else files.lock(path, owner)
     except BlockingIOError as error:
-        if isinstance(files, RealFiles) and SharedFiles(root).stop_if_unused():  # its last process has just ended
+        answer = SharedFiles(root).stop() if isinstance(files, RealFiles) else None
+        if answer is not None and answer.is_stopping:  # the last process that shared it has just ended
             return take_lock(files, root, shared=shared)
+        if answer is not None:
+            raise DirectoryInUse(
+                f"{root} is in use by processes that share it: open it with shared=True here too, or give a command "
+                "--directory. To have it alone, stop those processes; their node then ends by itself"
+            ) from None
         if error.filename == root:  # the file was free, so it doesn't name the holder
             raise DirectoryInUse(
                 f"{root} is in use by a node whose file '{LOCK_NAME}' was deleted, or by a program such as flock: stop "

@@ -1,23 +1,35 @@
 """The files through which processes find the node of a shared directory. docs/data-files.md lists them."""
 
 import contextlib
-import json
 import os
 import socket
 import tempfile
 import time
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import Any, Final, Literal, TypeAlias
+
+import msgspec
 
 from aegis_replication._base.forks import close_socket_on_fork
+from aegis_replication.errors import UNDECODABLE
 
-KEEPING, STOPPING, STALLED = "keeping", "stopping", "stalled"
-"""What a node answers to a control request, and what stands for no answer in time."""
+Request: TypeAlias = Literal["state", "connect", "stop", "stop-if-unused"]
+"""A control request, which is sent as one line. "connect" announces a client, and also asks what the node runs."""
 
 _SOCKET_PATH_BYTES_MAX: Final = 100  # macOS allows 103, and Linux 107
-_ANSWER_SECONDS: Final = 5.0
+_ANSWER_SECONDS: Final = 2.0
+_ANSWER_BYTES_MAX: Final = 1024 * 1024
 _STOP_SECONDS: Final = 60.0  # a node that stops may first have to write a snapshot
 _POLL_SECONDS: Final = 0.005
+
+
+class Answer(msgspec.Struct, frozen=True):
+    """A node's answer to a control request, which is sent as one line of JSON."""
+
+    is_stopping: bool = False
+    is_outdated: bool = False  # whether the file of a module that it has imported has changed
+    wishes: dict[str, Any] = {}
+    is_stalled: bool = False  # stands for no answer in time
 
 
 class SharedFiles:
@@ -26,29 +38,30 @@ class SharedFiles:
     def __init__(self, root: str) -> None:
         self.root, self.folder = root, f"{root}/shared"
         self.clients, self.control = f"{self.folder}/clients", f"{self.folder}/control"
-        self.start_lock, self.node_lock = f"{self.folder}/start.lock", f"{self.folder}/node.lock"
-        self.log = f"{self.folder}/node.log"
+        self.start_lock, self.log = f"{self.folder}/start.lock", f"{self.folder}/node.log"
 
-    def ask(self, request: dict[str, Any]) -> str | None:
+    def ask(self, request: Request) -> Answer | None:
         """Send a control request, and return the node's answer; None if no node listens. Raises OSError."""
         try:
             with connect(self.control, _ANSWER_SECONDS) as connection, connection.makefile("rb") as answer:
-                connection.sendall(json.dumps(request).encode() + b"\n")
-                return answer.readline(100).decode().strip() or None
-        except (FileNotFoundError, ConnectionError):
+                connection.sendall(f"{request}\n".encode())
+                return msgspec.json.decode(answer.readline(_ANSWER_BYTES_MAX), type=Answer)
+        except (FileNotFoundError, ConnectionError, *UNDECODABLE):  # an answer is cut off if the node ends
             return None
         except (TimeoutError, BlockingIOError):
-            return STALLED
+            return Answer(is_stalled=True)
 
-    def stop_if_unused(self) -> bool:
-        """Stop the node if no client is connected, and wait for that. Return whether a node was stopped."""
+    def stop(self, request: Request = "stop-if-unused") -> Answer | None:
+        """Ask the node to stop, and wait until it has, if it agrees. Return its answer, as `ask` does."""
+        answer = None
         with contextlib.suppress(OSError):
-            if self.ask({"stop_if_unused": True}) == STOPPING:
-                deadline = time.monotonic() + _STOP_SECONDS
-                while self.ask({}) in (STOPPING, STALLED) and time.monotonic() < deadline:
+            answer = state = self.ask(request)
+            deadline = time.monotonic() + _STOP_SECONDS
+            if answer is not None and (answer.is_stopping or request == "stop"):
+                while state is not None and (state.is_stopping or state.is_stalled) and time.monotonic() < deadline:
                     time.sleep(_POLL_SECONDS)
-                return True
-        return False
+                    state = self.ask("state")
+        return answer
 
 
 def connect(path: str, seconds: float) -> socket.socket:

@@ -186,7 +186,7 @@ def test_directory_in_use_names_the_remedies(data: Path) -> None:
     with (data / "lock").open() as other_node:
         fcntl.flock(other_node, fcntl.LOCK_EX)
         (data / "lock").write_text("7")
-        with pytest.raises(DirectoryInUse, match=r"process 7.*Don't delete.*workers.*reloader.*listen="):
+        with pytest.raises(DirectoryInUse, match=r"process 7.*Don't delete.*workers.*reloader.*shared=True"):
             opened(data)
 
 

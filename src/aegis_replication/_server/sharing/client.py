@@ -1,5 +1,7 @@
 """The client of a shared directory."""
 
+import contextlib
+
 from aegis_replication._base.forks import notice_fork
 from aegis_replication._base.ids import NodeId
 from aegis_replication._base.short_paths import move_to_loop
@@ -7,7 +9,8 @@ from aegis_replication._client.client import Client
 from aegis_replication._client.rpc.tokens import Login
 from aegis_replication._client.sharding.shards import ShardedRouter
 from aegis_replication._server.sharing.dialer import SharedDialer, no_database_error
-from aegis_replication._server.sharing.wishes import Wishes
+from aegis_replication._server.sharing.wishes import Wishes, own_code
+from aegis_replication.errors import Unavailable
 from aegis_replication.storage.directory import absolute_path, has_identity, read_identity, storage_errors
 from aegis_replication.storage.files import RealFiles
 
@@ -20,11 +23,15 @@ class SharedClient(Client):
         self._dialer = dialer
 
     async def _route(self, request: object, timeout: float | None) -> tuple[ShardedRouter, float]:
-        """Route as any client does. The first call waits for the node's start, which may load a large state."""
+        """Route as any client does. The first call waits for the node's start, which may load a large state.
+
+        So does a call after a failed start, in order to raise the cause.
+        """
         notice_fork()
-        if self._key_router is None and not self._exchange.is_closed:
+        if (self._key_router is None or self._dialer.failure is not None) and not self._exchange.is_closed:
             await move_to_loop()
-            await self._dialer.ensure_node()
+            with contextlib.suppress(Unavailable):  # a paused or killed node is retried until the call's timeout
+                await self._dialer.ensure_node()
         return await super()._route(request, timeout)
 
 
@@ -35,4 +42,5 @@ def client_of(directory: str, cluster: str, timeout: float, token: str) -> Clien
         identity = read_identity(RealFiles(), root) if has_identity(root) else None
     if identity is None:
         raise no_database_error(root)
-    return SharedClient(SharedDialer(root, Wishes(), cluster, creates=False), identity.node, timeout, token)
+    dialer = SharedDialer(root, Wishes(code=own_code()), cluster, creates=False)
+    return SharedClient(dialer, identity.node, timeout, token)

@@ -1,16 +1,25 @@
-"""What a process needs of a shared directory's node, and when a running node must make way for that."""
+"""What processes need of a shared directory's node, and how their needs are combined.
 
+Processes of two releases overlap during a reload, and a script may give fewer arguments than the application. The node
+therefore gets the union of what they ask for, and the process that was opened later settles each conflict. A merge
+never takes anything back, so processes can't replace each other's node in turn.
+"""
+
+import contextlib
 import os
 import sys
 import time
 from collections.abc import Iterable, Mapping
+from pathlib import Path
 from typing import Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from aegis_replication.errors import ConfigError
 
-_PACKAGE: Final = os.path.dirname(os.path.dirname(os.path.dirname(os.path.realpath(__file__))))
+SOLE_CLASS: Final = ""
+"""The key of the `state_machine` among the classes."""
 
 _SHARED_SETTINGS: Final = frozenset(
     (
@@ -20,38 +29,52 @@ _SHARED_SETTINGS: Final = frozenset(
 )
 
 
+class ClassPlace(msgspec.Struct, frozen=True):
+    """Where a class is imported from."""
+
+    spec: str  # "module:Class"
+    folder: str  # that holds its top-level package, without symbolic links; "" if a node couldn't import it
+
+
+class Code(msgspec.Struct, frozen=True):
+    """The code that a node runs."""
+
+    python: str = ""
+    import_path: tuple[str, ...] = ()
+    package: str = ""  # the folder that holds this package
+    classes: dict[str, ClassPlace] = {}  # by the names under which their instances are stored
+    opened_ns: int = 0  # of the process that has supplied it
+
+    def merged(self, other: "Code") -> "Code":
+        """Return the later code, with the classes of both. Code with classes prevails: its path can import them."""
+        first, last = sorted((other, self), key=lambda code: (bool(code.classes), code.opened_ns))
+        return replace(last, classes={**first.classes, **last.classes})
+
+
 class Wishes(msgspec.Struct, frozen=True):
-    """The arguments of one `open`. Nodes of other releases read it too, so every field has a default."""
+    """The arguments of one `open`, or of several. Processes of other releases read it, so each field has a default."""
 
     settings: dict[str, Any] = {}  # by their keys in a configuration
     raft: dict[str, Any] = {}
-    machines: tuple[str, ...] = ()  # each as "module:Class"
-    state_machine: str = ""
-    code: tuple[str, ...] = ()  # the paths of this package and of the classes' modules
+    code: Code = Code()
     opened_ns: int = 0  # 0: any running node will do
 
-    @property
-    def has_classes(self) -> bool:
-        """Whether the node must import any of the program's code."""
-        return bool(self.machines or self.state_machine)
+    def merged(self, other: "Wishes") -> "Wishes":
+        """Return wishes that fulfil both, as far as they don't conflict."""
+        first, last = sorted((other, self), key=lambda wishes: wishes.opened_ns)
+        settings, raft = {**first.settings, **last.settings}, {**first.raft, **last.raft}
+        return Wishes(settings, raft, self.code.merged(other.code), last.opened_ns)
 
-    def replaces(self, running: "Wishes", is_outdated: bool) -> bool:
-        """Return whether a node that was started for `running` must stop, because it can't serve these wishes.
+    def is_met_by(self, running: "Wishes", is_outdated: bool) -> bool:
+        """Return whether the node that runs for `running` will do. It `is_outdated` if its files have changed."""
+        wanted = running.merged(self)
+        if is_outdated and wanted.code.opened_ns != running.code.opened_ns:
+            return False
+        return wanted._essence() == running._essence()
 
-        The node `is_outdated` if the files of its code have changed. While old and new programs overlap, the one that
-        was opened last decides, so they don't take turns.
-        """
-        own, theirs, is_newer = self._needs(), running._needs(), self.opened_ns > running.opened_ns
-        if not own <= theirs:
-            return is_newer or theirs < own
-        # A node that lacked the classes of the other processes would be of no use to them.
-        is_able = self.has_classes or not running.has_classes
-        return is_newer and is_able and (is_outdated or not {*self.code} <= {*running.code})
-
-    def _needs(self) -> set[bytes]:
-        """Return the settings and classes in a comparable form."""
-        given = [*self.settings.items(), *self.raft.items(), *self.machines, *filter(None, [self.state_machine])]
-        return {msgspec.json.encode(each, order="sorted") for each in given}
+    def _essence(self) -> tuple[object, ...]:
+        """Return the parts whose change is worth a restart."""
+        return self.settings, self.raft, self.code.package, self.code.classes
 
 
 def wishes_of(
@@ -61,17 +84,22 @@ def wishes_of(
     given = {key: value for key, value in arguments.items() if value not in (None, "", (), False)}
     if others := sorted(key.rpartition(".")[2] for key in given.keys() - _SHARED_SETTINGS - {"node.data"}):
         raise not_shared_error(others[0])
-    classes = [*machines, *filter(None, [state_machine])]
-    names = [*map(_importable_name, classes)]
-    files = {os.path.realpath(sys.modules[each.__module__].__file__ or "") for each in classes}
-    return Wishes(
-        msgspec.to_builtins({key: given[key] for key in given.keys() & _SHARED_SETTINGS}),
-        msgspec.to_builtins(dict(raft)),
-        tuple(names[:-1] if state_machine else names),
-        names[-1] if state_machine else "",
-        (_PACKAGE, *sorted(files)),
-        time.time_ns(),
-    )
+    classes = {cls.__name__: _place_of(cls) for cls in machines}
+    if state_machine:
+        classes[SOLE_CLASS] = _place_of(state_machine)
+    settings, now_ns = {key: given[key] for key in given.keys() & _SHARED_SETTINGS}, time.time_ns()
+    # As JSON returns them, so that they equal what a node reports.
+    settings, raft = msgspec.json.decode(msgspec.json.encode((settings, dict(raft))))
+    return Wishes(settings, dict(raft), replace(own_code(), classes=classes, opened_ns=now_ns), now_ns)
+
+
+def own_code() -> Code:
+    """Return this process's code, without classes. Raises ConfigError if its Python can't be found."""
+    import_path = []
+    for each in sys.path:
+        with contextlib.suppress(FileNotFoundError):  # the working directory may change, or be deleted already
+            import_path.append(os.path.abspath(each))
+    return Code(_interpreter(), tuple(import_path), _folder_of(__name__))
 
 
 def not_shared_error(argument: str) -> ConfigError:
@@ -82,13 +110,32 @@ def not_shared_error(argument: str) -> ConfigError:
     )
 
 
-def _importable_name(cls: Any) -> str:
-    """Return "module:Class" for a class that another process can import. Raises ConfigError for any other."""
+def _place_of(cls: Any) -> ClassPlace:
+    """Return where another process can import a class. Raises ConfigError if it can't."""
     module, name = sys.modules.get(getattr(cls, "__module__", "")), getattr(cls, "__qualname__", "")
-    is_script = module is None or module.__name__ in ("__main__", "__mp_main__") or not hasattr(module, "__file__")
+    is_script = module is None or module.__name__ in ("__main__", "__mp_main__") or not getattr(module, "__file__", "")
     if is_script or not isinstance(cls, type) or getattr(module, name, None) is not cls:
         raise ConfigError(
             f"with shared=True, the node runs in a process of its own, which can't import {cls!r:.100}: define the "
             "class at the top level of a module other than the main script"
         )
-    return f"{cls.__module__}:{name}"
+    return ClassPlace(f"{cls.__module__}:{name}", _folder_of(cls.__module__))
+
+
+def _folder_of(name: str) -> str:
+    """Return the folder from which the module `name` was imported, without symbolic links."""
+    module = sys.modules[name]
+    folders = Path(module.__file__ or "").absolute().parents
+    depth = name.count(".") + hasattr(module, "__path__")
+    return os.path.realpath(folders[min(depth, len(folders) - 1)])
+
+
+def _interpreter() -> str:
+    """Return the path of this program's Python. In a server that embeds Python, `sys.executable` is that server."""
+    if os.path.basename(sys.executable or "").lower().startswith(("python", "pypy")):
+        return sys.executable
+    name = f"python{sys.version_info.major}.{sys.version_info.minor}"
+    for prefix in (sys.prefix, sys.base_prefix):
+        if os.access(path := f"{prefix}/bin/{name}", os.X_OK):
+            return path
+    raise ConfigError(f"shared=True starts a Python process, but {sys.prefix}/bin has no {name}: set sys.executable")

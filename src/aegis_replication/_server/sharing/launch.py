@@ -1,0 +1,110 @@
+"""Starting the process of a shared directory's node, and reading its report."""
+
+import asyncio
+import contextlib
+import fcntl
+import json
+import os
+import signal
+import socket
+import time
+from typing import Final
+
+import msgspec
+
+from aegis_replication import errors
+from aegis_replication._base.forks import close_socket_on_fork
+from aegis_replication._base.thread_pool import run_in_thread
+from aegis_replication._server.sharing.wishes import Wishes
+from aegis_replication.errors import AegisError, ConfigError, NodeFailed, StorageError, Unavailable
+from aegis_replication.storage.sharing import SharedFiles
+
+ORDER_VARIABLE: Final = "AEGIS_SHARED_NODE"
+"""In the node's process, the environment variable with its `Order`."""
+
+REPORT_DESCRIPTOR, LOCK_DESCRIPTOR = 3, 4
+
+# The first fork detaches the node, so that no server takes it for one of its workers. Such a server also lets its
+# children inherit its listening sockets, which the node must not keep open.
+_BOOTSTRAP: Final = f"""import json, os, sys
+os.fork() and os._exit(0)
+os.closerange({LOCK_DESCRIPTOR + 1}, max(map(int, os.listdir("/dev/fd"))) + 1)
+sys.path[:] = json.loads(os.environ["{ORDER_VARIABLE}"])["wishes"]["code"]["import_path"]
+from aegis_replication._server.shared_node import main
+main()"""
+
+
+class Order(msgspec.Struct, frozen=True):
+    """What the node's process is to run."""
+
+    root: str
+    wishes: Wishes
+    required: tuple[str, ...] = ()  # the classes that it must import; the others may belong to a removed release
+    given_ns: int = msgspec.field(default_factory=time.time_ns)
+
+
+class Launch:
+    """A node's process that is starting. It keeps a copy of `start_lock` until it serves. Raises OSError."""
+
+    def __init__(self, files: SharedFiles, order: Order, start_lock: int) -> None:
+        self._files, python = files, order.wishes.code.python
+        self._report, far = socket.socketpair()
+        close_socket_on_fork(self._report)
+        with far, contextlib.ExitStack() as copies, contextlib.ExitStack() as on_error:
+            on_error.enter_context(self._report)
+            actions: list[tuple[int | str, ...]] = []
+            for source, target in ((far.fileno(), REPORT_DESCRIPTOR), (start_lock, LOCK_DESCRIPTOR)):
+                # A copy above the targets, so that no action overwrites the source of the next.
+                copies.callback(os.close, copy := fcntl.fcntl(source, fcntl.F_DUPFD_CLOEXEC, LOCK_DESCRIPTOR + 1))
+                actions.append((os.POSIX_SPAWN_DUP2, copy, target))
+            self._pid = os.posix_spawn(
+                python,
+                [python, "-P", "-c", _BOOTSTRAP, "aegis-shared-node", files.root],
+                {**os.environ, ORDER_VARIABLE: msgspec.json.encode(order).decode()},
+                file_actions=[
+                    *actions,
+                    # With the program's own output, a parent that reads it would wait for the node.
+                    (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0),
+                    (os.POSIX_SPAWN_OPEN, 1, os.devnull, os.O_WRONLY, 0),
+                    (os.POSIX_SPAWN_OPEN, 2, files.log, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600),
+                ],
+                setpgroup=0,  # Ctrl-C is meant for the program
+                setsigmask=(),
+                setsigdef=(signal.SIGTERM, signal.SIGCHLD),
+            )
+            on_error.pop_all()
+
+    async def wait_ready(self) -> None:
+        """Wait for the node's report, and raise its error if it has failed."""
+        reaped, line = run_in_thread(_reap, self._pid), b""
+        with self._report as report:
+            report.setblocking(False)
+            while not line.endswith(b"\n") and (data := await asyncio.get_running_loop().sock_recv(report, 4096)):
+                line += data
+        await reaped
+        if not line.endswith(b"\n"):
+            raise Unavailable(f"the node of {self._files.root} has ended while it started: see {self._files.log}")
+        if failure := json.loads(line):
+            raise _error_of(*failure)
+
+
+def report(error: BaseException | None) -> None:
+    """In the node's process, tell its starter whether the node runs. That reads only the first report, if any."""
+    failure = None if error is None else (type(error).__name__, str(error))
+    with contextlib.suppress(OSError):
+        os.write(REPORT_DESCRIPTOR, json.dumps(failure).encode() + b"\n")
+
+
+def _error_of(name: str, message: str) -> AegisError:
+    """Return the error that a node has reported, as the nearest class that takes only a message."""
+    known = getattr(errors, name, NodeFailed)
+    for kind in (errors.DirectoryInUse, errors.WrongIdentity, StorageError, errors.IncompatibleVersion, ConfigError):
+        if issubclass(known, kind):
+            return kind(message)
+    return NodeFailed(message)
+
+
+def _reap(pid: int) -> None:
+    """Wait for a child process, unless the program's own handler has done that."""
+    with contextlib.suppress(ChildProcessError):
+        os.waitpid(pid, 0)
