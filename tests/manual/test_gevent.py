@@ -83,7 +83,8 @@ def test_gunicorn_workers_serve_concurrent_requests(project, db, preload, page):
     """Django's ORM itself fails if it is imported before gevent's patches."""
     (address,) = addresses(1)
     (project.directory / "patched.py").write_text(PATCHED)
-    log = project.start(f"gunicorn -k gevent -w 2 -b {address} {preload} shop:application")
+    # A worker that is still starting misses SIGTERM, and gunicorn then waits for the graceful timeout.
+    log = project.start(f"gunicorn -k gevent -w 2 -b {address} --graceful-timeout 1 {preload} shop:application")
     until("gunicorn listens", lambda: "Listening at" in log())
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 

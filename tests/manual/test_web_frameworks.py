@@ -238,7 +238,7 @@ def test_celery_task_that_is_delivered_twice_has_one_effect(project, site):
 
 def test_recycled_workers_of_gunicorn_count_exactly_after_a_preload(project, site):
     site.extend("database.py", "db.count()  # the workers are forked from a connected client\n")
-    site.start(f"gunicorn -w 3 -b {site.address} --preload --max-requests 10 flask_app:app")
+    site.start(f"gunicorn -w 3 -b {site.address} --preload --max-requests 10 --graceful-timeout 1 flask_app:app")
     nodes = project.shared_nodes()
 
     site.visit(100)
@@ -279,6 +279,8 @@ def test_gunicorn_counts_exactly_through_a_hup_during_requests(project, site, wo
         db.queue("go", str).put("")
 
         assert (slow.result(), db.get("slow").value) == ("done", b"1")
+    # A worker that is still starting would miss the signal to stop.
+    until("each new worker has served a request", lambda: site.visit() and len(site.workers) >= 2 * workers)
     assert "Traceback" not in site.log()
     site.stop_and_check()
 
