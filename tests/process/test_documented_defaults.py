@@ -206,7 +206,9 @@ def test_joining_node_uses_the_documented_defaults(ports: Settings, is_learner: 
     flags = ["--name", "n2", "--join", listen, *joiner_flags(ports), *["--learner"] * is_learner]
     given = {"cluster.node_id": "n2", "cluster.join": True, "node.learner": is_learner}
 
-    with aegis.sync.open(listen=listen, peers={"n1": peer_listen}), node_process(*flags) as in_force:
+    with aegis.sync.open(listen=listen, peers={"n1": peer_listen}) as db, node_process(*flags) as in_force:
+        # A future voter is first no member, and then briefly a learner.
+        until("the node has joined", lambda: (row := db.members().find("n2")) and row.role != "joining")
         until("the node has its role", lambda: in_force()["node.learner"] == is_learner)
 
         assert_as_documented(in_force(), ports | given, is_sharded=False)

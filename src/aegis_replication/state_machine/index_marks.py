@@ -26,8 +26,9 @@ from aegis_replication.state_machine.index_commands import (
     UnregisterIndex,
     UnsealIndex,
 )
-from aegis_replication.state_machine.message import Span, contains, hull, prefix_end
+from aegis_replication.state_machine.message import Span, contains, hull, intersection, prefix_end
 from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES
+from aegis_replication.state_machine.store import Cut
 
 # Replicated state depends on these numbers: never change them.
 KEYS_MAX: Final = 10_000
@@ -40,6 +41,7 @@ UNSEALED_MS: Final = 2_000
 """How long an index stays unsealed at least, so that the write which has waited for that can be sent again."""
 
 _STEMS_MAX: Final = 16
+_ALL_KEYS: Final[Span] = (b"", None)
 
 _encode = msgspec.msgpack.Encoder().encode
 _HEAD_PREFIX: Final = _encode((KEYS_AND_VALUES, SnapshotFormat.INDEXES, 0, 0))[:-2]
@@ -129,9 +131,11 @@ class Registration(msgspec.Struct, array_like=True):
             rest = scanned[1]
             self.span, self.forgotten = (rest, span[1]) if rest and contains(span, rest) else None, revision
 
-    def select(self, is_wanted: Callable[[bytes], bool]) -> "Registration":
-        """Return a copy for a new generation, with the marks of the wanted keys."""
-        return msgspec.structs.replace(self, marked=self.marked.select(is_wanted), cleared=_KeyNumbers())
+    def select(self, is_wanted: Callable[[bytes], bool], bounds: Span = _ALL_KEYS) -> "Registration":
+        """Return a copy for a new generation, with the marks of the wanted keys, which lie within `bounds`."""
+        # No client clears a range in a shard outside of the collection, and a merge would bring it back.
+        span = self.span if self.span and intersection(self.span, bounds) else None
+        return msgspec.structs.replace(self, marked=self.marked.select(is_wanted), span=span, cleared=_KeyNumbers())
 
 
 _REGISTRATION_DECODER: Final = msgspec.msgpack.Decoder(Registration)
@@ -298,9 +302,12 @@ class IndexMarks:
 
     # --- splits, merges and snapshots ---
 
-    def select(self, is_wanted: Callable[[bytes], bool]) -> "IndexMarks":
-        """Return the state of one side of a split: all indexes, with the marks of its keys."""
-        return IndexMarks([each.select(is_wanted) for each in self], self.sequence)
+    def split(self, cut: Cut) -> tuple["IndexMarks", "IndexMarks"]:
+        """Return the state of the side that stays and of the side that moves: all indexes, with their keys' marks."""
+        lower, upper = (_ALL_KEYS, _ALL_KEYS) if cut.is_hashed else ((b"", cut.at), (cut.at, None))
+        stays = [each.select(lambda key: not cut.moves(key), lower) for each in self]
+        moves = [each.select(cut.moves, upper) for each in self]
+        return IndexMarks(stays, self.sequence), IndexMarks(moves, self.sequence)
 
     def absorb(self, donor: "IndexMarks") -> None:
         """Add the indexes and marks of a merged shard. An index that either shard has sealed is sealed."""

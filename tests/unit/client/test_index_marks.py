@@ -17,6 +17,7 @@ from aegis_replication._client.collections.indexes.registry import Registry
 from aegis_replication._client.collections.indexes.uses import IndexUse
 from aegis_replication.state_machine import index_marks
 from aegis_replication.state_machine.index_commands import MARKED, SEALED, state_of
+from aegis_replication.state_machine.store import Cut
 
 BY_EMAIL, BY_CITY = Index("email", unique=True), Index("city")
 
@@ -475,6 +476,60 @@ async def test_an_index_of_entry_format_7_is_registered_after_the_upgrade(
 
     async with aegis.open(tmp_path / "data", **options(8)) as db:
         assert await found(db.collection("users/", User, indexes=[BY_EMAIL]), email=Interval()) == ["ada", "bob", "eve"]
+
+
+async def test_a_client_keeps_trying_to_register_an_index_until_the_upgrade(
+    tmp_path: Any, repairs: list[Any], monkeypatch: Any
+) -> None:
+    monkeypatch.setattr(statuses, "REGISTRATION_WAIT_SECONDS", 0)
+    (config := tmp_path / "node.toml").write_text("[raft]\nformat_highest = 7\n")
+    async with aegis.open(tmp_path / "data", config=config) as db:
+        users = db.collection("users/", User, indexes=[BY_EMAIL])
+        await users.build_indexes()
+        await found(users, email="a@x")
+        await repairs[0]()
+        repairs.clear()
+
+        await found(users, email="a@x")
+
+        assert repairs
+
+
+async def test_a_reader_that_cannot_register_an_index_logs_a_warning(
+    tmp_path: Any, repairs: list[Any], monkeypatch: Any, caplog: Any
+) -> None:
+    monkeypatch.setattr(statuses, "REGISTRATION_WAIT_SECONDS", 0)
+    (config := tmp_path / "node.toml").write_text("[raft]\nformat_highest = 7\n")
+    async with aegis.open(tmp_path / "data", config=config) as db:
+        await db.collection("users/", User, indexes=[BY_EMAIL]).build_indexes()
+        await db.add_user("root", "admin")
+        token = await db.add_user("reader", "read")
+    caplog.clear()
+
+    async with aegis.open(tmp_path / "data", token=token) as db:
+        await db.collection("users/", User, indexes=[BY_EMAIL]).build_indexes()
+        await found(db.collection("users/", User, indexes=[BY_EMAIL]), email="a@x")
+        with pytest.raises(aegis.PermissionDenied):
+            await repairs[0]()
+
+    assert caplog.text.count("won't notice writers that bypass it") == 2
+
+
+@pytest.mark.parametrize(
+    ("at", "is_hashed", "expected"),
+    [
+        (b"v", False, [True, False]),
+        (b"a", False, [False, True]),
+        (b"users/m", False, [True, True]),
+        (b"v", True, [True] * 2),
+    ],
+)
+def test_a_split_leaves_a_marked_range_only_where_its_keys_can_be(at: bytes, is_hashed: bool, expected: Any) -> None:
+    whole = index_marks.IndexMarks([index_marks.Registration(b"users/", b"email", span=(b"users/", b"users0"))], 1)
+
+    sides = whole.split(Cut(at, is_hashed, lambda key: key >= at))
+
+    assert [bool(side.get(b"users/", b"email").span) for side in sides] == expected
 
 
 def test_the_blocking_api_finds_a_bypassing_write() -> None:

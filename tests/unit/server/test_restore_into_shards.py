@@ -1,6 +1,7 @@
 """Tests of `aegis.restore(shards=...)`, which turns a backup without shards into a sharded cluster."""
 
 import asyncio
+import re
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -36,6 +37,12 @@ def users_of(db):
     return db.collection("users/", User, key=int, indexes=[aegis.Index("city")])
 
 
+async def versions_of(db):
+    """Return the version of each key but the status keys of the index, which a restore flags."""
+    is_status = re.compile(rb"__aegis__/index/.*\0[0-9a-f]").fullmatch
+    return {item.key: item.version async for item in db.scan() if not is_status(item.key)}
+
+
 async def back_up_keys(file, **options):
     async with aegis.open(**options) as db:
         if not options:
@@ -59,7 +66,7 @@ async def back_up_everything(file):
                 await db.put(f"brief/ttl/{number}", "", ttl=20)
                 await db.put(f"brief/leased/{number}", "", lease=lease)
             await db.backup(file)
-            return {item.key: item.version async for item in db.scan()}, token
+            return await versions_of(db), token
 
 
 @pytest.mark.parametrize(
@@ -80,7 +87,7 @@ def test_restored_shards_hold_every_kind_of_data(tmp_path, options, store, count
             overview = await at_rest(db)
             assert (restored.shards, len(overview.shards)) == ((2,), count)
             assert overview.sharding.strategy == options.get("strategy", "hash")
-            assert {item.key: item.version async for item in db.scan()} == versions
+            assert await versions_of(db) == versions
             assert await db.put("later", "") > max(versions.values())
             assert [await db.instance(Tally, str(number)).add() for number in range(8)] == [2] * 8
             assert [entry.key for entry in await users_of(db).find(city="York")] == [1, 3, 5, 7]

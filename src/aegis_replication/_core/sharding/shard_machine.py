@@ -159,13 +159,13 @@ class ShardState(Participant):
         self._revision = revision
         tracked = yield from self._take_tracked(cut)
         instances = yield from self.instances.split_off(cut)
-        marks, self.marks = self.marks.select(cut.moves).freeze(), self.marks.select(lambda key: not cut.moves(key))
+        self.marks, moved = self.marks.split(cut)
         self._rebuild_handlers()
         self.generation += 1
         head = self._encode_head(count - len(self))
         # In earlier formats, a member may run a release that begins each new shard with the lowest format.
         inherited = self._entry_format if self._entry_format >= FORMAT_COORDINATION else FORMAT_LOWEST
-        pieces, is_delimited = (*instances, *marks, head, *tracked), totals is not None
+        pieces, is_delimited = (*instances, *moved.freeze(), head, *tracked), totals is not None
         self.split_off = SplitOff(command.at, self.generation, pieces, inherited, is_delimited=is_delimited, rows=rows)
         return True
 

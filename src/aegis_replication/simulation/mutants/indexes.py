@@ -31,10 +31,10 @@ def newer_marks_cleared(clear: Any, index: Registration, command: ClearMarks, re
     clear(index, replace(command, sequence=2**62), revision)
 
 
-@bugs.around(IndexMarks, "select")
-def split_drops_marks(select: Any, marks: IndexMarks, is_wanted: Callable[[bytes], bool]) -> Any:
+@bugs.around(IndexMarks, "split")
+def split_drops_marks(split: Any, marks: IndexMarks, cut: Any) -> Any:
     """A split forgets the marked keys."""
-    return select(marks, lambda key: False)
+    return split(IndexMarks(_without_marks(marks), marks.sequence), cut)
 
 
 @bugs.around(IndexMarks, "absorb")

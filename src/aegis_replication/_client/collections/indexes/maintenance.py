@@ -36,8 +36,7 @@ log: Final = logging.getLogger("aegis.client")
 STEP_RECORDS: Final = 1_000
 
 REPAIR_PAUSE_SECONDS: Final = 1.0
-REGISTRATION_PAUSE_SECONDS: Final = 60.0
-"""The pause after a client's background repair of an index, and after its attempt to register one."""
+"""The pause after a client's background repair of an index, or its attempt to register one."""
 
 
 class IndexProgress(NamedTuple):
@@ -97,11 +96,12 @@ class Maintenance:
             try:
                 async for done, total in build.run():
                     yield IndexProgress(index.name, "records", done, total)
-            except (PermissionDenied, DiskFull):
+            except (PermissionDenied, DiskFull) as error:
                 if not build.is_built:  # otherwise, a program that can only read may start
                     raise
+                _warn_if_unregistered(index, error)
             if obstacle := build.obstacle:
-                log.warning("%s won't notice writers that bypass it until it is built again: %s", index, obstacle)
+                _warn_if_unregistered(index, obstacle)
             if build.is_built:
                 _log_problems(index, build.repair)
             else:
@@ -181,10 +181,19 @@ async def _repair(indexes: IndexSet, index: StoredIndex) -> None:
     try:
         async for _ in build.run(only_if_built=True):
             pass
+    except PermissionDenied as error:  # this client won't try again
+        _warn_if_unregistered(index, error)
+        raise
     finally:
-        is_registered = known.state or known.value is None
-        known.repair_at = loop_time() + (REPAIR_PAUSE_SECONDS if is_registered else REGISTRATION_PAUSE_SECONDS)
+        known.repair_at = loop_time() + REPAIR_PAUSE_SECONDS
     _log_problems(index, build.repair)
+
+
+def _warn_if_unregistered(index: StoredIndex, obstacle: AegisError) -> None:
+    """Log that `obstacle` leaves an index unprotected, unless another program has registered it."""
+    if not index.known.state:
+        cause = "upgrade all nodes first" if isinstance(obstacle, InvalidCommand) else obstacle
+        log.warning("%s won't notice writers that bypass it until it is built again: %s", index, cause)
 
 
 def _log_problems(index: StoredIndex, repair: Repair) -> None:
