@@ -22,6 +22,8 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication import sync
+from aegis_replication._server.sharing import dialer
+from aegis_replication._server.sharing.wishes import first_opened_ns
 from aegis_replication.cli.target import Target
 from aegis_replication.errors import AegisError, ConfigError, DirectoryInUse, NotAcquired, StorageError
 from tests.process.copies import ORIGINAL
@@ -95,6 +97,7 @@ def ports() -> dict[str, str]:
 def rewrite(shop: ModuleType, source: str) -> None:
     """Change the file of `shop`. Only new nodes run that code, because this process has imported the module."""
     Path(shop.__file__).write_text(source)
+    first_opened_ns.cache_clear()  # the next `open` stands for a process that was started after the change
 
 
 def has_killed_a_node(shop: ModuleType) -> bool:
@@ -450,6 +453,76 @@ def test_broken_code_and_wrong_names_leave_the_running_node_alone(directory: Pat
 
 
 @variant
+def test_process_that_opens_again_does_not_count_as_later(directory: Path, shop: ModuleType) -> None:
+    with open_shared(directory, machines=[shop.Till]):
+        node = node_of(directory)
+        Path(shop.__file__).write_text(SHOP)
+
+        with open_shared(directory, machines=[shop.Till]):
+            assert node_of(directory) == node
+
+
+@variant
+def test_swapped_folder_counts_as_other_code(directory: Path, shop: ModuleType) -> None:
+    for name in ("shared_rates", "previous"):
+        (directory.parent / name).mkdir()
+        (directory.parent / name / "__init__.py").write_text(f"NAME = {name!r}")
+    rewrite(shop, "import shared_rates" + SHOP.replace('"old"', "shared_rates.NAME"))
+    with open_shared(directory, machines=[shop.Till]):
+        (directory.parent / "shared_rates").rename(directory.parent / "bad")
+        (directory.parent / "previous").rename(directory.parent / "shared_rates")
+        first_opened_ns.cache_clear()
+
+        with open_shared(directory, machines=[shop.Till]) as new:
+            assert new.machine(shop.Till).release() == "previous"
+
+
+@variant
+def test_code_that_cannot_replay_the_log_pauses_the_others_once(
+    directory: Path, shop: ModuleType, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dialer, "_RETRY_SECONDS", 0)
+    with open_shared(directory, machines=[shop.Till]) as db:
+        db.machine(shop.Till).add(1)
+        rewrite(shop, SHOP.replace("def add", "def renamed"))
+        with closing(open_shared(directory, machines=[shop.Till], value_bytes=8192)) as new:
+            with pytest.raises(AegisError, match="doesn't know"):
+                new.get("key")
+            rewrite(shop, SHOP)
+            assert db.machine(shop.Till).add(1) == 2
+            node = node_of(directory)
+
+            with pytest.raises(AegisError, match="doesn't know"):
+                new.get("key")
+
+            assert node_of(directory) == node
+
+
+@variant
+def test_application_restores_a_class_that_a_script_could_not_import(
+    directory: Path, shop: ModuleType, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rewrite(shop, SHOP + "os.environ['SHOP_SECRET']")
+    monkeypatch.setenv("SHOP_SECRET", "1")
+    with open_shared(directory, machines=[shop.Till]) as db, open_shared(directory) as script:
+        with monkeypatch.context() as patch:
+            patch.delenv("SHOP_SECRET")
+            kill_nodes(directory)
+            script.put("key", "restarts the node")
+
+        assert db.machine(shop.Till).add(1) == 1
+
+
+def test_process_with_a_state_machine_may_not_take_the_keys_away(application: Application, shop: ModuleType) -> None:
+    directory, db = application
+
+    with pytest.raises(ConfigError, match="same classes in all processes"):
+        open_shared(directory, state_machine=shop.Till).start()
+
+    assert db.put("still", "served")
+
+
+@variant
 def test_module_that_a_method_imports_counts_as_code(directory: Path, shop: ModuleType) -> None:
     rewrite(shop, SHOP.replace('return "old"', "import shared_rates; return shared_rates.NAME"))
     (rates := directory.parent / "shared_rates.py").write_text("NAME = 'old'")
@@ -458,6 +531,7 @@ def test_module_that_a_method_imports_counts_as_code(directory: Path, shop: Modu
         before = rates.stat()
         rates.write_text("NAME = 'newer'")
         os.utime(rates, ns=(before.st_atime_ns, before.st_mtime_ns))
+        first_opened_ns.cache_clear()
 
         with open_shared(directory, machines=[shop.Till]) as new:
             assert new.machine(shop.Till).release() == "newer"

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import gc
+import json
 import logging
 import os
 import resource
@@ -17,12 +18,13 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from aegis_replication._base.forks import cancel_close_on_fork, close_file_on_fork
 from aegis_replication._base.thread_pool import run_in_thread
 from aegis_replication._server.assembly import NodeParts
 from aegis_replication._server.embedded import embed
 from aegis_replication._server.local import Database
 from aegis_replication._server.sharing.launch import LOCK_DESCRIPTOR, ORDER_VARIABLE, REPORT_DESCRIPTOR, Order, report
-from aegis_replication._server.sharing.wishes import SOLE_CLASS
+from aegis_replication._server.sharing.wishes import SOLE_CLASS, folder_of
 from aegis_replication.config.arguments import config_from_arguments
 from aegis_replication.config.classes import import_class
 from aegis_replication.config.remembered import stored_identity
@@ -39,13 +41,18 @@ log: Final = logging.getLogger("aegis.node")
 LINGER_SECONDS: Final = 1.0
 """How long the node runs without clients. A server's only worker is usually replaced within that time."""
 
+IMPORT_SECONDS_MAX: Final = 60
+
 _CHECK_SECONDS: Final = 0.1
 _LOG_BYTES: Final = 1024 * 1024
 _DESCRIPTORS_WANTED: Final = 10_240  # the most that macOS allows
 
 
 class SharedNode:
-    """Runs the node of `order` until it has no clients, fails, or must make way for another."""
+    """Runs the node of `order` until it has no clients, fails, or must make way for another.
+
+    The constructor imports the classes and checks the settings, so that their errors leave a running node alone.
+    """
 
     def __init__(self, order: Order) -> None:
         self._order, self._wishes, self._files = order, order.wishes, SharedFiles(order.root)
@@ -53,13 +60,15 @@ class SharedNode:
         self._unused_checks = 0  # counted, so that a pause of this process doesn't end it
         self._port: UnixClientPort
         self._sockets: dict[str, os.stat_result] = {}  # this node's, by their paths
+        self._database = self._open()
+        self._inodes: dict[str, int] = {}  # of the modules' files
+        self._is_outdated()  # records them
 
     async def run(self) -> None:
         """Take over from a running node, report the start, and stop in the end."""
-        loop, files = asyncio.get_running_loop(), self._files
+        loop, files, database = asyncio.get_running_loop(), self._files, self._database
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._stop.set)
-        database = self._open()  # first, so that broken code or a wrong setting leaves the running node alone
         await run_in_thread(files.stop, "stop")
         try:
             async with database:
@@ -72,6 +81,7 @@ class SharedNode:
                 control = await asyncio.start_unix_server(self._answer, sock=sharing.bind(files.control))
                 self._sockets[files.control] = os.stat(files.control)
                 gc.freeze()  # what was imported and loaded stays: never visit it again
+                cancel_close_on_fork(LOCK_DESCRIPTOR)
                 os.close(LOCK_DESCRIPTOR)
                 report(None)
                 while not (self._stop.is_set() or failed.done() or self._is_abandoned()):
@@ -109,6 +119,7 @@ class SharedNode:
         for name, place in [*code.classes.items()]:
             try:
                 classes[name] = import_class(place.spec)
+                code.classes[name] = replace(place, folder=place.folder or folder_of(classes[name].__module__))
             except Exception as error:
                 problem = f"the node of {self._files.root} can't import a class in its own process: {error}"
                 if name in self._order.required:
@@ -143,17 +154,20 @@ class SharedNode:
                 await asyncio.sleep(0.005)  # the ends of the caller's connections may not have been read yet
             if request == "stop" or (request == "stop-if-unused" and not self._port.open_connections):
                 self._stop.set()
-            writer.write(msgspec.json.encode(replace(answer, is_stopping=self._stop.is_set())) + b"\n")
+            answer = replace(answer, is_stopping=self._stop.is_set())
+            writer.write(json.dumps(msgspec.to_builtins(answer)).encode() + b"\n")  # a path need not be UTF-8
 
     def _is_outdated(self) -> bool:
         """Return whether the file of an imported module has changed since this process was started."""
         now_ns = time.time_ns()  # a later time comes from another clock, and would restart the node again and again
+        is_outdated = False
         for module in [*sys.modules.values()]:
-            # Not the modification time, which archives and reproducible builds set. A zipped module has no file.
-            with contextlib.suppress(OSError, TypeError, KeyError):
-                if self._order.given_ns <= os.stat(vars(module)["__file__"]).st_ctime_ns <= now_ns:
-                    return True
-        return False
+            with contextlib.suppress(OSError, TypeError, KeyError):  # a built-in or zipped module has no file
+                found = os.stat(path := vars(module)["__file__"])
+                is_outdated |= self._inodes.setdefault(path, found.st_ino) != found.st_ino  # a folder was swapped
+                # Not the modification time, which archives and reproducible builds set.
+                is_outdated |= self._order.given_ns <= found.st_ctime_ns <= now_ns
+        return is_outdated
 
 
 async def _wait_for_replay(database: Database, failed: asyncio.Future[NodeFailed | None]) -> None:
@@ -172,7 +186,8 @@ def main() -> None:
     os.setsid()  # the end of the program's terminal isn't the end of the other programs
     for descriptor in (REPORT_DESCRIPTOR, LOCK_DESCRIPTOR):
         os.set_inheritable(descriptor, False)
-    order = msgspec.json.decode(os.environ[ORDER_VARIABLE], type=Order)
+        close_file_on_fork(descriptor)
+    order = msgspec.convert(json.loads(os.environ[ORDER_VARIABLE]), Order)
     with contextlib.suppress(ValueError, OSError):  # the starter's limit is meant for one process's connections
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         if 0 <= soft < _DESCRIPTORS_WANTED:
@@ -180,10 +195,15 @@ def main() -> None:
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
     handler = RotatingFileHandler(SharedFiles(order.root).log, maxBytes=_LOG_BYTES, backupCount=1)
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s", handlers=[handler])
+    logging.captureWarnings(True)
+    sys.stderr = sys.stdout  # discarded, since it would grow the log without a limit; a crash still writes there
     factory = import_module("uvloop").new_event_loop if find_spec("uvloop") else None
     try:
+        signal.alarm(IMPORT_SECONDS_MAX)  # ends this process, because no other node can start while it hangs
+        node = SharedNode(order)
+        signal.alarm(0)
         with asyncio.Runner(loop_factory=factory) as runner:
-            runner.run(SharedNode(order).run())
+            runner.run(node.run())
     except Exception as error:
         log.error("the node has ended: %s", error, exc_info=not isinstance(error, AegisError))
         report(error)

@@ -1,6 +1,7 @@
 """The files through which processes find the node of a shared directory. docs/data-files.md lists them."""
 
 import contextlib
+import json
 import os
 import socket
 import tempfile
@@ -11,7 +12,6 @@ from typing import Any, Final, Literal, TypeAlias
 import msgspec
 
 from aegis_replication._base.forks import close_socket_on_fork
-from aegis_replication.errors import UNDECODABLE
 
 Request: TypeAlias = Literal["state", "connect", "stop", "stop-if-unused"]
 """A control request, which is sent as one line. "connect" announces a client, and also asks what the node runs."""
@@ -45,8 +45,8 @@ class SharedFiles:
         try:
             with connect(self.control, _ANSWER_SECONDS) as connection, connection.makefile("rb") as answer:
                 connection.sendall(f"{request}\n".encode())
-                return msgspec.json.decode(answer.readline(_ANSWER_BYTES_MAX), type=Answer)
-        except (FileNotFoundError, ConnectionError, *UNDECODABLE):  # an answer is cut off if the node ends
+                return msgspec.convert(json.loads(answer.readline(_ANSWER_BYTES_MAX)), Answer)
+        except (FileNotFoundError, ConnectionError, ValueError):  # an answer is cut off if the node ends
             return None
         except (TimeoutError, BlockingIOError):
             return Answer(is_stalled=True)

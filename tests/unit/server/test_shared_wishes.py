@@ -35,6 +35,12 @@ def test_later_process_decides_a_setting_and_removes_nothing() -> None:
     assert (merged.settings, set(merged.code.classes)) == ({"a": 1, "b": 2}, {"Till", "Cart"})
 
 
+def test_classes_conflict_unless_one_process_has_all() -> None:
+    assert "Cart, but the others have Till" in process(2, "Cart").conflict_with(process(1, "Till"))
+    assert not process(2, "Cart").conflict_with(process(1, "Cart", "Till"))
+    assert not process(2, "Cart", "Till").conflict_with(process(1, "Cart"))
+
+
 def test_one_replacement_satisfies_any_two_processes() -> None:
     """Whatever two releases differ in, and whoever starts the node, their processes don't take turns."""
     kinds = [*product([(), ("Till",), ("Till", "Cart")], ["/v1", "/v2"], [{}, {"a": 1}, {"a": 2}])]

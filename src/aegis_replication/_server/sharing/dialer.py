@@ -44,6 +44,7 @@ class SharedDialer(TcpDialer):
         self._last_wishes = wishes
         self.failure: AegisError | None = None  # of the last start, until a node is reached
         self._retry_at = 0.0
+        self._needs_own_classes = True  # until another process's code has turned out to lack one, as after a rollback
 
     async def dial(self, address: str, *, timeout: float, on_replies: OnReplies, on_lost: OnLost) -> ClientConnection:
         """Return a connection to the node. Raises Unavailable."""
@@ -90,7 +91,26 @@ class SharedDialer(TcpDialer):
         if answer.is_stalled:
             raise Unavailable(f"the node of {self.files.root} doesn't answer: it is paused or overloaded")
         self._last_wishes = msgspec.convert(answer.wishes, Wishes)
-        return not answer.is_stopping and self._wishes.is_met_by(self._last_wishes, answer.is_outdated)
+        if answer.is_stopping:
+            return False
+        own, running = self._wishes, self._last_wishes
+        lacks_class = self._needs_own_classes and not own.code.classes.keys() <= running.code.imported()
+        if own.is_met_by(running, answer.is_outdated) and not lacks_class:
+            return True
+        if (obstacle := self._obstacle_to_replacing(running)) is not None:
+            stopped = await run_in_thread(self.files.stop)
+            if stopped is not None and not stopped.is_stopping:
+                raise obstacle
+            self._last_wishes = own
+        return False
+
+    def _obstacle_to_replacing(self, running: Wishes) -> AegisError | None:
+        """Return why this process must leave a node to the processes that use it, if it must."""
+        if conflict := self._wishes.conflict_with(running):
+            return ConfigError(f"{self.files.root} is shared, and {conflict}: give the same classes in all processes")
+        if self.failure is None or isinstance(self.failure, Unavailable):
+            return None
+        return _copy_of(self.failure)  # another attempt would only pause the others again
 
     def _prepare_folder(self) -> None:
         """Create the folder of the sockets and locks, if this process may start a node there."""
@@ -115,7 +135,7 @@ class SharedDialer(TcpDialer):
             if await self._is_served():
                 return
             if self.failure is not None and time.monotonic() < self._retry_at:
-                raise type(self.failure)(*self.failure.args)
+                raise _copy_of(self.failure)
             order = self._order()
             try:
                 with storage_errors(self.files.root):
@@ -123,6 +143,9 @@ class SharedDialer(TcpDialer):
                 locked.close()  # only the node holds the lock now, so a pause of this process delays no other
                 await launch.wait_ready()
             except AegisError as error:
+                if isinstance(error, ConfigError) and order.required and not self._is_own_code(order.wishes):
+                    self._needs_own_classes = False
+                    return
                 self.failure, self._retry_at = error, time.monotonic() + _RETRY_SECONDS
                 self._last_wishes = self._wishes  # another process's code may be the cause
                 raise
@@ -132,14 +155,25 @@ class SharedDialer(TcpDialer):
         own, last = self._wishes, self._last_wishes
         paths = [last.code.python, last.code.package, *(place.folder for place in last.code.classes.values())]
         is_removed = not all(os.path.exists(path) for path in paths if path)  # with its release
+        if own.conflict_with(last):
+            last = own
         wishes = own.merged(msgspec.structs.replace(last, code=own.code) if is_removed else last)
-        is_own_code = wishes.code.opened_ns == own.code.opened_ns
-        return Order(self.files.root, wishes, tuple(own.code.classes) if is_own_code else ())
+        are_required = self._needs_own_classes or self._is_own_code(wishes)
+        return Order(self.files.root, wishes, tuple(own.code.classes) if are_required else ())
+
+    def _is_own_code(self, wishes: Wishes) -> bool:
+        """Return whether this process has supplied the code of `wishes`."""
+        return wishes.code.opened_ns == self._wishes.code.opened_ns
 
 
 def no_database_error(root: str) -> StorageError:
     """Return the error for a directory that isn't to be created."""
     return StorageError(f"{root} holds no database: give the directory that the application opens")
+
+
+def _copy_of(error: AegisError) -> AegisError:
+    """Return a copy of a start's error for one more call, since each call adds a traceback of its own."""
+    return type(error)(*error.args)
 
 
 @contextlib.contextmanager

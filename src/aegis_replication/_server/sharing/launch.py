@@ -60,7 +60,7 @@ class Launch:
             self._pid = os.posix_spawn(
                 python,
                 [python, "-P", "-c", _BOOTSTRAP, "aegis-shared-node", files.root],
-                {**os.environ, ORDER_VARIABLE: msgspec.json.encode(order).decode()},
+                {**os.environ, ORDER_VARIABLE: json.dumps(msgspec.to_builtins(order))},
                 file_actions=[
                     *actions,
                     # With the program's own output, a parent that reads it would wait for the node.
@@ -70,7 +70,7 @@ class Launch:
                 ],
                 setpgroup=0,  # Ctrl-C is meant for the program
                 setsigmask=(),
-                setsigdef=(signal.SIGTERM, signal.SIGCHLD),
+                setsigdef=(signal.SIGTERM, signal.SIGCHLD, signal.SIGALRM),
             )
             on_error.pop_all()
 

@@ -6,10 +6,11 @@ never takes anything back, so processes can't replace each other's node in turn.
 """
 
 import contextlib
+import functools
 import os
 import sys
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -45,6 +46,10 @@ class Code(msgspec.Struct, frozen=True):
     classes: dict[str, ClassPlace] = {}  # by the names under which their instances are stored
     opened_ns: int = 0  # of the process that has supplied it
 
+    def imported(self) -> set[str]:
+        """Return the names of the classes, but for those that a node couldn't import."""
+        return {name for name, place in self.classes.items() if place.folder}
+
     def merged(self, other: "Code") -> "Code":
         """Return the later code, with the classes of both. Code with classes prevails: its path can import them."""
         first, last = sorted((other, self), key=lambda code: (bool(code.classes), code.opened_ns))
@@ -62,8 +67,18 @@ class Wishes(msgspec.Struct, frozen=True):
     def merged(self, other: "Wishes") -> "Wishes":
         """Return wishes that fulfil both, as far as they don't conflict."""
         first, last = sorted((other, self), key=lambda wishes: wishes.opened_ns)
-        settings, raft = {**first.settings, **last.settings}, {**first.raft, **last.raft}
-        return Wishes(settings, raft, self.code.merged(other.code), last.opened_ns)
+        raft = last.raft or first.raft  # not merged, because its timeouts depend on each other
+        return Wishes({**first.settings, **last.settings}, raft, self.code.merged(other.code), last.opened_ns)
+
+    def conflict_with(self, running: "Wishes") -> str:
+        """Return why no node should serve both these wishes and those of the `running` one; "" if one can.
+
+        If neither process had all classes, neither could open the directory alone later.
+        """
+        own, theirs = self.code.classes.keys(), running.code.imported()
+        if (SOLE_CLASS in own and SOLE_CLASS not in theirs) or (own - theirs and theirs - own):
+            return f"this process has {_listed(own)}, but the others have {_listed(theirs)}"
+        return ""
 
     def is_met_by(self, running: "Wishes", is_outdated: bool) -> bool:
         """Return whether the node that runs for `running` will do. It `is_outdated` if its files have changed."""
@@ -78,7 +93,7 @@ class Wishes(msgspec.Struct, frozen=True):
 
 
 def wishes_of(
-    arguments: Mapping[str, Any], raft: Mapping[str, Any], machines: Iterable[type], state_machine: object
+    arguments: Mapping[str, Any], raft: Mapping[str, Any], machines: Sequence[type], state_machine: object
 ) -> Wishes:
     """Return the wishes for the valid arguments of `open`. Raises ConfigError for those that can't be shared."""
     given = {key: value for key, value in arguments.items() if value not in (None, "", (), False)}
@@ -87,10 +102,20 @@ def wishes_of(
     classes = {cls.__name__: _place_of(cls) for cls in machines}
     if state_machine:
         classes[SOLE_CLASS] = _place_of(state_machine)
-    settings, now_ns = {key: given[key] for key in given.keys() & _SHARED_SETTINGS}, time.time_ns()
-    # As JSON returns them, so that they equal what a node reports.
-    settings, raft = msgspec.json.decode(msgspec.json.encode((settings, dict(raft))))
-    return Wishes(settings, dict(raft), replace(own_code(), classes=classes, opened_ns=now_ns), now_ns)
+    settings = {key: given[key] for key in given.keys() & _SHARED_SETTINGS}
+    encoded = msgspec.json.encode((settings, dict(raft)), order="sorted")
+    opened_ns = first_opened_ns(os.path.abspath(given["node.data"]), encoded, *machines, state_machine)
+    settings, raft = msgspec.json.decode(encoded)  # as JSON returns them, so that they equal what a node reports
+    return Wishes(settings, dict(raft), replace(own_code(), classes=classes, opened_ns=opened_ns), opened_ns)
+
+
+@functools.lru_cache
+def first_opened_ns(*arguments: object) -> int:
+    """Return when this process first opened a directory with `arguments`.
+
+    An old worker that opens it anew for each task must not count as later than the workers of the next release.
+    """
+    return time.time_ns()
 
 
 def own_code() -> Code:
@@ -98,8 +123,8 @@ def own_code() -> Code:
     import_path = []
     for each in sys.path:
         with contextlib.suppress(FileNotFoundError):  # the working directory may change, or be deleted already
-            import_path.append(os.path.abspath(each))
-    return Code(_interpreter(), tuple(import_path), _folder_of(__name__))
+            import_path.append(os.path.realpath(each))  # a link may be moved to the next release
+    return Code(_interpreter(), tuple(import_path), folder_of(__name__))
 
 
 def not_shared_error(argument: str) -> ConfigError:
@@ -108,6 +133,11 @@ def not_shared_error(argument: str) -> ConfigError:
         f"{argument} can't be combined with shared=True, which runs a single node without ports: omit one of them. To "
         "serve other machines, run the directory with `aegis node start`, and use connect()"
     )
+
+
+def _listed(names: Iterable[str]) -> str:
+    """Return the names of classes for a message."""
+    return ", ".join(sorted(name or "a state_machine" for name in names)) or "no classes"
 
 
 def _place_of(cls: Any) -> ClassPlace:
@@ -119,10 +149,10 @@ def _place_of(cls: Any) -> ClassPlace:
             f"with shared=True, the node runs in a process of its own, which can't import {cls!r:.100}: define the "
             "class at the top level of a module other than the main script"
         )
-    return ClassPlace(f"{cls.__module__}:{name}", _folder_of(cls.__module__))
+    return ClassPlace(f"{cls.__module__}:{name}", folder_of(cls.__module__))
 
 
-def _folder_of(name: str) -> str:
+def folder_of(name: str) -> str:
     """Return the folder from which the module `name` was imported, without symbolic links."""
     module = sys.modules[name]
     folders = Path(module.__file__ or "").absolute().parents
