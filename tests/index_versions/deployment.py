@@ -1,6 +1,7 @@
 """The operator's work: starting and stopping instances, dropping and checking indexes, and changing shards."""
 
 import asyncio
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import count
@@ -103,7 +104,10 @@ class Deployment:
         indexes, repair = instance.version.indexes, self._random.random() < 0.3
         if indexes and all(index in world.built for index in indexes):
             report = await instance.users.check_indexes(repair=repair)
-            listed = {key for each in report.duplicates for key in (each.key, each.other_key)}
+            # An invalid record keeps its entries, so a single valid record can be reported as its duplicate.
+            rivals = Counter(each.other_key for each in report.duplicates)
+            pairs = [each for each in report.duplicates if rivals[each.other_key] > (each.other_key in table.invalid)]
+            listed = {key for each in pairs for key in (each.key, each.other_key)} - {*table.invalid}
             expected = {key for keys in table.duplicates(indexes) for key in keys}
             assert listed == expected, f"{instance} must report the duplicates {expected}: {report}"
             assert len(report.invalid) == len(table.invalid), f"{instance} must report {table.invalid}: {report}"

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 from collections.abc import AsyncIterator
+from contextvars import Context
 from dataclasses import dataclass
 from enum import Enum
 from typing import Any, Literal
@@ -530,6 +531,62 @@ def test_a_split_leaves_a_marked_range_only_where_its_keys_can_be(at: bytes, is_
     sides = whole.split(Cut(at, is_hashed, lambda key: key >= at))
 
     assert [bool(side.get(b"users/", b"email").span) for side in sides] == expected
+
+
+async def test_a_transaction_notices_a_marked_record_that_it_has_read_but_not_counted(db: Any, users: Any) -> None:
+    attempts = []
+
+    async def count(tx: aegis.Transaction) -> None:
+        await users.within(tx).count(city="Leeds")
+        if not attempts:
+            await db.put("users/bob", '{"email": "b@x"}')
+        attempts.append(await users.within(tx).get("bob"))
+        await tx.put("total", str(await users.within(tx).count(city="York")))
+
+    await db.transact(count)
+
+    assert (await db.get("total")).value == b"1"
+
+
+async def test_a_write_is_retried_if_its_index_is_dropped_meanwhile(
+    db: Any, users: Any, old: Any, monkeypatch: Any
+) -> None:
+    await old.put("bob", User("b@x"))
+    read_marked = IndexUse.read_marked
+
+    async def drop_first(*arguments: Any, **options: Any) -> None:
+        await asyncio.create_task(old.drop_undeclared_indexes(), context=Context())
+        await read_marked(*arguments, **options)
+
+    monkeypatch.setattr(IndexUse, "read_marked", drop_first)
+
+    await db.transact(lambda tx: users.within(tx).put("ada", User("a@x")))
+
+    assert await users.get("ada")
+
+
+@one_group
+async def test_a_key_with_an_unknown_enum_member_stays_marked(db: Any) -> None:
+    before, after = Enum("Region", {"EU": "eu"}), Enum("Region", {"EU": "eu", "US": "us"})
+    earlier = db.collection("users/", User, key=tuple[before, int], indexes=[BY_EMAIL])
+    await earlier.build_indexes()
+    await db.collection("users/", User, key=tuple[after, int]).put((after.US, 1), User("a@x"))
+
+    await earlier.build_indexes()
+
+    later = db.collection("users/", User, key=tuple[after, int], indexes=[BY_EMAIL])
+    assert await found(later, email="a@x") == [(after.US, 1)]
+
+
+@one_group
+async def test_a_record_that_one_commit_makes_permanent_keeps_its_entry(db: Any, users: Any) -> None:
+    async with db.lease(ttl=60) as lease:
+        async with db.transaction() as tx:
+            await users.within(tx).put("ada", User("a@x"), lease=lease)
+            await tx.put("users/ada", '{"email": "a@x"}')
+        await users.build_indexes()
+
+    assert await found(users, email="a@x") == ["ada"]
 
 
 def test_the_blocking_api_finds_a_bypassing_write() -> None:

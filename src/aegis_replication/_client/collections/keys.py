@@ -74,6 +74,14 @@ class KeyCodec(Generic[K]):
             "",
         )
 
+    def may_have_unknown_member(self, stored: bytes) -> bool:
+        """Return whether a key that `decode` refuses might be valid for a program whose enums have more members."""
+        with suppress(CorruptKey):
+            key = encoding.decode(stored[len(self._prefix) :])
+            parts = key if isinstance(key, tuple) else (key,)
+            return len(parts) == len(self._parts) and any(issubclass(kind, Enum) for kind in self._parts)
+        return False
+
     def describe(self, stored: bytes) -> str:
         """Return a stored key for a message: a typed key as its value and the prefix, any other as text."""
         with suppress(InvalidValue):

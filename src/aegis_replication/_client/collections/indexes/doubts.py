@@ -18,7 +18,8 @@ def may_be_record(index: StoredIndex, invalid: KeyValue) -> bool:
     try:
         index.schema.short_key(invalid.key)
     except InvalidValue:
-        return False
+        if not index.schema.keys.may_have_unknown_member(invalid.key):
+            return False
     if not index.schema.is_json:
         return True
     if isinstance(parsed := _parsed(invalid), dict):

@@ -23,11 +23,17 @@ class Findings(NamedTuple):
 
 
 async def examine(
-    source: Any, index: StoredIndex, records: Iterable[KeyValue | None], assumed: Mapping[bytes, bytes] | None = None
+    source: Any,
+    index: StoredIndex,
+    records: Iterable[KeyValue | None],
+    assumed: Mapping[bytes, bytes] | None = None,
+    *,
+    are_marked: bool = False,
 ) -> Findings:
     """Compare `records` with their entries in `source`, which is a transaction, a snapshot or a LiveReads.
 
-    `assumed` names the owners of absent entries that an earlier comparison has found missing.
+    `assumed` names the owners of absent entries that an earlier comparison has found missing. If the records
+    `are_marked`, no expiring entry is trusted: one commit may have written it, and then rewritten its record.
     """
     found, wanted, versions = Findings({}, {}, {}), {}, {}
     for each in filter(None, records):
@@ -42,7 +48,8 @@ async def examine(
     foreign = [held for key, held in zip(wanted, stored, strict=True) if held and index.owner_of(held) != key]
     stale = {*await find_stale(source, index, foreign)}
     for held in stored:  # a record that was rewritten without its expiring entry may outlive that entry
-        if held and held.value[:1] == EXPIRING and versions.get(index.owner_of(held), held.version) != held.version:
+        version = versions.get(index.owner_of(held)) if held and held.value[:1] == EXPIRING else None
+        if version is not None and (are_marked or version != held.version):
             stale.add(held.key)
     owners = {held.key: index.owner_of(held) for held in stored if held and held.key not in stale}
     for key, entry in wanted.items():

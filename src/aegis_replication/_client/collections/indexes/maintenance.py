@@ -206,9 +206,10 @@ def _log_problems(index: StoredIndex, repair: Repair) -> None:
 async def _drop_step(base: bytes, is_first: bool, tx: Transaction) -> int:
     """Remove the first keys of an index, and return their number. Remove none if a new build has begun meanwhile.
 
-    The status keys and the build key sort before the entries, so the first step removes them.
+    The status keys and the build key sort before the entries. The first step removes them, however short its page is.
     """
     if not is_first and any(await tx.get_many([base + b"0", base + b"build"])):
         return 0
     page = await tx.list(prefix=base, limit=STEP_RECORDS)
-    return await tx.delete_range(start=base, end=page.cursor or prefix_end(base)) if page.items else 0
+    end = max(page.cursor, base + b"build\0") if page.cursor else prefix_end(base)
+    return await tx.delete_range(start=base, end=end) if page.items else 0

@@ -61,9 +61,9 @@ async def marked_in_transaction(query: Query, use: IndexUse, tx: Transaction, *,
     """
     index, records = query.stored, use.records(tx)
     keys = {*tx._index_upkeep().bypassed(index.schema.prefix, index.name.encode())}
-    use.spans.add(query.span)
     if has_marks:
         keys.update(each.key for each in await records.within(query.span, await use.marks_for_lookup(tx)))
+    use.spans[query.span] = keys & use.spans.get(query.span, keys)
     return await records.placed(query.span, await tx.get_many(sorted(keys)), tx) if keys else []
 
 

@@ -62,7 +62,7 @@ class Repair:
                 records = await self._reads.get_many(part)
                 # A scan doesn't keep these marked, so that they can't fill the limit for good.
                 doubtful = {each.key for each in records if each and has_fallback(self._index, each)}
-                await self._registry.clear(marks, {*part}, None, await self._visit(records) | doubtful)
+                await self._registry.clear(marks, {*part}, None, await self._visit(records, are_marked=True) | doubtful)
                 if not total:
                     yield first + len(part), len(keys)
             if not span:
@@ -81,15 +81,17 @@ class Repair:
             return 0, span[0]  # the shards have changed
         return len(page.items), page.cursor
 
-    async def _visit(self, records: Sequence[KeyValue | None]) -> set[bytes]:
+    async def _visit(self, records: Sequence[KeyValue | None], *, are_marked: bool = False) -> set[bytes]:
         """Handle `records`, and return the keys of those that must stay marked.
 
         Plain reads suffice for a record that has its entry: a later write either maintains that, or leaves a new mark.
         """
         present = {each.key: each for each in records if each}
-        suspects = (await examine(self._reads, self._index, records)).keys if self._is_built else [*present]
+        suspects = [*present]
+        if self._is_built:
+            suspects = (await examine(self._reads, self._index, records, are_marked=are_marked)).keys
         kept: set[bytes] = set()
-        for found in await self._confirm(suspects):
+        for found in await self._confirm(suspects, are_marked):
             if found.invalid and not self._is_built:
                 raise next(iter(found.invalid.values()))
             self.missing += len(found.missing)
@@ -99,21 +101,22 @@ class Repair:
         self.kept += len(kept)
         return kept
 
-    async def _confirm(self, keys: list[bytes]) -> list[Findings]:
+    async def _confirm(self, keys: list[bytes], are_marked: bool) -> list[Findings]:
         """Examine and index the records at `keys` in one transaction, or in several if that would be too large."""
+        work = partial(self._index_in, keys, are_marked)
         try:
-            found: Findings | None = await self._client.transact(partial(self._index_in, keys)) if keys else None
+            found: Findings | None = await self._client.transact(work) if keys else None
         except LimitExceeded:
             if not (half := len(keys) // 2):
                 raise
-            return await self._confirm(keys[:half]) + await self._confirm(keys[half:])
+            return await self._confirm(keys[:half], are_marked) + await self._confirm(keys[half:], are_marked)
         if found and self._is_dry and self._index.declared.unique and len(self._lacking) < _REMEMBERED_MAX:
             self._lacking |= {entry: key for key, entry in found.missing.items()}
         return [found] if found else []
 
-    async def _index_in(self, keys: list[bytes], tx: Transaction) -> Findings:
+    async def _index_in(self, keys: list[bytes], are_marked: bool, tx: Transaction) -> Findings:
         """Add the missing entries of the records at `keys`, and return the findings."""
-        found = await examine(tx, self._index, await tx.get_many(keys), self._lacking)
+        found = await examine(tx, self._index, await tx.get_many(keys), self._lacking, are_marked=are_marked)
         for key, entry in () if self._is_dry else found.missing.items():
             await tx.put(entry, self._index.value_of(key))
         return found

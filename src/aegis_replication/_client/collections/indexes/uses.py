@@ -26,7 +26,8 @@ class IndexUse:
 
     def __init__(self, indexes: IndexSet, index: StoredIndex, status_key: bytes) -> None:
         self._indexes, self._index, self.status_key = indexes, index, status_key
-        self.spans: set[Span] = set()  # the ranges of the index that were looked up
+        # The ranges of the index that were looked up, each with the marked keys that all its lookups have included.
+        self.spans: dict[Span, set[bytes]] = {}
         self._renewals = 0
         self._checks: list[CheckMarks] = []  # that no record was marked after the first lookup
         # For writes: the unique entries that they take, and the keys of the marked records by their entries, if read.
@@ -55,13 +56,21 @@ class IndexUse:
 
     async def read_marked(self, tx: Transaction, *, again_at_commit: bool) -> None:
         """Fill `marked`. A commit doesn't depend on the marks themselves, or every bypassing write would abort it."""
-        self.marked = await self.records(tx).keys_by_entry()
+        self.marked = await self._marked_for_writes(tx)
         self._is_read_again |= again_at_commit
+
+    async def _marked_for_writes(self, tx: Transaction) -> Mapping[bytes, list[bytes]]:
+        """Return the marked keys by their entries. Raises Conflict if the index was dropped meanwhile."""
+        records = self.records(tx)
+        marks = await records.registry.read(records.reads.timeout)
+        if marks is None and await records.reads.get_many([self.status_key]) != [tx._read.get(self.status_key)]:
+            raise Conflict(self.status_key, f"{self._index} was dropped during this transaction")
+        return await records.keys_by_entry(marks)
 
     async def checks(self, tx: Transaction) -> Sequence[CheckMarks]:
         """Return the checks of the lookups. Raises Conflict if a bypassing write has stored a taken value."""
         if self._is_read_again and self.taken and tx._written:
-            marked = await self.records(tx).keys_by_entry()
+            marked = await self._marked_for_writes(tx)
             for entry in self.taken & marked.keys():
                 for key in marked[entry]:
                     if key not in tx._written and key not in (self.marked or {}).get(entry, ()):
@@ -84,15 +93,14 @@ class IndexUse:
         return status
 
     async def _renew_checks(self, tx: Transaction, records: MarkedRecords) -> None:
-        """Raise Conflict if a marked record matches a lookup, unless `tx` has read it. Otherwise accept these marks."""
+        """Raise Conflict if a marked record matches a lookup that didn't include it. Otherwise accept these marks."""
         marks, prefix = await records.marks(), self._index.schema.prefix
         self._renewals += 1
         if self._renewals > _RENEWALS_MAX:
             tx._ranges.scanned.append((prefix, prefix_end(prefix)))  # the next attempt makes those writers wait
             raise Conflict(prefix, f"writers kept bypassing {self._index} during this transaction's commit")
         for entry, keys in (await records.keys_by_entry(marks)).items():
-            if any(contains(span, entry) for span in self.spans):
-                for key in keys:
-                    if key not in tx._read and key not in tx._written:
-                        raise Conflict(key)
+            for span, included in self.spans.items():
+                if contains(span, entry) and (missed := {*keys} - included):
+                    raise Conflict(min(missed))
         self._checks = records.registry.checks_of(marks)
