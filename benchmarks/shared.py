@@ -51,6 +51,7 @@ class Sample(NamedTuple):
 
     per_second: float
     p99_ms: float
+    p999_ms: float
     longest_ms: float
 
 
@@ -133,7 +134,7 @@ class Workers:
         answers = [pipe.recv() for pipe in self._running]
         durations = sorted(each for _, part in answers for each in part)
         per_second = sum(count for count, _ in answers) / seconds
-        return Sample(per_second, 1e3 * durations[len(durations) * 99 // 100], 1e3 * durations[-1])
+        return Sample(per_second, *(1e3 * durations[int(share * (len(durations) - 1))] for share in (0.99, 0.999, 1)))
 
     def close(self) -> None:
         """End all processes."""
@@ -200,11 +201,11 @@ def measure_pauses(options: argparse.Namespace) -> Samples:
 def markdown(parts: dict[str, Samples], options: argparse.Namespace) -> Iterator[str]:
     """Yield the lines of the tables, and of the notes."""
     if "rates" in parts:
-        yield f"| Load, on {RATE_KEYS:,} keys | Database | Calls per second | p99, ms | Longest call, ms |"
-        yield "| --- | --- | ---: | ---: | ---: |"
+        yield f"| Load, on {RATE_KEYS:,} keys | Database | Calls per second | p99, ms | p99.9, ms | Longest call, ms |"
+        yield "| --- | --- | ---: | ---: | ---: | ---: |"
         for row, figures in parts["rates"].items():
-            rate, p99, longest = (median(figures[name]) for name in Sample._fields)
-            yield f"| {row} | {rate:,.0f} | {p99:,.3f} | {longest:,.1f} |"
+            rate, p99, p999, longest = (median(figures[name]) for name in Sample._fields)
+            yield f"| {row} | {rate:,.0f} | {p99:,.2f} | {p999:,.2f} | {longest:,.1f} |"
         yield ""
     if "pauses" in parts:
         yield "| Store | Keys | Pause if a worker is killed, ms | Pause if the node is killed, ms |"
