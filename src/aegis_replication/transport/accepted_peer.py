@@ -5,6 +5,7 @@ import logging
 from typing import Final
 
 from aegis_replication._base.ids import NodeId
+from aegis_replication._core.consensus.peer_info import REPORTS_CONGESTION
 from aegis_replication._core.protocol.wire import (
     ALIVE,
     APPEND,
@@ -22,7 +23,7 @@ from aegis_replication._core.protocol.wire import (
     encode_hello,
 )
 from aegis_replication.errors import ProtocolError
-from aegis_replication.transport.base import PeerHandler, PeerReadHandler
+from aegis_replication.transport.base import CongestionHandler, PeerHandler, PeerReadHandler
 from aegis_replication.transport.handshake import (
     HANDSHAKE_SECONDS,
     Refusal,
@@ -32,6 +33,9 @@ from aegis_replication.transport.handshake import (
 )
 from aegis_replication.transport.keepalive import (
     ALIVE_PACKET,
+    CONGESTED_PACKET,
+    CONGESTION_BYTES,
+    CONGESTION_SECONDS,
     CONNECT_SECONDS,
     PEER_CHECK_SECONDS,
     PEER_SILENCE_MAX,
@@ -102,6 +106,11 @@ class AcceptingPort(NodePort):
         self.accepted[hello.node] = connection
         self.handler.on_peer_called(hello)
 
+    def on_congested(self, peer: NodeId) -> None:
+        """Tell the handler that the link to or from `peer` is congested."""
+        if isinstance(self.handler, CongestionHandler):
+            self.handler.on_peer_congested(peer)
+
     def on_closing(self, connection: "AcceptedPeer") -> None:
         """Take nothing more from this connection. Its last bytes are on their way."""
         self._forget_connection(connection)
@@ -136,7 +145,7 @@ class AcceptingPort(NodePort):
 class AcceptedPeer(WatchedProtocol):
     """The accepting side of one peer connection, including its handshake."""
 
-    __slots__ = ("_is_closing", "_packets", "_pieces", "_port", "certified", "hello", "peer", "remote")
+    __slots__ = ("_backlog", "_is_closing", "_packets", "_pieces", "_port", "certified", "hello", "peer", "remote")
 
     def __init__(self, port: AcceptingPort) -> None:
         super().__init__()
@@ -147,6 +156,7 @@ class AcceptedPeer(WatchedProtocol):
         self._port = port
         self._packets = PacketBuffer()
         self._pieces = bytearray()  # of the one packet that comes in pieces
+        self._backlog: tuple[float, int] | None = None  # since when all reads were incomplete, and their bytes
         self._is_closing = False  # further input is ignored
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -209,10 +219,29 @@ class AcceptedPeer(WatchedProtocol):
                 data = b""  # what came after the handshake is in the buffer
             self.had_activity = True
             self._dispatch_packets(self._packets.take(data, PIECE_BYTES))
+            if self._packets.partial_packet or self._pieces:
+                self.on_incomplete_read(len(data))
+            else:
+                self._backlog = None
         except SpeaksHttp2 as error:
             self._on_http2(error)
         except MALFORMED as error:
             self._port.on_malformed(self, error)
+
+    def on_incomplete_read(self, size_bytes: int) -> None:
+        """Report to both nodes if packets have been trickling in for a while."""
+        if not self.peer or self._is_closing:
+            return
+        now = asyncio.get_running_loop().time()
+        since, received = self._backlog or (now, 0)
+        if now - since < CONGESTION_SECONDS:
+            self._backlog = since, received + size_bytes
+            return
+        self._backlog, self.had_activity = (now, size_bytes), True
+        if received < CONGESTION_BYTES:
+            self._port.on_congested(self.peer)
+            if self.hello.features & REPORTS_CONGESTION:
+                self._answer(CONGESTED_PACKET)
 
     def _on_http2(self, error: SpeaksHttp2) -> None:
         """Leave the connection to the port's gRPC server, or tell the caller that there is none and let it close.
@@ -241,7 +270,7 @@ class AcceptedPeer(WatchedProtocol):
                 elif kind == PIECE:
                     messages += self._reassemble_piece(packet)
                 elif kind == ALIVE:
-                    self._answer_keepalive()
+                    self._answer(ALIVE_PACKET)
                 else:
                     raise ProtocolError(f"packet kind {kind} is not valid between peers")
         finally:
@@ -293,7 +322,7 @@ class AcceptedPeer(WatchedProtocol):
         self._pieces = bytearray()
         return [bytes(pieces)]
 
-    def _answer_keepalive(self) -> None:
-        """Answer a keepalive, unless too many answers wait already or the connection is lost."""
+    def _answer(self, packet: bytes) -> None:
+        """Send a packet to the side that dialed, unless too many answers wait already or the connection is lost."""
         if not self.transport.is_closing() and self.transport.get_write_buffer_size() < ANSWER_BYTES_MAX:
-            self.transport.write(ALIVE_PACKET)
+            self.transport.write(packet)

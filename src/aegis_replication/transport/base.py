@@ -112,6 +112,14 @@ class PeerReadHandler(Protocol):
 
 
 @runtime_checkable
+class CongestionHandler(Protocol):
+    """A PeerHandler that can tell a slow link from a silent peer."""
+
+    def on_peer_congested(self, peer: NodeId) -> None:
+        """Handle a report that bytes to or from `peer` are arriving slowly. It is repeated for as long as they do."""
+
+
+@runtime_checkable
 class ClientReadHandler(Protocol):
     """A ClientHandler that may reply to requests before it returns."""
 

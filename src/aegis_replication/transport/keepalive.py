@@ -1,14 +1,20 @@
-"""Keepalive checks, which detect dead connections."""
+"""Keepalive checks, which detect dead connections, and tell them from slow ones."""
 
 import asyncio
 from typing import Final
 
-from aegis_replication._core.protocol.wire import ALIVE, LENGTH
+from aegis_replication._core.protocol.wire import ALIVE, CONGESTED, LENGTH, PIECE_BYTES
 
 CONNECT_SECONDS: Final = 2.0  # for one attempt to connect to a peer
 PEER_CHECK_SECONDS: Final = 0.5  # between two checks of the connections with peers
 PEER_SILENCE_MAX: Final = 4  # checks in a row without a byte of a peer, after which a connection to it is dead
 ALIVE_PACKET: Final = LENGTH.pack(1) + bytes([ALIVE])  # a peer's keepalive, and the answer to it
+CONGESTED_PACKET: Final = LENGTH.pack(1) + bytes([CONGESTED])
+
+# A link is congested if the bytes that can precede a heartbeat, one piece and the socket's buffer, take this long. A
+# heartbeat interval and this time must fit into the default election timeout.
+CONGESTION_SECONDS: Final = 0.03
+CONGESTION_BYTES: Final = 2 * PIECE_BYTES
 
 
 class WatchedProtocol(asyncio.Protocol):
@@ -24,6 +30,9 @@ class WatchedProtocol(asyncio.Protocol):
     def __init__(self) -> None:
         self.had_activity = False  # whether the other side has sent or taken bytes since the last check
         self.silent_checks = 0
+
+    def on_incomplete_read(self, size_bytes: int) -> None:
+        """Handle a read that has ended within a packet, or within a record of the TLS layer."""
 
     def count_silent_checks(self) -> int:
         """Count one more check, and return how many in a row have found nothing new."""

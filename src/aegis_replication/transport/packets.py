@@ -13,26 +13,26 @@ MALFORMED: Final = (ProtocolError, LimitExceeded)
 class PacketBuffer:
     """A buffer of received, unparsed bytes. A packet's length is checked before its bytes are stored."""
 
-    __slots__ = ("_needed_bytes", "_partial_packet")
+    __slots__ = ("_needed_bytes", "partial_packet")
 
     def __init__(self) -> None:
-        self._partial_packet = bytearray()  # the start of a packet that isn't complete yet
-        self._needed_bytes = 0  # how long `_partial_packet` must be before it can hold a whole packet
+        self.partial_packet = bytearray()  # the start of a packet that isn't complete yet
+        self._needed_bytes = 0  # how long `partial_packet` must be before it can hold a whole packet
 
     def parse_hello(self, data: bytes) -> Hello | None:
         """Return the handshake that `data` completes; None while there is more to come.
 
         What came after it stays here: call `take(b"", ...)` for it. Raises ProtocolError for anything else.
         """
-        self._partial_packet += data
-        return take_hello(self._partial_packet)
+        self.partial_packet += data
+        return take_hello(self.partial_packet)
 
     def take(self, data: bytes, limit: int) -> list[bytes]:
         """Return the packets, kind and body, that `data` completes.
 
         Raises LimitExceeded for a length of 0 or above `limit`.
         """
-        rest = self._partial_packet
+        rest = self.partial_packet
         if rest:
             rest += data
             if len(rest) < self._needed_bytes:
@@ -43,6 +43,6 @@ class PacketBuffer:
         packets, used = split_packets(data, limit)
         if not rest and used == len(data):
             return packets
-        self._partial_packet = rest = bytearray(memoryview(data)[used:])
+        self.partial_packet = rest = bytearray(memoryview(data)[used:])
         self._needed_bytes = LENGTH.size + LENGTH.unpack_from(rest)[0] if len(rest) >= LENGTH.size else LENGTH.size
         return packets

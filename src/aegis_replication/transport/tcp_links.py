@@ -13,7 +13,16 @@ import msgspec
 
 from aegis_replication._base.histogram import Histogram
 from aegis_replication._base.ids import NodeId
-from aegis_replication._core.protocol.wire import ALIVE, LENGTH, PIECE, PIECE_BYTES, Hello, choose_version, encode_hello
+from aegis_replication._core.protocol.wire import (
+    ALIVE,
+    CONGESTED,
+    LENGTH,
+    PIECE,
+    PIECE_BYTES,
+    Hello,
+    choose_version,
+    encode_hello,
+)
 from aegis_replication.errors import ProtocolError, Refused
 from aegis_replication.transport.accepted_peer import AcceptingPort
 from aegis_replication.transport.addresses import is_loopback, parse_address
@@ -114,9 +123,11 @@ class DialedPeer(WatchedProtocol):
                 self.is_decided.set()
                 data = b""  # what came after the handshake is in the buffer
             for packet in self._packets.take(data, 1):
-                if packet[0] != ALIVE:
+                if packet[0] == CONGESTED:
+                    link.on_congested()
+                elif packet[0] != ALIVE:
                     raise ProtocolError(f"packet kind {packet[0]} arrived where only keepalives are expected")
-                if self._keepalive_send_times:
+                elif self._keepalive_send_times:
                     # Not the loop's clock: uvloop's counts whole milliseconds.
                     link.counts.round_trips.observe(time.monotonic() - self._keepalive_send_times.popleft())
         except MALFORMED as error:
@@ -174,6 +185,7 @@ class PeerLink:
     ) -> None:
         self.own = msgspec.structs.replace(port.own, target=peer)
         self.peer, self.where, self.report = peer, where, port.report
+        self.on_congested = partial(port.on_congested, peer)
         self.counts = LinkCounts()
         self.queue_bytes_max = queue_bytes_max  # bulk that may wait for the peer
         self.hello: Hello | None = None  # the peer's handshake, while the link is up

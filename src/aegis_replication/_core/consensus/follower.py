@@ -273,6 +273,9 @@ class Follower(Role):
     def on_deadline(self) -> Transition | None:
         """Start a pre-vote, because an election timeout has passed without a leader or a granted vote (§5.2)."""
         state = self.state
+        if state.is_congested(state.leader) and self.has_fresh_leader():
+            self.deadline_ms = state.draw_election_deadline()
+            return None
         why = f"lost contact with leader {state.leader}" if state.leader is not None else "no known leader"
         if voting.withholds_votes(state):  # also from itself
             self.deadline_ms = voting.draw_deadline_after_lease(state)
@@ -308,9 +311,9 @@ class Follower(Role):
             self.deadline_ms = min(self.deadline_ms, earliest_ms + slot * state.config.heartbeat_interval_ms)
 
     def has_fresh_leader(self) -> bool:
-        """Whether the leader was heard within the minimum election timeout."""
+        """Whether the leader was heard within the minimum election timeout, or is held up by a congested link."""
         state = self.state
-        return state.now_ms - self.heard_ms < state.timeout_for(state.leader, state.config.election_timeout_min_ms)
+        return state.now_ms - self.heard_ms < state.silence_allowed(state.leader, state.config.election_timeout_min_ms)
 
     handlers: ClassVar[dict[type, Handler]] = {
         AppendEntries: on_append_entries,

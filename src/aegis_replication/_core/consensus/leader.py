@@ -389,7 +389,7 @@ class Leader(Role):
         heard = {
             peer
             for peer, progress in self.replication.progress.items()
-            if progress.heard_ms > min(state.now_ms - state.timeout_for(peer, timeout_ms), self._heartbeats_ms[0])
+            if progress.heard_ms > min(state.now_ms - state.silence_allowed(peer, timeout_ms), self._heartbeats_ms[0])
         }
         configuration = state.configurations.current
         if is_supported(configuration.voters, configuration.outgoing, heard | {state.node}):

@@ -8,7 +8,7 @@ import msgspec
 from aegis_replication._core.consensus.cluster_settings import ClusterSettings
 from aegis_replication.log import FORMAT_LOWEST, NOTHING, EntryId
 
-# The bits of `PeerInfo.features` and `Hello.features`. Never reuse one; new bits continue at 18.
+# The bits of `PeerInfo.features` and `Hello.features`. Never reuse one; new bits continue at 19.
 COMPARES_STATES: Final = 1 << 0  # knows StateWanted and StateDigest
 SERVES_OBJECTS: Final = 1 << 4  # knows GOSSIP and the requests about objects
 CHECKS_ACCESS: Final = 1 << 5  # has access control, and knows LOGIN and ACCESS
@@ -19,6 +19,7 @@ RUNS_INSTANCES: Final = 1 << 14  # was started with classes beside its keys
 USES_DISK_STORE: Final = 1 << 15  # its reads may block the node
 SINGLE_GROUP: Final = 1 << 16  # can't run shards: it is a RaftNode, or has a single state machine
 TAKES_SNAPSHOTS: Final = 1 << 17  # knows SNAPSHOT
+REPORTS_CONGESTION: Final = 1 << 18  # knows CONGESTED
 
 
 class PeerInfo(msgspec.Struct, frozen=True, gc=False):

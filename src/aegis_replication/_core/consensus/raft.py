@@ -139,7 +139,12 @@ class Raft(ReplicaView):
     def on_peer_disconnected(self, peer: NodeId) -> None:
         """Treat messages in flight to `peer` as lost, and drop its peer info: a different node may connect next."""
         self._state.peer_infos.pop(peer, None)
+        self._state.congested_ms.pop(peer, None)
         self._change_role(self.current_role.on_peer_disconnected(peer))
+
+    def on_peer_congested(self, peer: NodeId, now_ms: float) -> None:
+        """Record that the link with `peer` works at `now_ms`, but so slowly that messages wait behind each other."""
+        self._state.congested_ms[peer] = now_ms
 
     def on_refused(self) -> None:
         """Record that a peer identified itself and refused this node's connection."""

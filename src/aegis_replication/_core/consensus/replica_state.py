@@ -22,6 +22,15 @@ RECORD_BYTES: Final = 64
 DISK_STORE_TIMEOUT_MS: Final = 600.0
 """The shortest timeout for a connected peer with the disk store. A read on a busy disk can take 400 ms."""
 
+CONGESTION_MS: Final = 1_000.0
+"""How long a link counts as congested after a report. A lost TCP segment stops the reports for 200 ms or more."""
+
+CONGESTED_TIMEOUT_MS: Final = 15_000.0
+"""How long a peer's messages may be held up by a congested link: the time of 512 KiB at 280 kbit/s.
+
+There must be a limit, because the bytes may belong to another group, while the peer has stopped leading this one.
+"""
+
 _ELECTION_STRETCH_MAX = 8.0
 
 
@@ -59,6 +68,8 @@ class ReplicaState(PersistentState):
         self.priority_transfer_attempts: dict[NodeId, int] = {}
         # The latest peer info of each node, including this one.
         self.peer_infos: dict[NodeId, PeerInfo] = {}
+        # When the link with each peer was last reported as congested.
+        self.congested_ms: dict[NodeId, float] = {}
         # Nodes that aren't members here and have a later configuration, and which: listened to until that is here.
         self.newer_non_members: dict[NodeId, EntryId] = {}
         # Whether another group says who belongs to the cluster, so that no node is a stranger here.
@@ -142,6 +153,15 @@ class ReplicaState(PersistentState):
         if peer in self.peer_infos and self.peer_infos[peer].features & USES_DISK_STORE:
             return max(configured_ms, DISK_STORE_TIMEOUT_MS)
         return configured_ms
+
+    def is_congested(self, peer: NodeId | None) -> bool:
+        """Return whether messages to or from `peer` are waiting behind others on a slow, but working, link."""
+        return peer in self.congested_ms and self.now_ms - self.congested_ms[peer] < CONGESTION_MS
+
+    def silence_allowed(self, peer: NodeId | None, configured_ms: float) -> float:
+        """Return `timeout_for` at this moment, which is longer for as long as the link is congested."""
+        timeout_ms = self.timeout_for(peer, configured_ms)
+        return max(timeout_ms, CONGESTED_TIMEOUT_MS) if self.is_congested(peer) else timeout_ms
 
     def draw_election_deadline(self) -> float:
         """Return when to stop waiting for a leader, drawn uniformly from the configured range (§5.2).

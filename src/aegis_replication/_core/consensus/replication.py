@@ -151,6 +151,8 @@ class Replication:
         """Expire overdue messages in flight, and check which followers have caught up."""
         state = self._state
         for peer, progress in self.progress.items():
+            if state.is_congested(peer):  # what was sent is still on its way, and a second copy would only delay it
+                progress.last_progress_ms = state.now_ms
             self._expire_in_flight(peer, progress)
             progress.check_catching_up(state.log.last_index, state.now_ms, state.config.election_timeout_min_ms)
 

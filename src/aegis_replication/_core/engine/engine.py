@@ -27,6 +27,7 @@ from aegis_replication._core.replica.events import (
     DiskSpaceChanged,
     Event,
     LeavingSoon,
+    PeerCongested,
     PeerConnected,
     PeerDisconnected,
     PeerRefused,
@@ -112,6 +113,7 @@ class ReplicationEngine:
             Persisted: self._on_persisted,
             PeerRefused: self._on_peer_refused,
             PeerDisconnected: self._on_peer_disconnected,
+            PeerCongested: self._on_peer_congested,
             PeerConnected: self._on_peer_connected,
             LeavingSoon: self._on_leaving_soon,
             DiskSpaceChanged: self._on_disk_space_changed,
@@ -424,6 +426,11 @@ class ReplicationEngine:
         """Tell all replicas that a peer is gone."""
         for replica in self._all_replicas():
             replica.raft.on_peer_disconnected(event.peer)
+
+    def _on_peer_congested(self, event: PeerCongested) -> None:
+        """Tell all replicas, because they share the link. None of them has to act now."""
+        for replica in self.replicas.values():
+            replica.raft.on_peer_congested(event.peer, self.now_ms)
 
     def _on_peer_refused(self, event: PeerRefused) -> None:
         """Record a peer's refusal of this node, and whether the refusal is mutual."""

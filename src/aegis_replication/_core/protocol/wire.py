@@ -31,7 +31,13 @@ from aegis_replication._core.consensus.messages import (
     TimeoutNow,
     VoteReply,
 )
-from aegis_replication._core.consensus.peer_info import CHECKS_ACCESS, COMPARES_STATES, TAKES_SNAPSHOTS, PeerInfo
+from aegis_replication._core.consensus.peer_info import (
+    CHECKS_ACCESS,
+    COMPARES_STATES,
+    REPORTS_CONGESTION,
+    TAKES_SNAPSHOTS,
+    PeerInfo,
+)
 from aegis_replication._core.consensus.peer_info import REPORTS_ORIGIN as REPORTS_ORIGIN
 from aegis_replication._core.consensus.peer_info import RESERVES_KEYS as RESERVES_KEYS
 from aegis_replication._core.consensus.peer_info import RUNS_INSTANCES as RUNS_INSTANCES
@@ -70,6 +76,7 @@ PING: Final = 19  # answered by the client port; the requests that reach the nod
 REPLY: Final = 32
 STATE_WANTED, STATE_DIGEST = range(48, 50)
 GOSSIP: Final = 50
+CONGESTED: Final = 51  # empty, to the side that dialed: its packets are arriving, but slowly
 HELLO: Final = 255
 
 REQUEST_NUMBERS: Final = frozenset((*range(16, 32), *range(64, 128))) - {PING}
@@ -150,7 +157,10 @@ def routed_to(*routes: Route) -> tuple[int, ...]:
 
 OBJECT_KINDS: Final = routed_to("objects")
 FEATURES: Final = (
-    TRACKS_CHANGES | COMPARES_STATES | sum({kind.feature.bit for kind in REQUESTS.values() if kind.feature})
+    TRACKS_CHANGES
+    | COMPARES_STATES
+    | REPORTS_CONGESTION
+    | sum({kind.feature.bit for kind in REQUESTS.values() if kind.feature})
 )
 """The bits that this program sets in `Hello.features`."""
 

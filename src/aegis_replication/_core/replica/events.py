@@ -62,6 +62,12 @@ class PeerDisconnected(_NodeWide, frozen=True, gc=False):
     peer: NodeId
 
 
+class PeerCongested(_NodeWide, frozen=True, gc=False):
+    """Bytes to or from a peer are arriving, but so slowly that its messages are late. Repeated while that lasts."""
+
+    peer: NodeId
+
+
 class PeerConnected(_NodeWide, frozen=True, gc=False):
     """A connection to or from a peer is established. `peer_info` comes from its handshake."""
 
@@ -151,6 +157,7 @@ Event: TypeAlias = (
     | Persisted
     | PeerRefused
     | PeerDisconnected
+    | PeerCongested
     | PeerConnected
     | LeavingSoon
     | DiskSpaceChanged

@@ -30,6 +30,7 @@ from aegis_replication._core.replica.effects import Effects, RoleChanged
 from aegis_replication._core.replica.events import (
     Event,
     LeavingSoon,
+    PeerCongested,
     PeerConnected,
     PeerDisconnected,
     PeerRefused,
@@ -451,6 +452,10 @@ class Node:
     def on_peer_down(self, peer: NodeId) -> None:
         """Note that the connection with `peer` ended."""
         self._driver.queue_peer_event(PeerDisconnected(peer))
+
+    def on_peer_congested(self, peer: NodeId) -> None:
+        """Note that the link with `peer` is slow and busy."""
+        self._driver.queue_peer_event(PeerCongested(peer))
 
     def on_requests(self, connection: int, requests: Sequence[wire.Request], *, may_run_turn: bool = False) -> None:
         """Take all requests that one read from a client's connection brought.

@@ -1,0 +1,226 @@
+"""Measure three nodes whose links are slow: elections, the longest write, and the bytes that the leader sends.
+
+Needs Linux, root, `ip` and `tc`. The nodes run in network namespaces of their own, which have no route to the outside.
+Each node's outgoing rate is limited, so the two followers share the leader's. The client's link is fast.
+
+    python benchmarks/slow_links.py
+    python benchmarks/slow_links.py --mbits 2 --tls --aegis ../earlier/.venv/bin/aegis
+
+values: writes of 1 MiB, one after the other, beside a writer of small values.
+snapshot: a follower that was stopped gets a snapshot, beside a writer of small values.
+"""
+
+import argparse
+import asyncio
+import contextlib
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Awaitable, Callable, Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+import aegis_replication as aegis
+
+NODES = (1, 2, 3)
+VALUE_BYTES = 1024 * 1024
+CALL_SECONDS = 60.0
+_INSIDE = "AEGIS_SLOW_LINKS_INSIDE"
+
+
+class Figures(NamedTuple):
+    """The result of one load at one rate."""
+
+    load: str
+    mbits: float
+    seconds: float
+    elections: int
+    failed_calls: int
+    longest_write_seconds: float  # of the small values
+    bytes_ratio: float  # all bytes on the peers' links, headers included, by the bytes that the followers needed
+
+
+def shell(script: str) -> str:
+    """Run shell commands, and return their output."""
+    return subprocess.run(["sh", "-ec", script], check=True, stdout=subprocess.PIPE, text=True).stdout
+
+
+def make_network() -> None:
+    """Give each node a namespace with a link for clients (10.77.0.N) and one for peers (10.78.0.N)."""
+    shell("""mount -t tmpfs tmpfs /run
+        ip link add clients up type bridge; ip address add 10.77.0.254/24 dev clients
+        ip link add peers up type bridge""")
+    for n in NODES:
+        shell(f"""ip netns add n{n}
+            ip link add c{n} master clients up type veth peer eth0 netns n{n}
+            ip link add p{n} master peers up type veth peer eth1 netns n{n}
+            ip -n n{n} address add 10.77.0.{n}/24 dev eth0; ip -n n{n} link set eth0 up
+            ip -n n{n} address add 10.78.0.{n}/24 dev eth1; ip -n n{n} link set eth1 up gso_max_segs 1""")
+
+
+def limit_rate(mbits: float) -> None:
+    """Limit what each node sends to its peers."""
+    for n in NODES:
+        shell(f"tc -n n{n} qdisc replace dev eth1 root tbf rate {mbits}mbit burst 16kb latency 20ms")
+
+
+def sent_bytes() -> int:
+    """Return how many bytes all nodes have sent to their peers."""
+    return sum(json.loads(shell(f"ip -n n{n} -j -s link show eth1"))[0]["stats64"]["tx"]["bytes"] for n in NODES)
+
+
+class Nodes:
+    """The three processes of one run, with their data and logs in `folder`."""
+
+    def __init__(self, folder: Path, options: argparse.Namespace) -> None:
+        self._folder, self._options = folder, options
+        self._processes: dict[int, subprocess.Popen[bytes]] = {}
+        self._command = [options.aegis]
+        if options.tls:
+            for words in (["init"], ["node", *(f"n{n}" for n in NODES)], ["client", "bench"]):
+                subprocess.run([*self._command, "cert", *words], cwd=folder, check=True, capture_output=True)
+
+    def start(self, n: int) -> None:
+        """Start one node."""
+        flags = ["--name", f"n{n}", "--data", f"n{n}", "--listen", f"10.77.0.{n}:7480", *self._options.flags.split()]
+        flags += ["--peers", ",".join(f"n{each}=10.78.0.{each}:7481" for each in NODES)]
+        flags += ["--tls-cert", f"certs/n{n}.crt"] if self._options.tls else ["--insecure"]
+        command = ["ip", "netns", "exec", f"n{n}", *self._command, "node", "start", *flags]
+        with (self._folder / f"n{n}.log").open("a") as log:
+            self._processes[n] = subprocess.Popen(command, cwd=self._folder, stdout=log, stderr=log)
+
+    def kill(self, *numbers: int) -> None:
+        """Kill some nodes, or all."""
+        for process in map(self._processes.pop, numbers or [*self._processes]):
+            process.kill()
+            process.wait()
+
+    def count_lines(self, text: str) -> int:
+        """Return how often `text` is in the logs."""
+        return sum(path.read_text().count(text) for path in self._folder.glob("*.log"))
+
+    def connect(self) -> aegis.Client:
+        """Return a client of all nodes."""
+        tls = aegis.Tls(str(self._folder / "certs/bench.crt")) if self._options.tls else None
+        return aegis.connect([f"10.77.0.{n}:7480" for n in NODES], timeout=CALL_SECONDS, tls=tls)
+
+    def take_snapshots(self, *numbers: int) -> None:
+        """Make some nodes discard their logs."""
+        flags = ["--endpoints", ",".join(f"10.77.0.{n}:7480" for n in numbers)]
+        flags += ["--tls-cert", "certs/bench.crt"] if self._options.tls else []
+        subprocess.run([*self._command, "snapshot", "take", *flags], cwd=self._folder, capture_output=True, check=False)
+
+
+Load = tuple[Callable[[], Awaitable[None]], int]
+"""The measured work, and the bytes that the followers need for it."""
+
+
+async def prepare_values(nodes: Nodes, db: aegis.Client, count: int) -> Load:
+    """Return the writes of large values, which end when both followers have them."""
+
+    async def work() -> None:
+        for number in range(count):
+            await db.put(f"large/{number}", os.urandom(VALUE_BYTES), consistency="all")
+
+    return work, 2 * count * VALUE_BYTES
+
+
+async def prepare_snapshot(nodes: Nodes, db: aegis.Client, count: int) -> Load:
+    """Leave a follower behind, and return its restart, which ends when it has caught up."""
+    behind = next(n for n, row in zip(NODES, (await db.members()).members, strict=True) if not row.is_leader)
+    nodes.kill(behind)
+    for number in range(count):
+        await db.put(f"large/{number}", os.urandom(VALUE_BYTES))
+    nodes.take_snapshots(*(n for n in NODES if n != behind))
+
+    async def work() -> None:
+        nodes.start(behind)
+        end = time.monotonic() + CALL_SECONDS
+        while not nodes.count_lines("installed"):
+            if time.monotonic() > end:
+                raise aegis.DeadlineExceeded("the snapshot has not arrived")
+            await asyncio.sleep(0.1)
+
+    return work, count * VALUE_BYTES
+
+
+LOADS = {"values": prepare_values, "snapshot": prepare_snapshot}
+
+
+async def measure(load: str, mbits: float, nodes: Nodes, count: int) -> Figures:
+    """Run one load on new nodes."""
+    limit_rate(10_000)
+    for n in NODES:
+        nodes.start(n)
+    async with nodes.connect() as db, nodes.connect() as small:
+        await small.put("small", "", consistency="all")
+        work, needed_bytes = await LOADS[load](nodes, db, count)
+        limit_rate(mbits)
+        elections, sent, began = nodes.count_lines("won election"), sent_bytes(), time.monotonic()
+        working, longest, failed = asyncio.ensure_future(work()), 0.0, 0
+        while not working.done():
+            at = time.monotonic()
+            try:
+                await small.put("small", "")
+            except aegis.AegisError:
+                failed += 1
+            longest = max(longest, time.monotonic() - at)
+            await asyncio.wait([working], timeout=0.1)
+        try:
+            working.result()
+        except aegis.AegisError:
+            failed += 1
+        seconds, ratio = time.monotonic() - began, (sent_bytes() - sent) / needed_bytes
+        return Figures(load, mbits, seconds, nodes.count_lines("won election") - elections, failed, longest, ratio)
+
+
+@contextlib.contextmanager
+def new_nodes(options: argparse.Namespace) -> Iterator[Nodes]:
+    """Yield nodes in a temporary directory, and kill them in the end."""
+    with tempfile.TemporaryDirectory(prefix="slow-links-", ignore_cleanup_errors=True) as folder:
+        nodes = Nodes(Path(folder), options)
+        try:
+            yield nodes
+        finally:
+            nodes.kill()
+            for log in Path(folder).glob("*.log") if options.logs else ():
+                shutil.copy(log, options.logs)
+
+
+def main() -> None:
+    """Measure, and print a table."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--mbits", nargs="+", type=float, default=[2, 5, 20], help="rates in Mbit/s (2 5 20)")
+    parser.add_argument("--loads", nargs="+", choices=LOADS, default=list(LOADS), help="default: all")
+    parser.add_argument("--mebibytes", type=int, default=3, help="the size of each load (3)")
+    parser.add_argument("--tls", action="store_true", help="encrypt all connections")
+    parser.add_argument("--flags", default="", help="further flags of the nodes, such as --flags='--shards 4'")
+    parser.add_argument("--aegis", default=Path(sys.executable).with_name("aegis"), help="the nodes' command")
+    parser.add_argument("--logs", type=Path, metavar="DIRECTORY", help="keep the logs of the last run")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="save the figures")
+    options = parser.parse_args()
+    if os.geteuid() or not all(map(shutil.which, ("unshare", "ip", "tc"))):
+        parser.error("this needs root, and the programs unshare, ip and tc (Debian: util-linux, iproute2)")
+    if _INSIDE not in os.environ:  # private networks and mounts, whose processes end with this one
+        command = ["unshare", "--net", "--mount", "--pid", "--fork", "--mount-proc", "--kill-child", *sys.orig_argv]
+        os.execvpe(command[0], command, {**os.environ, _INSIDE: "1"})
+    options.aegis = os.path.abspath(options.aegis)
+    make_network()
+    print("| Load | Mbit/s | Seconds | Elections | Failed calls | Longest small write, s | Bytes sent / needed |")
+    print("| --- | ---: | ---: | ---: | ---: | ---: | ---: |", flush=True)
+    results = []
+    for load in options.loads:
+        for mbits in options.mbits:
+            with new_nodes(options) as nodes:
+                results.append(row := asyncio.run(measure(load, mbits, nodes, options.mebibytes)))
+            print("| {} | {:g} | {:.1f} | {} | {} | {:.2f} | {:.2f} |".format(*row), flush=True)
+    if options.json:
+        options.json.write_text(json.dumps([row._asdict() for row in results], indent=1) + "\n")
+
+
+if __name__ == "__main__":
+    main()
