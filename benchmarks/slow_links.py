@@ -7,7 +7,7 @@ Each node's outgoing rate is limited, so the two followers share the leader's. T
     python benchmarks/slow_links.py --mbits 2 --tls --aegis ../earlier/.venv/bin/aegis
 
 values: writes of 1 MiB, one after the other, beside a writer of small values.
-snapshot: a follower that was stopped gets a snapshot, beside a writer of small values.
+snapshot: a third node joins and gets a snapshot, beside a writer of small values.
 """
 
 import argparse
@@ -84,18 +84,19 @@ class Nodes:
             for words in (["init"], ["node", *(f"n{n}" for n in NODES)], ["client", "bench"]):
                 subprocess.run([*self._command, "cert", *words], cwd=folder, check=True, capture_output=True)
 
-    def start(self, n: int) -> None:
-        """Start one node."""
+    def start(self, n: int, founders: tuple[int, ...] = ()) -> None:
+        """Start one of the `founders` or, without any, a node that joins."""
         flags = ["--name", f"n{n}", "--data", f"n{n}", "--listen", f"10.77.0.{n}:7480", *self._options.flags.split()]
-        flags += ["--peers", ",".join(f"n{each}=10.78.0.{each}:7481" for each in NODES)]
+        peers = ",".join(f"n{each}=10.78.0.{each}:7481" for each in founders)
+        flags += ["--peers", peers] if founders else ["--join", "10.77.0.1:7480", "--peer-listen", f"10.78.0.{n}:7481"]
         flags += ["--tls-cert", f"certs/n{n}.crt"] if self._options.tls else ["--insecure"]
         command = ["ip", "netns", "exec", f"n{n}", *self._command, "node", "start", *flags]
         with (self._folder / f"n{n}.log").open("a") as log:
             self._processes[n] = subprocess.Popen(command, cwd=self._folder, stdout=log, stderr=log)
 
-    def kill(self, *numbers: int) -> None:
-        """Kill some nodes, or all."""
-        for process in map(self._processes.pop, numbers or [*self._processes]):
+    def kill(self) -> None:
+        """Kill all nodes."""
+        for process in self._processes.values():
             process.kill()
             process.wait()
 
@@ -108,11 +109,13 @@ class Nodes:
         tls = aegis.Tls(str(self._folder / "certs/bench.crt")) if self._options.tls else None
         return aegis.connect([f"10.77.0.{n}:7480" for n in NODES], timeout=CALL_SECONDS, tls=tls)
 
-    def take_snapshots(self, *numbers: int) -> None:
-        """Make some nodes discard their logs."""
-        flags = ["--endpoints", ",".join(f"10.77.0.{n}:7480" for n in numbers)]
+    def take_snapshots(
+        self,
+    ) -> None:
+        """Make the nodes discard their logs."""
+        flags = ["--endpoints", "10.77.0.1:7480"]
         flags += ["--tls-cert", "certs/bench.crt"] if self._options.tls else []
-        subprocess.run([*self._command, "snapshot", "take", *flags], cwd=self._folder, capture_output=True, check=False)
+        subprocess.run([*self._command, "snapshot", "take", *flags], cwd=self._folder, capture_output=True, check=True)
 
 
 Load = tuple[Callable[[], Awaitable[None]], int]
@@ -130,17 +133,15 @@ async def prepare_values(nodes: Nodes, db: aegis.Client, count: int) -> Load:
 
 
 async def prepare_snapshot(nodes: Nodes, db: aegis.Client, count: int) -> Load:
-    """Leave a follower behind, and return its restart, which ends when it has caught up."""
-    behind = next(n for n, row in zip(NODES, (await db.members()).members, strict=True) if not row.is_leader)
-    nodes.kill(behind)
+    """Fill two nodes, and return the start of a third, which ends when it has received all data."""
     for number in range(count):
         await db.put(f"large/{number}", os.urandom(VALUE_BYTES))
-    nodes.take_snapshots(*(n for n in NODES if n != behind))
+    nodes.take_snapshots()
 
     async def work() -> None:
-        nodes.start(behind)
+        nodes.start(3)
         end = time.monotonic() + CALL_SECONDS
-        while not nodes.count_lines("installed"):
+        while not nodes.count_lines("received the complete snapshot"):
             if time.monotonic() > end:
                 raise aegis.DeadlineExceeded("the snapshot has not arrived")
             await asyncio.sleep(0.1)
@@ -148,17 +149,18 @@ async def prepare_snapshot(nodes: Nodes, db: aegis.Client, count: int) -> Load:
     return work, count * VALUE_BYTES
 
 
-LOADS = {"values": prepare_values, "snapshot": prepare_snapshot}
+LOADS = {"values": (NODES, prepare_values), "snapshot": (NODES[:2], prepare_snapshot)}  # each with its founders
 
 
 async def measure(load: str, mbits: float, nodes: Nodes, count: int) -> Figures:
     """Run one load on new nodes."""
     limit_rate(10_000)
-    for n in NODES:
-        nodes.start(n)
+    founders, prepare = LOADS[load]
+    for n in founders:
+        nodes.start(n, founders)
     async with nodes.connect() as db, nodes.connect() as small:
         await small.put("small", "", consistency="all")
-        work, needed_bytes = await LOADS[load](nodes, db, count)
+        work, needed_bytes = await prepare(nodes, db, count)
         limit_rate(mbits)
         elections, sent, began = nodes.count_lines("won election"), sent_bytes(), time.monotonic()
         working, longest, failed = asyncio.ensure_future(work()), 0.0, 0

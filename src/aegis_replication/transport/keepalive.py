@@ -17,7 +17,16 @@ CONGESTION_SECONDS: Final = 0.03
 CONGESTION_BYTES: Final = 2 * PIECE_BYTES
 
 
-class WatchedProtocol(asyncio.Protocol):
+class LayeredProtocol(asyncio.Protocol):
+    """A protocol that learns of arriving bytes which a layer below, such as TLS, can't pass on yet."""
+
+    __slots__ = ()
+
+    def on_incomplete_read(self, size_bytes: int) -> None:
+        """Handle a read that has ended within a record or a message."""
+
+
+class WatchedProtocol(LayeredProtocol):
     """A connection that knows how many checks in a row have found no new byte of the other side.
 
     Checks are counted, not seconds: after a pause of this process no other side is taken for dead at once.
@@ -30,9 +39,6 @@ class WatchedProtocol(asyncio.Protocol):
     def __init__(self) -> None:
         self.had_activity = False  # whether the other side has sent or taken bytes since the last check
         self.silent_checks = 0
-
-    def on_incomplete_read(self, size_bytes: int) -> None:
-        """Handle a read that has ended within a packet, or within a record of the TLS layer."""
 
     def count_silent_checks(self) -> int:
         """Count one more check, and return how many in a row have found nothing new."""

@@ -16,7 +16,7 @@ from typing import Any, Final, cast
 
 from aegis_replication._base.ids import NodeId
 from aegis_replication.errors import Refused
-from aegis_replication.transport.keepalive import WatchedProtocol
+from aegis_replication.transport.keepalive import LayeredProtocol
 from aegis_replication.transport.kinds import P
 from aegis_replication.transport.names import is_ip_address
 from aegis_replication.transport.sockets import as_transport, remote_address
@@ -211,7 +211,7 @@ class _TlsLayer(asyncio.Protocol, asyncio.Transport):
         else:
             if parts:
                 self.protocol.data_received(b"".join(parts))
-            elif data and isinstance(self.protocol, WatchedProtocol):  # at 1 Mbit/s, a record takes an election timeout
+            elif data and isinstance(self.protocol, LayeredProtocol):  # at 1 Mbit/s, a record takes an election timeout
                 self.protocol.on_incomplete_read(len(data))
 
     def write(self, data: bytes | bytearray | memoryview) -> None:

@@ -51,6 +51,7 @@ class Heard:
         self.packets: list[tuple[NodeId, int, bytes]] = []
         self.up: list[Hello] = []
         self.down: list[NodeId] = []
+        self.congested: list[NodeId] = []
         self.requests: list[tuple[int, Request]] = []
         self.gone: list[int] = []
 
@@ -71,6 +72,9 @@ class Heard:
 
     def on_peer_down(self, peer: NodeId) -> None:
         self.down.append(peer)
+
+    def on_peer_congested(self, peer: NodeId) -> None:
+        self.congested.append(peer)
 
     def on_requests(self, connection: int, requests: Sequence[Request]) -> None:
         self.requests += [(connection, request) for request in requests]
@@ -161,8 +165,8 @@ class Sandbox:
         self._closing.append(client_port.stop)
         return client_port
 
-    async def stranger(self, address: str, first: bytes = b"") -> Stranger:
-        stranger = await Stranger.connect(address, self.kind)
+    async def stranger(self, address: str, first: bytes = b"", *, kind: TransportKind | None = None) -> Stranger:
+        stranger = await Stranger.connect(address, kind or self.kind)
         self.strangers.append(stranger)
         if first:
             await stranger.send(first)

@@ -15,6 +15,7 @@ from aegis_replication.transport.grpc.relay import Relay, bound_socket, new_targ
 from aegis_replication.transport.grpc.runtime import OPTIONS, start_grpc
 from aegis_replication.transport.grpc.stream import ENDED, StreamTransport
 from aegis_replication.transport.handshake import HANDSHAKE_SECONDS
+from aegis_replication.transport.keepalive import LayeredProtocol
 from aegis_replication.transport.sockets import first_of_busiest, remote_address
 
 DESCRIPTORS_EACH: Final = 3  # of a connection: its own, and both ends of its Unix socket
@@ -35,14 +36,17 @@ _SERVER_OPTIONS: Final = (
 )
 
 
-class _Connection(Relay):
+_SEGMENT_BYTES: Final = 500  # a shorter read may be one of HTTP/2's own frames, which no message follows
+
+
+class _Connection(Relay, LayeredProtocol):
     """A caller's HTTP/2 connection. A stranger, whom TLS does not admit, is served only health checks."""
 
     def __init__(self, remote: str, on_refused: Callable[[str], None], *, is_stranger: bool) -> None:
         super().__init__()
         self.remote = remote  # the IP address it comes from
         self.target = new_target()  # by which gRPC knows the caller
-        self.stream_count = 0
+        self.protocols: list[asyncio.Protocol] = []  # of its streams
         self.is_stranger = is_stranger
         self._on_refused = on_refused
         self._received_bytes = 0
@@ -52,10 +56,17 @@ class _Connection(Relay):
         self._received_bytes += len(data)
         super().data_received(data)
         self.enforce_stranger_byte_limit()
+        self.on_incomplete_read(len(data))
+
+    def on_incomplete_read(self, size_bytes: int) -> None:
+        """Tell the streams that bytes are arriving, because gRPC passes on only whole messages."""
+        for protocol in self.protocols if size_bytes >= _SEGMENT_BYTES else ():
+            if isinstance(protocol, LayeredProtocol):
+                protocol.on_incomplete_read(size_bytes)
 
     def enforce_stranger_byte_limit(self) -> None:
         """Close the connection of a stranger that sends much. gRPC would keep an unfinished message for each stream."""
-        is_too_much = self.is_stranger and self.stream_count and self._received_bytes > STRANGER_BYTES_MAX
+        is_too_much = self.is_stranger and self.protocols and self._received_bytes > STRANGER_BYTES_MAX
         if is_too_much and not self.transport.is_closing():
             self._on_refused(f"refused {self.remote}: over {STRANGER_BYTES_MAX:,} bytes without a valid certificate")
             self.abort()
@@ -151,10 +162,9 @@ class GrpcServer:
         connection = self._connections.get(context.peer())
         if connection is None or connection.transport.is_closing():
             await context.abort(grpc.StatusCode.UNAVAILABLE, "connect to the node's port")
-        connection.stream_count += 1
         if not connection.is_stranger:
             self.unused.pop(connection, None)
-        protocol = self._protocol_factory()
+        connection.protocols.append(protocol := self._protocol_factory())
         stream = StreamTransport(protocol, connection.transport)
         try:
             protocol.connection_made(stream)
@@ -163,8 +173,8 @@ class GrpcServer:
         finally:
             stream.abort()
             protocol.connection_lost(stream.error)
-            connection.stream_count -= 1
-            if not connection.stream_count and not connection.ended.is_set():
+            connection.protocols.remove(protocol)
+            if not connection.protocols and not connection.ended.is_set():
                 self._track_idle_connection(connection)
         if isinstance(stream.error, ProtocolError):
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(stream.error))
