@@ -16,6 +16,9 @@ from aegis_replication.log import NOTHING, Entry, EntryId
 STALL_TIMEOUTS: Final = 10
 """How long a snapshot or append may stall at most before it counts as lost, in maximum election timeouts."""
 
+_SLOW_BYTES_PER_MS: Final = 100
+"""The rate at which appends are given time to arrive. On a full link, a first report of congestion can be late."""
+
 
 class Replication:
     """Tracks each follower's progress and decides what to send next."""
@@ -169,7 +172,8 @@ class Replication:
             ):
                 progress.is_probing = progress.is_searching = False
         elif progress.mode is REPLICATE:
-            if progress.in_flight and progress.has_timed_out(state.now_ms, config.election_timeout_min_ms, most_ms):
+            least_ms = max(config.election_timeout_min_ms, min(progress.in_flight_bytes / _SLOW_BYTES_PER_MS, most_ms))
+            if progress.in_flight and progress.has_timed_out(state.now_ms, least_ms, most_ms):
                 progress.start_probing(progress.match + 1, state.now_ms)
         elif state.now_ms - progress.last_progress_ms >= most_ms:
             if not self.is_responsive(progress):
