@@ -2,6 +2,7 @@
 
 import pytest
 
+from aegis_replication._server.observability.diagnosis import diagnose
 from aegis_replication.cli import status
 from aegis_replication.cli.target import Target
 from aegis_replication.errors import Unavailable
@@ -287,3 +288,76 @@ def test_discovered_addresses_must_belong_to_the_first_nodes_cluster(monkeypatch
     status.fetch_all_statuses(Target("h:1"))
 
     assert asked == {"h:1": "", "h:2": "orders"}
+
+
+def connect_all(nodes: dict[str, dict]) -> None:
+    """Let each node that answers know the addresses of all others, and be connected to them."""
+    for each in nodes.values():
+        each.update(addresses=ADDRESSES, connected_peers=[name for name in VOTERS if name != each["node"]])
+
+
+def commands_advised(*endpoints: str) -> set[str]:
+    """Return the commands that the status page offers as remedies."""
+    found = diagnose(status.fetch_all_statuses(Target(",".join(endpoints))), None)
+    return {remedy.command for problem in found.problems for remedy in problem.remedies}
+
+
+@pytest.mark.parametrize(
+    ("reached", "said"),
+    [
+        (("h:2", "h:3"), "n1 leads, but can't be reached from here"),
+        (("h:2",), "n1 leads, but can't be reached from here"),
+        (("h:1",), "n1 leads, but too few of its followers can be reached from here"),
+    ],
+)
+def test_leader_is_not_denied_if_only_the_client_is_cut_off(aegis, nodes, reached, said):
+    answer_all(nodes)
+    connect_all(nodes)
+    for address in nodes.keys() - reached:
+        del nodes[address]
+
+    ran = shown(aegis, *reached)
+
+    assert (ran.code, ran.json["leader"]) == (7, "n1")
+    assert ran.json["troubles"][-1].startswith(said)
+    assert "no leader" not in ran.err
+    assert commands_advised(*reached) == {"aegis status --endpoints HOST:PORT"}
+
+
+def test_leader_to_which_its_followers_have_no_connection_is_not_reported(aegis, nodes):
+    nodes["h:2"] = answer("n2", "follower") | {"connected_peers": ["n3"]}
+    nodes["h:3"] = answer("n3", "follower") | {"connected_peers": ["n2"]}
+
+    ran = shown(aegis, "h:2", "h:3")
+
+    assert (ran.json["leader"], ran.json["troubles"][-1]) == (None, "there is no leader with a majority")
+
+
+def test_connected_nodes_that_deny_a_leader_do_not_count_for_it(aegis, nodes):
+    nodes["h:1"] = answer("n1", "leader", term=4)
+    nodes["h:2"], nodes["h:3"] = (answer(name, "candidate", 5, leader=None) for name in ("n2", "n3"))
+    connect_all(nodes)
+
+    assert shown(aegis, "h:1").json["troubles"] == ["there is no leader with a majority"]
+
+
+def test_status_without_any_answer_advises_no_recovery(aegis, nodes):
+    ran = shown(aegis, "h:1")
+
+    assert (ran.code, ran.json["troubles"][-1]) == (7, "no node can be reached from here, so the leader is unknown")
+    assert not [command for command in commands_advised("h:1") if "recover" in command]
+
+
+def test_unreachable_leaders_of_shards_are_told_from_missing_ones(aegis, nodes):
+    for address, name in (("h:2", "n2"), ("h:3", "n3")):
+        nodes[address] = answer(name, "follower")
+        led = nodes[address]["groups"]["1"]
+        nodes[address]["groups"] = {"0": led, "2": led, "3": led | {"leader": None}}
+    connect_all(nodes)
+
+    ran = shown(aegis, "h:2")
+
+    assert "n1 leads, but can't be reached from here" in ran.err
+    assert "the leader of shard 2 can't be reached from here" in ran.err
+    assert "no leader for shard 3:" in ran.err
+    assert "the catalog has no leader" not in ran.err

@@ -14,10 +14,10 @@ from math import inf
 from random import Random
 from typing import Final
 
-from aegis_replication._client.rpc.calls import Sender, decode_leader_hint
+from aegis_replication._client.rpc.calls import Declined, Sender, decode_leader_hint
 from aegis_replication._client.rpc.exchange import ASK_SECONDS, Exchange
 from aegis_replication._client.rpc.links import Link, ignore_error
-from aegis_replication._client.rpc.locators import ADDRESS_REFRESH_SECONDS, Locator
+from aegis_replication._client.rpc.locators import ADDRESS_REFRESH_SECONDS, LeaderClaim, Locator
 from aegis_replication._client.rpc.timeouts import LEADER_TIMEOUT_MIN_SECONDS, LeaderTimeout
 from aegis_replication.errors import AegisError, DeadlineExceeded, ProtocolError, Refused, Unavailable
 
@@ -51,6 +51,8 @@ class Leadership:
         self.leader_timeout = LeaderTimeout()
         self.last_error = "no node has answered yet"  # included in timeout errors
         self._hint: str | None = None  # the leader's address, according to another node
+        self._hint_source = ""  # what that node has said, for errors
+        self._is_unreachable = False  # whether `last_error` says that the reported leader can't be reached
         self.hints_followed = 0  # since the last successful call
         self.is_monitoring = False  # whether `_check` is going to be called
         self._timer: asyncio.TimerHandle | None = None
@@ -70,7 +72,7 @@ class Leadership:
         hint = f"and reports {leader} as the leader" if leader else "and knows no leader"
         self.last_error = f"{link.address} is not the leader, {hint}"
         if address and address != link.address and self.leader in (None, link):
-            self._hint = address
+            self._hint, self._hint_source = address, self.last_error
 
     def forget(self, link: Link) -> None:
         """Stop treating `link` as the connection to the leader."""
@@ -90,6 +92,8 @@ class Leadership:
         if link is None or not self._exchange.links.has(link):
             self._locator.on_not_found()
             return False
+        if self._is_unreachable:
+            self._is_unreachable, self.last_error = False, f"{link.address} was slow to answer"
         self.leader, self._term = link, term
         self.leader_timeout.timed_call = 0
         if self.on_found is not None:
@@ -101,11 +105,19 @@ class Leadership:
         hint, self._hint = self._hint, None
         assert hint is not None, "there is no hint to follow"
         self.hints_followed += 1
+        source = self._hint_source
+        self._note_unreachable(source, f"{hint} has not answered")  # for the calls that time out meanwhile
         try:
-            return await self._exchange.links.get(hint, ASK_SECONDS)
+            link = await self._exchange.links.get(hint, ASK_SECONDS)
         except (Unavailable, Refused, ProtocolError) as error:
-            self.last_error = str(error)
+            self._note_unreachable(source, str(error))
             return None
+        self._is_unreachable, self.last_error = False, source
+        return link
+
+    def _note_unreachable(self, source: str, why: str) -> None:
+        """Record that the leader that a node has named, in the words `source`, can't be reached."""
+        self._is_unreachable, self.last_error = True, f"{source}, but the leader can't be reached from here: {why}"
 
     async def _ask_all(self, failures: int) -> tuple[Link | None, int]:
         """Ask all candidates at once; return the connection to the first that says it leads, and its term.
@@ -114,8 +126,8 @@ class Leadership:
         search. The limit grows with `failures`, so that a slow leader is eventually found.
         """
         candidates = self._locator.candidates(failures)
-        asking = {self._exchange.spawn(self._ask(address, candidates)) for address in candidates}
-        pending, errors, said, seconds = asking, list[AegisError](), list[str](), None
+        asking = {self._exchange.spawn(self._ask(address, candidates)): address for address in candidates}
+        pending, errors, claims, seconds = set(asking), dict[str, AegisError](), dict[str, LeaderClaim](), None
         try:
             while pending:
                 done, pending = await asyncio.wait(pending, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
@@ -123,32 +135,48 @@ class Leadership:
                     break
                 for task in done:
                     try:
-                        link, term = task.result()
+                        link, claim = task.result()
                     except (Unavailable, DeadlineExceeded, Refused, ProtocolError) as error:
-                        errors.append(error)
+                        errors[asking[task]] = error
                         continue
-                    if link is not None:
-                        return link, term
-                    said = [max([*said, self.last_error], key=len)]  # with a reason, if one of them gave any
+                    if claim.is_leader:
+                        return link, claim.term
+                    claims[asking[task]] = claim
                     seconds = ANSWER_FIRST_SECONDS * 2 ** min(failures, 10)
         finally:
             for task in asking:
                 task.cancel()
                 ignore_error(task)
-        self.last_error = "; ".join([*said, *map(str, errors)]) or self.last_error
-        if len(errors) == len(asking) and all(isinstance(error, Refused | ProtocolError) for error in errors):
-            raise errors[0]
+        self._note_failed_search(candidates, claims, errors)
+        refusals = [error for error in errors.values() if isinstance(error, Refused | ProtocolError)]
+        if len(refusals) == len(asking):
+            raise refusals[0]
         return None, 0
 
-    async def _ask(self, address: str, candidates: list[str]) -> tuple[Link | None, int]:
-        """Return the link to `address` and its term if that node is the leader; otherwise record its hint."""
+    async def _ask(self, address: str, candidates: list[str]) -> tuple[Link, LeaderClaim]:
+        """Return the link to `address` and that node's claim. Record its hint, unless it is the leader."""
         link, claim = await self._locator.ask(address)
-        if claim.is_leader:
-            return link, claim.term
-        self.last_error = f"{address} {claim.text}"
-        if claim.leader_address and claim.leader_address not in candidates:
-            self._hint = claim.leader_address
-        return None, 0
+        if not claim.is_leader:
+            said = f"{address} {claim.text}"
+            if not self._is_unreachable:  # that says more, and holds until this search ends
+                self.last_error = said
+            if claim.leader_address and claim.leader_address not in candidates:
+                self._hint, self._hint_source = claim.leader_address, said
+        return link, claim
+
+    def _note_failed_search(
+        self, candidates: list[str], claims: dict[str, LeaderClaim], errors: dict[str, AegisError]
+    ) -> None:
+        """Set `last_error` from the claims and errors of a search that found no leader, each by address."""
+        for address, claim in claims.items():
+            leader = claim.leader_address
+            if leader in candidates and leader not in claims and not isinstance(errors.get(leader), Declined):
+                self._note_unreachable(f"{address} {claim.text}", str(errors.get(leader, f"{leader} has not answered")))
+                return
+        said = sorted((f"{address} {claim.text}" for address, claim in claims.items()), key=len, reverse=True)
+        # The longest text has a reason, if one of them gave any.
+        self.last_error = "; ".join([*said[:1], *map(str, errors.values())]) or self.last_error
+        self._is_unreachable = False
 
     # --- while the leader is silent ---
 

@@ -5,11 +5,12 @@ from typing import Any, Final
 
 import msgspec
 
-from aegis_replication._base.ids import FIRST_SHARD, GroupId
+from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP, FIRST_SHARD, GroupId
 from aegis_replication._core.consensus.cluster_settings import SETTING_NAMES
 from aegis_replication._core.protocol.management import ShardOverview
 from aegis_replication._core.protocol.status import GroupStatus, StatusReport
 from aegis_replication._server.observability.problems import (
+    CHECK_ROUTE,
     FREE_SPACE,
     LIST_MEMBERS,
     RECOVER,
@@ -58,14 +59,16 @@ def diagnose(nodes: list[SurveyedNode], shards: ShardOverview | Exception | None
     `shards` is the overview from the node at `catalog_address`, the error of that request, or None without an address.
     """
     leader, is_sharded = leader_of(nodes), _is_sharded(nodes)
+    reported = None if leader else _reported_leader(nodes, CATALOG_GROUP if is_sharded else DATA_GROUP)
     overview = shards if isinstance(shards, ShardOverview) else None
     nodes, locked_out = _reconcile_with_leader(nodes, leader)
     last_index = None if leader is None else _home_on(nodes, leader).last_index
     rows = [node_row(node, last_index) for node in nodes]
-    problems = [*_node_problems(nodes, is_sharded, leader), *_group_problems(nodes, leader, locked_out)]
+    problems = [*_node_problems(nodes, is_sharded, leader), *_group_problems(nodes, leader, reported, locked_out)]
     if is_sharded:
         if overview is None:
-            problems.append(Problem(f"the shards' replicas and moves are unknown: {shards or _NO_CATALOG_LEADER}"))
+            why = shards or ("the catalog's majority can't be reached from here" if reported else _NO_CATALOG_LEADER)
+            problems.append(Problem(f"the shards' replicas and moves are unknown: {why}"))
         rows = [row | metrics for row, metrics in zip(rows, shard_metrics(nodes, overview), strict=True)]
         problems += shard_problems(nodes, overview)
     differences = list(setting_differences([node.report for node in nodes], leader))
@@ -77,7 +80,7 @@ def diagnose(nodes: list[SurveyedNode], shards: ShardOverview | Exception | None
         _describe_gc_blockers(nodes),
         "" if is_sharded else _mixed_python_warning(nodes),
     )
-    return Diagnosis(leader, rows, is_sharded, overview, problems, differences, [note for note in notes if note])
+    return Diagnosis(leader or reported, rows, is_sharded, overview, problems, differences, [*filter(None, notes)])
 
 
 def diagnose_alone(report: StatusReport, overview: ShardOverview | None, why: str) -> Diagnosis:
@@ -105,6 +108,29 @@ def leader_of(nodes: list[SurveyedNode]) -> str | None:
     return leader if _has_majority(nodes, leader) else None
 
 
+def _reported_leader(nodes: Sequence[SurveyedNode], group: GroupId) -> str | None:
+    """Return the leader of `group` according to the nodes that answer, if it can have a majority.
+
+    A voter that doesn't answer counts if a node that names this leader is connected to it. A leader steps down
+    without a majority, and its followers forget it, within an election timeout.
+    """
+    views = [(node, view) for node in nodes if (view := node.report.group(group)) is not None]
+    claims = [view for _, view in views if view.leader]
+    if not claims:
+        return None
+    claim = max(claims, key=lambda view: view.term)
+    agreeing = [node for node, view in views if (view.term, view.leader) == (claim.term, claim.leader)]
+    connected = {peer for node in agreeing for peer in node.report.connected_peers}
+    support = {node.name for node in agreeing} | (connected - _answering(nodes))
+    has_majority = 2 * len(support.intersection(claim.voters)) > len(claim.voters)
+    return claim.leader if has_majority and claim.leader in support else None
+
+
+def _answering(nodes: Sequence[SurveyedNode]) -> set[str]:
+    """Return the names of the nodes that have answered."""
+    return {node.name for node in nodes if not node.error}
+
+
 def _is_sharded(nodes: list[SurveyedNode]) -> bool:
     """Return whether any node reports a catalog."""
     return any(node.report.is_sharded for node in nodes)
@@ -117,8 +143,11 @@ def _home_on(nodes: list[SurveyedNode], name: str) -> GroupStatus:
 
 def _node_problems(nodes: list[SurveyedNode], is_sharded: bool, leader: str | None) -> Iterator[Problem]:
     """Yield the problems of single nodes and their replicas."""
+    connected = {peer for node in nodes for peer in node.report.connected_peers}
     for node in nodes:
-        if node.error:
+        if node.error and node.name in connected:  # it runs, so it must be neither started nor removed
+            yield Problem(_unreachable_message(node), (CHECK_ROUTE,))
+        elif node.error:
             remedies = silent_member_remedies(node.name, is_sharded=is_sharded, has_leader=leader is not None)
             yield Problem(_unreachable_message(node), () if node.name == "?" else remedies)
     yield from (
@@ -130,15 +159,26 @@ def _node_problems(nodes: list[SurveyedNode], is_sharded: bool, leader: str | No
     yield from (Problem(text, rejoin_remedies()) for text in divergences if text)
 
 
-def _group_problems(nodes: list[SurveyedNode], leader: str | None, locked_out: list[str]) -> Iterator[Problem]:
-    """Yield the problems of the home group's membership and leadership."""
+def _group_problems(
+    nodes: list[SurveyedNode], leader: str | None, reported: str | None, locked_out: list[str]
+) -> Iterator[Problem]:
+    """Yield the problems of the home group's membership and leadership. `reported` is from `_reported_leader`."""
     for name in locked_out:
         text = f"{name} is a voter, but its data directory doesn't record that: see aegis node list"
         yield Problem(text, (LIST_MEMBERS,))
     if leader is not None:
         yield from _follower_problems(nodes, leader, locked_out)
         return
-    yield Problem("there is no leader with a majority", (START_NODES, RECOVER))
+    answering = _answering(nodes)
+    if not answering:
+        yield Problem("no node can be reached from here, so the leader is unknown", (CHECK_ROUTE, START_NODES))
+    elif reported is None:
+        yield Problem("there is no leader with a majority", (START_NODES, RECOVER))
+    elif reported in answering:
+        yield Problem(f"{reported} leads, but too few of its followers can be reached from here", (CHECK_ROUTE,))
+    else:
+        text = f"{reported} leads, but can't be reached from here: check the firewall, and the address it advertises"
+        yield Problem(text, (CHECK_ROUTE,))
     for node in nodes:
         yield from (Problem(f"{node.name} is refused by {by}: {why}") for by, why in node.report.refused_by.items())
 
@@ -248,7 +288,11 @@ def shard_problems(nodes: Sequence[SurveyedNode], overview: ShardOverview | None
     leaders, rows = _leader_statuses(nodes), overview.shards if overview else ()
     known = {row.id for row in rows}.union(*map(_replica_statuses, nodes))
     # Leadership may be transferred between two requests, so a shard is leaderless only if both sources agree.
-    if leaderless := known - leaders.keys() - {row.id for row in rows if row.leader}:
+    unseen, answering = known - leaders.keys(), _answering(nodes)
+    distant = {shard for shard in unseen if _reported_leader(nodes, shard) not in (None, *answering)}
+    if distant:
+        yield Problem(f"the leader of {named_shards(distant)} can't be reached from here", (CHECK_ROUTE,))
+    if leaderless := unseen - distant - {row.id for row in rows if row.leader}:
         text = f"no leader for {named_shards(leaderless)}: requests for their keys are blocked"
         yield Problem(f"{text}; start the nodes that are down", (START_NODES,))
     if overview is None:

@@ -24,6 +24,10 @@ class Problem(msgspec.Struct, frozen=True):
 LIST_MEMBERS: Final = Remedy("To see the members", "aegis node list")
 SHOW_SHARDS: Final = Remedy("To see where the replicas are", "aegis shard map")
 START_NODES: Final = Remedy("Start each node that is down, with its usual options", "aegis node start --data DIR")
+CHECK_ROUTE: Final = Remedy(
+    "Check the firewall and the advertised addresses, or ask from a node's machine",
+    "aegis status --endpoints HOST:PORT",
+)
 RECOVER: Final = Remedy("If a majority is lost permanently, inspect the survivors", "aegis cluster recover DIR")
 FREE_SPACE: Final = Remedy("Free space on the node's disk; writes then resume", "df -h DIR")
 

@@ -92,6 +92,43 @@ def test_client_polls_all_nodes_without_a_leader_hint() -> None:
     run(story())
 
 
+@pytest.mark.parametrize("timeout", [0.3, 1.0, 10.0])
+@pytest.mark.parametrize("endpoints", [("b",), ("a", "b", "c")])
+@pytest.mark.parametrize("is_dropped", [False, True], ids=["refused", "dropped"])
+def test_error_says_that_only_this_client_cannot_reach_the_leader(
+    is_dropped: bool, endpoints: tuple[str, ...], timeout: float
+) -> None:
+    async def story() -> None:
+        cluster = FakeCluster()
+        cluster.nodes["a"].crash()
+        dial = cluster.dial
+
+        async def dial_through_firewall(address: str, **options: Any) -> Connection:
+            await asyncio.sleep(60 if is_dropped and address == "a" else 0.01)
+            return await dial(address, **options)
+
+        cluster.dial = dial_through_firewall  # type: ignore[method-assign]
+
+        with pytest.raises(Unavailable, match="reports a as the leader, but the leader can't be reached from here: a"):
+            await cluster.client(*endpoints).put("k", "v", timeout=timeout)
+
+    run(story())
+
+
+def test_error_stops_blaming_the_route_once_the_nodes_know_no_leader() -> None:
+    async def story() -> None:
+        cluster = FakeCluster()
+        cluster.nodes["a"].crash()
+        asyncio.get_running_loop().call_later(0.5, cluster.lead, None)
+
+        with pytest.raises(Unavailable, match="knows no leader") as raised:
+            await cluster.client().put("k", "v", timeout=5.0)
+
+        assert "from here" not in str(raised.value)
+
+    run(story())
+
+
 def test_circular_leader_hints_cause_no_busy_loop() -> None:
     async def story() -> None:
         cluster = FakeCluster("a", "b")
