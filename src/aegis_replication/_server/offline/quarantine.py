@@ -5,10 +5,12 @@ it until an operator has removed the old node and added the new one.
 """
 
 import os
+from contextlib import ExitStack
 
 import msgspec
 
 from aegis_replication._base.ids import NodeId
+from aegis_replication._server.offline.ownership import QUARANTINE_DIRECTORY_PREFIX, keeping_owner
 from aegis_replication.errors import StorageError
 from aegis_replication.storage._disk_store.opening import EXPORTS_NAME, STORE_NAME
 from aegis_replication.storage.base import Identity
@@ -21,8 +23,6 @@ from aegis_replication.storage.directory import (
     take_lock,
 )
 from aegis_replication.storage.files import Files, RealFiles
-
-QUARANTINE_DIRECTORY_PREFIX = "set-aside-"
 
 
 class Quarantined(msgspec.Struct, frozen=True):
@@ -45,12 +45,13 @@ def quarantine(
     Raises DirectoryInUse while a node runs on the directory, and StorageError if it isn't the data directory of a node.
     """
     root, files = os.fspath(directory), files or RealFiles()
-    with storage_errors(root):
+    with storage_errors(root), ExitStack() as stack:
         names = files.list(root)
         if IDENTITY_NAME not in names:
             raise StorageError(
                 f"{root} has no identity file: it isn't the data directory of a node, or was already quarantined"
             )
+        stack.enter_context(keeping_owner(root, files))
         lock = take_lock(files, root)
         try:
             whose = _read_identity(files, root)

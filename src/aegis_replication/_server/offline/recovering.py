@@ -22,6 +22,7 @@ from aegis_replication._core.consensus.configuration import (
     decode_configuration,
     make_configuration,
 )
+from aegis_replication._server.offline.ownership import keeping_owner
 from aegis_replication.errors import ChangeRefused
 from aegis_replication.log import EntryId, HardState, Kind, LogWrite, RecoveredGroup, check_format, make_entry
 from aegis_replication.storage.directory import DirectoryStorage, storage_errors, write_identity
@@ -112,7 +113,10 @@ def recover_as_sole_voter(
     survivor = read_survivor(directory, files=files)
     if survivor.voters == (survivor.node,):
         raise ChangeRefused(f"{survivor.node} is already the only voter: start it")
-    with closing(DirectoryStorage.open(directory, files=files, segment_bytes=segment_bytes)) as storage:
+    with (
+        keeping_owner(directory, files),
+        closing(DirectoryStorage.open(directory, files=files, segment_bytes=segment_bytes)) as storage,
+    ):
         found = storage.recover()[DATA_GROUP]
         old, last = configuration_of(found), last_entry(found)
         identity = storage.identity.with_new_incarnation(random.getrandbits(64))

@@ -18,6 +18,7 @@ from aegis_replication._base.ids import CATALOG_GROUP, GroupId, NodeId
 from aegis_replication._core.consensus.configuration import Intervention
 from aegis_replication._core.sharding.catalog_machine import CatalogMachine
 from aegis_replication._server.offline.bootstrap import ShardBootstrap, save_snapshot
+from aegis_replication._server.offline.ownership import keeping_owner
 from aegis_replication._server.offline.recovering import last_stamp
 from aegis_replication._server.offline.survivors import Directory, GroupSurvival, Survivors, read_directory
 from aegis_replication.errors import ChangeRefused, InvalidArgument
@@ -76,6 +77,8 @@ def recover_shards(
         _check_recovery_plan(plan, abandon)
         confirm(plan)
     with ExitStack() as stack:
+        for path in directories:
+            stack.enter_context(keeping_owner(path))
         opened = [stack.enter_context(closing(DirectoryStorage.open(path))) for path in directories]
         survivors = Survivors(
             [Directory(at.path, at.identity, at.recover(), partial(full_pieces, at.snapshots)) for at in opened]

@@ -16,6 +16,7 @@ from aegis_replication._core.consensus.configuration import Intervention, decode
 from aegis_replication._core.sharding.catalog_machine import catalog_machine, catalog_of
 from aegis_replication._server.offline import bootstrap
 from aegis_replication._server.offline.backup_contents import BackupContents, BackupKeys
+from aegis_replication._server.offline.ownership import keeping_owner
 from aegis_replication.config.sharding import ShardCount, requested_sharding
 from aegis_replication.errors import AegisError, InvalidArgument, StorageError, WrongIdentity
 from aegis_replication.log import FORMAT_COORDINATION, SnapshotMeta, check_format
@@ -123,7 +124,8 @@ def restore(
             for group, (meta, pieces, _) in first.items():
                 bootstrap.save_snapshot(snapshots, group, meta, counted(pieces))
 
-        create_from_snapshots(root, identity, fill, files=files, segment_bytes=segment_bytes)
+        with keeping_owner(root, files):
+            create_from_snapshots(root, identity, fill, files=files, segment_bytes=segment_bytes)
         return Restored(root, cluster, name, identity.incarnation, head, held, contents)
 
 

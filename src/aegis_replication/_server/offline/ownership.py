@@ -1,0 +1,72 @@
+"""Keeping a data directory usable for its owner when root runs an offline tool on it."""
+
+import os
+import stat
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from aegis_replication.errors import StorageError
+from aegis_replication.storage._disk_store.opening import EXPORTS_NAME, STORE_NAME
+from aegis_replication.storage.directory import IDENTITY_NAME, LOCK_NAME, LOG_NAME, SNAPSHOTS_NAME
+from aegis_replication.storage.files import Files, RealFiles
+
+QUARANTINE_DIRECTORY_PREFIX: Final = "set-aside-"
+
+_NODE_NAMES: Final = frozenset((IDENTITY_NAME, LOCK_NAME, LOG_NAME, SNAPSHOTS_NAME, STORE_NAME, EXPORTS_NAME))
+
+
+@contextmanager
+def keeping_owner(directory: str | os.PathLike[str], files: Files | None = None) -> Iterator[None]:
+    """Give what root writes in `directory` during the block to the directory's owner, also if the block fails.
+
+    That includes the node's files that an earlier, killed run has left to root, but nothing else that was there.
+    Does nothing for other callers, or if the directory is missing or root's. Raises StorageError if the system refuses.
+    """
+    is_root = sys.platform != "win32" and os.geteuid() == 0 and isinstance(files, RealFiles | None)
+    if not (is_root and os.path.isdir(directory) and os.stat(directory).st_uid):
+        yield
+        return
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        owner = os.fstat(descriptor)
+        foreign = {name for name in os.listdir(descriptor) if not name.startswith(QUARANTINE_DIRECTORY_PREFIX)}
+        try:
+            yield
+        finally:
+            try:
+                for name in set(os.listdir(descriptor)) - (foreign - _NODE_NAMES):
+                    _hand_over(descriptor, name, owner)
+            except OSError as error:
+                raise StorageError(
+                    f"{directory}: the files were written, but can't be given to the directory's owner "
+                    f"({error.strerror}): run `chown -R {owner.st_uid}:{owner.st_gid}` on it before you start the node"
+                ) from None
+    finally:
+        os.close(descriptor)
+
+
+def _hand_over(parent: int, name: str, owner: os.stat_result) -> None:
+    """Give root's files and directories at and below `name` to `owner`.
+
+    The owner can change the directory meanwhile. So no link is followed, and a file with a second name is left alone:
+    either could lead to a file elsewhere.
+    """
+    try:
+        mode = os.stat(name, dir_fd=parent, follow_symlinks=False).st_mode
+        if not (stat.S_ISDIR(mode) or stat.S_ISREG(mode)):
+            return
+        descriptor = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=parent)
+    except FileNotFoundError:  # the tool was refused because a node runs there
+        return
+    try:
+        found = os.fstat(descriptor)
+        is_directory = stat.S_ISDIR(found.st_mode)
+        for child in os.listdir(descriptor) if is_directory else ():
+            _hand_over(descriptor, child, owner)
+        if found.st_uid == 0 and (is_directory or found.st_nlink == 1):
+            os.fchown(descriptor, owner.st_uid, owner.st_gid)
+            os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
