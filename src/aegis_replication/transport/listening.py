@@ -7,6 +7,7 @@ import socket
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from ipaddress import IPv6Address, ip_address
 from typing import Final
 
 from aegis_replication._base.forks import close_socket_on_fork
@@ -16,13 +17,14 @@ from aegis_replication.transport.addresses import Address, parse_address
 from aegis_replication.transport.handshake import fit_hello
 from aegis_replication.transport.kinds import TransportKind
 from aegis_replication.transport.names import NAMES
-from aegis_replication.transport.reporting import Reporter
+from aegis_replication.transport.reporting import LOG, Reporter
 from aegis_replication.transport.sockets import socket_error
 from aegis_replication.transport.tls import Credentials, PortKind
 from aegis_replication.transport.tls_layer import with_tls
 
 LOOKUP_SECONDS: Final = 10.0  # for the name of an address to listen at
 _BIND_ATTEMPTS: Final = 10  # to find a port that is free on all addresses, where the system chooses it
+_ALL_IPV4: Final = "0.0.0.0"
 
 _ADDRESS_UNAVAILABLE_ERRNOS: Final = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 """Errors of an address that this machine doesn't have, such as ::1 where IPv6 is switched off."""
@@ -186,15 +188,21 @@ def _listen_error(setting: str, error: OSError) -> ConfigError:
 
 
 def _bind_all(addresses: Sequence[str], port: int) -> list[socket.socket]:
-    """Return a socket for each of the `addresses` that this machine has, all on one port. Raises OSError for none."""
+    """Return a socket for each of the `addresses` that this machine has, all on one port. Raises OSError for none.
+
+    "::" stands for IPv4 too. That gets a socket of its own, so that callers keep their plain IPv4 addresses in logs.
+    """
+    implies_ipv4 = _ALL_IPV4 not in addresses and IPv6Address(0) in map(ip_address, addresses)
     sockets: list[socket.socket] = []
     missing: OSError | None = None
     with ExitStack() as on_error:
-        for address in addresses:
+        for address in (*addresses, _ALL_IPV4) if implies_ipv4 else addresses:
             try:
                 sockets.append(on_error.enter_context(_bind(address, sockets[0].getsockname()[1] if sockets else port)))
             except OSError as error:
-                if error.errno not in _ADDRESS_UNAVAILABLE_ERRNOS:
+                if implies_ipv4 and address == _ALL_IPV4 and sockets and port and error.errno == errno.EADDRINUSE:
+                    LOG.warning("[::]:%d serves only IPv6: another program uses that port for IPv4", port)
+                elif error.errno not in _ADDRESS_UNAVAILABLE_ERRNOS:
                     raise
                 missing = error
         if missing is not None and not sockets:
