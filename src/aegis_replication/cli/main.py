@@ -9,13 +9,14 @@ import signal
 import sys
 import threading
 import traceback
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import cache
 from typing import Any
 
 from aegis_replication import __version__
 from aegis_replication._server.observability.writing import print_stderr
 from aegis_replication.cli import exit_codes
+from aegis_replication.cli.hangups import EarlyHangup
 from aegis_replication.cli.output import discard_stdout
 from aegis_replication.cli.usage import usage_text
 from aegis_replication.errors import AegisError, cure_of
@@ -75,16 +76,19 @@ _GROUPS = {
 }
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
-    """Run one command and return its exit code (docs/reference/commands.md). `arguments` omits the program name."""
+def main(arguments: Sequence[str] | None = None, *, on_handlers_set: Callable[[], None] = lambda: None) -> int:
+    """Run one command and return its exit code (docs/reference/commands.md). `arguments` omits the program name.
+
+    `on_handlers_set` is called as soon as signals are handled.
+    """
     words = list(sys.argv[1:] if arguments is None else arguments)
     if arguments is None:
         _tune_garbage_collector()
     debug = _pop_debug_flag(words)
-    _end_on_signals()
+    _end_on_signals(is_node=words[:2] == ["node", "start"])
     _configure_output_streams()
     process = os.getpid()
-    code = _run(words, debug)
+    code = _run(words, debug, on_handlers_set)
     if os.getpid() != process:  # a process that `aegis lock` forked must not return to the caller
         os._exit(code)
     try:
@@ -94,8 +98,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return code
 
 
-def _run(words: list[str], debug: bool) -> int:
+def _run(words: list[str], debug: bool, on_handlers_set: Callable[[], None]) -> int:
     try:
+        on_handlers_set()
         result = make_app()(words)
         sys.stdout.flush()
         return int(result or 0)
@@ -162,11 +167,14 @@ def _tune_garbage_collector() -> None:
     atexit.register(gc.freeze)
 
 
-def _end_on_signals() -> None:
-    """Let SIGTERM and SIGHUP end a command as Ctrl-C does, so that it stops its nodes and removes temporary files."""
+def _end_on_signals(*, is_node: bool) -> None:
+    """Let SIGTERM and SIGHUP end a command as Ctrl-C does, so that it stops its nodes and removes temporary files.
+
+    For a node, SIGHUP means a reload, and is kept until the node can handle it.
+    """
     for number in (signal.SIGTERM, *([signal.SIGHUP] if hasattr(signal, "SIGHUP") else [])):
         if threading.current_thread() is threading.main_thread() and signal.getsignal(number) == signal.SIG_DFL:
-            signal.signal(number, _interrupt)
+            signal.signal(number, EarlyHangup() if is_node and number != signal.SIGTERM else _interrupt)
 
 
 def _interrupt(_number: int, _frame: object) -> None:

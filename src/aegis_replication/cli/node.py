@@ -21,6 +21,7 @@ from aegis_replication.cli import exit_codes
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.node_signals import NodeSignals
 from aegis_replication.cli.options import make_command, subcommand
+from aegis_replication.cli.service_manager import ServiceManager
 from aegis_replication.config import NodeConfig
 from aegis_replication.config.paths import path_warnings
 from aegis_replication.config.remembered import directory_of, load_node_config
@@ -219,7 +220,7 @@ def start(
 
 async def _serve(settings: NodeConfig, lines: LineWriter) -> int:
     """Run the node until a signal stops it or it fails, and return the exit code."""
-    signals = NodeSignals()
+    signals, manager = NodeSignals(), ServiceManager()
     tell = partial(_report, settings, lines)
     for note in settings.notes() + path_warnings(settings):
         tell("", note, level=logging.WARNING)
@@ -240,10 +241,11 @@ async def _serve(settings: NodeConfig, lines: LineWriter) -> int:
     tell(node.id, f"of cluster {node.options.cluster} is ready: {_describe(member)}")
 
     joining = asyncio.ensure_future(_join(node, settings))
+    reporting = asyncio.ensure_future(manager.report_start(lambda: member.node))
     failed: asyncio.Future[Any] = asyncio.Future()
     member.on_failed = lambda error: None if failed.done() else failed.set_result(error)
     done, pending = await asyncio.wait({failed, stopped, joining}, return_when=asyncio.FIRST_COMPLETED)
-    for each in pending:
+    for each in (*pending, reporting):
         each.cancel()
     signals.ignore()
     if joining in done:

@@ -1,10 +1,10 @@
 """The signals of `aegis node start`: SIGTERM and SIGINT stop the node, and SIGHUP reloads its certificates."""
 
 import asyncio
-import os
 import signal
 from typing import Final
 
+from aegis_replication.cli.hangups import EarlyHangup, has_terminal
 from aegis_replication.transport.tls import Credentials
 
 _SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, *([signal.SIGHUP] if hasattr(signal, "SIGHUP") else []))
@@ -18,10 +18,14 @@ class NodeSignals:
         self.stop = asyncio.Event()
         self.credentials: Credentials | None = None
         self._loop = asyncio.get_running_loop()
-        self._had_terminal = _has_terminal()
+        self._had_terminal = has_terminal()
         for number in _SIGNALS:
-            if signal.getsignal(number) != signal.SIG_IGN:  # as under nohup
+            if (before := signal.getsignal(number)) != signal.SIG_IGN:  # as under nohup
                 signal.signal(number, lambda number, _frame: self._loop.call_soon_threadsafe(self._handle, number))
+            if isinstance(before, EarlyHangup):
+                self._had_terminal = before.had_terminal
+                if before.was_received:
+                    self._loop.call_soon(self._handle, number)
 
     def ignore(self) -> None:
         """Ignore further signals, so that a second one does not kill a node that is stopping."""
@@ -40,14 +44,5 @@ class NodeSignals:
 
     def _stop_if_terminal_closed(self) -> None:
         """If the terminal was closed, stop the node."""
-        if not _has_terminal():
+        if not has_terminal():
             self.stop.set()
-
-
-def _has_terminal() -> bool:
-    """Return whether this process has a controlling terminal."""
-    try:
-        os.close(os.open("/dev/tty", os.O_RDONLY))
-    except OSError:
-        return False
-    return True
