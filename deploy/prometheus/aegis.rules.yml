@@ -157,6 +157,17 @@ groups:
             A snapshot needs room beside the one before it, and the log grows until it is saved: keep at least
             aegis_disk_allocated_bytes free.
 
+      - alert: AegisMemoryNearLimit
+        expr: aegis_memory_used_bytes / aegis_memory_limit_bytes > 0.85
+        for: 5m
+        labels:
+          severity: page
+        annotations:
+          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its memory limit"
+          description: >-
+            At the limit the node is killed, and the other replicas, which hold the same data, soon after it. Raise the
+            limit of the container or service, delete data, or use the disk store. The page cache isn't counted.
+
       - alert: AegisFlushSlow
         expr: >-
           histogram_quantile(0.99, sum by (job, instance, le) (rate(aegis_wal_fsync_duration_seconds_bucket[5m]))) > 0.1

@@ -201,3 +201,19 @@ tests:
           - {labels: '{alertname="AegisQueueDeadLetters", queue="mail"}', value: 1}
           - {labels: '{alertname="AegisQueueBacklog", queue="mail"}', value: 1}
           - {labels: '{alertname="AegisQueueJobStuck", queue="mail"}', value: 1}
+
+  - interval: 1m
+    input_series:
+      # n1 stays near its limit, and n2 is there only for a moment.
+      - series: 'aegis_memory_used_bytes{job="orders", instance="n1"}'
+        values: "900x10"
+      - series: 'aegis_memory_used_bytes{job="orders", instance="n2"}'
+        values: "800x8 950x1"
+      - series: 'aegis_memory_limit_bytes{job="orders", instance="n1"}'
+        values: "1000x10"
+      - series: 'aegis_memory_limit_bytes{job="orders", instance="n2"}'
+        values: "1000x10"
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples: [{labels: '{alertname="AegisMemoryNearLimit", instance="n1"}', value: 1}]

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from aegis_replication._client.client import connect
+from aegis_replication._server.observability.memory_limit import MemoryLimit
 from aegis_replication._server.observability.metrics import METRICS
 from tests.support.waiting import group_of, start_all, until
 
@@ -63,7 +64,8 @@ async def test_cluster_exports_all_documented_metrics_with_correct_values(cluste
 
     listed = set(re.findall(r"^\| `(\w+)` \| (?:gauge|counter|histogram)", PAGE.read_text(), re.MULTILINE))
     served = {name for text in texts.values() for name in re.findall(r"^# TYPE (\w+) ", text, re.MULTILINE)}
-    assert served == {name for name in listed if not name.startswith(("aegis_shard_", "aegis_tls_", "aegis_object"))}
+    absent = ("aegis_shard_", "aegis_tls_", "aegis_object", *(() if MemoryLimit().read() else ("aegis_memory_",)))
+    assert served == {name for name in listed if not name.startswith(absent)}
     assert {each.name for each in METRICS} < listed
     assert not any("nobody-may-see" in text for text in texts.values())
 

@@ -29,6 +29,8 @@ from aegis_replication._server.node import Node, NodeOptions
 from aegis_replication._server.node.cluster_kind import greet_cluster
 from aegis_replication._server.node.metrics import node_metrics
 from aegis_replication._server.node.startup import bootstrap_settings, check_store, close_machines, shard_commands
+from aegis_replication._server.observability.early_warnings import EarlyWarnings
+from aegis_replication._server.observability.memory_limit import MemoryLimit
 from aegis_replication._server.observability.metrics import MetricSample
 from aegis_replication.config.classes import import_classes
 from aegis_replication.config.initial_values import check_initial_values
@@ -167,6 +169,7 @@ async def build_node(config: NodeConfig, parts: NodeParts, opened: contextlib.Ex
 
     peer_info = _make_peer_info(config, storage, machine, allows_shards=parts.allows_shards)
     own = wire.own_hello(config.cluster.name, config.node_id, peer_info, wire.limits_for(None))
+    is_server = client_port or peer_port or config.node.http  # otherwise memory is the program's own concern
     node = Node(
         NodeOptions(
             config=config.raft_config(),
@@ -187,6 +190,7 @@ async def build_node(config: NodeConfig, parts: NodeParts, opened: contextlib.Ex
         client_ports=[*_make_client_ports(config, parts, own, client_port)],
         machines={DATA_GROUP: machine},
         random=parts.random and Random(parts.random.getrandbits(64)),
+        early_warnings=EarlyWarnings(config.node_id, parts.credentials, MemoryLimit() if is_server else None),
     )
     _serve_health(node, config.transport.kind)
     return node

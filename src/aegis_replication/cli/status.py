@@ -54,7 +54,8 @@ def status(*, target: Target = TARGET, format: Format = FORMAT) -> int:
     """Show each node's role, replication lag and disk latency. If the cluster is unhealthy, the exit code is 7.
 
     Problems include a missing leader, a node that doesn't follow the leader, diverged replicas, and under-replicated
-    shards. Nodes whose settings differ are reported, but don't make the cluster unhealthy.
+    shards. Differing settings, certificates that expire within three weeks, and memory near its limit are reported, but
+    don't make the cluster unhealthy.
     """
     load_credentials(target.tls())  # bad files are the caller's mistake, not a problem of each node
     if target.directory:  # this starts the node if no process of the application has done so yet

@@ -361,3 +361,13 @@ def test_unreachable_leaders_of_shards_are_told_from_missing_ones(aegis, nodes):
     assert "the leader of shard 2 can't be reached from here" in ran.err
     assert "no leader for shard 3:" in ran.err
     assert "the catalog has no leader" not in ran.err
+
+
+def test_early_warnings_are_shown_without_making_the_cluster_unhealthy(aegis, nodes):
+    answer_all(nodes)
+    nodes["h:2"]["warnings"] = ["its certificate expires"]
+
+    table = aegis("status", "--endpoints", "h:1,h:2,h:3")
+
+    assert (table.code, table.err) == (0, "aegis: n2: its certificate expires\n")
+    assert [row["warnings"] for row in shown(aegis, *nodes).json["nodes"]] == [[], ["its certificate expires"], []]

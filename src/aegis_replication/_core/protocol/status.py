@@ -142,6 +142,7 @@ class StatusReport(msgspec.Struct, frozen=True):
     cluster_settings: dict[str, Any] = {}  # as replicated
     explicit_settings: dict[str, Any] = {}  # those that the node was started with
     settings: dict[str, Any] = {}  # those in effect, and the timeouts
+    warnings: list[str] = []  # of what will stop the node unless somebody acts
 
     @property
     def replicas(self) -> dict[GroupId, GroupStatus]:

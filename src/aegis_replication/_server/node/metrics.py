@@ -28,6 +28,9 @@ def node_metrics(node: Node) -> Iterator[MetricSample]:
     if not node.has_started:
         return
     yield from _disk_metrics(node)
+    if memory := node.early_warnings.memory:
+        yield MetricSample("aegis_memory_used_bytes", memory.used_bytes)
+        yield MetricSample("aegis_memory_limit_bytes", memory.limit_bytes)
     yield MetricSample("aegis_auth_users", len(node.guard.users))
     for reason, count in node.guard.failures.counts.items():
         yield MetricSample("aegis_auth_failures_total", count, (reason,))

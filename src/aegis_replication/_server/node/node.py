@@ -60,6 +60,7 @@ from aegis_replication._server.node.startup import (
 )
 from aegis_replication._server.node.turn_host import TurnHost
 from aegis_replication._server.observability.activity import NodeActivity
+from aegis_replication._server.observability.early_warnings import EarlyWarnings
 from aegis_replication._server.runtime.backup_work import BackupWork
 from aegis_replication._server.runtime.snapshot_work import SnapshotWork
 from aegis_replication._server.runtime.store_work import StoreDelays
@@ -106,6 +107,7 @@ class Node:
         client_ports: Sequence[ClientPort],
         machines: Mapping[GroupId, Machine],
         random: Random | None = None,
+        early_warnings: EarlyWarnings | None = None,
     ) -> None:
         self.options = options
         self.id: NodeId = options.config.node_id
@@ -113,6 +115,7 @@ class Node:
         self.peer_transport = peers
         self.client_ports = list(client_ports)
         self.notifications = Notifications(self.id, joins=storage.identity.joins or options.joins)
+        self.early_warnings = early_warnings or EarlyWarnings(self.id)
         self._machines = dict(machines)
         self._random = random or Random()
         self._phase = Phase.NEW
@@ -207,6 +210,7 @@ class Node:
         self.sample_activity()  # the baseline
         self._phase = Phase.RUNNING
         self._schedule_directory_check()
+        self.early_warnings.start()
         if state is not None:
             self._snapshot_work.use_store(state, self._driver.on_store_changed, self.abort, StoreDelays())
         try:
@@ -299,6 +303,7 @@ class Node:
     async def _stop(self) -> None:
         """Close all components, each before those that it depends on."""
         self._driver.timer.cancel()
+        self.early_warnings.stop()
         if self._directory_timer is not None:
             self._directory_timer.cancel()
         self._transfers_ended.set()  # the node stops, so `drain` must not wait for its transfers
@@ -675,6 +680,7 @@ class Node:
             protocol_errors=self.protocol_errors,
             elections=self.notifications.total_elections,
             activity=self._activity.report(time.time(), age_seconds) if with_activity else msgspec.UNSET,
+            warnings=self.early_warnings.texts(),
         )
         return self._settings.add_to(report)
 

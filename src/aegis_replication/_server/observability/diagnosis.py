@@ -73,6 +73,7 @@ def diagnose(nodes: list[SurveyedNode], shards: ShardOverview | Exception | None
         problems += shard_problems(nodes, overview)
     differences = list(setting_differences([node.report for node in nodes], leader))
     notes = (
+        *(each for node in nodes for each in _early_warnings(node.report)),
         *(overview.notes if overview else ()),
         *dict.fromkeys(each for node in nodes for each in describe_interventions(node.report)),
         *differences,
@@ -90,7 +91,9 @@ def diagnose_alone(report: StatusReport, overview: ShardOverview | None, why: st
     problems += [Problem(f"{report.node} has no connection to {node}") for node in sorted(absent)]
     own = SurveyedNode(report.node, "", report)
     row = node_row(own) | (next(shard_metrics([own], overview)) if report.is_sharded else {})
-    return Diagnosis(report.home.leader, [row], report.is_sharded, overview, problems, [], [why])
+    return Diagnosis(
+        report.home.leader, [row], report.is_sharded, overview, problems, [], [why, *_early_warnings(report)]
+    )
 
 
 def catalog_address(nodes: list[SurveyedNode]) -> str | None:
@@ -145,10 +148,10 @@ def _node_problems(nodes: list[SurveyedNode], is_sharded: bool, leader: str | No
     """Yield the problems of single nodes and their replicas."""
     connected = {peer for node in nodes for peer in node.report.connected_peers}
     for node in nodes:
-        if node.error and node.name in connected:  # it runs, so it must be neither started nor removed
-            yield Problem(_unreachable_message(node), (CHECK_ROUTE,))
-        elif node.error:
+        if node.error:
             remedies = silent_member_remedies(node.name, is_sharded=is_sharded, has_leader=leader is not None)
+            if node.name in connected:  # it needs no start: it hangs, or only this machine can't reach it
+                remedies = (CHECK_ROUTE, *remedies[1:])
             yield Problem(_unreachable_message(node), () if node.name == "?" else remedies)
     yield from (
         Problem(f"{node.name}: {text}", rejoin_remedies(node.name)) for node in nodes if (text := node.report.founding)
@@ -224,6 +227,11 @@ def _has_majority(nodes: list[SurveyedNode], leader: str) -> bool:
     own = _home_on(nodes, leader)
     said = [(node.name, node.report.home.term, node.report.home.leader) for node in nodes]
     return 2 * sum((voter, own.term, leader) in said for voter in own.voters) > len(own.voters)
+
+
+def _early_warnings(report: StatusReport) -> list[str]:
+    """Return a node's warnings, each with its name."""
+    return [f"{report.node}: {text}" for text in report.warnings]
 
 
 def _describe_format_blockers(nodes: list[SurveyedNode]) -> str:

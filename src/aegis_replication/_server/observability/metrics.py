@@ -117,6 +117,8 @@ METRICS: Final = (
     _gauge("disk_allocated_bytes", "size of the data directory"),
     _gauge("disk_free_bytes", "available space on the file system"),
     _gauge("disk_size_bytes", "size of the file system"),
+    _gauge("memory_used_bytes", "memory of the container or service, without page cache; absent without a limit"),
+    _gauge("memory_limit_bytes", "memory limit of the container or service; absent without one"),
     _gauge("snapshot_index", "last index in the newest snapshot", "group"),
     _gauge("snapshot_size_bytes", "size of the newest snapshot since startup, or 0", "group"),
     _histogram("snapshot_duration", "time to save a snapshot"),

@@ -91,6 +91,7 @@ def node_row(node: SurveyedNode, leader_last_index: LogIndex | None = None) -> d
         "damaged_entries": group and group.damaged_entries,
         "repaired_entries": group and group.repaired_entries,
         "interventions": describe_interventions(report),
+        "warnings": report.warnings,
     }
 
 
