@@ -49,6 +49,7 @@ def _in_tmp_path(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)  # the path of a socket must be short
 
 
+@pytest.mark.long
 def test_node_survives_an_early_sighup_and_reports_that_it_is_ready():
     assert "\nType=notify\n" in (ROOT / "deploy/systemd/aegis.service").read_text()
 
@@ -69,6 +70,7 @@ def test_early_signal_stops_a_node_in_order(number):
 
 
 @pytest.mark.long
+@pytest.mark.variant
 def test_node_with_a_bad_file_fails_without_reporting_a_start():
     Path("aegis.toml").write_text("tsl = 1")
 
