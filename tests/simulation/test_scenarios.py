@@ -12,10 +12,13 @@ import pytest
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.simulation import load_recording, mutants, replay, run, save_recording
 from aegis_replication.simulation.scenarios import SCENARIOS
+from tests.support import variants
+
+VARIANTS = ("bandwidth-shards", "bandwidth-mixed", "bandwidth-mixed-shards")
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", SCENARIOS)
+@pytest.mark.parametrize("name", [*(name for name in SCENARIOS if name not in VARIANTS), *variants.long(*VARIANTS)])
 def test_scenario_passes_and_repeats_exactly(name: str) -> None:
     report = run(0, scenario=name)
 

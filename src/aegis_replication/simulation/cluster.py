@@ -98,6 +98,8 @@ class Cluster:
         self.faults: Counter[str] = Counter()  # how often each kind of fault has happened
         self.trace = Trace(self.clock)
         self.network = Network(self.clock, self._deliver, weather=weather, faults=self.faults)
+        # For each node with a bandwidth limit, the function that takes its packets to peers, with their target.
+        self.uplinks: dict[NodeId, Callable[[NodeId, bytes], None]] = {}
         self.journal = Journal()
         self.segment_bytes = segment_bytes
         config = config.replace(node_id=names[0], peers=names)
@@ -153,7 +155,10 @@ class Cluster:
 
     def _send(self, source: str, target: str, packet: bytes) -> None:
         """Send a packet. The network never repeats those from or to clients."""
-        self.network.send(source, target, packet, once=target.startswith("#") or source.startswith("#"))
+        if source in self.uplinks and not target.startswith("#"):
+            self.uplinks[source](target, packet)
+        else:
+            self.network.send(source, target, packet, once=target.startswith("#") or source.startswith("#"))
 
     def _deliver(self, source: str, target: str, packet: bytes) -> None:
         """Deliver a packet. A packet between nodes that have no connection is dropped."""

@@ -16,6 +16,7 @@ from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.engine.engine import ReplicationEngine
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.replica.events import (
+    PeerCongested,
     PeerConnected,
     PeerDisconnected,
     PeerRefused,
@@ -310,7 +311,7 @@ class Host:
             self.process.request(Requested(connection, request, kind, group, body))
             self.trace.note(self.node, f"asked by {connection}", request, mark=packet)
 
-    def queue_peer_event(self, event: PeerRefused | PeerDisconnected | PeerConnected) -> None:
+    def queue_peer_event(self, event: PeerRefused | PeerDisconnected | PeerConnected | PeerCongested) -> None:
         """Take an event of a connection with a peer, for the next turn."""
         if self.state in ("up", "paused"):
             self.process.receive(event)

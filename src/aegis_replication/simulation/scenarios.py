@@ -7,6 +7,7 @@ from typing import Final
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.shard.catalog import SHARDS_MAX
 from aegis_replication.simulation import mutants
+from aegis_replication.simulation.bandwidth import BandwidthRun, MixedBandwidthRun
 from aegis_replication.simulation.conversion import make_conversion_run
 from aegis_replication.simulation.coordination.scenario import CoordinationRun, ShardedCoordinationRun
 from aegis_replication.simulation.disk_store import DiskStoreRun
@@ -54,6 +55,12 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
     "enable-shards": Scenario("a running cluster gains shards", make_conversion_run, shards_min=1, shards_default=2),
     "queue": Scenario("producers and workers of queues", make_queue_run, shards_min=2, shards_default=2),
     "crdt": Scenario("replicated objects on a lossy network", ObjectRun),
+    "bandwidth": Scenario("large values and snapshots on slow links, with no other fault", BandwidthRun),
+    "bandwidth-shards": Scenario("shards on slow links, with no other fault", BandwidthRun, shards_min=1),
+    "bandwidth-mixed": Scenario("replication with bandwidth limits too", partial(MixedBandwidthRun, ReplicationRun)),
+    "bandwidth-mixed-shards": Scenario(
+        "shards with bandwidth limits too", partial(MixedBandwidthRun, ShardedRun), shards_min=1
+    ),
 }
 
 
