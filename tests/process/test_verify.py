@@ -80,6 +80,18 @@ async def test_cluster_stays_linearizable_under_disk_clock_and_link_faults(tmp_p
     assert report.faults == {"slow-link": 2, "slow-disk": 1, "full-disk": 1, "clock": 2}
 
 
+@pytest.mark.long
+@pytest.mark.variant
+async def test_cluster_stays_linearizable_under_bandwidth_limits(tmp_path):
+    schedule = [Fault("bandwidth", 0.5, 3.0, 0, 1, True, amount=250_000.0)]
+    plan = VerifyPlan(seconds=4.0, faults=("bandwidth",), seed=SEED, keys=3)
+
+    report, _ = await verify(plan, tmp_path / "cluster", say, faults=schedule)
+
+    assert report.is_good, f"seed {SEED}: {report.why}"
+    assert report.faults == {"bandwidth": 1}
+
+
 @pytest.mark.usefixtures("all_nodes_copied")
 @pytest.mark.long
 async def test_verify_passes_with_membership_changes_wiped_disks_and_kills(tmp_path):

@@ -79,11 +79,12 @@ def verify(
         The faults to inject: a comma-separated list, all, or none. Process faults: kill (SIGKILL and restart of one
         node or all nodes), absence (a node stays down for much of the run), pause (SIGSTOP for 1 to 20 election
         timeouts), few-files (file descriptors are exhausted), flood (ten times the load that a leader accepts). Network
-        faults: partition (stalled, reset, one-way and flapping links), slow-link. Disk faults: slow-disk, stalled-disk
-        (flushes take 2 to 6 s), full-disk, unreadable-disk, wiped-disk. Clock faults: clock (the wall clock jumps and
-        changes rate), drift (the monotonic clock drifts, with lease reads on). Membership faults: members (nodes are
-        replaced, added and removed). Not part of all: enable-shards (the cluster starts without shards, and gets
-        --shards after a third of the run; with kill, nodes are killed during that change).
+        faults: partition (stalled, reset, one-way and flapping links), slow-link, bandwidth (a node's links carry 2 to
+        20 Mbit/s while large values are written). Disk faults: slow-disk, stalled-disk (flushes take 2 to 6 s),
+        full-disk, unreadable-disk, wiped-disk. Clock faults: clock (the wall clock jumps and changes rate), drift (the
+        monotonic clock drifts, with lease reads on). Membership faults: members (nodes are replaced, added and
+        removed). Not part of all: enable-shards (the cluster starts without shards, and gets --shards after a third of
+        the run; with kill, nodes are killed during that change).
     seed
         The random seed for faults and requests.
     clients

@@ -24,6 +24,7 @@ HELD_BYTES_MAX: Final = 1024 * 1024
 """The buffer limit per connection. At this limit the proxy stops reading, which applies backpressure."""
 
 _DEAD_CONNECTION_SECONDS: Final = 60.0
+_SEGMENT_BYTES: Final = 1448  # on a limited link, a large packet trickles in as it does over Ethernet
 
 NodePair: TypeAlias = tuple[NodeId, NodeId]
 """The source and the target of bytes, whichever of the two has connected."""
@@ -80,7 +81,7 @@ class LinkProxy:
         link.reset()
 
     def slow(self, source: NodeId, target: NodeId, *, delay_ms: float = 0.0, bytes_per_second: float = 0.0) -> None:
-        """Add latency from `source` to `target`, and limit the bandwidth (0: unlimited)."""
+        """Add latency from `source` to `target`, and limit the bandwidth of each connection (0: unlimited)."""
         link = self._link(source, target)
         link.delay_seconds, link.bytes_per_second = delay_ms / 1000.0, bytes_per_second
 
@@ -127,7 +128,6 @@ class _Link:
         self.pipes: set[_Pipe] = set()
         self.is_cut = False
         self.delay_seconds = self.bytes_per_second = 0.0
-        self.busy_until = 0.0  # when a link with a limit has sent what it was given
         self.traffic_allowed = asyncio.Event()  # cleared while the link is held
         self.traffic_allowed.set()
 
@@ -144,17 +144,10 @@ class _Link:
     def heal(self) -> None:
         """Clear all faults, and forward the buffered bytes."""
         self.is_cut = False
-        self.delay_seconds = self.bytes_per_second = self.busy_until = 0.0
+        self.delay_seconds = self.bytes_per_second = 0.0
         self.traffic_allowed.set()
         for pipe in [*self.pipes]:
             pipe.send_all()
-
-    def schedule_arrival(self, now: float, size: int) -> float:
-        """Reserve bandwidth for `size` bytes sent at `now`, and return their arrival time."""
-        if self.bytes_per_second:
-            self.busy_until = max(self.busy_until, now) + size / self.bytes_per_second
-            now = self.busy_until
-        return now + self.delay_seconds
 
 
 class _Pipe:
@@ -168,6 +161,8 @@ class _Pipe:
         # (when due, bytes), in the order they came.
         self._delayed_chunks: deque[tuple[float, bytes]] = deque()
         self.delayed_bytes = 0
+        # When a limited link has sent these bytes. Those of other connections, such as keepalives, don't wait for them.
+        self._busy_until = 0.0
         self._is_sink_full = False  # the sink takes no more for now
         self._is_source_closed = False  # the source has closed; the sink is closed after the last byte
         self._timer: asyncio.TimerHandle | None = None
@@ -186,7 +181,14 @@ class _Pipe:
             if not self.sink.is_closing():
                 self.sink.write(data)
             return
-        self._delayed_chunks.append((link.schedule_arrival(self._loop.time(), len(data)), data))
+        if link.bytes_per_second:
+            self._busy_until = max(self._busy_until, self._loop.time())
+            for first in range(0, len(data), _SEGMENT_BYTES):
+                segment = data[first : first + _SEGMENT_BYTES]
+                self._busy_until += len(segment) / link.bytes_per_second
+                self._delayed_chunks.append((self._busy_until + link.delay_seconds, segment))
+        else:
+            self._delayed_chunks.append((self._loop.time() + link.delay_seconds, data))
         self.delayed_bytes += len(data)
         self.send_due()
 
@@ -198,6 +200,7 @@ class _Pipe:
     def send_all(self) -> None:
         """Forward all buffered bytes without delay."""
         self._delayed_chunks = deque((0.0, data) for _, data in self._delayed_chunks)
+        self._busy_until = 0.0
         self.send_due()
 
     def send_due(self) -> None:

@@ -1,8 +1,9 @@
-"""The overload fault: check that backpressure bounds a node's memory at ten times its capacity."""
+"""The loads that faults add: a flood, under which backpressure must bound memory, and large values for slow links."""
 
 import asyncio
 from collections import Counter
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final
 
 from aegis_replication._client.client import Client, connect
@@ -19,6 +20,7 @@ MEMORY_GROWTH_BYTES_MAX: Final = 128 * 1024 * 1024
 _HISTORY_BYTES: Final = 8 * 1024 * 1024
 _OVERLOAD_FACTOR: Final = 10
 _VALUE_BYTES: Final = 64 * 1024
+_LARGE_VALUE_BYTES: Final = UNCOMMITTED_BYTES_MAX // 2  # leaves room for the workload's writes
 _KEY_COUNT: Final = 16
 _POLL_SECONDS: Final = 0.1
 
@@ -52,6 +54,18 @@ async def flood(endpoints: str, cluster: str, seconds: float) -> Counter[str]:
             for number in range(_OVERLOAD_FACTOR * UNCOMMITTED_BYTES_MAX // _VALUE_BYTES):
                 group.create_task(press(number))
     return outcomes
+
+
+async def write_large_values(endpoints: str, cluster: str, seconds: float, bytes_per_second: float) -> None:
+    """Write large values for `seconds`, at most as fast as a link of `bytes_per_second` carries them."""
+    loop = asyncio.get_running_loop()
+    until = loop.time() + seconds
+    async with connect(endpoints, cluster=cluster) as database:
+        while (left := until - loop.time()) > 0:
+            next_at = min(until, loop.time() + _LARGE_VALUE_BYTES / bytes_per_second)
+            with suppress(Retryable, OutcomeUnknown, DeadlineExceeded):
+                await database.put("{flood}/large", bytes(_LARGE_VALUE_BYTES), timeout=left)
+            await asyncio.sleep(next_at - loop.time())
 
 
 async def track_memory_growth(nodes: Sequence[NodeProcess], grown: Counter[str]) -> None:

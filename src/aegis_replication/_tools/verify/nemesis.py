@@ -15,7 +15,12 @@ from aegis_replication._tools.harness.link_proxy import NodePair as Link
 from aegis_replication._tools.harness.processes import LocalProcesses, NodeProcess
 from aegis_replication._tools.verify.changes import CLUSTER_NAME, MembershipChanges, fault_path
 from aegis_replication._tools.verify.faulty_node import NodeFaults
-from aegis_replication._tools.verify.flood import MEMORY_GROWTH_BYTES_MAX, flood, track_memory_growth
+from aegis_replication._tools.verify.flood import (
+    MEMORY_GROWTH_BYTES_MAX,
+    flood,
+    track_memory_growth,
+    write_large_values,
+)
 from aegis_replication._tools.verify.plan import Fault
 from aegis_replication._tools.verify.stalls import StallMonitor
 from aegis_replication.shard.catalog import Sharding
@@ -47,6 +52,7 @@ class Nemesis:
         self.watch = StallMonitor(cluster)
         # The number of active faults per link. A link heals when its count reaches zero.
         self._broken_links: Counter[Link] = Counter()
+        self._is_writing_large_values = False
         self._faults: dict[NodeId, NodeFaults] = {}
         self._changes = MembershipChanges(cluster, proxy, self._killed_nodes)
 
@@ -212,6 +218,20 @@ class Nemesis:
             else:
                 self._proxy.slow(*link, bytes_per_second=fault.amount)
         await asyncio.sleep(fault.lasts_s)
+        self._heal_links(links)
+
+    async def _inject_bandwidth(self, fault: Fault, victim: NodeId, other: NodeId) -> None:
+        """Limit all links of `victim`, and fill them: the workloads' own values are too small for that."""
+        links = self._links("isolated", victim, other)
+        for link in links:
+            self._broken_links[link] += 1
+            self._proxy.slow(*link, bytes_per_second=fault.amount)
+        if self._is_writing_large_values:  # for a fault that overlaps this one
+            await asyncio.sleep(fault.lasts_s)
+        else:
+            self._is_writing_large_values = True
+            await write_large_values(self._cluster.url, CLUSTER_NAME, fault.lasts_s, fault.amount)
+            self._is_writing_large_values = False
         self._heal_links(links)
 
     # --- disks, files and clocks ---

@@ -10,12 +10,12 @@ from aegis_replication.errors import InvalidArgument
 
 KINDS: Final = (
     *("kill", "pause", "absence", "few-files", "flood", "partition", "slow-link", "slow-disk", "stalled-disk"),
-    *("full-disk", "unreadable-disk", "wiped-disk", "clock", "drift", "members"),
+    *("full-disk", "unreadable-disk", "wiped-disk", "clock", "drift", "members", "bandwidth"),
 )
 ENABLE_SHARDS: Final = "enable-shards"
 """A fault that shards the cluster. It occurs once, and isn't among KINDS because it changes the rest of the run."""
 
-NODES_MIN_BY_FAULT: Final = {"partition": 2, "slow-link": 2, "wiped-disk": 3, "members": 3}
+NODES_MIN_BY_FAULT: Final = {"partition": 2, "slow-link": 2, "bandwidth": 2, "wiped-disk": 3, "members": 3}
 """The minimum cluster size for faults that need a link, or a majority without the victim."""
 
 MEAN_FAULT_GAP_SECONDS: Final = 1.2  # mean, between the beginnings of two faults
@@ -34,7 +34,7 @@ class Fault(msgspec.Struct, frozen=True):
     other: int  # another node, where two are needed
     hits_leader: bool
     how: str = ""  # which variety
-    amount: float = 0.0  # seconds or factor, as the variety has it
+    amount: float = 0.0  # seconds, rate or factor, as the variety has it
 
 
 def draw_faults(
@@ -77,6 +77,8 @@ def _draw_fault(random: Random, kind: str, at_s: float, seconds: float, nodes: i
         case "slow-link":
             how = random.choice(("delay", "throttle"))
             amount = random.choice((20.0, 100.0)) if how == "delay" else random.choice((20_000.0, 125_000.0))
+        case "bandwidth":
+            amount = random.choice((2, 5, 20)) * 125_000.0  # bytes per second, from Mbit/s
         case "slow-disk":
             how = random.choice(("slow", "stall"))
             amount = random.choice((0.005, 0.05)) if how == "slow" else random.uniform(0.5, 2.0)

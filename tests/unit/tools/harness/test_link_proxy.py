@@ -238,6 +238,21 @@ async def test_slow_link_delays_bytes_and_keeps_their_order(lab: Lab) -> None:
     assert [int(line) for line in callee.received.splitlines()] == list(range(100))
 
 
+async def test_limited_link_lets_a_large_write_trickle_and_other_connections_pass(lab: Lab) -> None:
+    caller, callee = await lab.connect("a", "b")
+    other_caller, other_callee = await lab.connect("b", "a")
+    lab.proxy.slow("a", "b", bytes_per_second=20_000.0)
+
+    caller.transport.write(bytes(HELD_BYTES_MAX))
+    await until(lambda: bool(callee.received), "the first bytes arrive")
+    first_bytes = len(callee.received)
+    other_callee.transport.write(b"alive")
+    await until(lambda: other_caller.received == b"alive", "the other connection's bytes arrive")
+
+    assert first_bytes % 1448 == 0
+    assert lab.proxy.held_bytes("a", "b") > 0
+
+
 async def test_heal_delivers_delayed_bytes_immediately(lab: Lab) -> None:
     caller, callee = await lab.connect("a", "b")
 
