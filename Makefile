@@ -52,7 +52,7 @@ WORKERS ?= 4
 # The versions that `make test-pythons` runs: those of the classifiers in pyproject.toml.
 PYTHONS ?= 3.11 3.12 3.13 3.14 3.15
 
-.PHONY: help install install-extras demo test test-long test-pythons test-postgres test-manual test-grpc test-browser test-deploy check-deploy test-etcdctl test-interop bench-gateway test-lowest test-newest check format cost bench bench-python bench-peers sim sim-many application index-versions soak aging mutants scenarios laws fuzz sync references lock docs site clean
+.PHONY: help install install-extras demo test test-long test-pythons test-postgres test-manual test-grpc test-browser test-deploy test-machines check-deploy test-etcdctl test-interop bench-gateway test-lowest test-newest check format cost bench bench-python bench-peers sim sim-many application index-versions soak aging mutants scenarios laws fuzz sync references lock docs site clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-13s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -129,6 +129,10 @@ test-browser: install $(ACCEPTANCE_INSTALLED) ## the status page in the chromium
 
 test-deploy: install $(ACCEPTANCE_INSTALLED) ## the commands of deploy/ as local processes, through restarts and a scale-up
 	$(BIN)/pytest tests/deploy -n 2
+
+test-machines: install $(ACCEPTANCE_INSTALLED) ## tests in network namespaces, such as deploy/ under Kubernetes' controllers; needs root
+	bash tests/machines/install.sh
+	$(BIN)/pytest -v --basetemp build/machines/tmp $(if $(filter tests,$(TESTS)),tests/machines,$(TESTS))
 
 check-deploy: install ## each file of deploy/ with its own tool; installs the tools into build/
 	bash tests/interop/install.sh $(BIN)/python deploy

@@ -8,6 +8,8 @@ x-node: &node
   restart: unless-stopped
   init: true
   read_only: true
+  # For backups that pass through a pipe.
+  tmpfs: [/tmp]
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   # Time to transfer leadership.

@@ -32,8 +32,13 @@ metadata:
 spec:
   serviceName: aegis
   replicas: 3
-  # The default waits for the first pod to become ready, which needs a majority. Updates still go one pod at a time.
+  # The default starts no pod while a lower one isn't ready, and readiness needs a majority.
   podManagementPolicy: Parallel
+  # A rolling update ignores the disruption budget, and stops a pod although a lower one is down. Run roll.sh instead.
+  updateStrategy:
+    type: OnDelete
+    # Removes the default from an existing StatefulSet.
+    rollingUpdate: null
   minReadySeconds: 10
   selector:
     matchLabels: &labels
@@ -57,6 +62,10 @@ spec:
       topologySpreadConstraints:
         - topologyKey: kubernetes.io/hostname
           maxSkew: 1
+          # With fewer hosts, a pod stays pending, so that no host has a majority. Remove this to try it on one host.
+          minDomains: 3
+          # A host that takes no pods, such as a control plane, would otherwise limit the others to one each.
+          nodeTaintsPolicy: Honor
           whenUnsatisfiable: DoNotSchedule
           labelSelector: {matchLabels: *labels}
         - topologyKey: topology.kubernetes.io/zone
@@ -99,6 +108,8 @@ spec:
             - name: AEGIS_ENDPOINTS
               value: aegis-0.$(DOMAIN):7480,aegis-1.$(DOMAIN):7480,aegis-2.$(DOMAIN):7480
             - {name: AEGIS_TLS_CERT, value: $(AEGIS_NODE__TLS_CERT)}
+            # For backups that pass through a pipe. With an emptyDir, kubectl drain would refuse to evict the pod.
+            - {name: TMPDIR, value: /var/lib/aegis}
           ports:
             - {name: clients, containerPort: 7480}
             - {name: peers, containerPort: 7481}

@@ -49,6 +49,8 @@ spec:
                 - name: AEGIS_ENDPOINTS
                   value: aegis-0.$(DOMAIN):7480,aegis-1.$(DOMAIN):7480,aegis-2.$(DOMAIN):7480
                 - {name: AEGIS_TLS_CERT, value: /etc/aegis/tls/backup.crt}
+                # For backups that pass through a pipe.
+                - {name: TMPDIR, value: /var/lib/aegis-backups}
               # CRDT objects pass through this memory; keys don't accumulate in it.
               resources:
                 requests: {cpu: 100m, memory: 512Mi}

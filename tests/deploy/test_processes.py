@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 import yaml
 
+from aegis_replication import sync
 from aegis_replication.transport.certificates import Authority
 from tests.deploy.hosts import Host, Network
 from tests.support.waiting import HUNG_SECONDS
@@ -177,6 +178,7 @@ def test_stateful_set_restarts_scales_and_replaces_a_lost_volume(network, author
         wait_voters(client, 4)
 
         assert client.run("aegis", "node", "decommission", "aegis-3") is not None
+        extra.wait("not ready, which the scale guard requires", lambda: not extra.answers_https(7482, "/readyz"))
         assert extra.stop() == 0
         wait_voters(client, 3)
 
@@ -198,12 +200,51 @@ def test_cron_job_keeps_the_newest_backups(network, authority, tmp_path):
     check_rotation(job, mounts[backups["name"]])
 
 
+@pytest.mark.parametrize("file", ["aegis.yaml", "backup.yaml", "restore/pod.yaml"])
+def test_read_only_pod_has_a_temporary_directory(file):
+    *_, workload = yaml.safe_load_all((DEPLOY / "kubernetes" / file).read_text())
+    spec = workload["spec"]
+    for template in ("jobTemplate", "template"):
+        spec = spec[template]["spec"] if template in spec else spec
+    [container] = spec["containers"]
+
+    writable = [mount["mountPath"] for mount in container["volumeMounts"] if not mount.get("readOnly")]
+    assert {each["name"]: each.get("value") for each in container["env"]}.get("TMPDIR", "/tmp") in writable
+
+
+def test_documented_restore_starts_a_cluster_with_the_saved_keys(network, authority, tmp_path):
+    steps = (DEPLOY.parent / "docs/how-to/deploy.md").read_text().partition("\n### Restore\n")[2]
+    restore, rejoin = re.search(r"aegis restore - .+", steps)[0], re.search(r"pods='(.+)'", steps)[1]
+    for ordinal in range(3):
+        authority.issue("node", f"aegis-{ordinal}")
+    secret = [tmp_path / "certs/ca.crt", *tmp_path.glob("certs/aegis-*")]
+    pods = [make_pod(network, ordinal, secret, rejoin) for ordinal in range(3)]
+    _, helper_pod = yaml.safe_load_all((DEPLOY / "kubernetes/restore/pod.yaml").read_text())
+    [container] = helper_pod["spec"]["containers"]
+    helper = Host(network, "aegis-restore", ["sh", "-c", restore], IMAGE_ENVIRONMENT | environment_of(container, {}))
+    with sync.open(tmp_path / "old") as db:
+        db.put("order/17", "teapot")
+        db.backup(helper.root / "orders.backup")
+
+    helper.start()
+    assert helper.process.wait(HUNG_SECONDS) == 0, helper.log.read_text()
+    (helper.root / "var/lib/aegis/data").rename(pods[0].root / "var/lib/aegis/data")
+    start(pods[::-1], wait_for_probes)
+
+    wait_voters(pods[2], 3)
+    assert "teapot" in pods[2].run("aegis", "kv", "get", "order/17")
+
+
 # --- Compose ---
 
 
 def wait_healthy(container):
     _, *command = SERVICES[container.name]["healthcheck"]["test"]
     container.wait("healthy", lambda: container.run(*command) is not None)
+
+
+def test_read_only_service_has_a_temporary_directory():
+    assert all("/tmp" in service["tmpfs"] for service in SERVICES.values())
 
 
 def test_compose_services_restart_and_grow(network):

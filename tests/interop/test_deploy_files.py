@@ -36,7 +36,9 @@ def test_kubernetes_accepts_the_manifests_under_the_restricted_policy(deployment
     run(*kubectl, "label", "namespace", "shop", "pod-security.kubernetes.io/warn=restricted")
 
     strictly = ("--validate=strict", "--warnings-as-errors")
-    created = run(*kubectl, "apply", "--namespace=shop", *strictly, "--filename", DEPLOY / "kubernetes")
+    files = ("--recursive", "--filename", DEPLOY / "kubernetes")
+    run(*kubectl, "create", "serviceaccount", "default", "--namespace=shop")  # a pod needs it, and no controller runs
+    created = run(*kubectl, "apply", "--namespace=shop", *strictly, *files)
 
     assert created.count("/aegis created") == 3
     assert "cronjob.batch/aegis-backup created" in created
