@@ -244,6 +244,18 @@ def test_drain_evicts_the_node_that_is_down(cluster):
     assert cluster.stopped == ["aegis-0"]
 
 
+def test_drained_pod_waits_for_a_spare_host(cluster):
+    host = cluster.hosts()["aegis-2"]
+    cluster.kubectl("taint", "node", host, "node.kubernetes.io/unschedulable:NoSchedule")  # its controller doesn't run
+
+    finish(cluster, *cluster.spawn("kubectl", "drain", host))
+    cluster.until("a pending pod", lambda: is_unschedulable(cluster, "aegis-2"))
+    cluster.add_host("spare")
+
+    cluster.until("the spare host", lambda: cluster.hosts().get("aegis-2") == "spare")
+    assert not cluster.has_lost_majority
+
+
 # --- Scaling down ---
 
 
