@@ -1,6 +1,6 @@
 """Mutants of the marks and seals of secondary indexes, and of the announcements that unseal them."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import Any
 
 from msgspec.structs import replace
@@ -72,9 +72,9 @@ def prepare_ignores_seal(prepare: Any, state: Participant, command: Prepare) -> 
 
 
 @bugs.around(Registration, "select")
-def split_drops_seal(select: Any, index: Registration, is_wanted: Callable[[bytes], bool]) -> Any:
+def split_drops_seal(select: Any, index: Registration, *wanted: Any) -> Any:
     """Both shards are unsealed after a split."""
-    return replace(select(index, is_wanted), is_sealed=False)
+    return replace(select(index, *wanted), is_sealed=False)
 
 
 @bugs.around(IndexMarks, "absorb")
