@@ -3,6 +3,7 @@
 Each `open` is a client of its own, so most tests let one stand for a process. The start of a node is what costs time.
 """
 
+import asyncio
 import importlib
 import multiprocessing
 import os
@@ -26,6 +27,7 @@ from aegis_replication._server.sharing import dialer
 from aegis_replication._server.sharing.wishes import first_opened_ns
 from aegis_replication.cli.target import Target
 from aegis_replication.errors import AegisError, ConfigError, DirectoryInUse, NotAcquired, StorageError
+from aegis_replication.storage.sharing import SharedFiles
 from tests.process.copies import ORIGINAL
 from tests.support import disk_extra, variants
 from tests.support.free_ports import addresses
@@ -450,6 +452,45 @@ def test_broken_code_and_wrong_names_leave_the_running_node_alone(directory: Pat
 
         assert db.machine(shop.Till).add(1) == 1
         assert node in node_processes(directory)
+
+
+@variant
+def test_takeover_that_failed_before_it_stopped_the_node_is_retried(
+    directory: Path, shop: ModuleType, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dialer, "_RETRY_SECONDS", 0)
+    rewrite(shop, SHOP + "raise RuntimeError('half copied')")
+    with open_shared(directory), closing(open_shared(directory, machines=[shop.Till])) as db:
+        with pytest.raises(ConfigError, match="half copied"):
+            db.get("key")
+        rewrite(shop, SHOP)
+
+        assert db.machine(shop.Till).add(1) == 1
+
+
+@variant
+async def test_concurrent_first_calls_share_one_start(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    asked, ask = [], SharedFiles.ask
+    monkeypatch.setattr(SharedFiles, "ask", lambda files, request: asked.append(request) or ask(files, request))
+    db = aegis.open(directory, shared=True, timeout=HUNG_SECONDS)
+
+    counts = await asyncio.gather(*[db.increment("count") for _ in range(200)])
+    await db.close()
+
+    assert max(counts) == 200
+    assert asked.count("connect") < 10
+
+
+@variant
+def test_node_ends_if_a_query_hangs(directory: Path, shop: ModuleType) -> None:
+    impatient = "import sys; sys.modules['aegis_replication._server.shared_node'].HUNG_SECONDS = 5"
+    rewrite(shop, SHOP.replace('return "old"', "while True: pass") + impatient)
+    with open_shared(directory, machines=[shop.Till]) as db:
+        with closing(open_shared(directory, timeout=2)) as other, pytest.raises(AegisError):
+            other.machine(shop.Till).release()
+
+        assert db.machine(shop.Till).add(1) == 1
+        assert "in release" in (directory / "shared" / "node.log").read_text()
 
 
 @variant

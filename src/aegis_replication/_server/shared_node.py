@@ -2,7 +2,9 @@
 
 import asyncio
 import contextlib
+import faulthandler
 import gc
+import itertools
 import json
 import logging
 import os
@@ -23,7 +25,14 @@ from aegis_replication._base.thread_pool import run_in_thread
 from aegis_replication._server.assembly import NodeParts
 from aegis_replication._server.embedded import embed
 from aegis_replication._server.local import Database
-from aegis_replication._server.sharing.launch import LOCK_DESCRIPTOR, ORDER_VARIABLE, REPORT_DESCRIPTOR, Order, report
+from aegis_replication._server.sharing.launch import (
+    LOCK_DESCRIPTOR,
+    ORDER_VARIABLE,
+    REPORT_DESCRIPTOR,
+    Order,
+    report,
+    report_takeover,
+)
 from aegis_replication._server.sharing.wishes import SOLE_CLASS, folder_of
 from aegis_replication.config.arguments import config_from_arguments
 from aegis_replication.config.classes import import_class
@@ -41,9 +50,11 @@ log: Final = logging.getLogger("aegis.node")
 LINGER_SECONDS: Final = 1.0
 """How long the node runs without clients. A server's only worker is usually replaced within that time."""
 
-IMPORT_SECONDS_MAX: Final = 60
+HUNG_SECONDS: Final = 60.0
+"""How long an import or a method may block the node. No other node can start meanwhile."""
 
 _CHECK_SECONDS: Final = 0.1
+_CONNECT_CHECKS: Final = 30  # the further time for an announced client, whose event loop may be busy
 _LOG_BYTES: Final = 1024 * 1024
 _DESCRIPTORS_WANTED: Final = 10_240  # the most that macOS allows
 
@@ -57,7 +68,7 @@ class SharedNode:
     def __init__(self, order: Order) -> None:
         self._order, self._wishes, self._files = order, order.wishes, SharedFiles(order.root)
         self._stop = asyncio.Event()
-        self._unused_checks = 0  # counted, so that a pause of this process doesn't end it
+        self._unused_checks = -_CONNECT_CHECKS  # counted, so that a pause of this process doesn't end it
         self._port: UnixClientPort
         self._sockets: dict[str, os.stat_result] = {}  # this node's, by their paths
         self._database = self._open()
@@ -69,7 +80,8 @@ class SharedNode:
         loop, files, database = asyncio.get_running_loop(), self._files, self._database
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._stop.set)
-        await run_in_thread(files.stop, "stop")
+        if await run_in_thread(files.stop, "stop") is not None:
+            report_takeover()
         try:
             async with database:
                 [self._port] = [each for each in database.node.client_ports if isinstance(each, UnixClientPort)]
@@ -84,15 +96,24 @@ class SharedNode:
                 cancel_close_on_fork(LOCK_DESCRIPTOR)
                 os.close(LOCK_DESCRIPTOR)
                 report(None)
-                while not (self._stop.is_set() or failed.done() or self._is_abandoned()):
-                    with contextlib.suppress(TimeoutError):
-                        await asyncio.wait_for(self._stop.wait(), _CHECK_SECONDS)
-                self._stop.set()
+                await self._serve(failed)
         finally:
             for path in filter(self._owns, self._sockets):  # tools that copy a directory fail on sockets
                 with contextlib.suppress(OSError):
                     os.unlink(path)
         control.close()
+
+    async def _serve(self, failed: asyncio.Future[NodeFailed | None]) -> None:
+        """Return when the node is to stop."""
+        for count in itertools.count():
+            if self._stop.is_set() or failed.done() or self._is_abandoned():
+                break
+            if count % 10 == 0:  # each call starts a thread
+                _end_if_hung()
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._stop.wait(), _CHECK_SECONDS)
+        faulthandler.cancel_dump_traceback_later()
+        self._stop.set()
 
     def _open(self) -> Database:
         """Return the database, not yet started. Raises ConfigError, or WrongIdentity."""
@@ -148,7 +169,7 @@ class SharedNode:
         with contextlib.closing(writer), contextlib.suppress(OSError, ValueError):
             request, answer = (await reader.readline()).decode().strip(), Answer()
             if request == "connect":
-                self._unused_checks = 0
+                self._unused_checks = -_CONNECT_CHECKS
                 answer = Answer(is_outdated=self._is_outdated(), wishes=msgspec.to_builtins(self._wishes))
             elif request == "stop-if-unused":
                 await asyncio.sleep(0.005)  # the ends of the caller's connections may not have been read yet
@@ -168,6 +189,11 @@ class SharedNode:
                 # Not the modification time, which archives and reproducible builds set.
                 is_outdated |= self._order.given_ns <= found.st_ctime_ns <= now_ns
         return is_outdated
+
+
+def _end_if_hung() -> None:
+    """End the process with a traceback in its log, unless this is called again in time. That needs no GIL."""
+    faulthandler.dump_traceback_later(HUNG_SECONDS, exit=True, file=2)
 
 
 async def _wait_for_replay(database: Database, failed: asyncio.Future[NodeFailed | None]) -> None:
@@ -199,9 +225,9 @@ def main() -> None:
     sys.stderr = sys.stdout  # discarded, since it would grow the log without a limit; a crash still writes there
     factory = import_module("uvloop").new_event_loop if find_spec("uvloop") else None
     try:
-        signal.alarm(IMPORT_SECONDS_MAX)  # ends this process, because no other node can start while it hangs
+        _end_if_hung()
         node = SharedNode(order)
-        signal.alarm(0)
+        faulthandler.cancel_dump_traceback_later()  # a large state may need longer to load
         with asyncio.Runner(loop_factory=factory) as runner:
             runner.run(node.run())
     except Exception as error:

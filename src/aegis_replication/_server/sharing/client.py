@@ -18,6 +18,8 @@ from aegis_replication.storage.files import RealFiles
 class SharedClient(Client):
     """A client of the node `node`, which `dialer` starts when it is needed."""
 
+    _closes_when_collected = True
+
     def __init__(self, dialer: SharedDialer, node: NodeId, timeout: float, token: str) -> None:
         Client.__init__(self, dialer, [node], login=Login(token, insecure=True), timeout=timeout, on_close=dialer.leave)
         self._dialer = dialer
@@ -32,7 +34,12 @@ class SharedClient(Client):
             await move_to_loop()
             with contextlib.suppress(Unavailable):  # a paused or killed node is retried until the call's timeout
                 await self._dialer.ensure_node()
-        return await super()._route(request, timeout)
+        try:
+            return await super()._route(request, timeout)
+        except Unavailable as error:
+            if (failure := self._dialer.failure) is not None and str(failure) not in str(error):
+                error.args = (f"{error}. Before that, {failure}",)
+            raise
 
 
 def client_of(directory: str, cluster: str, timeout: float, token: str) -> Client:

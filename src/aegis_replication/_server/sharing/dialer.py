@@ -17,7 +17,7 @@ from aegis_replication._base.forks import cancel_close_on_fork, close_file_on_fo
 from aegis_replication._base.thread_pool import run_in_thread
 from aegis_replication._client.client import TcpDialer
 from aegis_replication._client.rpc.channel import SocketChannel
-from aegis_replication._client.rpc.links import Channel, Link
+from aegis_replication._client.rpc.links import Channel, Link, ignore_error
 from aegis_replication._client.rpc.tokens import Login
 from aegis_replication._server.sharing.launch import ORDER_VARIABLE, Launch, Order
 from aegis_replication._server.sharing.wishes import Wishes
@@ -30,6 +30,7 @@ from aegis_replication.transport.client_connection import ClientConnection, OnLo
 
 _POLL_SECONDS: Final = 0.01
 _RETRY_SECONDS: Final = 1.0  # after a failed start; calls get its error meanwhile
+_RETRY_TAKEOVER_SECONDS: Final = 60.0  # after one that had stopped the node of other processes, and so paused them
 
 
 class SharedDialer(TcpDialer):
@@ -43,7 +44,8 @@ class SharedDialer(TcpDialer):
         # a data directory must not be able to name a program.
         self._last_wishes = wishes
         self.failure: AegisError | None = None  # of the last start, until a node is reached
-        self._retry_at = 0.0
+        self._retry_at = self._retry_takeover_at = 0.0
+        self._starting: asyncio.Task[None] | None = None  # shared by concurrent calls, and outlasts cancelled ones
         self._needs_own_classes = True  # until another process's code has turned out to lack one, as after a rollback
 
     async def dial(self, address: str, *, timeout: float, on_replies: OnReplies, on_lost: OnLost) -> ClientConnection:
@@ -67,6 +69,8 @@ class SharedDialer(TcpDialer):
 
     async def leave(self) -> None:
         """After the client has closed, stop the node unless other clients use it."""
+        if self._starting is not None and self._starting.get_loop() is asyncio.get_running_loop():
+            self._starting.cancel()
         await run_in_thread(self.files.stop)
 
     async def ensure_node(self) -> None:
@@ -76,6 +80,19 @@ class SharedDialer(TcpDialer):
                 "the node's process imports this module for its classes, so it can't use the database while it is "
                 "imported: move the classes to a module of their own"
             )
+        loop, task = asyncio.get_running_loop(), self._starting
+        if task is None or task.done() or task.get_loop() is not loop:  # as in a forked child
+            task = self._starting = loop.create_task(self._reach_node())
+            task.add_done_callback(ignore_error)
+        await asyncio.wait([task])
+        if task.cancelled():
+            raise Unavailable("this database is closed: call open() again")
+        if isinstance(error := task.exception(), AegisError):
+            raise _copy_of(error)
+        task.result()
+
+    async def _reach_node(self) -> None:
+        """Start nodes until a suitable one runs."""
         with storage_errors(self.files.root):
             while not await self._is_served():
                 self._prepare_folder()
@@ -108,9 +125,7 @@ class SharedDialer(TcpDialer):
         """Return why this process must leave a node to the processes that use it, if it must."""
         if conflict := self._wishes.conflict_with(running):
             return ConfigError(f"{self.files.root} is shared, and {conflict}: give the same classes in all processes")
-        if self.failure is None or isinstance(self.failure, Unavailable):
-            return None
-        return _copy_of(self.failure)  # another attempt would only pause the others again
+        return self.failure if time.monotonic() < self._retry_takeover_at else None
 
     def _prepare_folder(self) -> None:
         """Create the folder of the sockets and locks, if this process may start a node there."""
@@ -135,8 +150,8 @@ class SharedDialer(TcpDialer):
             if await self._is_served():
                 return
             if self.failure is not None and time.monotonic() < self._retry_at:
-                raise _copy_of(self.failure)
-            order = self._order()
+                raise self.failure
+            order, launch = self._order(), None
             try:
                 with storage_errors(self.files.root):
                     launch = Launch(self.files, order, start_lock)
@@ -147,6 +162,8 @@ class SharedDialer(TcpDialer):
                     self._needs_own_classes = False
                     return
                 self.failure, self._retry_at = error, time.monotonic() + _RETRY_SECONDS
+                if launch is not None and launch.has_taken_over:
+                    self._retry_takeover_at = time.monotonic() + _RETRY_TAKEOVER_SECONDS
                 self._last_wishes = self._wishes  # another process's code may be the cause
                 raise
 

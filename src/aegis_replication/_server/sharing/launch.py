@@ -24,6 +24,8 @@ ORDER_VARIABLE: Final = "AEGIS_SHARED_NODE"
 
 REPORT_DESCRIPTOR, LOCK_DESCRIPTOR = 3, 4
 
+_TAKEOVER: Final = b"+"  # may precede the report's line
+
 # The first fork detaches the node, so that no server takes it for one of its workers. Such a server also lets its
 # children inherit its listening sockets, which the node must not keep open.
 _BOOTSTRAP: Final = f"""import json, os, sys
@@ -48,6 +50,7 @@ class Launch:
 
     def __init__(self, files: SharedFiles, order: Order, start_lock: int) -> None:
         self._files, python = files, order.wishes.code.python
+        self.has_taken_over = False  # whether it has stopped a running node
         self._report, far = socket.socketpair()
         close_socket_on_fork(self._report)
         with far, contextlib.ExitStack() as copies, contextlib.ExitStack() as on_error:
@@ -70,7 +73,7 @@ class Launch:
                 ],
                 setpgroup=0,  # Ctrl-C is meant for the program
                 setsigmask=(),
-                setsigdef=(signal.SIGTERM, signal.SIGCHLD, signal.SIGALRM),
+                setsigdef=(signal.SIGTERM, signal.SIGCHLD),
             )
             on_error.pop_all()
 
@@ -82,10 +85,17 @@ class Launch:
             while not line.endswith(b"\n") and (data := await asyncio.get_running_loop().sock_recv(report, 4096)):
                 line += data
         await reaped
+        self.has_taken_over, line = line.startswith(_TAKEOVER), line.removeprefix(_TAKEOVER)
         if not line.endswith(b"\n"):
             raise Unavailable(f"the node of {self._files.root} has ended while it started: see {self._files.log}")
         if failure := json.loads(line):
             raise _error_of(*failure)
+
+
+def report_takeover() -> None:
+    """In the node's process, tell its starter that it has stopped a running node."""
+    with contextlib.suppress(OSError):
+        os.write(REPORT_DESCRIPTOR, _TAKEOVER)
 
 
 def report(error: BaseException | None) -> None:

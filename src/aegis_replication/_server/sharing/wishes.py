@@ -96,7 +96,7 @@ def wishes_of(
     arguments: Mapping[str, Any], raft: Mapping[str, Any], machines: Sequence[type], state_machine: object
 ) -> Wishes:
     """Return the wishes for the valid arguments of `open`. Raises ConfigError for those that can't be shared."""
-    given = {key: value for key, value in arguments.items() if value not in (None, "", (), False)}
+    given = {key: value for key, value in arguments.items() if value is not False and value not in (None, "", ())}
     if others := sorted(key.rpartition(".")[2] for key in given.keys() - _SHARED_SETTINGS - {"node.data"}):
         raise not_shared_error(others[0])
     classes = {cls.__name__: _place_of(cls) for cls in machines}
