@@ -18,6 +18,7 @@ from aegis_replication.shard.map import Shard
 from aegis_replication.state_machine.coordination import LEASES_PER_RENEWAL_MAX
 
 CHECK_SECONDS: Final = 0.1  # well below the renewal interval of the shortest lease
+REDIAL_MIN_SECONDS: Final = 0.5  # a shorter silence is more likely a busy leader than a dead connection
 ENDED: Final = "it has expired or was revoked"
 
 
@@ -77,12 +78,24 @@ async def _renew_due(topology: Topology, shard: Shard, leases: dict[Kept, None])
     due = [each for each in leases if each.validity.due_ms(shard) <= now_ms + each.validity.interval_ms / 2]
     for first in range(0, len(due), LEASES_PER_RENEWAL_MAX):
         batch, sent_ms = due[first : first + LEASES_PER_RENEWAL_MAX], clock.now_ms()
-        for lease, ttl_ms in zip(batch, await renew(topology, shard, *[each.id for each in batch]), strict=True):
+        for lease, ttl_ms in zip(batch, await _renew(topology, shard, batch), strict=True):
             if ttl_ms:
                 lease.validity.on_acknowledged(shard, sent_ms, clock.now_ms())
             else:
                 lease.lose(ENDED)
     topology.exchange.spawn(_check_fences(topology, shard, due)).add_done_callback(ignore_error)
+
+
+async def _renew(topology: Topology, shard: Shard, leases: list[Kept]) -> list[int]:
+    """Renew `leases` as `renew` does. Redial a silent leader halfway to their end, which a keepalive may outlast."""
+    loop = asyncio.get_running_loop()
+    seconds_left = (min(each.validity.until_ms for each in leases) - clock.now_ms()) / 1000
+    redial = topology.group(shard).router.redial_if_silent
+    timer = loop.call_later(max(REDIAL_MIN_SECONDS, seconds_left / 2), redial, loop.time())
+    try:
+        return await renew(topology, shard, *[each.id for each in leases])
+    finally:
+        timer.cancel()
 
 
 async def _check_fences(topology: Topology, shard: Shard, leases: list[Kept]) -> None:

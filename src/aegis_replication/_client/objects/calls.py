@@ -188,7 +188,7 @@ class ObjectCalls:
         if node in self.exchange.endpoints:
             return await self._link(node, deadline)
         link = await self._link(self._address_of(node) or await self._find(node, deadline), deadline)
-        link.check_node(node)
+        self.exchange.check_node(link, node)
         return link
 
     def _address_of(self, node: NodeId) -> str | None:

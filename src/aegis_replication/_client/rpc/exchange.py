@@ -12,7 +12,7 @@ from typing import Any, Final, TypeVar, cast
 from weakref import WeakKeyDictionary
 
 from aegis_replication._base.forks import call_after_fork, notice_fork, used_after_fork_error
-from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP, GroupId
+from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP, GroupId, NodeId
 from aegis_replication._client.arguments import seconds_until
 from aegis_replication._client.rpc.address_book import AddressBook
 from aegis_replication._client.rpc.calls import (
@@ -246,6 +246,15 @@ class Exchange:
                 call.may_have_applied = True
         return recalled
 
+    def check_node(self, link: Link, node: NodeId) -> None:
+        """Raise Unavailable unless `link` leads to `node`. An unused link is then dropped: its name may have moved."""
+        try:
+            link.check_node(node)
+        except Unavailable as error:
+            if all(call.link is not link for call in self.calls.values()):
+                self.links.drop(link, str(error))
+            raise
+
     # --- answers ---
 
     def _on_replies(self, link: Link, packets: Sequence[bytes]) -> None:
@@ -450,6 +459,19 @@ class Exchange:
                 link.connection.send(wire.encode_request(wire.STATUS, DATA_GROUP, _KEEPALIVE, b""))
         elif now - link.keepalive_sent_at >= LOST_SECONDS:
             self.links.drop(link, f"{link.address} has been unresponsive for {now - link.received_at:.1f} s")
+
+    def probe(self, link: Link) -> None:
+        """Send a keepalive over a link on which a request has timed out, and drop the link if it stays silent."""
+        if link.keepalive_sent_at is None and self.links.has(link):
+            link.keepalive_sent_at = now = self.loop.time()
+            link.connection.send(wire.encode_request(wire.STATUS, DATA_GROUP, _KEEPALIVE, b""))
+            self.loop.call_later(LOST_SECONDS + link.setup_seconds, self.drop_if_silent, link, now)
+
+    def drop_if_silent(self, link: Link, since: float) -> None:
+        """Drop `link` if nothing has arrived on it since the time `since`."""
+        if link.received_at < since:
+            silence = self.loop.time() - link.received_at
+            self.links.drop(link, f"{link.address} has been unresponsive for {silence:.1f} s")
 
     # --- shutdown ---
 

@@ -58,7 +58,7 @@ class Replicas:
             try:
                 link = await links.get(address, min(left, CONNECT_SECONDS))
                 if at is not None:
-                    link.check_node(at[0])
+                    exchange.check_node(link, at[0])
                 was_sent = True
                 seconds = min(deadline - now(), wait + ANSWER_SECONDS + links.latency_seconds(address))
                 routed = locator.generation + body  # connecting may have revealed that the cluster has gained shards
@@ -74,6 +74,8 @@ class Replicas:
                 last_error = f"{address} {_REFUSALS[error.status]}" if error.status in _REFUSALS else str(error)
             except (Unavailable, DeadlineExceeded) as error:
                 last_error = str(error).removeprefix(f"{what}: ")
+                if link is not None and isinstance(error, DeadlineExceeded):
+                    exchange.probe(link)
             self._fail_over(locator, address, failures)
             if once_at:
                 break

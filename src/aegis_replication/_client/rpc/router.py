@@ -80,6 +80,12 @@ class Router(Sender):
             self._waiting.append(call)
             self._send_waiting()
 
+    def redial_if_silent(self, since: float) -> None:
+        """Replace the connection to the leader if it has been silent since `since`, for longer than a new one takes."""
+        leader = self._leadership.leader
+        if leader is not None and self._exchange.loop.time() - since > leader.setup_seconds:
+            self._exchange.drop_if_silent(leader, since)
+
     def direct_leader(self) -> Link | None:
         """Return the leader for a call that bypasses the loop; None if this call should refresh the addresses."""
         return self._leadership.leader if loop_time() < self._leadership.refresh_due else None
