@@ -102,7 +102,13 @@ from aegis_replication.state_machine.commands import (
     Take,
     text_key,
 )
-from aegis_replication.transport.client_connection import ClientConnection, OnLost, OnReplies, connect_tcp
+from aegis_replication.transport.client_connection import (
+    ClientConnection,
+    OnLost,
+    OnReplies,
+    connect_tcp,
+    connect_through,
+)
 from aegis_replication.transport.kinds import TransportKind, check_kind, kind_of
 from aegis_replication.transport.tls import Credentials, Tls, load_credentials
 
@@ -170,9 +176,16 @@ class TcpDialer:
             kind=self.kind,
         )
 
+    async def dial_through(
+        self, tunnel: ClientConnection, node: str, address: str, on_replies: OnReplies, on_lost: OnLost
+    ) -> ClientConnection:
+        """Return a connection to `node`, which advertises `address`, within `tunnel`. Raises as `dial` does."""
+        hello = msgspec.structs.replace(self._hello, target=node)
+        return await connect_through(tunnel, address, hello, on_replies, on_lost, self._credentials)
+
     async def open_channel(self, login: Login, link: Link, seconds: float) -> Channel | None:
-        """Return a caller's socket to the node of `link`; None over gRPC, and under gevent, whose sockets differ."""
-        if self.kind != "tcp" or "gevent.monkey" in sys.modules:
+        """Return a caller's socket to the node of `link`; None over gRPC or a tunnel, and with gevent's sockets."""
+        if self.kind != "tcp" or link.is_relayed or "gevent.monkey" in sys.modules:
             return None
         return await run_in_thread(SocketChannel, link, login, self._credentials, seconds)
 

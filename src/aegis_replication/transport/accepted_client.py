@@ -16,6 +16,7 @@ from aegis_replication._core.protocol.wire import (
     LIMIT_EXCEEDED,
     OK,
     PING,
+    REFUSED,
     REFUSED_FOR_GOOD,
     REFUSED_WHEN_FULL,
     REQUEST_START,
@@ -28,7 +29,7 @@ from aegis_replication._core.protocol.wire import (
     encode_reply,
     split_packets,
 )
-from aegis_replication.errors import LimitExceeded, ProtocolError
+from aegis_replication.errors import ConfigError, LimitExceeded, ProtocolError
 from aegis_replication.transport.base import ClientHandler
 from aegis_replication.transport.handshake import (
     Refusal,
@@ -43,9 +44,10 @@ from aegis_replication.transport.large_requests import LARGE_BYTES, ClientShare,
 from aegis_replication.transport.listening import NodePort, Port
 from aegis_replication.transport.packets import MALFORMED
 from aegis_replication.transport.reporting import quoted
-from aegis_replication.transport.sockets import as_transport, remote_address, tune_socket
+from aegis_replication.transport.sockets import as_transport, remote_address, socket_error, tune_socket
 from aegis_replication.transport.tls import Certified, Credentials
 from aegis_replication.transport.tls_layer import certified_of, is_encrypted, subject_error_of
+from aegis_replication.transport.tunnels import Tunnel, connect_tunnel
 
 DEAD_SECONDS: Final = 30.0  # without a sign of the client's machine, after which the system ends the connection
 SMALL_REQUEST_BYTES: Final = 256 * 1024  # at most, of requests that hold no values
@@ -68,6 +70,7 @@ class PortLimits(msgspec.Struct, frozen=True):
 
     connections: int = 8192  # lowered to what the process's limit of open files leaves
     connections_per_address: int = 4096
+    tunnels: int = 1024  # each also counts as a second connection
     requests_in_flight: int = 1024  # per connection: above it nothing more is read (checked after each read)
     large_request_bytes: int = 32 * 1024 * 1024  # of requests above 64 KiB, all clients together: the next waits unread
     reply_bytes_queued: int = 1024 * 1024  # per connection that doesn't read: above it nothing more is read from it
@@ -103,6 +106,7 @@ class AcceptingPort(NodePort):
         self.connections: dict[int, AcceptedClient] = {}  # by number, after their handshake
         self.open_connections: set[AcceptedClient] = set()  # also those that shake hands still, or are turned away
         self.surplus_now = 0  # how many of these are above a limit, and wait to be told so
+        self.tunnels: dict[AcceptedClient, asyncio.Task[None]] = {}  # each with the task that opens it
         self.large = LargeRequests(limits.large_request_bytes)
         self._connections_per_address: Counter[str] = Counter()
         self._connection_numbers = itertools.count(1)
@@ -127,7 +131,7 @@ class AcceptingPort(NodePort):
         free = descriptors_max() - DESCRIPTORS_KEPT
         fitting = max(free // 2, free - DESCRIPTORS_OF_STRANGERS) // self.descriptors_each
         connections_max = min(self.limits.connections, max(16, fitting))
-        if len(self.open_connections) - self.surplus_now >= connections_max:
+        if len(self.open_connections) + len(self.tunnels) - self.surplus_now >= connections_max:
             return (
                 f"{self.own.node} has reached its limit of {connections_max} connections: use another node, or try "
                 "again later"
@@ -138,6 +142,14 @@ class AcceptingPort(NodePort):
                 "your address: share connections"
             )
         return ""
+
+    def tunnel_refusal(self, connection: "AcceptedClient") -> str:
+        """Return why `connection` can't become a tunnel; "" when it can."""
+        if is_grpc(connection.transport):
+            return "there are no tunnels over gRPC"
+        if len(self.tunnels) >= self.limits.tunnels:
+            return f"{self.own.node} has reached its limit of {self.limits.tunnels} tunnels: try again later"
+        return self._over_limit_reason(connection.remote)
 
     def on_accepted(self, connection: "AcceptedClient") -> int:
         """Return the number of a connection whose handshake is complete."""
@@ -156,6 +168,8 @@ class AcceptingPort(NodePort):
         if connection not in self.open_connections:
             return  # it came when the port had closed
         self.open_connections.discard(connection)
+        if (opening := self.tunnels.pop(connection, None)) is not None:
+            opening.cancel()
         if not self.open_connections:
             self._all_closed.set()
         if connection.surplus:
@@ -191,6 +205,7 @@ class AcceptedClient(WatchedProtocol):
         "_partial_packet",
         "_sizes_max",
         "_stalled_seconds",
+        "_tunnel",
         "certified",
         "features",
         "remote",
@@ -217,6 +232,7 @@ class AcceptedClient(WatchedProtocol):
         self._partial_packet_seconds = 0  # since the packet in `_partial_packet` began
         self._stalled_seconds = 0  # without a reply taken, while some wait
         self._queued_bytes = 0  # replies that waited a second ago, while the client takes none
+        self._tunnel: Tunnel | None = None  # takes all further input
 
     # --- beginning and end ---
 
@@ -237,6 +253,8 @@ class AcceptedClient(WatchedProtocol):
     def connection_lost(self, error: Exception | None) -> None:
         """Tell the port and the node that the client has gone."""
         self._stop_taking_requests()
+        if self._tunnel is not None:
+            self._tunnel.close()
         self._port.on_ended(self)
 
     def close(self) -> None:
@@ -257,6 +275,10 @@ class AcceptedClient(WatchedProtocol):
     def check_deadlines(self) -> None:
         """End the connection if a deadline has passed. To be called once a second: the calls are counted, no clock."""
         limits = self._port.limits
+        if self._tunnel is not None and not self.transport.is_closing():
+            if self._is_write_paused:  # the member keeps the other deadlines
+                self._check_stalled()
+            return
         if self._is_closing:
             self._stalled_seconds += 1
             if self._stalled_seconds > limits.handshake:
@@ -268,11 +290,7 @@ class AcceptedClient(WatchedProtocol):
             if self._partial_packet_seconds >= limits.handshake or self.surplus:
                 self._abort("late", f"no handshake within {limits.handshake} s")
         elif self._is_write_paused:
-            queued = self.transport.get_write_buffer_size()
-            self._stalled_seconds = 0 if queued < self._queued_bytes else self._stalled_seconds + 1
-            self._queued_bytes = queued
-            if self._stalled_seconds >= limits.stalled:
-                self._abort("stalled", f"has not read its replies for {limits.stalled} s")
+            self._check_stalled()
         elif self._partial_packet and not self._is_read_paused:
             self._partial_packet_seconds += 1
             if self._partial_packet_seconds >= limits.packet:
@@ -281,6 +299,14 @@ class AcceptedClient(WatchedProtocol):
                 self._large_requests.shrink_reservation(len(self._partial_packet))
         elif quiet_seconds >= limits.idle and not self._requests_in_flight:
             self._abort("late", f"idle for {limits.idle} s")
+
+    def _check_stalled(self) -> None:
+        """Count a second in which replies have waited, and end the connection if the client takes none for too long."""
+        queued, seconds_max = self.transport.get_write_buffer_size(), self._port.limits.stalled
+        self._stalled_seconds = 0 if queued < self._queued_bytes else self._stalled_seconds + 1
+        self._queued_bytes = queued
+        if self._stalled_seconds >= seconds_max:
+            self._abort("stalled", f"has not read its replies for {seconds_max} s")
 
     def _abort(self, count: str, text: str) -> None:
         """Close at once, and count it."""
@@ -300,6 +326,8 @@ class AcceptedClient(WatchedProtocol):
         """Take the client's handshake, and then hand all whole requests of one read to the node at once."""
         self.had_activity = True
         if self._is_closing:
+            if self._tunnel is not None:
+                self._tunnel.send(data)
             return
         if self._large_requests.arriving:
             self._port.large.on_bytes_read(len(data))
@@ -426,6 +454,39 @@ class AcceptedClient(WatchedProtocol):
         self._port.report.log_rate_limited("garbage", f"closed {self.remote}: {error}")
         self.close()
 
+    # --- as a tunnel ---
+
+    def open_tunnel(self, request: int, address: str) -> None:
+        """Take no more requests, and connect to `address`. If that is refused or fails, say why and close."""
+        self._stop_taking_requests()
+        if reason := self._port.tunnel_refusal(self):
+            self._refuse_tunnel(request, reason)
+        else:
+            self._port.tunnels[self] = asyncio.create_task(self._connect_tunnel(request, address))
+
+    async def _connect_tunnel(self, request: int, address: str) -> None:
+        """Connect to `address`, and answer `request`."""
+        try:
+            tunnel = await connect_tunnel(address)
+        except (OSError, ConfigError) as error:
+            why = socket_error(error) if isinstance(error, OSError) else str(error)
+            self._refuse_tunnel(request, f"{self._port.own.node} can't reach {address} ({why or 'no answer'})")
+            return
+        if self.transport.is_closing() or tunnel.transport.is_closing():
+            tunnel.close()
+            self._refuse_tunnel(request, f"{address} closed the connection")
+            return
+        self._tunnel = tunnel
+        tunnel.attach(self.transport)
+        self.transport.write(encode_reply(request, OK, _NIL))
+        self.update_backpressure()
+
+    def _refuse_tunnel(self, request: int, reason: str) -> None:
+        """Answer a request for a tunnel with `reason`, and close."""
+        if not self.transport.is_closing():
+            self.transport.write(encode_reply(request, REFUSED, msgspec.msgpack.encode(reason)))
+            self.close()
+
     # --- replies out ---
 
     def reply(self, packets: bytes, count: int) -> None:
@@ -474,6 +535,8 @@ class AcceptedClient(WatchedProtocol):
     def update_backpressure(self) -> None:
         """Apply backpressure while the client has too much in flight, waits for its turn or reads no replies."""
         if self._is_closing:
+            if self._tunnel is not None:
+                self._tunnel.set_paused(self._is_write_paused)
             return
         limit = self._port.limits.requests_in_flight
         must_wait = self._is_write_paused or self._large_requests.must_wait

@@ -136,6 +136,14 @@ class ReportsOrigin(Protocol):
 
 
 @runtime_checkable
+class OpensTunnels(Protocol):
+    """A ClientPort that can relay a client's connection to another member."""
+
+    def open_tunnel(self, connection: int, request: int, address: str) -> None:
+        """Answer `request`, and after an OK, relay the bytes of `connection` to and from the port at `address`."""
+
+
+@runtime_checkable
 class ReportsShards(Protocol):
     """A ClientPort whose node can become sharded while it runs."""
 

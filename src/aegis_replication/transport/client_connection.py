@@ -26,7 +26,7 @@ from aegis_replication.transport.packets import MALFORMED, PacketBuffer
 from aegis_replication.transport.reporting import LOG
 from aegis_replication.transport.sockets import as_transport, socket_error, tune_socket
 from aegis_replication.transport.tls import Credentials, node_mismatch
-from aegis_replication.transport.tls_layer import certified_of
+from aegis_replication.transport.tls_layer import certified_of, take_over
 
 PING_SECONDS: Final = 5.0
 SILENCE_MAX: Final = 3  # pings in a row without a byte of the node, after which the connection is given up
@@ -102,6 +102,35 @@ async def connect_tcp(
     return protocol
 
 
+async def connect_through(
+    tunnel: ClientConnection,
+    address: str,
+    hello: Hello,
+    on_replies: OnReplies,
+    on_lost: OnLost,
+    credentials: Credentials | None,
+) -> ClientConnection:
+    """Shake hands with the node `hello.target` over a connection whose TUNNEL request has succeeded.
+
+    `address` is used in errors. Raises as `connect_tcp` does, but has no timeout.
+    """
+    assert isinstance(tunnel, TcpClientConnection), "only TCP has tunnels"
+    if not tunnel.is_up:
+        raise Unavailable(f"the tunnel to {address} was closed")
+    transport = tunnel.detach()
+    try:
+        factory = partial(TcpClientConnection, address, hello, on_replies, on_lost)
+        protocol = await take_over(transport, factory, credentials, hello.target)
+        await protocol.handshake
+    except BaseException as error:
+        transport.abort()
+        if isinstance(error, OSError):
+            raise Unavailable(f"{address} can't be reached ({socket_error(error)})") from None
+        raise
+    protocol.keep_alive(PING_SECONDS)
+    return protocol
+
+
 async def connect_socket(
     connected: socket.socket, name: str, hello: Hello, on_replies: OnReplies, on_lost: OnLost
 ) -> ClientConnection:
@@ -170,6 +199,11 @@ class TcpClientConnection(WatchedProtocol):
         self._flush()
         self._end()
         self.transport.close()
+
+    def detach(self) -> asyncio.Transport:
+        """End this protocol, and return its open transport."""
+        self._end()
+        return self.transport
 
     def keep_alive(self, seconds: float) -> None:
         """Call `check_alive` every so many seconds from now on."""

@@ -89,6 +89,11 @@ class TcpClientPort(AcceptingPort):
         if found is not None:
             found.reply(packets, count)
 
+    def open_tunnel(self, connection: int, request: int, address: str) -> None:
+        """Answer `request`, and after an OK, relay the bytes of `connection` to and from the port at `address`."""
+        if (found := self.connections.get(connection)) is not None:
+            found.open_tunnel(request, address)
+
     def statistics(self) -> PortStatistics:
         """Return the current counters."""
         counts = {name: self.counts[name] for name in PortStatistics.__struct_fields__ if name != "connections"}

@@ -82,6 +82,25 @@ async def open_connection(
     return (await loop.create_connection(factory, host, port))[1]
 
 
+async def take_over(
+    transport: asyncio.Transport, factory: Callable[[], P], credentials: Credentials | None, node: NodeId
+) -> P:
+    """Hand a tunnel to `node` over to the protocol that `factory` makes, and return that. Raises OSError, or Refused.
+
+    If the tunnel is encrypted, so is the connection within it, which the relaying node therefore can't read.
+    """
+    if credentials is None or not is_encrypted(transport):
+        transport.set_protocol(protocol := factory())
+        protocol.connection_made(transport)
+        return protocol
+    transport.set_protocol(layer := _DialedTlsLayer(factory, credentials.current().dialing, node, ""))
+    layer.connection_made(transport)
+    await layer.is_decided.wait()
+    if not layer.is_encrypted:
+        raise layer.failure or ConnectionError("closed during the TLS handshake")
+    return cast(P, layer.protocol)
+
+
 def wrap_blocking(
     plain: socket.socket, credentials: Credentials, server_name: str = ""
 ) -> tuple[ssl.SSLSocket, Certified | None]:

@@ -1,13 +1,18 @@
 """A client's record of the nodes' addresses, and of the cluster identity that they must report."""
 
 from collections.abc import Container, Iterable, Mapping
+from math import inf
+from typing import Final
 
 from aegis_replication._base.ids import GroupId, NodeId
 from aegis_replication._client.rpc.endpoints import ENDPOINTS_MAX
+from aegis_replication._core.consensus.peer_info import OPENS_TUNNELS
 from aegis_replication._core.protocol.status import StatusReport
 from aegis_replication._core.protocol.wire import RUNS_INSTANCES, Hello
 from aegis_replication.errors import Refused, Unavailable
 from aegis_replication.transport.addresses import is_unreachable
+
+TUNNEL_PAUSE_SECONDS: Final = 0.5  # after a failed tunnel, so that a stopped node doesn't keep the others busy
 
 
 class AddressBook:
@@ -22,6 +27,37 @@ class AddressBook:
         self.former: set[str] = set()  # endpoints whose node has moved or was removed
         self._given = frozenset(self.endpoints)
         self._term = 0  # of the latest leader that has reported the members
+        self._relays: list[str] = []  # given addresses that lead to a node with tunnels; the next one to use is first
+        self._behind_relays: dict[str, NodeId] = {}  # by advertised address, which a node's own status doesn't add
+        self._is_inside = False  # whether an advertised address has been reached directly
+        self._tunnel_failed_at: dict[str, float] = {}
+
+    def on_connected(self, address: str, hello: Hello) -> None:
+        """Note that a direct connection to `address` has led to the node that sent `hello`."""
+        if address == hello.client_address or address not in self._given:
+            self._is_inside = True
+        elif hello.features & OPENS_TUNNELS:
+            self._relays = [*dict.fromkeys([*self._relays, address])]
+            self._behind_relays = dict(
+                [*self._behind_relays.items(), (hello.client_address, hello.node)][-ENDPOINTS_MAX:]
+            )
+
+    def relay_for(self, address: str, now: float) -> tuple[str, NodeId] | None:
+        """Return a relay for `address`, and the node to ask it for; None if the client should only dial `address`.
+
+        A client that has ever reached an advertised address uses no tunnels: a node that it can't reach is likely down.
+        """
+        is_paused = now < self._tunnel_failed_at.get(address, -inf) + TUNNEL_PAUSE_SECONDS
+        node = self.owners.get(address) or self._behind_relays.get(address)
+        if self._is_inside or is_paused or not node or not self._relays or address in self._relays:
+            return None
+        return self._relays[0], node
+
+    def on_tunnel_failed(self, address: str, relay: str, now: float) -> None:
+        """Pause the tunnels to `address`, and prefer the other relays."""
+        self._tunnel_failed_at = {at: when for at, when in self._tunnel_failed_at.items() if at in self.owners}
+        self._tunnel_failed_at[address] = now
+        self._relays.sort(key=lambda each: each == relay)
 
     def add(self, addresses: Mapping[NodeId, str]) -> None:
         """Note the addresses that nodes advertise. Beyond ENDPOINTS_MAX, the oldest are dropped."""

@@ -69,7 +69,7 @@ class Exchange:
         # Notified when a connection is lost. That of an outdated shard is freed after its last call.
         self.senders = WeakKeyDictionary[Sender, None]()
         self.calls: dict[int, Call] = {}  # pending calls by request number, oldest first
-        self.links = Links(connector, self.calls, self._on_replies, self._on_lost)
+        self.links = Links(connector, addresses, self.calls, self._on_replies, self._on_lost)
         self.consistency_level = ""  # the cluster's default level; "" until a node reports it
         self._settings_version = 0  # the version of the settings that set `consistency_level`
         self.links.on_settings, self.links.on_sharded = self.note_settings, self._on_sharded

@@ -9,17 +9,19 @@ from typing import Any, Final, NamedTuple, Protocol
 from weakref import WeakValueDictionary
 
 from aegis_replication._base.ids import GroupId, NodeId
-from aegis_replication._client.rpc.address_book import ClusterIdentity
+from aegis_replication._client.rpc.address_book import AddressBook, ClusterIdentity
 from aegis_replication._core.consensus.cluster_settings import ClusterSettings
+from aegis_replication._core.consensus.peer_info import OPENS_TUNNELS
 from aegis_replication._core.protocol import wire
-from aegis_replication.errors import Refused, Unavailable
+from aegis_replication.errors import AegisError, Refused, Unavailable
 from aegis_replication.transport.client_connection import ClientConnection, OnLost, OnReplies
-from aegis_replication.transport.dialing import no_answer
+from aegis_replication.transport.dialing import first_connected, no_answer
 from aegis_replication.transport.kinds import wait_streams_closed
 
 DIAL_SECONDS: Final = 20.0  # for one attempt to connect, which continues after its callers have stopped waiting
 REDIAL_SECONDS: Final = 3.0  # until a caller starts a parallel attempt, in case the earlier ones hang
 SETUP_SECONDS_MAX: Final = 4.0  # cap on measured latency; a slower handshake indicates a stalled node
+TUNNEL_SECONDS: Final = 8.0  # for one attempt to connect through a relay
 
 DIAL_SLOTS: Final = 64  # concurrent handshakes with one address
 
@@ -27,7 +29,11 @@ _slots: "WeakValueDictionary[tuple[int, str], asyncio.Semaphore]" = WeakValueDic
 
 
 class Dialer(Protocol):
-    """Opens connections to the client ports of nodes. It may also have `open_channel(login, link, seconds)`."""
+    """Opens connections to the client ports of nodes.
+
+    It may also have `open_channel(login, link, seconds)`, and `dial_through(tunnel, node, address, on_replies,
+    on_lost)`, which is used if its `kind` is "tcp".
+    """
 
     async def dial(self, address: str, *, timeout: float, on_replies: OnReplies, on_lost: OnLost) -> ClientConnection:
         """Return a connection to `address` after its handshake. Raises Unavailable, Refused or ProtocolError."""
@@ -62,6 +68,7 @@ class Link:
         self.cluster_id = 0  # 0: not reported
         self.notice: wire.Hello | None = None  # the handshake in the latest settings notice
         self.is_unverified = False  # the client knows its cluster id, but the node has none yet
+        self.is_relayed = False  # the connection is a tunnel through another address
         self.setup_seconds = 0.0  # how long connecting took: two round trips or more
         # At most one, under the key None. A thread removes it in order to use or close it, which a dict does in one
         # step and without an exception that could be mistaken for that of a signal handler.
@@ -79,6 +86,10 @@ class Link:
             raise Unavailable(
                 f"{self.address} belongs to {self.node}, not to {node}: check the address that {node} advertises"
             )
+
+    def close(self) -> None:
+        """End the connection."""
+        self.connection.close()
 
     def take_channel(self) -> Channel | None:
         """Remove and return the link's channel; None if it has none, or another thread has taken it."""
@@ -104,11 +115,15 @@ class Links:
     def __init__(
         self,
         connector: Connector,
+        addresses: AddressBook,
         calls: Sized,
         on_replies: Callable[[Link, Sequence[bytes]], None],
         on_lost: Callable[[Link, str], None],
     ) -> None:
         self._dialer, self.identity, self._log_in = connector
+        self._addresses = addresses
+        has_tunnels = getattr(self._dialer, "kind", "") == "tcp"
+        self._dial_through = getattr(self._dialer, "dial_through", None) if has_tunnels else None
         self._calls, self._on_replies, self._on_lost = calls, on_replies, on_lost
         # Receives a node's settings, and whether they have just changed there.
         self.on_settings: Callable[[ClusterSettings, bool], None] = lambda settings, has_changed: None
@@ -173,13 +188,7 @@ class Links:
         assert attempt is not None, f"dialing {address} outside of a task"
         async with dial_slot(address, REDIAL_SECONDS):
             began = attempts[attempt] = now()
-            link = Link(address, began)
-            link.connection = await self._dialer.dial(
-                address,
-                timeout=DIAL_SECONDS,
-                on_replies=partial(self._on_replies, link),
-                on_lost=partial(self._on_lost, link),
-            )
+            link = await self._open(address, began)
         link.cluster_id = link.cluster_id or link.connection.hello.origin
         try:
             self._check_open()
@@ -188,12 +197,88 @@ class Links:
         except BaseException:
             link.connection.close()
             raise
+        if not link.is_relayed:
+            self._addresses.on_connected(address, link.connection.hello)
         link.received_at = now()
         link.setup_seconds = min(link.received_at - began, SETUP_SECONDS_MAX)
         self._links[address] = link
         self._report_settings(link)
         for other in attempts.keys() - {attempt}:
             other.cancel()
+
+    async def _open(self, address: str, now: float) -> Link:
+        """Return a new link to `address`. If that fails or is slow, and there is a relay, also try a tunnel."""
+        route = self._addresses.relay_for(address, now) if self._dial_through else None
+        if route is None:
+            return await self._open_direct(address, now)
+        relay, node = route
+
+        async def connect(via: str, _port: int) -> Link:
+            """Connect directly, or through the relay."""
+            return await (self._open_direct(address, now) if via == address else self._open_relayed(address, node, via))
+
+        return await first_connected([address, relay], 0, connect)
+
+    async def _open_direct(self, address: str, now: float) -> Link:
+        """Return a new link over a connection to `address` itself."""
+        link = Link(address, now)
+        link.connection = await self._dialer.dial(
+            address,
+            timeout=DIAL_SECONDS,
+            on_replies=partial(self._on_replies, link),
+            on_lost=partial(self._on_lost, link),
+        )
+        return link
+
+    async def _open_relayed(self, address: str, node: NodeId, relay: str) -> Link:
+        """Return a new link to `node`, which advertises `address`, through the node at `relay`. Raises Unavailable."""
+        assert self._dial_through is not None, "this dialer has no tunnels"
+        now = asyncio.get_running_loop().time
+        link = Link(address, now())
+        link.is_relayed = True
+        try:
+            async with asyncio.timeout(TUNNEL_SECONDS):
+                tunnel = await self._request_tunnel(node, relay)
+                on_replies, on_lost = partial(self._on_replies, link), partial(self._on_lost, link)
+                link.connection = await self._dial_through(tunnel, node, address, on_replies, on_lost)
+        except (AegisError, TimeoutError) as error:
+            self._addresses.on_tunnel_failed(address, relay, now())
+            raise Unavailable(f"{address} can't be reached through {relay}: {str(error) or 'no answer'}") from None
+        return link
+
+    async def _request_tunnel(self, node: NodeId, relay: str) -> ClientConnection:
+        """Return a new connection to `relay` that has become a tunnel to `node`."""
+        loop = asyncio.get_running_loop()
+        link, is_open = Link(relay, loop.time()), loop.create_future()
+
+        def settle(result: bool) -> None:
+            """Record the first outcome."""
+            if not is_open.done():
+                is_open.set_result(result)
+
+        def on_replies(packets: Sequence[bytes]) -> None:
+            """Look for the reply among notices and the reply to the login."""
+            for number, status, _ in map(wire.decode_reply, packets):
+                if number == 1:
+                    settle(status == wire.OK)
+
+        link.connection = await self._dialer.dial(
+            relay, timeout=DIAL_SECONDS, on_replies=on_replies, on_lost=lambda reason: settle(False)
+        )
+        try:
+            hello = link.connection.hello
+            link.cluster_id = hello.origin
+            self._verify(link)
+            if link.is_unverified or not hello.features & OPENS_TUNNELS:
+                raise Unavailable(f"{hello.node} opens no tunnels")
+            self._log_in(link)
+            link.connection.send(wire.encode_request(wire.TUNNEL, 0, 1, node.encode()))
+            if not await is_open:
+                raise Unavailable(f"{hello.node} has opened no tunnel to {node}")
+        except BaseException:
+            link.close()
+            raise
+        return link.connection
 
     def _on_attempt_ended(self, address: str, attempt: "asyncio.Task[None]") -> None:
         """Remove a finished connection attempt."""

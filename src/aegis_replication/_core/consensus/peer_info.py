@@ -20,6 +20,7 @@ USES_DISK_STORE: Final = 1 << 15  # its reads may block the node
 SINGLE_GROUP: Final = 1 << 16  # can't run shards: it is a RaftNode, or has a single state machine
 TAKES_SNAPSHOTS: Final = 1 << 17  # knows SNAPSHOT
 REPORTS_CONGESTION: Final = 1 << 18  # knows CONGESTED
+OPENS_TUNNELS: Final = 1 << 19  # knows TUNNEL
 
 
 class PeerInfo(msgspec.Struct, frozen=True, gc=False):

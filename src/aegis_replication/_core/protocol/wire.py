@@ -34,6 +34,7 @@ from aegis_replication._core.consensus.messages import (
 from aegis_replication._core.consensus.peer_info import (
     CHECKS_ACCESS,
     COMPARES_STATES,
+    OPENS_TUNNELS,
     REPORTS_CONGESTION,
     TAKES_SNAPSHOTS,
     PeerInfo,
@@ -80,7 +81,7 @@ CONGESTED: Final = 51  # empty, to the side that dialed: its packets are arrivin
 HELLO: Final = 255
 
 REQUEST_NUMBERS: Final = frozenset((*range(16, 32), *range(64, 128))) - {PING}
-"""The packet kinds that are set aside for the rows of REQUESTS. New ones continue at 65."""
+"""The packet kinds that are set aside for the rows of REQUESTS. New ones continue at 66."""
 
 Route: TypeAlias = Literal[
     "node",  # the node itself, without the engine
@@ -145,6 +146,7 @@ ACCESS = _add(RequestKind(28, "a request about users", "home", audited=True, mut
 SHARD_BACKUP = _add(RequestKind(29, "a backup", "sharding", audited=True))
 RESERVE = _add(RequestKind(31, "a reservation", "group", large=True, feature=_RESERVATIONS_FEATURE))
 SNAPSHOT = _add(RequestKind(64, "a snapshot", "node", feature=Feature(TAKES_SNAPSHOTS, "requested snapshots")))
+TUNNEL = _add(RequestKind(65, "a tunnel", "node", public=True, feature=Feature(OPENS_TUNNELS, "tunnels")))
 
 WITH_ACTIVITY: Final = b"activity"
 """The body of a STATUS request that also asks for the status page's samples. Earlier releases ignore any body."""

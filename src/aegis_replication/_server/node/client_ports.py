@@ -6,14 +6,29 @@ ports there are. So `number % count` is the port's position, and `number // coun
 
 from collections.abc import Sequence
 
+import msgspec
+
 from aegis_replication._base.ids import ConnectionNumber
-from aegis_replication.transport.base import ClientPort, Origin
+from aegis_replication._core.protocol import wire
+from aegis_replication.transport.addresses import is_unreachable
+from aegis_replication.transport.base import ClientPort, OpensTunnels, Origin
 
 
 def origin_of(client_ports: Sequence[ClientPort], connection: ConnectionNumber) -> Origin:
     """Return where an open connection comes from."""
     number, position = divmod(connection, len(client_ports))
     return client_ports[position].origin(number)
+
+
+def open_tunnel(client_ports: Sequence[ClientPort], connection: ConnectionNumber, request: int, address: str) -> None:
+    """Answer a request for a tunnel to the member that advertises `address`; "": there is no such member."""
+    number, position = divmod(connection, len(client_ports))
+    port = client_ports[position]
+    if address and not is_unreachable(address) and isinstance(port, OpensTunnels):
+        port.open_tunnel(number, request, address)
+    else:
+        why = msgspec.msgpack.encode("this port has no route to a member of that name")
+        port.reply(number, wire.encode_reply(request, wire.REFUSED, why))
 
 
 def reply_all(client_ports: Sequence[ClientPort], replies: Sequence[tuple[ConnectionNumber, bytes]]) -> None:

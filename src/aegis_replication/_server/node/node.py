@@ -42,7 +42,7 @@ from aegis_replication._core.replica.events import (
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding.engine import ShardedEngine
 from aegis_replication._server.conversion import Conversion, Groups
-from aegis_replication._server.node.client_ports import reply_all
+from aegis_replication._server.node.client_ports import open_tunnel, reply_all
 from aegis_replication._server.node.event_streams import BUFFERED_EVENTS_DEFAULT, EventStream
 from aegis_replication._server.node.guard import Guard
 from aegis_replication._server.node.notifications import STAYS_UNSHARDED_TEXT, CatalogNotifications, Notifications
@@ -484,6 +484,8 @@ class Node:
             elif kind == wire.BACKUP and body:
                 chunk = self._backup_work.answer(group, number, body, self.guard.readable_snapshot_index(group))
                 reply_all(self.client_ports, [(connection, chunk)])
+            elif kind == wire.TUNNEL:
+                open_tunnel(self.client_ports, connection, number, self._member_address(body.decode(errors="replace")))
             elif kind == wire.SNAPSHOT:
                 if group in self.engine.replicas:
                     self.engine.replicas[group].snapshots.discard_log(int.from_bytes(body[:8], "little"))
@@ -637,6 +639,13 @@ class Node:
             overdue_seconds=self._driver.timer.overdue_seconds,
             flush_seconds=self._driver.log_work.flush_elapsed_seconds,
         )
+
+    def _member_address(self, node: NodeId) -> str:
+        """Return the client address that the member `node` advertises; "" if there is none, or no such member."""
+        engine = self.engine
+        if node not in engine.home.raft.configuration.members:
+            return ""
+        return engine.peer_info.client_address if node == engine.home.node else engine.addresses.get(node, "")
 
     def readiness(self) -> Checks:
         """Return whether clients should be sent to this node."""
