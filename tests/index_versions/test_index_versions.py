@@ -6,7 +6,7 @@ from tests.index_versions.scenario import run_seed
 from tests.support.variants import long
 
 
-@pytest.mark.parametrize("seed", [0, 1, 2, *long(*range(3, 24))])
+@pytest.mark.parametrize("seed", [0, *long(*range(1, 24))])
 def test_versions_side_by_side_match_sqlite(seed: int) -> None:
     outcome = run_seed(seed)
 

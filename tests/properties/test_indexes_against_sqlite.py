@@ -40,7 +40,8 @@ async def split_collection(db: aegis.Client, history: History) -> None:
 
 
 @pytest.mark.parametrize(
-    ("shards", "seeds"), [("none", range(5)), *long(("hash", range(5, 7)), ("range", range(8, 10)))]
+    ("shards", "seeds"),
+    [("none", range(2)), *long(("none", range(2, 5)), ("hash", range(5, 7)), ("range", range(8, 10)))],
 )
 def test_short_histories_match_sqlite(shards: str, seeds: range) -> None:
     seen = run(compare(shards, seeds, 120))

@@ -173,7 +173,7 @@ async def write_under_faults(shards: str, seed: int, rounds: int) -> Counter[str
     ("shards", "seed", "rounds"),
     [
         ("none", 1, 6),
-        ("hash", 2, 4),
+        pytest.param("hash", 2, 4, marks=pytest.mark.long),
         *long(*((shards, seed, 16) for shards in SHARDS for seed in range(10, 12))),
     ],
 )

@@ -172,6 +172,7 @@ def test_late_announcement_leaves_a_newer_seal() -> None:
     assert story.states == {MARKED}
 
 
+@pytest.mark.long
 def test_a_run_with_an_index_violates_no_invariant() -> None:
     report = run(3, scenario="indexes")
 

@@ -175,7 +175,7 @@ def test_export_counts_what_it_leaves_out(aegis, shards):
     ("store", "shards", "count"),
     [
         ("memory", None, 1),
-        ("disk", None, 1),
+        pytest.param("disk", None, 1, marks=pytest.mark.long),
         pytest.param("memory", 2, 3, marks=pytest.mark.long),
         pytest.param("disk", 2, 3, marks=pytest.mark.long),
     ],

@@ -116,7 +116,7 @@ async def transfer(db, nesting, is_atomic, fault, point):
 @pytest.mark.filterwarnings("ignore:transact.*wrote through the client")
 @pytest.mark.parametrize(
     ("others", "step", "layout"),
-    [(0, 1, "one group"), (1, 7, "one group"), *long((0, 1, "hash"), (1, 1, "one group"), (2, 7, "one group"))],
+    [(0, 1, "one group"), *long((1, 7, "one group"), (0, 1, "hash"), (1, 1, "one group"), (2, 7, "one group"))],
 )
 def test_job_and_its_writes_commit_together_in_every_nesting(others, step, layout, caplog):
     caplog.set_level(logging.CRITICAL, "aegis.queue")
