@@ -9,6 +9,7 @@ from aegis_replication._core.consensus.peer_info import REPORTS_CONGESTION
 from aegis_replication._core.protocol.wire import (
     ALIVE,
     APPEND,
+    CONGESTED,
     ENTRY_FOUND,
     GOSSIP,
     INSTALL_SNAPSHOT,
@@ -271,6 +272,8 @@ class AcceptedPeer(WatchedProtocol):
                     messages += self._reassemble_piece(packet)
                 elif kind == ALIVE:
                     self._answer(ALIVE_PACKET)
+                elif kind == CONGESTED:
+                    self._port.on_congested(self.peer)
                 else:
                     raise ProtocolError(f"packet kind {kind} is not valid between peers")
         finally:

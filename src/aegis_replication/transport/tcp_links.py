@@ -4,7 +4,7 @@ import asyncio
 import logging
 import time
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from random import Random
 from typing import Final
@@ -186,6 +186,7 @@ class PeerLink:
         self.own = msgspec.structs.replace(port.own, target=peer)
         self.peer, self.where, self.report = peer, where, port.report
         self.on_congested = partial(port.on_congested, peer)
+        self.before_large_packet: Callable[[], None] = lambda: None
         self.counts = LinkCounts()
         self.queue_bytes_max = queue_bytes_max  # bulk that may wait for the peer
         self.hello: Hello | None = None  # the peer's handshake, while the link is up
@@ -223,6 +224,7 @@ class PeerLink:
                 )
                 return
             bulk = True  # only bulk packets can be cut, and only they are ever that large
+            self.before_large_packet()
         elif not self._is_paused:  # then nothing waits: `_send_queued` stops only at a full socket
             self.counts.sent += 1
             transport.write(packet)

@@ -9,14 +9,14 @@ import msgspec
 
 from aegis_replication._base.histogram import Histogram
 from aegis_replication._base.ids import NodeId
-from aegis_replication._core.consensus.peer_info import PeerInfo
+from aegis_replication._core.consensus.peer_info import REPORTS_CONGESTION, PeerInfo
 from aegis_replication._core.protocol.wire import Hello, with_peer_info
 from aegis_replication.errors import ConfigError
 from aegis_replication.transport.accepted_peer import AcceptedPeer, AcceptingPort
 from aegis_replication.transport.addresses import parse_address
 from aegis_replication.transport.base import PeerHandler, PeerReadHandler
 from aegis_replication.transport.handshake import fit_hello
-from aegis_replication.transport.keepalive import PEER_CHECK_SECONDS
+from aegis_replication.transport.keepalive import ANNOUNCEMENT_SECONDS, CONGESTED_PACKET, PEER_CHECK_SECONDS
 from aegis_replication.transport.listening import Port
 from aegis_replication.transport.peer_addresses import PeerAddresses
 from aegis_replication.transport.sockets import wait_for_event
@@ -64,6 +64,7 @@ class TcpPeerTransport(AcceptingPort):
         self._random = random
         self._queue_bytes = queue_bytes or 2 * own.limits.packet_bytes
         self._links: dict[NodeId, PeerLink] = {}
+        self._announced_at = float("-inf")
         self._stopping_tasks: set[asyncio.Task[None]] = set()
         for peer, address in peers.items():
             parse_address(address, what=f"address of peer {peer}")
@@ -99,6 +100,20 @@ class TcpPeerTransport(AcceptingPort):
         if self._port is not None:
             self._sync_links_with_peers()
 
+    def announce_burst(self) -> None:
+        """Report congestion to all peers before a large packet.
+
+        On a slow link, its first segments fill the queue that all connections share. The others then lose theirs, and
+        their peers receive nothing until TCP retransmits, which takes longer than an election timeout.
+        """
+        if (now := asyncio.get_running_loop().time()) < self._announced_at + ANNOUNCEMENT_SECONDS:
+            return
+        self._announced_at = now
+        for peer, link in self._links.items():
+            if link.hello is not None and link.hello.features & REPORTS_CONGESTION:
+                link.send(CONGESTED_PACKET, bulk=False)
+                self.on_congested(peer)
+
     def _sync_links_with_peers(self) -> None:
         """Disconnect removed peers, and dial the current ones."""
         wanted = {peer: at for peer, at in self._peers.items() if at and self._is_valid_address(peer, at)}
@@ -118,6 +133,7 @@ class TcpPeerTransport(AcceptingPort):
             else:
                 where = PeerAddresses(address, self._configured_addresses.get(peer, ""))
                 self._links[peer] = link = PeerLink(self, peer, where, self._random, self._queue_bytes)
+                link.before_large_packet = self.announce_burst
                 link.start()
 
     def _is_valid_address(self, peer: NodeId, address: str) -> bool:

@@ -93,3 +93,18 @@ async def test_report_passes_through_tls_and_grpc(sandbox, until, tmp_path, monk
     sender.send("n2", packet(100_000), bulk=True)
 
     await until(lambda: {*sandbox.heard.congested} == {"n1", "n2"})
+
+
+async def test_large_packet_is_announced_to_the_other_peers_too(sandbox, until):
+    async def start(node, peers):
+        return await sandbox.peers_port(peers, own=sandbox.own(node, features=REPORTS_CONGESTION))
+
+    receivers = {node: await start(node, {"n1": NOBODY}) for node in ("n2", "n3")}
+    receivers["n3"].on_congested = bystander = Mock()
+    sender = await start("n1", {node: each.address for node, each in receivers.items()})
+    await until(lambda: len(sender.connected()) == 2)
+
+    sender.send("n2", packet(PIECE_BYTES + 1), bulk=True)
+
+    assert sandbox.heard.congested == ["n2", "n3"]
+    await until(lambda: bystander.mock_calls == [call("n1")])

@@ -77,7 +77,7 @@ PING: Final = 19  # answered by the client port; the requests that reach the nod
 REPLY: Final = 32
 STATE_WANTED, STATE_DIGEST = range(48, 50)
 GOSSIP: Final = 50
-CONGESTED: Final = 51  # empty, to the side that dialed: its packets are arriving, but slowly
+CONGESTED: Final = 51  # empty: packets on this connection are slow, or are about to be
 HELLO: Final = 255
 
 REQUEST_NUMBERS: Final = frozenset((*range(16, 32), *range(64, 128))) - {PING}
