@@ -78,6 +78,13 @@ class _Transfer:
         # When something was sent or acknowledged last.
         self.last_progress_ms = now_ms
 
+    def is_ending(self, offset: int) -> bool:
+        """Return whether a reply with `offset` shows progress, and all that it leaves is on its way.
+
+        A newer snapshot then waits. Raft asks for it after the installation, which would send its first chunks twice.
+        """
+        return self.acknowledged < offset < self.sent == self.total_bytes
+
     def rewind(self, offset: int) -> None:
         """Resume sending at `offset`."""
         self.acknowledged = self.sent = self.rewound_to = offset
@@ -100,11 +107,12 @@ class SnapshotSending:
     def on_reply(self, target: NodeId, reply: SnapshotReply, newest: SnapshotMeta, now_ms: float) -> None:
         """Handle a follower's acknowledgement of all bytes before `reply.next_offset`."""
         transfer = self.transfers.get(target)
-        if transfer is None or reply.snapshot != transfer.meta.id or transfer.meta != newest:
-            if transfer is None or transfer.meta != newest:
-                self.start(target, newest, now_ms)
-            return
         offset = reply.next_offset
+        if transfer is None or (transfer.meta != newest and not transfer.is_ending(offset)):
+            self.start(target, newest, now_ms)
+            return
+        if reply.snapshot != transfer.meta.id:
+            return
         if offset > transfer.total_bytes > 0:
             return  # no such offset exists: the peer is at fault
         transfer.last_progress_ms = now_ms

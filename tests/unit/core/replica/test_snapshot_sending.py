@@ -93,6 +93,20 @@ def test_newer_snapshot_replaces_transfer_in_progress() -> None:
     assert [read.offset for read in some.reads(0.0)] == [0]
 
 
+def test_newer_snapshot_waits_while_the_last_chunks_of_an_older_one_arrive() -> None:
+    some = sending()
+    send(some)
+    take(some, 700)
+    send(some)
+    newer = SnapshotMeta(2, 40, 0, b"", 1)
+
+    take(some, 800, newer)
+    assert (some.targets(), send(some)) == ({"b": META}, [])
+    take(some, 800, newer)  # the next chunk was lost
+
+    assert some.targets() == {"b": newer}
+
+
 def test_rate_limit_is_shared_fairly_between_followers() -> None:
     pace = SnapshotRateLimiter(10_000)  # a chunk takes 10 ms
     some = SnapshotSending(1, pace, 100)
