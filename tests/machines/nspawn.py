@@ -87,8 +87,9 @@ class Sandbox:
 
     def prepare(self) -> None:
         """Create cgroups below this process's own, and give each host a network namespace on the bridge."""
+        name = f"aegis-test-{uuid.uuid4().hex}"  # the same in all hierarchies, because systemd-nspawn mirrors it
         for parent in _own_cgroups():
-            group = parent / f"aegis-test-{uuid.uuid4().hex}"
+            group = parent / name
             try:
                 group.mkdir()
             except OSError as error:
