@@ -255,6 +255,8 @@ class Follower(Role):
         """Answer a vote request. Granting the vote resets the election timer (Figure 2, Followers)."""
         state = self.state
         if message.pre:
+            if source == state.leader and message.term > state.term and state.is_congested(source):
+                self.heard_ms = float("-inf")  # it has stepped down, so no heartbeat is on its way
             voting.answer_pre_vote(state, source, message, is_leader_fresh=self.has_fresh_leader())
         elif voting.answer_vote(state, source, message):
             self.deadline_ms = state.draw_election_deadline()

@@ -89,6 +89,18 @@ def test_follower_refuses_pre_votes_while_it_waits_for_its_leader(silent_ms: int
     assert reply.granted is is_granted
 
 
+@pytest.mark.parametrize(("term", "is_granted"), [(2, True), (1, False)])
+def test_later_pre_vote_of_the_leader_itself_ends_the_followers_wait(term: int, is_granted: bool) -> None:
+    raft = following()
+    pass_time(raft, 2_000, congested="a")
+
+    (reply,) = only(told(raft, "a", request_vote(term, pre=True)), VoteReply)
+    pass_time(raft, 400, congested="a")
+
+    assert reply.granted is is_granted
+    assert (raft.role == "pre-candidate") is is_granted
+
+
 def test_disconnection_ends_the_followers_wait() -> None:
     raft = following()
     pass_time(raft, 2_000, congested="a")
