@@ -44,6 +44,7 @@ class ClientConnection(Protocol):
     """A client's connection to a node, over TCP, over gRPC or in the memory of one program.
 
     Replies come to `on_replies`: all packets of one read, as a list, without their lengths (see `wire.decode_reply`).
+    The list is empty if a read has brought only a part of a packet, which shows that the node is alive.
     `on_lost` is called once, with the reason, when the connection ends by itself.
     """
 
@@ -260,6 +261,8 @@ class TcpClientConnection(WatchedProtocol):
             self._part_size = max(_FLUSH_BATCH_MIN, self._unanswered_count // 2)
             self._unanswered_count = max(0, self._unanswered_count - len(packets))
             self._on_replies(packets)
+        elif self._packets.partial_packet:
+            self._on_replies([])
 
     def _shake_hands(self, data: bytes) -> bool:
         """Take the node's handshake. Returns whether it is complete, and the connection good."""

@@ -565,6 +565,22 @@ async def test_a_write_is_retried_if_its_index_is_dropped_meanwhile(
     assert await users.get("ada")
 
 
+async def test_a_write_commits_if_its_marked_index_is_dropped_before_the_commit(db: Any, users: Any, old: Any) -> None:
+    await old.put("bob", User("b@x"))
+    is_first = True
+
+    async def write(tx: aegis.Transaction) -> None:
+        nonlocal is_first
+        await users.within(tx).put("ada", User("a@x"))
+        if is_first:
+            is_first = False
+            await asyncio.create_task(old.drop_undeclared_indexes(), context=Context())
+
+    await db.transact(write)
+
+    assert await users.get("ada")
+
+
 @one_group
 async def test_a_key_with_an_unknown_enum_member_stays_marked(db: Any) -> None:
     before, after = Enum("Region", {"EU": "eu"}), Enum("Region", {"EU": "eu", "US": "us"})

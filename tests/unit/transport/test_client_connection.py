@@ -267,3 +267,20 @@ async def test_node_at_connection_limit_is_unavailable_until_client_leaves(sandb
     await until(lambda: not port.open_connections)
 
     (await Ear().connect(port.address)).close()
+
+
+async def test_part_of_a_reply_counts_as_a_sign_of_life(sandbox: Any, until: Any) -> None:
+    async def answer_in_part(stranger: Any) -> None:
+        await stranger.hello()
+        await stranger.send(encode_hello(NODE))
+        await stranger.read(1)
+        await stranger.send(encode_reply(1, OK, bytes(1000))[:500])
+        await stranger.read_to_end()
+
+    connection = await (ear := Ear()).connect(await sandbox.server(answer_in_part))
+    connection.send(encode_request(QUERY, 1, 1, b""))
+
+    await until(lambda: ear.reads)
+    connection.close()
+
+    assert ear.replies == []

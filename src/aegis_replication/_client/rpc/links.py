@@ -13,7 +13,7 @@ from aegis_replication._client.rpc.address_book import AddressBook, ClusterIdent
 from aegis_replication._core.consensus.cluster_settings import ClusterSettings
 from aegis_replication._core.consensus.peer_info import OPENS_TUNNELS
 from aegis_replication._core.protocol import wire
-from aegis_replication.errors import AegisError, Refused, Unavailable
+from aegis_replication.errors import AegisError, Refused, Unauthenticated, Unavailable
 from aegis_replication.transport.client_connection import ClientConnection, OnLost, OnReplies
 from aegis_replication.transport.dialing import first_connected, no_answer
 from aegis_replication.transport.kinds import wait_streams_closed
@@ -212,12 +212,31 @@ class Links:
         if route is None:
             return await self._open_direct(address, now)
         relay, node = route
+        refusals: list[Unauthenticated] = []
 
         async def connect(via: str, _port: int) -> Link:
             """Connect directly, or through the relay."""
-            return await (self._open_direct(address, now) if via == address else self._open_relayed(address, node, via))
+            if via != address:
+                try:
+                    return await self._open_relayed(address, node, via)
+                except Unauthenticated as error:
+                    refusals.append(error)
+                    raise
+            link = await self._open_direct(address, now)
+            link.cluster_id = link.cluster_id or link.connection.hello.origin
+            try:
+                self._verify(link)  # from outside, the address may belong to another cluster
+            except BaseException:
+                link.close()
+                raise
+            return link
 
-        return await first_connected([address, relay], 0, connect)
+        try:
+            return await first_connected([address, relay], 0, connect)
+        except Unavailable:
+            if refusals:  # the direct attempt was expected to fail, so its error says less
+                raise refusals[0] from None
+            raise
 
     async def _open_direct(self, address: str, now: float) -> Link:
         """Return a new link over a connection to `address` itself."""
@@ -231,7 +250,10 @@ class Links:
         return link
 
     async def _open_relayed(self, address: str, node: NodeId, relay: str) -> Link:
-        """Return a new link to `node`, which advertises `address`, through the node at `relay`. Raises Unavailable."""
+        """Return a new link to `node`, which advertises `address`, through the node at `relay`.
+
+        Raises Unavailable or Unauthenticated.
+        """
         assert self._dial_through is not None, "this dialer has no tunnels"
         now = asyncio.get_running_loop().time
         link = Link(address, now())
@@ -241,6 +263,8 @@ class Links:
                 tunnel = await self._request_tunnel(node, relay)
                 on_replies, on_lost = partial(self._on_replies, link), partial(self._on_lost, link)
                 link.connection = await self._dial_through(tunnel, node, address, on_replies, on_lost)
+        except Unauthenticated:
+            raise
         except (AegisError, TimeoutError) as error:
             self._addresses.on_tunnel_failed(address, relay, now())
             raise Unavailable(f"{address} can't be reached through {relay}: {str(error) or 'no answer'}") from None
@@ -249,21 +273,21 @@ class Links:
     async def _request_tunnel(self, node: NodeId, relay: str) -> ClientConnection:
         """Return a new connection to `relay` that has become a tunnel to `node`."""
         loop = asyncio.get_running_loop()
-        link, is_open = Link(relay, loop.time()), loop.create_future()
+        link, outcome = Link(relay, loop.time()), loop.create_future()
 
-        def settle(result: bool) -> None:
+        def settle(result: int | None) -> None:
             """Record the first outcome."""
-            if not is_open.done():
-                is_open.set_result(result)
+            if not outcome.done():
+                outcome.set_result(result)
 
         def on_replies(packets: Sequence[bytes]) -> None:
             """Look for the reply among notices and the reply to the login."""
             for number, status, _ in map(wire.decode_reply, packets):
                 if number == 1:
-                    settle(status == wire.OK)
+                    settle(status)
 
         link.connection = await self._dialer.dial(
-            relay, timeout=DIAL_SECONDS, on_replies=on_replies, on_lost=lambda reason: settle(False)
+            relay, timeout=DIAL_SECONDS, on_replies=on_replies, on_lost=lambda reason: settle(None)
         )
         try:
             hello = link.connection.hello
@@ -273,7 +297,9 @@ class Links:
                 raise Unavailable(f"{hello.node} opens no tunnels")
             self._log_in(link)
             link.connection.send(wire.encode_request(wire.TUNNEL, 0, 1, node.encode()))
-            if not await is_open:
+            if (status := await outcome) == wire.UNAUTHENTICATED:
+                raise Unauthenticated(f"not authenticated at {hello.node}: present a user's token or certificate")
+            if status != wire.OK:
                 raise Unavailable(f"{hello.node} has opened no tunnel to {node}")
         except BaseException:
             link.close()

@@ -152,6 +152,47 @@ async def test_token_opens_the_tunnel_and_logs_in_behind_it(monkeypatch: pytest.
             assert await db.put("k", "1")
 
 
+@pytest.mark.parametrize("user", variants.long("app"))
+async def test_refused_token_is_raised_although_only_a_tunnel_could_report_it(
+    monkeypatch: pytest.MonkeyPatch, user: str
+) -> None:
+    async with cluster() as nodes:
+        inside = [*nodes.values()]
+        async with aegis.connect(inside, timeout=60) as db:
+            await db.put("k", "0", consistency="all")
+            root = await db.add_user("root", "admin")
+        async with aegis.connect(inside, token=root, timeout=60) as admin:
+            token = await admin.add_user(user, "write")
+            await admin.put("k", "0", consistency="all")
+            hide(monkeypatch, inside)
+            async with balancer(inside[:1]) as address, aegis.connect(address, token=token, timeout=10) as db:
+                await db.put("k", "1")
+                await admin.remove_user(user)
+                await admin.put("k", "2", consistency="all")
+                for link in db._exchange.all_links():
+                    db._exchange.links.drop(link, "cut")
+
+                with pytest.raises(aegis.Unauthenticated):
+                    await db.get("k", consistency="all")
+
+
+@pytest.mark.parametrize("name", variants.long("other"))
+async def test_other_cluster_at_the_leaders_address_does_not_prevent_the_tunnel(
+    monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    dial, (stranger,) = TcpDialer.dial, addresses(1)
+
+    async def dial_outside(self: TcpDialer, address: str, **options: Any) -> Any:
+        return await dial(self, stranger if address in inside else address, **options)
+
+    async with cluster() as nodes, aegis.open(listen=stranger, cluster=name) as other:
+        inside = [*nodes.values()]
+        await other.put("k", "other")
+        monkeypatch.setattr(TcpDialer, "dial", dial_outside)
+        async with balancer(inside[:1]) as address, aegis.connect(address, timeout=10) as db:
+            assert (await db.get("ready")).value == b"1"
+
+
 async def test_node_opens_tunnels_only_to_members_and_only_for_users() -> None:
     (listen,) = addresses(1)
     async with aegis.open(node_id="n1", listen=listen, timeout=60) as db:

@@ -63,8 +63,12 @@ class IndexUse:
         """Return the marked keys by their entries. Raises Conflict if the index was dropped meanwhile."""
         records = self.records(tx)
         marks = await records.registry.read(records.reads.timeout)
-        if marks is None and await records.reads.get_many([self.status_key]) != [tx._read.get(self.status_key)]:
-            raise Conflict(self.status_key, f"{self._index} was dropped during this transaction")
+        if marks is None:
+            [status] = await records.reads.get_many([self.status_key])
+            if status != tx._read.get(self.status_key):
+                raise Conflict(self.status_key, f"{self._index} was dropped during this transaction")
+            if status is None:  # the commit has already adapted to the drop
+                return {}
         return await records.keys_by_entry(marks)
 
     async def checks(self, tx: Transaction) -> Sequence[CheckMarks]:
