@@ -94,7 +94,7 @@ def services(image, tmp_path):
         mount = f'{BUILDAH} buildah mount "$(buildah from --pull-never localhost/aegis)"'
         root = Path(sandbox.shell(mount, store).strip())
         sandbox.write_names(root)
-        sandbox.shell('mkdir -p "$1/home/aegis"', root)  # systemd-nspawn can't create it in a read-only root
+        sandbox.shell('cd "$1" && mkdir -p home/aegis', root)  # systemd-nspawn can't create it in a read-only root
         yield {name: Service(sandbox, root, config, name) for name in SERVICES}
     for log in sorted(tmp_path.glob("*.log")):
         print(log.read_text())  # shown if the test failed

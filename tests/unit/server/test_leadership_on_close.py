@@ -32,13 +32,19 @@ def led_groups(node):
     return [group for group, replica in [*node.engine.replicas.items()] if replica.raft.is_leader]
 
 
+def leader_of(node, group):
+    replica = node.engine.replicas.get(group)
+    return replica and replica.raft.leader
+
+
 async def stable_leader(nodes):
-    """Return the leader once all `nodes` follow it, and disable their timeouts: only a transfer can replace it."""
+    """Return the leader once all groups have one, and disable the timeouts: only a transfer can replace them."""
 
     def is_settled():
-        leaders = {node.leader for node in nodes}
+        groups = {group for node in nodes for group in [*node.engine.replicas]}
+        views = {tuple(leader_of(node, group) for group in groups) for node in nodes}
         is_connected = all(len(node.peer_transport.connected()) == len(nodes) - 1 for node in nodes)
-        return is_connected and len(leaders) == 1 and None not in leaders
+        return is_connected and len(views) == 1 and None not in views.pop()
 
     await until(is_settled)
     for node in nodes:
