@@ -42,8 +42,6 @@ def test_tutorial_works_as_shown(project):
             match command.replace("=", " ").split():
                 case ["export", name, value]:
                     project.environment[name] = value
-                case ["unset", name]:
-                    del project.environment[name]
                 case _ if shown:
                     expect(command, shown)
                 case _:
@@ -67,11 +65,11 @@ def test_tutorial_works_as_shown(project):
         order = f"""api PUT /orders/{number} '{{"item": "cup", "quantity": 1}}'"""
         return project.run(f"{api.replace(' -c cookies', '')}\n{order}").stdout
 
-    project.run("aegis kv put stock/cup 30").check_returncode()
+    project.run("aegis kv put stock/cup 30 --directory data").check_returncode()
     with ThreadPoolExecutor(4) as browsers:
         replies = [*browsers.map(order_cup, range(100, 140))]
     assert sorted(replies) == ['"placed"\n'] * 30 + ['{"detail":"sold out"}\n'] * 10
-    expect("aegis kv get shipped/cup", "30\n")
+    expect("aegis kv get shipped/cup --directory data", "30\n")
     assert project.stop(project.processes[0]) == 0
 
     growth = sections["Grow into a cluster"]
