@@ -17,7 +17,7 @@ DEBIAN = ROOT / "build/machines/debian"
 """The root that install.sh makes. Tests never change it."""
 
 HOST_AUTHORITIES = Path("/etc/ssl/certs/ca-certificates.crt")
-"""What pip must trust in the Debian root too, in case the host reaches PyPI through a proxy."""
+"""The host's CA certificates, which pip also needs in the Debian root if it uses a proxy."""
 
 SYSTEM_PATH = "/usr/sbin:/usr/bin"
 BUILD_SECONDS = 900.0

@@ -15,7 +15,7 @@ class MemoryUse(NamedTuple):
 
 
 class _Version(NamedTuple):
-    """Where a version of cgroups keeps its figures."""
+    """The names of the files and keys with the memory figures in one version of cgroups."""
 
     limit_files: tuple[str, ...]
     used_keys: tuple[str, ...]  # in memory.stat: anonymous memory, and shared memory including tmpfs

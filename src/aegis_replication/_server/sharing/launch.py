@@ -37,7 +37,7 @@ main()"""
 
 
 class Order(msgspec.Struct, frozen=True):
-    """What the node's process is to run."""
+    """The directory and the wishes that a starter passes to the node's process."""
 
     root: str
     wishes: Wishes

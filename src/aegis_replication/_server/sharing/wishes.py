@@ -1,4 +1,4 @@
-"""What processes need of a shared directory's node, and how their needs are combined.
+"""The settings and code that processes need in a shared directory's node, and the rules for merging them.
 
 Processes of two releases overlap during a reload, and a script may give fewer arguments than the application. The node
 therefore gets the union of what they ask for, and the process that was opened later settles each conflict. A merge
@@ -31,7 +31,7 @@ _SHARED_SETTINGS: Final = frozenset(
 
 
 class ClassPlace(msgspec.Struct, frozen=True):
-    """Where a class is imported from."""
+    """The import name and the folder of a class."""
 
     spec: str  # "module:Class"
     folder: str  # that holds its top-level package, without symbolic links; "" if a node couldn't import it

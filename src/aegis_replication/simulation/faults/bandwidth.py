@@ -33,7 +33,7 @@ class _Part:
 
 
 class _Connection:
-    """What one process has yet to send to another, as `transport.tcp_links.PeerLink` and its socket hold it."""
+    """The unsent packets from one process to another, as `transport.tcp_links.PeerLink` and its socket hold them."""
 
     def __init__(self, source: Host, target: Host) -> None:
         self.target, self.lives = target, (source.life, target.life)
