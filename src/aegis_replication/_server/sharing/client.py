@@ -10,9 +10,9 @@ from aegis_replication._client.rpc.tokens import Login
 from aegis_replication._client.sharding.shards import ShardedRouter
 from aegis_replication._server.sharing.dialer import SharedDialer, no_database_error
 from aegis_replication._server.sharing.wishes import Wishes, own_code
+from aegis_replication.config.remembered import stored_identity
 from aegis_replication.errors import Unavailable
-from aegis_replication.storage.directory import absolute_path, has_identity, read_identity, storage_errors
-from aegis_replication.storage.files import RealFiles
+from aegis_replication.storage.directory import absolute_path
 
 
 class SharedClient(Client):
@@ -45,9 +45,7 @@ class SharedClient(Client):
 def client_of(directory: str, cluster: str, timeout: float, token: str) -> Client:
     """Return a client of an existing shared directory, which takes the running node as it is."""
     root = absolute_path(directory)
-    with storage_errors(root):
-        identity = read_identity(RealFiles(), root) if has_identity(root) else None
-    if identity is None:
+    if (identity := stored_identity(root)) is None:
         raise no_database_error(root)
     dialer = SharedDialer(root, Wishes(code=own_code()), cluster, creates=False)
     return SharedClient(dialer, identity.node, timeout, token)
