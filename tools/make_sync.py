@@ -84,7 +84,8 @@ PROXIES = {"instance": "InstanceProxy", "machine": "MachineProxy"}
 # Each comes with what its body needs.
 COPIED = {
     "transact": "from aegis_replication._client.arguments import blocking_result\n"
-    "from aegis_replication._client.transactions.own_writes import running",
+    "from aegis_replication._client.transactions.own_writes import running\n"
+    "from aegis_replication._client.transactions.transaction import defer_confirmation",
     "collection": f"from {TWINS['Collection']} import Collection\n"
     "from aegis_replication._client.collections.indexes.layout import IndexSet\n"
     "from aegis_replication._client.collections.schema import Schema",

@@ -67,7 +67,7 @@ from aegis_replication._client.transactions.decisions import LogKeys
 from aegis_replication._client.transactions.own_writes import running
 from aegis_replication._client.transactions.recovery import Recovery, RecoveryReport
 from aegis_replication._client.transactions.resources import Resource
-from aegis_replication._client.transactions.transaction import Found, Transaction
+from aegis_replication._client.transactions.transaction import Found, Transaction, defer_confirmation
 from aegis_replication._client.transactions.unresolved import UnsettledTransactions
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.management import (
@@ -711,6 +711,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         InvalidArgument is raised.
         """
         tx = self.transaction(timeout=self.timeout if timeout is None else timeout)
+        defer_confirmation(tx)
         while True:
             try:
                 async with tx:

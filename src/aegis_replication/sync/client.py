@@ -28,7 +28,7 @@ from aegis_replication._client.rpc.statuses import NodeStatus
 from aegis_replication._client.transactions.own_writes import running
 from aegis_replication._client.transactions.recovery import RecoveryReport
 from aegis_replication._client.transactions.resources import Resource
-from aegis_replication._client.transactions.transaction import Found
+from aegis_replication._client.transactions.transaction import Found, defer_confirmation
 from aegis_replication._client.transactions.unresolved import UnsettledTransactions
 from aegis_replication._core.auth.rules import Level, User
 from aegis_replication._core.consensus.cluster_settings import ClusterSettings, DefaultLevel
@@ -891,6 +891,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         InvalidArgument is raised.
         """
         tx = self.transaction(timeout=self._inner.timeout if timeout is None else timeout)
+        defer_confirmation(tx)
         while True:
             try:
                 with tx, running(work, tx):

@@ -122,6 +122,8 @@ class Group:
             self._exchange.check_usable()
             what = name or describe(query)
             body = await self._replicas.read(self.locator, what, encode_query(query), options.staleness_ms, seconds)
+        elif options.is_unconfirmed:
+            body = await self.send_unconfirmed(query, seconds, name)
         else:
             call = self.router.new_call(wire.QUERY, name or query, encode_query(query), seconds)
             self.router.send(call)
@@ -133,6 +135,13 @@ class Group:
     def send_query(self, query: Any, seconds: float, name: str = "") -> "asyncio.Future[bytes]":
         """Send a linearizable query to the leader, and return the future of the reply body."""
         call = self.router.new_call(wire.QUERY, name or query, encode_query(query), seconds)
+        self.router.send(call)
+        return call.future
+
+    def send_unconfirmed(self, query: Any, seconds: float, name: str = "") -> "asyncio.Future[bytes]":
+        """Send a query that the leader answers alone, and return the future of the reply body."""
+        body = wire.encode_read(wire.UNCONFIRMED_MS, encode_query(query))
+        call = self.router.new_call(wire.READ, name or query, body, seconds)
         self.router.send(call)
         return call.future
 

@@ -29,6 +29,7 @@ class ReadOptions(NamedTuple):
 
     staleness_ms: int | None = None  # any replica may serve the read; 0: linearizable; None: the leader serves it
     waits_for_all_voters: bool = False  # return only when every voter has applied the state that was read
+    is_unconfirmed: bool = False  # the leader answers without asking a majority whether it still leads
 
 
 READ_OPTIONS: Final = {
@@ -37,6 +38,12 @@ READ_OPTIONS: Final = {
     LINEARIZABLE: ReadOptions(),
     ALL: ReadOptions(waits_for_all_voters=True),
 }
+
+UNCONFIRMED: Final = ReadOptions(is_unconfirmed=True)
+"""The options of a read that saves a round trip between nodes, but is stale if the leader has just been replaced.
+
+Nothing that depends on its result may reach the user before a conditional write or another read has validated it.
+"""
 
 
 def read_options(consistency: str | None, replica: str, max_staleness: float | None) -> ReadOptions | None:

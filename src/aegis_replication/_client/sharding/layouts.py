@@ -12,7 +12,7 @@ from aegis_replication._base.ids import GroupId
 from aegis_replication._client.arguments import Result, seconds_until
 from aegis_replication._client.rpc.calls import describe
 from aegis_replication._client.rpc.groups import Group
-from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS, ReadOptions
+from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS, UNCONFIRMED, ReadOptions
 from aegis_replication._client.rpc.links import ignore_error
 from aegis_replication._client.rpc.locators import UNSHARDED
 from aegis_replication._client.rpc.routes import RouteTable
@@ -140,13 +140,14 @@ class Layout:
     ) -> dict[GroupId, Any]:
         """Send each shard its query concurrently, and return the results by shard."""
         groups, seconds = self.groups, seconds_until(deadline)
-        if options != READ_OPTIONS[QUORUM]:
+        if options not in (READ_OPTIONS[QUORUM], UNCONFIRMED):
             reads = {shard: groups[shard].read(query, options, seconds, name) for shard, query in queries.items()}
             return await gather_by_shard(reads)
         replies: dict[GroupId, asyncio.Future[bytes]] = {}  # each read is a single request, which needs no task
         try:
             for shard, query in queries.items():
-                replies[shard] = groups[shard].send_query(query, seconds, name)
+                send = groups[shard].send_unconfirmed if options is UNCONFIRMED else groups[shard].send_query
+                replies[shard] = send(query, seconds, name)
             return {shard: type(queries[shard]).decode_result(await reply) for shard, reply in replies.items()}
         except BaseException:
             for reply in replies.values():

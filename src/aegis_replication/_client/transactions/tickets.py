@@ -97,7 +97,7 @@ class ReadAhead:
     """The values that came with a reservation, for one retry. The commit validates those taken, like any read.
 
     A leader sends them without confirming its leadership. A value is therefore kept only if it is at least as new as
-    the one that the previous attempt read, which proves that it was current at some moment of the transaction.
+    the one that the previous attempt read, so that a retry never sees an older value.
     """
 
     __slots__ = ("_items", "was_used")

@@ -16,9 +16,18 @@ from aegis_replication._base.arguments import several
 from aegis_replication._base.forks import is_inherited, require_own
 from aegis_replication._base.interruptions import is_interruption
 from aegis_replication._base.short_paths import loop_time, move_to_loop, running_loop
-from aegis_replication._client.arguments import Text, Write, comparison, key_range, range_to_delete, value_bytes, whole
+from aegis_replication._client.arguments import (
+    Text,
+    Write,
+    async_form,
+    comparison,
+    key_range,
+    range_to_delete,
+    value_bytes,
+    whole,
+)
 from aegis_replication._client.guards import Fence, Guards, LeaseLike, Ttl, ttl_ms_of
-from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS
+from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS, UNCONFIRMED
 from aegis_replication._client.spans import at_most, range_query, scan_pages, scan_query
 from aegis_replication._client.transactions.decisions import LogKeys
 from aegis_replication._client.transactions.enclosing import Ending, note_entry
@@ -37,6 +46,7 @@ from aegis_replication.errors import (
     NotAnInteger,
     NotEverywhere,
     OutcomeUnknown,
+    Overloaded,
     TransactionEnded,
     Unavailable,
     UniqueViolation,
@@ -64,6 +74,11 @@ from aegis_replication.state_machine.message import NO_KEYS, Footprint, Span, co
 PAUSE_SECONDS: Final = 0.002
 PAUSE_SECONDS_MAX: Final = 0.25
 
+CONFIRM_SECONDS_MIN: Final = 1.0
+"""The least time for confirming reads, so that a function that outlasts its timeout still gets its own outcome."""
+
+_CONFIRM_BYTES_MAX: Final = 1024 * 1024  # of the keys in one request
+
 OWN_WRITE_ATTEMPTS_MAX: Final = 2
 """How many attempts may write through the client to a key that they have read."""
 
@@ -74,6 +89,10 @@ READ: Final = "a read of the transaction"
 COMMIT: Final = "the transaction's commit"
 
 Found: TypeAlias = list[KeyValue | None]
+
+
+class _ReadChanged(Conflict):
+    """An attempt that writes nothing has used an unconfirmed value that isn't the current one."""
 
 
 class Transaction:
@@ -101,6 +120,7 @@ class Transaction:
         "_bypassed_keys",
         "_conflict",
         "_deadline",
+        "_defers_confirmation",
         "_endings",
         "_enlistment",
         "_expiring",
@@ -109,6 +129,7 @@ class Transaction:
         "_incremented",
         "_is_bypassed",
         "_is_confined",
+        "_is_unconfirmed",
         "_keyspace",
         "_log_keys",
         "_process",
@@ -153,6 +174,7 @@ class Transaction:
         self._process = 0  # that has entered or used the transaction first
         self._endings: builtins.list[Ending] | None = None  # None outside the transaction's block
         self._successor: Transaction | None = None  # the result of `next_attempt`
+        self._defers_confirmation = False
         self._begin()
 
     def _begin(self) -> None:
@@ -163,6 +185,7 @@ class Transaction:
         self._incremented: set[bytes] = set()  # the written keys that keep the expiry of the item that was read
         # Each key as it was read from the cluster.
         self._read: dict[bytes, KeyValue | None] = {}
+        self._is_unconfirmed = False  # whether any of them may have come from a leader that was already replaced
         # The new value of each key that is to be written; None: it is to be removed.
         self._written: dict[bytes, bytes | None] = {}
         self._is_confined = False  # whether only the event loop may change `_written`
@@ -214,13 +237,31 @@ class Transaction:
         attempt, seconds = self._tries, self._time_left()
         found = None if self._ahead is None else self._ahead.take(missing)
         if found is None:
+            options = UNCONFIRMED if self._defers_confirmation else READ_OPTIONS[QUORUM]
             try:
-                found = await self._get_many([*missing], READ_OPTIONS[QUORUM], seconds, name=READ)
+                found = await self._get_many([*missing], options, seconds, name=READ)
             except LimitExceeded as error:
                 raise _too_large(error, READ) from None
             self._require_attempt(attempt)
+        self._is_unconfirmed = self._defers_confirmation
         for name, item in zip(missing, found, strict=True):
             self._read.setdefault(name, item)  # another task of this transaction may have read it meanwhile
+
+    async def _confirm_reads(self) -> None:
+        """Repeat unconfirmed reads that no commit has validated. Raises _ReadChanged if a key has another version."""
+        is_needed, self._is_unconfirmed = self._is_unconfirmed, False
+        if not is_needed or self._is_bypassed:  # its own write has changed a key, and a retry would repeat that write
+            return
+        read, seconds = self._read.copy(), max(self._time_left() or 0.0, CONFIRM_SECONDS_MIN)
+        names = [*read]
+        step = max(_CONFIRM_BYTES_MAX // (max(map(len, names), default=0) + 1), 1)
+        for first in range(0, len(names), step):
+            part = names[first : first + step]
+            for name, item in zip(
+                part, await self._get_many(part, READ_OPTIONS[QUORUM], seconds, name=READ), strict=True
+            ):
+                if item != read[name]:
+                    raise _ReadChanged(name)
 
     def _visible_item(self, name: bytes) -> KeyValue | None:
         """Return the item that this transaction sees for a key that it has read or written."""
@@ -446,8 +487,10 @@ class Transaction:
         self._require_open()
         has_writes = self._written or self._ranges.cleared or self._enlistment or self._write_commit
         if not (has_writes or self._needs_validation()):
-            self._state = TransactionState.COMMITTED
+            self._state = TransactionState.ABORTED  # unless the confirmation succeeds
             self._release()
+            await self._confirm_reads()
+            self._state = TransactionState.COMMITTED
             return
         self._state, is_conflict = TransactionState.COMMITTING, False
         try:
@@ -462,7 +505,9 @@ class Transaction:
             self._state, is_conflict = TransactionState.ABORTED, isinstance(error, Conflict)
             raise
         finally:
-            if not is_conflict:  # a retry that lost its turn would disturb the next owner
+            if is_conflict:  # the error itself says that the reads were outdated
+                self._is_unconfirmed = False
+            else:  # a retry that lost its turn would disturb the next owner
                 self._release()
         self._state = TransactionState.COMMITTED
 
@@ -563,6 +608,11 @@ class Transaction:
                 f"transact: the function aborted {OWN_WRITE_ATTEMPTS_MAX} attempts by writing through the client to a "
                 f"key that they had read: {OWN_WRITE_ADVICE}"
             ) from None
+        if await self._has_stale_reads(error):
+            # A reservation would make a reader wait for writers, and the retry's validation would need a write.
+            self._tries, self._defers_confirmation = self._tries + 1, False
+            self._begin()
+            return
         keys = self._keys_to_reserve()
         is_final = isinstance(error, AegisError) and not isinstance(error, UniqueViolation)
         if isinstance(error, Conflict):
@@ -581,6 +631,16 @@ class Transaction:
         # An attempt whose own code changes a key before reading it would fail after every read-ahead.
         if is_reserved and self._ticket is not None and not has_read_ahead:
             self._ahead = ReadAhead(self._ticket.values, earlier)
+
+    async def _has_stale_reads(self, error: Exception) -> bool:
+        """Return whether unconfirmed reads may have caused `error`. Raises if the cluster can't tell."""
+        if isinstance(error, Conflict | DeadlineExceeded | Overloaded | Unavailable):
+            return isinstance(error, _ReadChanged)
+        try:
+            await self._confirm_reads()
+        except _ReadChanged:
+            return True
+        return False
 
     def _note_own_write(self, write: Footprint, seconds: float) -> float:
         """Record a write that this attempt's own code sends through the client, and return that write's timeout."""
@@ -650,6 +710,8 @@ class Transaction:
                 await self.rollback()
             elif self._state is TransactionState.PREPARING and not is_inherited(self._process):
                 await self.commit()
+            elif self._state is TransactionState.ABORTED and not is_inherited(self._process):
+                await self._confirm_reads()  # the function returns a result after its own rollback
         except BaseException as failure:
             await self._run_endings(failure)
             raise
@@ -705,6 +767,14 @@ class Transaction:
         if self._deadline is None:
             self._deadline = now + self._seconds
         return max(self._deadline - now, 0.001)  # a request that is late already ends at once, and says why
+
+
+def defer_confirmation(tx: Any) -> None:
+    """Let the async or blocking `tx` read keys from leaders alone, and validate them at its end.
+
+    The caller must run it in its block, and pass every exception to `next_attempt`, as `transact` does.
+    """
+    async_form(tx)._defers_confirmation = True
 
 
 def _increments(key: bytes, by: int) -> list[Increment]:

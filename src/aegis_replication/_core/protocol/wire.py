@@ -516,6 +516,7 @@ REPLY_HEAD: Final = Layout("<IBQB")  # length, kind, request number, status
 GENERATION: Final = Layout("<I")  # of the shard, before the body of each COMMAND, QUERY and READ to a shard
 _STALENESS = Layout("<I")  # ms
 ANY_AGE_MS: Final = 2**32 - 1  # the bound of a read that takes any committed state
+UNCONFIRMED_MS: Final = 2**32 - 2  # the leader answers alone; earlier releases take it as an ordinary bound
 
 # The status of a reply. OK comes with the result. The others are errors, with what the client needs to go on.
 (

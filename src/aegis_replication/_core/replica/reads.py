@@ -190,7 +190,9 @@ class Reads:
         fresh: dict[int, list[Query]] = {}
         of_any_age: list[Query] = []
         for age_ms, query in bounded:
-            if age_ms == wire.ANY_AGE_MS and self._raft.may_show(applied):
+            if age_ms == wire.UNCONFIRMED_MS:
+                (of_any_age if self._leads_with(applied) else self._leader_only).append(query)
+            elif age_ms == wire.ANY_AGE_MS and self._raft.may_show(applied):
                 of_any_age.append(query)
             elif now_ms < self._raft.fresh_until_ms(age_ms, applied):
                 fresh.setdefault(age_ms, []).append(query)
@@ -200,6 +202,11 @@ class Reads:
             self.ready.appendleft((applied, of_any_age))
         for age_ms, queries in fresh.items():
             self._serve_until(applied, self._raft.fresh_until_ms(age_ms, applied), queries, effects)
+
+    def _leads_with(self, applied: LogIndex) -> bool:
+        """Return whether the state at `applied` has every acknowledged write, unless another leader exists."""
+        raft = self._raft
+        return raft.is_leader and raft.log.term_at(applied) == raft.term
 
     # --- from Raft to the machine ---
 

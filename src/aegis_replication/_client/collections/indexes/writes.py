@@ -17,8 +17,9 @@ from aegis_replication._client.collections.indexes.statuses import (
 )
 from aegis_replication._client.collections.indexes.uses import IndexUse
 from aegis_replication._client.guards import Guards, LeaseLike, Ttl, ttl_ms_of
-from aegis_replication._client.outcomes import settled_as
+from aegis_replication._client.outcomes import convert_settled
 from aegis_replication._client.rpc.interruptions import unknown_if_interrupted
+from aegis_replication._client.rpc.levels import UNCONFIRMED
 from aegis_replication._client.rpc.locators import UNSHARDED
 from aegis_replication._client.transactions.transaction import Transaction
 from aegis_replication.errors import (
@@ -36,8 +37,12 @@ from aegis_replication.state_machine.commands import (
     BatchResult,
     CheckRange,
     Condition,
+    Delete,
+    Get,
     KeyValue,
     Operation,
+    Put,
+    Store,
     Swap,
     keys_of,
 )
@@ -46,6 +51,9 @@ from aegis_replication.state_machine.limits import TTL_MS_MAX
 
 TTL_MARGIN_MS: Final = 1_000  # keys with one deadline may be removed in several steps
 DELETE_STEP_KEYS: Final = 2_000  # records and entries
+
+BLIND_INSERTS_AFTER: Final = 16
+"""After so many inserts in a row, a put presumes that its key is new too. That saves a bulk load its reads."""
 
 _Entries = dict[bytes, tuple[StoredIndex, bool]]  # by its key, the index of an entry and whether the entry is unique
 _Expiry = tuple[Ttl | None, LeaseLike | None]
@@ -204,15 +212,15 @@ class ClientWrites:
                 return Swap(True, 0 if new is None else version)
             return Swap(False, found.version if found else 0)
 
-        return await self._set(key, new, is_expected, swap, **options)
+        return await self._set(key, new, is_expected, swap, is_insert=expect_version == 0, **options)
 
     async def delete(self, key: bytes, **options: Any) -> Any:
         """Remove a record, and return the version that it had."""
-        return await self._run(key, lambda tx: tx.delete(key), lambda old, _: old.version if old else 0, **options)
+        return await self._set(key, None, lambda found: True, lambda old, _: old.version if old else 0, **options)
 
     async def take(self, key: bytes, **options: Any) -> Any:
         """Remove a record, and return it."""
-        return await self._run(key, lambda tx: tx.delete(key), lambda old, _: old, **options)
+        return await self._set(key, None, lambda found: True, lambda old, _: old, **options)
 
     async def touch(self, key: bytes, ttl: Ttl | None, **options: Any) -> Any:
         """Give a record a new ttl, and return its new version."""
@@ -250,28 +258,32 @@ class ClientWrites:
         is_expected: Callable[[KeyValue | None], bool],
         result: Callable[[Any, int], Any],
         *,
-        ttl: Ttl | None,
-        lease: LeaseLike | None,
+        is_insert: bool = False,
+        ttl: Ttl | None = None,
+        lease: LeaseLike | None = None,
         consistency: str | None = None,
         timeout: float | None = None,
     ) -> Any:
-        """Try an insert, which needs no read, and otherwise write in a transaction."""
+        """Try one batch that is conditional on the presumed record. If that fails, write in a transaction."""
         client, entries = self._client, _entries_of(self._indexes, key, data)
-        deadline = client._deadline(timeout)
-        if data is not None and is_expected(None):
-            guards = Guards()
-            record = guards.put(key, data, ttl, lease)
-            if client._key_router is None:
-                await client._route(record, timeout)
-            if unsure := [index for index in self._indexes.declared if not index.known.state]:
-                await self._prepare_statuses(unsure, key, deadline)
-            lifetime, *expiry = _expiry_of_entries(self._indexes, ttl, lease)
-            puts = [guards.put(e, index.value_of(key, lifetime), *expiry) for e, (index, _) in entries.items()]
-            if batch := self._insertion(key, entries, [record, *puts, *checks_for(self._indexes.root, lifetime)]):
-                seconds = await guards.prepare(seconds_until(deadline))
-                with suppress(Conflict):  # the cluster has gained shards
-                    if done := await self._send(batch, key, partial(result, None), consistency, seconds):
-                        return result(None, done.results[0])
+        deadline, guards, known = client._deadline(timeout), Guards(), self._indexes.declared[0].known
+        record = Delete(key) if data is None else guards.put(key, data, ttl, lease)
+        if client._key_router is None:
+            await client._route(record, timeout)
+        if entries and (unsure := [index for index in self._indexes.declared if not index.known.state]):
+            await self._prepare_statuses(unsure, key, deadline)
+        found = None
+        if not (is_insert or (entries and known.inserts >= BLIND_INSERTS_AFTER and is_expected(None))):
+            item = await client._read(Get(key), UNCONFIRMED, seconds_until(deadline))
+            found = item and KeyValue(key, item.value, item.version)
+        is_change = (found or entries) and is_expected(found)  # otherwise no write would validate the read
+        if is_change and (batch := self._replacement(found, record, entries, guards, (ttl, lease))):
+            seconds = await guards.prepare(seconds_until(deadline))
+            with suppress(Conflict):  # the cluster has gained shards
+                if done := await self._send(batch, key, partial(result, found), consistency, seconds):
+                    known.inserts = 0 if found else known.inserts + (not is_insert)
+                    return result(found, done.results[0])
+        known.inserts = 0
         work = partial(
             TransactionWrites._write, key=key, data=data, new=entries, expiry=(ttl, lease), is_expected=is_expected
         )
@@ -288,15 +300,37 @@ class ClientWrites:
             if index.known.is_unregistered:
                 await await_registration(self._indexes, index, seconds_until(deadline))
 
-    def _insertion(self, key: bytes, entries: _Entries, operations: list[Operation]) -> Batch | None:
-        """Return the batch that inserts a record if the statuses are as known; None if marked records must be read."""
-        conditions = [Condition(each, None, 0) for each in (key, *[e for e in entries if entries[e][1]])]
-        for index in _to_check(entries):
-            if (known := index.known).state == MARKED:
-                return None
-            status = status_key_beside(self._indexes, index, (key, *entries))
-            conditions.append(Condition(status, known.value, 0 if known.value is None else None))
-        if operation := maintained(self._indexes, key):
+    def _replacement(
+        self, found: KeyValue | None, record: Put | Store | Delete, new: _Entries, guards: Guards, expiry: _Expiry
+    ) -> Batch | None:
+        """Return the batch that replaces `found`, or None if marked records must be read.
+
+        Its conditions state the usual case: the record owns its old entries, no other record has a new unique one, and
+        the statuses are as known.
+        """
+        indexes, key = self._indexes, record.key
+        old, (lifetime, ttl, lease) = _stored_entries(indexes, found), _expiry_of_entries(indexes, *expiry)
+        value = indexes.declared[0].value_of(key, lifetime)
+        conditions = [Condition(key, None, found.version if found else 0)]
+        operations: list[Operation] = [record]
+        for entry, (index, is_unique) in new.items():
+            known, is_kept = index.known, entry in old
+            if is_taken := is_unique and not is_kept:
+                if known.state == MARKED:
+                    return None
+                conditions.append(Condition(entry, None, 0))
+            if is_taken or not known.state:
+                status = status_key_beside(indexes, index, (key, *new))
+                conditions.append(Condition(status, known.value, 0 if known.value is None else None))
+            if not is_kept or lifetime == EXPIRING:
+                operations.append(guards.put(entry, value, ttl, lease))
+        for entry, (_, is_unique) in old.items():
+            if is_unique or entry in new:
+                conditions.append(Condition(entry, value))
+            if entry not in new:
+                operations.append(Delete(entry))
+        operations += checks_for(indexes.root, lifetime)
+        if new and (operation := maintained(indexes, key)):
             operations.append(operation)
         return Batch(tuple(operations), tuple(conditions))
 
@@ -334,8 +368,12 @@ class ClientWrites:
         self, batch: Batch, key: bytes, result: Callable[[int], Any], level: str | None, seconds: Any, name: str = ""
     ) -> BatchResult:
         """Send `batch`. If its outcome is unknown, `settle` gives `result` of the version of `key`."""
-        with settled_as(lambda done: result(_version_of(key, batch, done)) if done else None), self._indexes:
-            done: BatchResult = await self._client._write(batch, level, seconds, name=name)
+        try:
+            with self._indexes:
+                done: BatchResult = await self._client._write(batch, level, seconds, name=name)
+        except OutcomeUnknown as error:
+            convert_settled(error, lambda done: result(_version_of(key, batch, done)) if done else None)
+            raise
         return done
 
 

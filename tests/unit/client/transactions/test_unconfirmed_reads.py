@@ -1,0 +1,161 @@
+"""Calls whose unconfirmed reads reach a leader that doesn't know yet that it was replaced."""
+
+import asyncio
+from dataclasses import dataclass
+
+import pytest
+
+import aegis_replication as aegis
+from aegis_replication._client.collections.indexes.writes import ClientWrites
+from aegis_replication._client.transactions.transaction import Transaction
+from aegis_replication._core.replica.reads import Reads
+from aegis_replication.state_machine.commands import Batch
+from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
+from tests.support.virtual_time import run
+
+
+@dataclass
+class User:
+    city: str
+
+
+def users_of(db):
+    return db.collection("users/", User, indexes=[aegis.Index("city")])
+
+
+def with_replaced_leader(check):
+    """Run `check(db)` with a client whose leader is cut off, and has missed the change of every key."""
+
+    async def main():
+        async with aegis.LocalCluster(3, seed=1, check_quorum=False) as cluster:
+            db, old = cluster.client(), cluster.leader
+            await users_of(db).build_indexes()
+            await users_of(db).put("ada", User("York"))
+            await db.put("k", "old")
+            cluster.partition([old])
+            while cluster.leader == old:  # noqa: ASYNC110
+                await asyncio.sleep(0.1)
+            other = cluster.client()
+            await other.put("k", "1")
+            await users_of(other).put("ada", User("Hull"))
+            await users_of(other).put("bob", User("Bath"))
+            await check(db)
+
+    run(main())
+
+
+async def returned_value(db):
+    assert (await db.transact(lambda tx: tx.get("k"))).value == b"1"
+
+
+async def value_after_rollback(db):
+    async def work(tx):
+        found = await tx.get("k")
+        await tx.rollback()
+        return found.value
+
+    assert await db.transact(work) == b"1"
+
+
+async def own_exception(db):
+    async def work(tx):
+        raise LookupError((await tx.get("k")).value)
+
+    with pytest.raises(LookupError, match="b'1'"):
+        await db.transact(work)
+
+
+async def error_of_a_call(db):
+    assert await db.transact(lambda tx: tx.increment("k")) == 2
+
+
+async def written_value(db):
+    async def work(tx):
+        await tx.put("copy", (await tx.get("k")).value)
+
+    await db.transact(work)
+    assert (await db.get("copy")).value == b"1"
+
+
+async def read_in_a_block(db):
+    async with db.transaction() as tx:
+        assert (await tx.get("k")).value == b"1"
+
+
+async def indexed_update(db):
+    await users_of(db).put("ada", User("Ely"))
+    assert not [each async for each in db.scan(prefix="__aegis__/index/") if b"Hull" in each.key]
+
+
+async def indexed_deletion(db):
+    assert await users_of(db).delete("bob") > 0
+
+
+async def failed_comparison(db):
+    assert (await users_of(db).cas("bob", User("Ely"), expect_version=1)).version > 1
+
+
+CONFIRMED_BY_A_READ = [returned_value, value_after_rollback, own_exception, error_of_a_call]
+
+
+@pytest.mark.parametrize(
+    "check", [*CONFIRMED_BY_A_READ, written_value, read_in_a_block, indexed_update, indexed_deletion, failed_comparison]
+)
+def test_outcome_never_depends_on_a_stale_read(check):
+    with_replaced_leader(check)
+
+
+@pytest.mark.parametrize("check", CONFIRMED_BY_A_READ)
+def test_mutant_without_confirmation_is_found(check, monkeypatch):
+    monkeypatch.setattr(Transaction, "_confirm_reads", lambda tx: asyncio.sleep(0))
+
+    with pytest.raises((AssertionError, aegis.NotAnInteger)):
+        with_replaced_leader(check)
+
+
+def test_mutant_with_an_unconditional_update_is_found(monkeypatch):
+    replacement = ClientWrites._replacement
+    monkeypatch.setattr(ClientWrites, "_replacement", lambda *given: Batch(replacement(*given).operations))
+
+    with pytest.raises(AssertionError):
+        with_replaced_leader(indexed_update)
+
+
+def test_transact_without_a_majority_hides_an_exception_that_it_cannot_confirm():
+    async def work(tx):
+        raise LookupError(await tx.get("k"))
+
+    async def main():
+        async with aegis.LocalCluster(3, seed=1) as cluster:
+            db = cluster.client(timeout=2)
+            await db.put("k", "1")
+            cluster.partition(["n1"], ["n2"])
+
+            with pytest.raises((aegis.Unavailable, aegis.DeadlineExceeded)) as raised:
+                await db.transact(work)
+            assert "a read of the transaction" in str(raised.value)
+
+    run(main())
+
+
+@pytest.mark.parametrize("is_mutant", [False, True])
+def test_former_leader_redirects_an_unconfirmed_read(is_mutant, monkeypatch):
+    async def work(tx):
+        seen.append((await tx.get("k")).value)
+
+    async def main():
+        async with aegis.LocalCluster(3, seed=1) as cluster:
+            db = cluster.client()
+            await db.put("k", "old")
+            cluster.partition([cluster.leader])
+            await asyncio.sleep(2)
+            await cluster.client().put("k", "new")
+            await db.transact(work)
+
+    seen = []
+    if is_mutant:
+        monkeypatch.setattr(Reads, "_leads_with", lambda *_: True)
+
+    run(main())
+
+    assert seen == [b"old"] * is_mutant + [b"new"]
