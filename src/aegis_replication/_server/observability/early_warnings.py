@@ -1,4 +1,4 @@
-"""Warnings of what will stop a node unless somebody acts: certificates that expire, and memory near its limit."""
+"""Warnings of what will stop a node unless somebody acts: expiring or unusable certificates, and scarce memory."""
 
 import asyncio
 import logging
@@ -67,6 +67,11 @@ class EarlyWarnings:
             if seconds_left < EXPIRY_WARNING_SECONDS:
                 tense = "expires" if seconds_left > 0 else "expired"
                 found[f"{certificate} {tense}"] = self._describe_expiry(certificate, tense, expiry)
+        if self._credentials and self._credentials.failure:
+            found["files"] = (
+                "its certificate files are unusable, so it keeps the previous ones, and can't start again: its log "
+                "has the reason"
+            )
         if self.memory and self.memory.used_bytes > MEMORY_WARNING_SHARE * self.memory.limit_bytes:
             used, limit = self.memory
             found["memory"] = (

@@ -65,10 +65,11 @@ def _read_use(directory: Path, version: _Version) -> MemoryUse | None:
     for name in version.limit_files:
         with suppress(OSError, ValueError):  # "max" means no limit
             limit_bytes = min(limit_bytes, int((directory / name).read_bytes()))
-    if not 0 < limit_bytes < _UNLIMITED_BYTES:
-        return None
     try:
         figures = dict(line.split() for line in (directory / "memory.stat").read_text("ascii").splitlines())
-        return MemoryUse(sum(int(figures.get(key, 0)) for key in version.used_keys), limit_bytes)
+        used_bytes = sum(int(figures.get(key, 0)) for key in version.used_keys)
+        # Version 1 also shows the limit of an ancestor that a container can't see.
+        limit_bytes = min(limit_bytes, int(figures.get("hierarchical_memory_limit", limit_bytes)))
     except (OSError, ValueError):
         return None
+    return MemoryUse(used_bytes, limit_bytes) if 0 < limit_bytes < _UNLIMITED_BYTES else None

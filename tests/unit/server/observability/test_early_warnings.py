@@ -49,6 +49,12 @@ def test_version_1_counts_anonymous_and_shared_memory(tmp_path, shown, directory
     assert limit.read() == (65, 1000)
 
 
+def test_version_1_reports_the_limit_of_a_hidden_ancestor(tmp_path):
+    files = {"memory.limit_in_bytes": 2**63 - 4096, "memory.stat": "hierarchical_memory_limit 1000\ntotal_rss 900\n"}
+
+    assert machine(tmp_path, "4:memory:/task/a\n", V1_MOUNT.format("/task/a"), files).read() == (900, 1000)
+
+
 def test_version_2_reports_the_fullest_of_the_nested_limits(tmp_path):
     files = {
         "a/b/c/memory.max": "max\n",
@@ -114,6 +120,17 @@ def test_certificates_are_announced_three_weeks_before_they_expire(tmp_path, cer
     texts = EarlyWarnings("n1", credentials, wall_clock=lambda: now).texts()
 
     assert [text.partition(" on ")[0] for text in texts] == said
+
+
+def test_unusable_certificate_files_are_announced_until_they_are_repaired(tmp_path):
+    certificates = Certificates(tmp_path / "certs")
+    warnings = EarlyWarnings("n1", Credentials(certificates.good("node", "n1"), "n1"))
+
+    (tmp_path / "certs/n1.key").write_text("damaged")
+    assert [text.partition(",")[0] for text in warnings.texts()] == ["its certificate files are unusable"]
+
+    certificates.good("node", "n1")
+    assert warnings.texts() == []
 
 
 async def test_node_warns_in_its_log_status_and_metrics_until_the_cause_ends(tmp_path, monkeypatch, caplog):
