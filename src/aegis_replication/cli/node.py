@@ -17,6 +17,7 @@ from aegis_replication._server.node import Node
 from aegis_replication._server.node.node import EXPECTED_FAILURES
 from aegis_replication._server.observability.logs import LogFormat, LogLevel, configure_logging
 from aegis_replication._server.observability.writing import LineWriter, printable
+from aegis_replication._server.offline.ownership import keeping_node_owner
 from aegis_replication.cli import exit_codes
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.node_signals import NodeSignals
@@ -213,7 +214,8 @@ def start(
     sys.setswitchinterval(_GIL_SWITCH_INTERVAL_SECONDS)
     gc.set_threshold(*_GC_THRESHOLDS)
     try:
-        return run(_serve(settings, lines), settings.node.loop, handles_signals=True)
+        with keeping_node_owner(directory_of(settings.node.data)):
+            return run(_serve(settings, lines), settings.node.loop, handles_signals=True)
     finally:
         lines.flush()
 

@@ -1,12 +1,13 @@
-"""Keeping a data directory usable for its owner when root runs an offline tool on it."""
+"""Keeping a data directory usable for its owner when root runs an offline tool or a node on it."""
 
 import os
 import stat
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Final
 
+from aegis_replication.config import initial_values, remembered
 from aegis_replication.errors import StorageError
 from aegis_replication.storage._disk_store.opening import EXPORTS_NAME, STORE_NAME
 from aegis_replication.storage.directory import IDENTITY_NAME, LOCK_NAME, LOG_NAME, SNAPSHOTS_NAME
@@ -14,7 +15,18 @@ from aegis_replication.storage.files import Files, RealFiles
 
 QUARANTINE_DIRECTORY_PREFIX: Final = "set-aside-"
 
-_NODE_NAMES: Final = frozenset((IDENTITY_NAME, LOCK_NAME, LOG_NAME, SNAPSHOTS_NAME, STORE_NAME, EXPORTS_NAME))
+_NODE_NAMES: Final = frozenset(
+    (
+        IDENTITY_NAME,
+        LOCK_NAME,
+        LOG_NAME,
+        SNAPSHOTS_NAME,
+        STORE_NAME,
+        EXPORTS_NAME,
+        remembered.FILE_NAME,
+        initial_values.FILE_NAME,
+    )
+)
 
 
 @contextmanager
@@ -22,13 +34,15 @@ def keeping_owner(directory: str | os.PathLike[str], files: Files | None = None)
     """Give what root writes in `directory` during the block to the directory's owner, also if the block fails.
 
     That includes the node's files that an earlier, killed run has left to root, but nothing else that was there.
-    Does nothing for other callers, or if the directory is missing or root's. Raises StorageError if the system refuses.
+    A missing directory goes to the owner of its nearest parent, unless that is shared like /tmp.
+    Does nothing for other callers, or if the owner is root. Raises StorageError if the system refuses.
     """
     is_root = sys.platform != "win32" and os.geteuid() == 0 and isinstance(files, RealFiles | None)
-    if not (is_root and os.path.isdir(directory) and os.stat(directory).st_uid):
+    if not (is_root and (found := _find_owned_directory(directory))):
         yield
         return
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+    existing, missing = found
+    descriptor = os.open(existing, os.O_RDONLY | os.O_DIRECTORY)
     try:
         owner = os.fstat(descriptor)
         foreign = {name for name in os.listdir(descriptor) if not name.startswith(QUARANTINE_DIRECTORY_PREFIX)}
@@ -36,7 +50,7 @@ def keeping_owner(directory: str | os.PathLike[str], files: Files | None = None)
             yield
         finally:
             try:
-                for name in set(os.listdir(descriptor)) - (foreign - _NODE_NAMES):
+                for name in {missing} if missing else set(os.listdir(descriptor)) - (foreign - _NODE_NAMES):
                     _hand_over(descriptor, name, owner)
             except OSError as error:
                 raise StorageError(
@@ -45,6 +59,26 @@ def keeping_owner(directory: str | os.PathLike[str], files: Files | None = None)
                 ) from None
     finally:
         os.close(descriptor)
+
+
+def keeping_node_owner(directory: str | None) -> AbstractContextManager[None]:
+    """Return `keeping_owner` if a user owns the node in `directory`. A node that root has created stays root's."""
+    try:
+        if directory and os.stat(os.path.join(directory, IDENTITY_NAME)).st_uid:
+            return keeping_owner(directory)
+    except (OSError, ValueError):  # the node is new, or its start will report the problem
+        pass
+    return nullcontext()
+
+
+def _find_owned_directory(directory: str | os.PathLike[str]) -> tuple[str, str] | None:
+    """Return the existing part of a path, and the first missing name or ""; None if no user owns that place."""
+    existing, missing = os.path.realpath(directory), ""
+    while not os.path.lexists(existing):
+        existing, missing = os.path.split(existing)
+    found = os.lstat(existing)
+    is_shared = missing and found.st_mode & stat.S_ISVTX
+    return (existing, missing) if stat.S_ISDIR(found.st_mode) and found.st_uid and not is_shared else None
 
 
 def _hand_over(parent: int, name: str, owner: os.stat_result) -> None:

@@ -98,3 +98,23 @@ def test_refused_change_of_the_owner_names_the_remedy(tmp_path, monkeypatch):
 
     with pytest.raises(StorageError, match="chown -R 4321:8765"), keeping_owner(give_away(tmp_path)):
         (tmp_path / "identity").touch()
+
+
+def test_restore_into_a_missing_directory_gives_it_the_owner_of_its_parent(tmp_path):
+    stopped_node(tmp_path)
+    (home := tmp_path / "home").mkdir()
+    (give_away(home) / "log").touch()
+
+    restore(tmp_path / "backup", f"{home}/new/data/", cluster="new", node="n1", now_ms=1, random=Random(1))
+
+    assert not_owned(home) == ["log"]
+    assert not_owned(home / "new") == []
+
+
+def test_new_directory_in_a_shared_one_stays_with_root(tmp_path):
+    give_away(tmp_path).chmod(0o1777)
+
+    with keeping_owner(tmp_path / "data"):
+        (tmp_path / "data").mkdir()
+
+    assert not_owned(tmp_path) == ["data"]
