@@ -24,5 +24,6 @@ ENV AEGIS_NODE__DATA=/var/lib/aegis/data
 USER 10001:10001
 # Clients, peers and HTTP.
 EXPOSE 7480 7481 7482
-ENTRYPOINT ["aegis"]
+# Process 1 would lose a signal that arrives while Python starts. aegis unblocks them once it handles them.
+ENTRYPOINT ["env", "--block-signal=HUP,INT,TERM", "aegis"]
 CMD ["--help"]

@@ -24,16 +24,18 @@ sys.addaudithook(lambda event, values: event == "import" and values[0] == "msgsp
 from {MODULE} import {FUNCTION}
 sys.exit({FUNCTION}())
 """
-START = ("node", "start", "--name", "n1", "--data", "memory", "--listen", "127.0.0.1:0", "--peer-listen", "127.0.0.1:0")
+START = ("node", "start", "--name", "n1", "--listen", "127.0.0.1:0", "--peer-listen", "127.0.0.1:0")
 
 
 @contextmanager
-def service(early_signal: int, *words: str):
+def service(early_signal: int, *words: str, prelude: str = "", data: str = "memory"):
     """Yield a node that gets a signal during its first imports, and the socket that it notifies."""
+    Path("notify").unlink(missing_ok=True)
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listener:
         listener.bind("notify")
         listener.settimeout(HUNG_SECONDS)
-        command = [sys.executable, "-c", PROGRAM, str(int(early_signal)), *START, "--peers", f"n1={NOBODY}", *words]
+        command = [sys.executable, "-c", prelude + PROGRAM, str(int(early_signal)), *START, "--data", data]
+        command += ["--peers", f"n1={NOBODY}", *words]
         environment = os.environ | {"NOTIFY_SOCKET": "notify"}
         with subprocess.Popen(
             command, env=environment, stderr=subprocess.PIPE, text=True, start_new_session=True
@@ -79,3 +81,38 @@ def test_node_with_a_bad_file_fails_without_reporting_a_start():
         listener.setblocking(False)
         with pytest.raises(BlockingIOError):
             listener.recv(4096)
+
+
+@pytest.mark.long
+def test_sigterm_that_the_caller_has_held_back_stops_a_node():
+    prelude = "import signal as s; s.pthread_sigmask(s.SIG_BLOCK, [s.SIGTERM]); s.raise_signal(s.SIGTERM)"
+
+    with service(0, prelude=prelude) as (node, _):
+        assert node.wait(HUNG_SECONDS) == 0
+
+
+@pytest.mark.long
+def test_signal_during_the_exit_of_an_unready_node_changes_nothing():
+    prelude = "import atexit, signal; atexit.register(signal.raise_signal, signal.SIGTERM)"
+
+    with service(signal.SIGTERM, prelude=prelude) as (node, _):
+        assert node.communicate(timeout=HUNG_SECONDS)[1] == "aegis: stopped before the node was ready\n"
+        assert node.returncode == 0
+
+
+@pytest.mark.long
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files to another user")
+def test_root_returns_the_files_of_another_users_node_but_keeps_its_own():
+    def owners_after_a_run() -> set[int]:
+        with service(0, data="data") as (node, listener):
+            listener.recv(4096)
+            node.terminate()
+            assert node.wait(HUNG_SECONDS) == 0
+        return {path.stat().st_uid for path in Path("data").rglob("*")}
+
+    Path("data").mkdir()
+    os.chown("data", 4321, 4321)
+    assert owners_after_a_run() == {0}
+
+    os.chown("data/identity", 4321, 4321)
+    assert owners_after_a_run() == {4321}

@@ -1,20 +1,28 @@
 """The entry point of the program `aegis`, which holds back signals while the rest of it is imported."""
 
 import signal
+import sys
 
 
 def launch() -> int:
     """Run `main` on the program's arguments. A signal that arrives early is delivered once it has a handler.
 
     Otherwise SIGHUP would kill a node that has just been started, and process 1 of a container would never see SIGTERM.
+    To cover Python's own start too, the caller can block the signals, as the image does with `env --block-signal`.
     """
-    can_block = hasattr(signal, "pthread_sigmask")
-    mask = signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)) if can_block else ()
+    held = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM) if hasattr(signal, "pthread_sigmask") else ()
+    if held:
+        signal.pthread_sigmask(signal.SIG_BLOCK, held)
 
     def release_signals() -> None:
-        if can_block:
-            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        if held:
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, held)
 
     from aegis_replication.cli.main import main
 
-    return main(on_handlers_set=release_signals)
+    code = main(on_handlers_set=release_signals)
+    if sys.argv[1:3] == ["node", "start"]:
+        # Python removes its handlers as it exits, so a late signal would replace the node's exit code.
+        for number in held:
+            signal.signal(number, signal.SIG_IGN)
+    return code

@@ -18,10 +18,11 @@ class NodeSignals:
         self.stop = asyncio.Event()
         self.credentials: Credentials | None = None
         self._loop = asyncio.get_running_loop()
+        self._pending: set[int] = set()  # a reload takes milliseconds, so a queue of them would stall the node
         self._had_terminal = has_terminal()
         for number in _SIGNALS:
             if (before := signal.getsignal(number)) != signal.SIG_IGN:  # as under nohup
-                signal.signal(number, lambda number, _frame: self._loop.call_soon_threadsafe(self._handle, number))
+                signal.signal(number, self._receive)
             if isinstance(before, EarlyHangup):
                 self._had_terminal = before.had_terminal
                 if before.was_received:
@@ -32,8 +33,15 @@ class NodeSignals:
         for number in _SIGNALS:
             signal.signal(number, signal.SIG_IGN)
 
+    def _receive(self, number: int, _frame: object) -> None:
+        """Pass a signal to the event loop, unless it is waiting there already, or the node has ended."""
+        if number not in self._pending and not self._loop.is_closed():
+            self._pending.add(number)
+            self._loop.call_soon_threadsafe(self._handle, number)
+
     def _handle(self, number: int) -> None:
         """Act on one signal."""
+        self._pending.discard(number)
         if number in (signal.SIGTERM, signal.SIGINT):
             self.stop.set()
             return
