@@ -46,3 +46,40 @@ spec:
     selector:
       matchLabels: {app.kubernetes.io/name: aegis}
     parameterNotFoundAction: Allow
+---
+# A stopped cluster has no pods, so only its volumes show how many members it has.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: aegis-start-guard
+spec:
+  paramKind: {apiVersion: v1, kind: PersistentVolumeClaim}
+  matchConstraints:
+    resourceRules:
+      - apiGroups: [apps]
+        apiVersions: [v1]
+        resources: [statefulsets, statefulsets/scale]
+        resourceNames: [aegis]
+        operations: [UPDATE]
+  matchConditions:
+    - name: starts
+      expression: object.spec.?replicas.orValue(0) > 0 && oldObject.spec.?replicas.orValue(0) == 0
+  validations:
+    - expression: >-
+        !params.metadata.name.matches('^data-aegis-[0-9]+$') || has(params.metadata.deletionTimestamp)
+        || int(params.metadata.name.split('-')[2]) < object.spec.replicas
+      messageExpression: >-
+        params.metadata.name + ' would have no pod: start as many pods as before, or delete this claim if its node '
+        + 'was decommissioned'
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: aegis-start-guard
+spec:
+  policyName: aegis-start-guard
+  validationActions: [Deny]
+  paramRef:
+    selector:
+      matchLabels: {app.kubernetes.io/name: aegis}
+    parameterNotFoundAction: Allow

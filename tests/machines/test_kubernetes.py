@@ -283,6 +283,13 @@ def test_only_zero_is_permitted_below_three_pods(five):
     wait_available(five, 4)
 
 
+def test_stopped_cluster_cannot_start_with_fewer_pods_than_members(five):
+    five.kubectl(*SCALE, "0")
+    five.until("no pods", lambda: not five.pods())
+
+    assert "data-aegis-4 would have no pod" in five.try_kubectl(*SCALE, "4")
+
+
 # --- Restore ---
 
 
