@@ -179,13 +179,13 @@ class Bank:
         lasts_seconds = 0.0 if mood == "failing" else VISIBILITY_SECONDS
         self.history.deliveries[job.value].append(Delivery(job.attempt, now(), lasts_seconds))
         self.history.counts["jobs delivered again" if job.attempt > 1 else "jobs"] += 1
-        async with job if mood == "slow" else nullcontext():  # the job's block extends its claim
-            await self._pause(2 * VISIBILITY_SECONDS if mood in ("slow", "stalled") else 0.02)
-            try:
+        try:
+            async with job if mood == "slow" else nullcontext():  # the job's block extends its claim
+                await self._pause(2 * VISIBILITY_SECONDS if mood in ("slow", "stalled") else 0.02)
                 while not await self._is_applied(job.retry() if mood == "failing" else self.db.transact(write_receipt)):
                     await self._pause(0.1)  # leaving the job's block would acknowledge it without a receipt
-            except aegis.ClaimLost:
-                self.history.counts["claims lost"] += 1
+        except aegis.ClaimLost:  # if it were caught within the block, the job would log its aborted transaction
+            self.history.counts["claims lost"] += 1
 
     # --- locks, leases and expiry ---
 
