@@ -19,7 +19,7 @@ QUORUM: Final = "quorum"
 ALL: Final = "all"
 LINEARIZABLE: Final = "linearizable"  # another name of QUORUM
 
-RECHECK_SECONDS: Final = 0.25  # interval of checks that the lagging nodes are still voters
+RECHECK_SECONDS: Final = 0.25  # interval of checks that the lagging nodes are still voters, at the same address
 
 _VOTING_ROLES: Final = ("voter", "leaving")  # both halves of a joint configuration
 
@@ -101,26 +101,33 @@ class Voters:
             raise
         except AegisError as error:
             raise NotEverywhere(what, (), str(error), is_read=is_read) from None
-        reads = {
-            node: asyncio.ensure_future(self._read_at(node, address, what, query, seconds_until(deadline)))
-            for node, address in voters.items()
-        }
+
+        def read_at(node: NodeId) -> "asyncio.Future[bytes]":
+            """Start the read at the current address of `node`."""
+            read = asyncio.ensure_future(self._read_at(node, voters[node], what, query, seconds_until(deadline)))
+            read.add_done_callback(ignore_error)
+            return read
+
+        reads = {node: read_at(node) for node in voters}
         try:
             while pending := [read for node, read in reads.items() if node in voters and not read.done()]:
                 _, late = await asyncio.wait(pending, timeout=RECHECK_SECONDS)
                 if late:  # a replica that has moved away meanwhile never answers
+                    earlier = voters
                     with suppress(AegisError):
                         voters = await self._voters(min(RECHECK_SECONDS, seconds_until(deadline)))
+                    for node, read in reads.items():
+                        if voters.get(node) and voters[node] != earlier.get(node) and read.cancel():
+                            reads[node] = read_at(node)
             missing = tuple(node for node, read in reads.items() if node in voters and _has_failed(read))
         finally:
             for read in reads.values():
                 read.cancel()
-                ignore_error(read)
         if missing:
             raise NotEverywhere(what, missing, "no answer in time", is_read=is_read)
 
     async def _voters(self, timeout: float) -> dict[NodeId, str]:
-        """Return the client address of each voter, according to the leader."""
+        """Return the client address of each voter, according to the leader; "" until that has heard from it."""
         members = await self._members(timeout)
         return {row.node: row.client_address for row in members.members if row.role in _VOTING_ROLES}
 

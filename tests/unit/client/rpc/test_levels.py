@@ -3,6 +3,7 @@
 import asyncio
 
 import pytest
+from msgspec.structs import replace
 
 from aegis_replication._client.client import Client
 from aegis_replication._client.rpc.levels import Voters
@@ -136,6 +137,26 @@ async def test_level_all_asks_each_voter_once_and_no_learner() -> None:
     )
 
     assert replicas.asked == ["n1:7480", "n2:7480"], "learners count for nothing; both halves of a change count"
+
+
+@pytest.mark.parametrize("first", ["", "former:7480"])
+def test_level_all_follows_a_voter_to_its_new_address(first: str) -> None:
+    rows, asked = [replace(member("n1", "voter"), client_address=first)], []
+
+    async def members(seconds: float) -> MemberList:
+        return MemberList(1, "n1", 1, 5, True, "", (rows.pop() if rows else member("n1", "voter"),))
+
+    async def read(node: str, address: str, what: str, query: bytes, seconds: float) -> bytes:
+        asked.append(address)
+        await asyncio.sleep(seconds if address == first else 1.0)
+        return b""
+
+    async def story() -> None:
+        await Voters(members, read).wait_applied("put", b"", asyncio.get_running_loop().time() + 5.0, is_read=False)
+
+    run(story())
+
+    assert asked == [first, "n1:7480"]
 
 
 async def test_mutant_that_waits_for_learners_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
