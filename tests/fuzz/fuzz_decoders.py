@@ -13,7 +13,7 @@ import msgspec
 
 from aegis_replication._client.collections import pages
 from aegis_replication._client.collections.keys import KeyCodec
-from aegis_replication._client.rpc.calls import decode_leader_hint, final_error, reply_text
+from aegis_replication._client.rpc.calls import decode_leader_hint, final_error
 from aegis_replication._client.rpc.endpoints import parse_endpoints
 from aegis_replication._core.auth import rules
 from aegis_replication._core.auth.permissions import Permissions
@@ -132,7 +132,7 @@ def _refusal(data: bytes) -> None:
     _, status, body = wire.decode_reply(data)
     if final_error(status, body) is None:
         decode_leader_hint(body)
-        reply_text(body)
+        wire.reply_text(body)
 
 
 def _subject(data: bytes) -> None:

@@ -80,6 +80,9 @@ class ServedEngines(ShardedEngines):
 
     def on_request(self, connection, request):
         name, command = connection.node.name, None
+        if request.kind == wire.PING:
+            connection.answer(request, (wire.OK, None))
+            return
         if request.kind == wire.STATUS:
             groups = {str(group): replica_status(each) for group, each in self.engines[name].replicas.items()}
             connection.answer(request, (wire.OK, {"node": name, "groups": groups}))

@@ -103,6 +103,10 @@ class FakeNode:
 
     def on_request(self, connection: "Connection", request: Request) -> None:
         cluster = self.cluster
+        if request.kind == wire.PING:
+            if not self.is_deaf:
+                connection.answer(request, (wire.OK, None))
+            return
         if request.kind == wire.STATUS:
             cluster.asked.append(self.name)
             if not self.is_deaf:

@@ -70,7 +70,7 @@ class ShardNode(FakeNode):
     def on_request(self, connection: Connection, request: Request) -> None:
         cluster = self.cluster
         cluster.kinds[request.kind] += 1
-        if request.kind in (wire.STATUS, wire.MANAGE):
+        if request.kind in (wire.PING, wire.STATUS, wire.MANAGE):
             super().on_request(connection, request)
         elif not self.is_deaf and (answer := self._answer(connection, request)) is not None:
             cluster.answered_bytes += len(msgspec.msgpack.encode(answer[1]))

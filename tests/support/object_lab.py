@@ -85,6 +85,8 @@ class Lab(ObjectCluster):
     def _deliver(self, source, target, packet):
         if target in self.connections:
             self.connections[target].on_replies([packet[4:]])
+        elif source in self.connections and packet[4] == wire.PING:  # a real node's transport answers it
+            self._send(target, source, wire.encode_reply(0, wire.OK, b"\xc0"))
         elif target == "#1" or not target.startswith("#"):
             super()._deliver(source, target, packet)
 

@@ -145,8 +145,6 @@ class AcceptingPort(NodePort):
 
     def tunnel_refusal(self, connection: "AcceptedClient") -> str:
         """Return why `connection` can't become a tunnel; "" when it can."""
-        if is_grpc(connection.transport):
-            return "there are no tunnels over gRPC"
         if len(self.tunnels) >= self.limits.tunnels:
             return f"{self.own.node} has reached its limit of {self.limits.tunnels} tunnels: try again later"
         return self._over_limit_reason(connection.remote)

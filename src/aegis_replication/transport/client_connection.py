@@ -19,9 +19,9 @@ from aegis_replication._core.protocol.wire import (
     encode_request,
 )
 from aegis_replication.errors import LimitExceeded, ProtocolError, Refused, Unavailable
-from aegis_replication.transport.dialing import connect_by, dial, no_answer
+from aegis_replication.transport.dialing import connect_by, dial, no_answer, open_by
 from aegis_replication.transport.keepalive import WatchedProtocol
-from aegis_replication.transport.kinds import OnlyTcp, StreamCut, TransportKind
+from aegis_replication.transport.kinds import OnlyTcp, StreamCut, TransportKind, is_grpc
 from aegis_replication.transport.packets import MALFORMED, PacketBuffer
 from aegis_replication.transport.reporting import LOG
 from aegis_replication.transport.sockets import as_transport, socket_error, tune_socket
@@ -115,13 +115,14 @@ async def connect_through(
 
     `address` is used in errors. Raises as `connect_tcp` does, but has no timeout.
     """
-    assert isinstance(tunnel, TcpClientConnection), "only TCP has tunnels"
+    assert isinstance(tunnel, TcpClientConnection), "only connections over a network have tunnels"
     if not tunnel.is_up:
         raise Unavailable(f"the tunnel to {address} was closed")
     transport = tunnel.detach()
     try:
         factory = partial(TcpClientConnection, address, hello, on_replies, on_lost)
-        protocol = await take_over(transport, factory, credentials, hello.target)
+        connect = partial(take_over, transport, credentials=credentials, node=hello.target)
+        protocol = await open_by("grpc" if is_grpc(transport) else "tcp", connect, factory, address)
         await protocol.handshake
     except BaseException as error:
         transport.abort()

@@ -7,6 +7,7 @@ from typing import Final, Protocol, TypeVar
 
 from aegis_replication._base.ids import NodeId
 from aegis_replication.errors import Retryable
+from aegis_replication.transport import kinds
 from aegis_replication.transport.addresses import parse_address
 from aegis_replication.transport.kinds import OnlyTcp, P, TransportKind
 from aegis_replication.transport.names import NAMES
@@ -53,6 +54,11 @@ async def connect_by(
     """
     host, port = parse_address(address, what="address")
     connect = partial(open_connection, host=ip, port=port, credentials=credentials, node=node, server_name=host)
+    return await open_by(kind, connect, factory, address)
+
+
+async def open_by(kind: TransportKind, connect: kinds.Connect, factory: Callable[[], P], address: str) -> P:
+    """Return a protocol of `factory` on the byte stream that `connect` opens to `address`, or on gRPC within that."""
     if kind != "tcp":
         from aegis_replication.transport.grpc.dialing import open_stream
 
@@ -61,7 +67,8 @@ async def connect_by(
         except OnlyTcp:
             if kind == "grpc":
                 raise
-    return await connect(factory)
+    protocol: P = await connect(factory)
+    return protocol
 
 
 def no_answer(text: str, seconds: float) -> str:

@@ -241,7 +241,8 @@ class ObjectCalls:
             seconds = _seconds_left(deadline, waited + attempt_seconds)
         body, sent_at = msgspec.msgpack.encode(request), exchange.check_usable().time()
         try:
-            return _ANSWER.decode(await exchange.ask(link, kind, OWN_GROUP, body, what, seconds))
+            reply = await exchange.ask(link, kind, OWN_GROUP, body, what, seconds, is_poll=isinstance(request, Wait))
+            return _ANSWER.decode(reply)
         except UNDECODABLE as error:
             raise ProtocolError(f"{what}: malformed reply from {link.address}: {error}") from None
         except DeadlineExceeded:

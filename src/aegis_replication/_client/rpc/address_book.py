@@ -13,6 +13,7 @@ from aegis_replication.errors import Refused, Unavailable
 from aegis_replication.transport.addresses import is_unreachable
 
 TUNNEL_PAUSE_SECONDS: Final = 0.5  # after a failed tunnel, so that a stopped node doesn't keep the others busy
+DIRECT_ONLY_SECONDS: Final = 3.0  # before and between the tunnels of a client that reaches other nodes directly
 
 
 class AddressBook:
@@ -27,17 +28,27 @@ class AddressBook:
         self.former: set[str] = set()  # endpoints whose node has moved or was removed
         self._given = frozenset(self.endpoints)
         self._term = 0  # of the latest leader that has reported the members
-        self._relays: list[str] = []  # given addresses that lead to a node with tunnels; the next one to use is first
+        self._relays: list[str] = []  # addresses that have led to a node with tunnels; the next one to use is first
         self._behind_relays: dict[str, NodeId] = {}  # by advertised address, which a node's own status doesn't add
         self._is_inside = False  # whether an advertised address has been reached directly
-        self._tunnel_failed_at: dict[str, float] = {}
+        self._tunnel_failures: dict[str, tuple[float, str]] = {}  # by address, the time and error of the last one
+        self._unanswered_since: dict[str, float] = {}  # the first direct attempt after an address's last answer
+
+    def on_dialing(self, address: str, now: float) -> None:
+        """Note the start of a direct attempt to connect to `address`."""
+        if address in self.endpoints:
+            self._unanswered_since.setdefault(address, now)
+
+    def on_answered(self, address: str) -> None:
+        """Note that a direct attempt has reached `address`, even if it was refused."""
+        self._tunnel_failures.pop(address, None)
+        self._unanswered_since.pop(address, None)
 
     def on_connected(self, address: str, hello: Hello) -> None:
         """Note that a direct connection to `address` has led to the node that sent `hello`."""
-        if address == hello.client_address or address not in self._given:
-            self._is_inside = True
-        elif hello.features & OPENS_TUNNELS:
-            self._relays = [*dict.fromkeys([*self._relays, address])]
+        self._is_inside |= address == hello.client_address or address not in self._given
+        if hello.features & OPENS_TUNNELS:
+            self._relays = [*dict.fromkeys([*self._relays, address])][-ENDPOINTS_MAX:]
             self._behind_relays = dict(
                 [*self._behind_relays.items(), (hello.client_address, hello.node)][-ENDPOINTS_MAX:]
             )
@@ -45,19 +56,29 @@ class AddressBook:
     def relay_for(self, address: str, now: float) -> tuple[str, NodeId] | None:
         """Return a relay for `address`, and the node to ask it for; None if the client should only dial `address`.
 
-        A client that has ever reached an advertised address uses no tunnels: a node that it can't reach is likely down.
+        A client that has reached an advertised address tries tunnels late and rarely: a node that it can't reach is
+        likely down, and the other nodes are busy taking over.
         """
-        is_paused = now < self._tunnel_failed_at.get(address, -inf) + TUNNEL_PAUSE_SECONDS
+        failed_at, _ = self._tunnel_failures.get(address, (-inf, ""))
+        if self._is_inside:
+            due = max(failed_at, self._unanswered_since.get(address, now)) + DIRECT_ONLY_SECONDS
+        else:
+            due = failed_at + TUNNEL_PAUSE_SECONDS
         node = self.owners.get(address) or self._behind_relays.get(address)
-        if self._is_inside or is_paused or not node or not self._relays or address in self._relays:
+        relays = [relay for relay in self._relays if relay != address]
+        if now < due or not node or not relays:
             return None
-        return self._relays[0], node
+        return min(relays, key=lambda relay: relay in self._unanswered_since), node
 
-    def on_tunnel_failed(self, address: str, relay: str, now: float) -> None:
+    def on_tunnel_failed(self, address: str, relay: str, now: float, why: str = "") -> None:
         """Pause the tunnels to `address`, and prefer the other relays."""
-        self._tunnel_failed_at = {at: when for at, when in self._tunnel_failed_at.items() if at in self.owners}
-        self._tunnel_failed_at[address] = now
+        self._tunnel_failures = {at: last for at, last in self._tunnel_failures.items() if at in self.owners}
+        self._tunnel_failures[address] = now, why
         self._relays.sort(key=lambda each: each == relay)
+
+    def tunnel_error(self, address: str) -> str:
+        """Return why the last failed tunnel to `address` has failed; "" if the address has answered since."""
+        return self._tunnel_failures.get(address, (-inf, ""))[1]
 
     def add(self, addresses: Mapping[NodeId, str]) -> None:
         """Note the addresses that nodes advertise. Beyond ENDPOINTS_MAX, the oldest are dropped."""
@@ -82,6 +103,10 @@ class AddressBook:
 
     def _keep(self, endpoints: list[str]) -> None:
         """Forget all addresses except `endpoints`."""
+        for address in {*self.endpoints}.difference(endpoints):
+            self._unanswered_since.pop(address, None)
+            if address in self._relays and address not in self._given:
+                self._relays.remove(address)
         self.endpoints[:] = endpoints
         self.owners = {address: self.owners[address] for address in endpoints if address in self.owners}
 

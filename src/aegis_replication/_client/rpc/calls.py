@@ -144,7 +144,7 @@ class Declined(Unavailable):
     """A node refused a request that was addressed only to it. `status` and `body` come from its reply."""
 
     def __init__(self, link: Link, status: int, body: bytes) -> None:
-        super().__init__(f"{link.address}: {reply_text(body)}")
+        super().__init__(f"{link.address}: {wire.reply_text(body)}")
         self.link, self.status, self.body = link, status, body
 
 
@@ -280,12 +280,14 @@ def backpressure_error(status: int, body: bytes) -> AegisError | None:
     The call is retried, and raises this error only if the condition lasts until its timeout.
     """
     make = _BACKPRESSURE_ERRORS.get(status)
-    return make(reply_text(body)) if make is not None else None
+    return make(wire.reply_text(body)) if make is not None else None
 
 
 def no_reply_error(call: Call, why: str) -> AegisError:
     """Return the error of a call that got no reply: OutcomeUnknown if it may have been applied."""
     if call.is_mutating and (call.may_have_applied or call.link is not None):
+        if call.link is None and call.sender is not None and call.request is not OPEN_SESSION:
+            why = f"{why}; {call.sender.last_error}"
         return OutcomeUnknown(call.what, why)
     if call.link is not None:
         return DeadlineExceeded(f"{call.what}: {call.link.address} didn't respond: {why}")
@@ -321,11 +323,3 @@ def decode_leader_hint(body: bytes) -> tuple[NodeId | None, str | None]:
     except UNDECODABLE:
         return None, None
     return leader, address if address and not is_unreachable(address) else None
-
-
-def reply_text(body: bytes) -> str:
-    """Return the text in the body of a refusal."""
-    try:
-        return str(msgspec.msgpack.decode(body))
-    except UNDECODABLE:
-        return "a malformed reply"

@@ -53,7 +53,7 @@ CHECK_SECONDS: Final = 0.5  # interval of liveness checks while calls are pendin
 SILENT_SECONDS: Final = 1.0  # silence with a reply outstanding, after which a keepalive is sent
 LOST_SECONDS: Final = 2.0  # keepalive timeout, after which the connection is dropped
 
-_KEEPALIVE: Final = 0  # the request number of keepalives
+_KEEPALIVE: Final = wire.encode_request(wire.PING, 0, 0, b"")  # no call has the number 0
 
 
 class Exchange:
@@ -81,6 +81,7 @@ class Exchange:
         self._connector = connector
         self._children: list[Exchange] = []
         self._tasks: set[asyncio.Task[Any]] = set()
+        self._polls: set[int] = set()  # the numbers of pending long polls
         self._next_number = 1
         self._refusal: Refusal | None = None  # creates the error of every call while the client is unusable
         self._after_ended: dict[Callable[[], None], None] = {}  # each is called once, after the next calls have ended
@@ -186,19 +187,34 @@ class Exchange:
             self.fail(call, refusal_error(call, error))
 
     async def ask(
-        self, link: Link, kind: int, group: GroupId, body: bytes, what: str, timeout: float, *, is_internal: bool = True
+        self,
+        link: Link,
+        kind: int,
+        group: GroupId,
+        body: bytes,
+        what: str,
+        timeout: float,
+        *,
+        is_internal: bool = True,
+        is_poll: bool = False,
     ) -> bytes:
         """Send one request over `link`, without retries, and return the reply body. `what` names it in errors.
 
+        With `is_poll`, the node may hold the request, and keepalives check the link meanwhile.
         Raises Declined if a retry may succeed, Unavailable if the link is lost, DeadlineExceeded, or the node's error.
         """
         call = self.new_call(None, kind, what, body, timeout, is_internal=is_internal)
+        if is_poll:
+            self._polls.add(call.number)
         try:
             self.send(call, link, group)
             return await call.future
         finally:
             self.end(call)
+            self._polls.discard(call.number)
             ignore_error(call.future)
+            if self.loop.time() - link.received_at >= SILENT_SECONDS:  # the request has timed out or was abandoned
+                self.probe(link)
 
     def end(self, call: Call) -> None:
         """Remove a call from the pending calls, and release its sequence number."""
@@ -432,12 +448,14 @@ class Exchange:
         """Fail expired calls, check for unresponsive nodes, and schedule the next check."""
         self._timer = None
         now = self.loop.time()
+        watched = (call for call in self.calls.values() if call.sender is not None or call.number in self._polls)
+        links = dict.fromkeys(call.link for call in watched)  # including those of the calls that expire now
         due = [call for call in self.calls.values() if call.deadline <= now]
         for call in due:
             self.fail(call, self._timeout_error(call))
         if due:
             self.on_calls_ended()
-        for link in dict.fromkeys(call.link for call in self.calls.values() if call.sender is not None):
+        for link in links:
             if link is not None:
                 self._check_alive(link, now)
         if self.calls:
@@ -456,15 +474,20 @@ class Exchange:
         if link.keepalive_sent_at is None:
             if now - link.received_at >= SILENT_SECONDS:
                 link.keepalive_sent_at = now
-                link.connection.send(wire.encode_request(wire.STATUS, DATA_GROUP, _KEEPALIVE, b""))
+                link.connection.send(_KEEPALIVE)
         elif now - link.keepalive_sent_at >= LOST_SECONDS:
             self.links.drop(link, f"{link.address} has been unresponsive for {now - link.received_at:.1f} s")
+        elif now - link.keepalive_sent_at > link.setup_seconds:
+            # A firewall drops all connections at once, and the retry must not wait for each of them in turn.
+            for other in self.links.all():
+                if other.received_at < link.keepalive_sent_at:
+                    self.probe(other)
 
     def probe(self, link: Link) -> None:
-        """Send a keepalive over a link on which a request has timed out, and drop the link if it stays silent."""
-        if link.keepalive_sent_at is None and self.links.has(link):
+        """Send a keepalive over a link that may be dead, and drop the link if it stays silent."""
+        if link.keepalive_sent_at is None and self.links.has(link) and not self.loop.is_closed():
             link.keepalive_sent_at = now = self.loop.time()
-            link.connection.send(wire.encode_request(wire.STATUS, DATA_GROUP, _KEEPALIVE, b""))
+            link.connection.send(_KEEPALIVE)
             self.loop.call_later(LOST_SECONDS + link.setup_seconds, self.drop_if_silent, link, now)
 
     def drop_if_silent(self, link: Link, since: float) -> None:

@@ -157,6 +157,8 @@ class Leadership:
         """Return the link to `address` and that node's claim. Record its hint, unless it is the leader."""
         link, claim = await self._locator.ask(address)
         if not claim.is_leader:
+            if claim.leader and claim.leader_address == address:  # a name has moved, or nodes share a load balancer
+                self._exchange.check_node(link, claim.leader)
             said = f"{address} {claim.text}"
             if not self._is_unreachable:  # that says more, and holds until this search ends
                 self.last_error = said

@@ -32,7 +32,7 @@ class Dialer(Protocol):
     """Opens connections to the client ports of nodes.
 
     It may also have `open_channel(login, link, seconds)`, and `dial_through(tunnel, node, address, on_replies,
-    on_lost)`, which is used if its `kind` is "tcp".
+    on_lost)`.
     """
 
     async def dial(self, address: str, *, timeout: float, on_replies: OnReplies, on_lost: OnLost) -> ClientConnection:
@@ -84,7 +84,8 @@ class Link:
         """Raise Unavailable unless the link leads to `node`. A load balancer may have chosen another node."""
         if self.node != node:
             raise Unavailable(
-                f"{self.address} belongs to {self.node}, not to {node}: check the address that {node} advertises"
+                f"{self.address} belongs to {self.node}, not to {node}: check the address that {node} advertises. "
+                "Each node needs its own, not that of a load balancer"
             )
 
     def close(self) -> None:
@@ -122,8 +123,7 @@ class Links:
     ) -> None:
         self._dialer, self.identity, self._log_in = connector
         self._addresses = addresses
-        has_tunnels = getattr(self._dialer, "kind", "") == "tcp"
-        self._dial_through = getattr(self._dialer, "dial_through", None) if has_tunnels else None
+        self._dial_through = getattr(self._dialer, "dial_through", None)
         self._calls, self._on_replies, self._on_lost = calls, on_replies, on_lost
         # Receives a node's settings, and whether they have just changed there.
         self.on_settings: Callable[[ClusterSettings, bool], None] = lambda settings, has_changed: None
@@ -154,7 +154,12 @@ class Links:
 
         Raises Refused for a node of another cluster and, unless `allow_unverified`, Unavailable for a node of none.
         """
-        link = self._links.get(address) or await self._connect(address, timeout)
+        try:
+            link = self._links.get(address) or await self._connect(address, timeout)
+        except Unavailable as error:
+            if why := self._addresses.tunnel_error(address):
+                raise Unavailable(f"{error} ({why})") from None
+            raise
         if link.is_unverified and not allow_unverified:
             raise Unavailable(f"{address} has a new directory and has not joined a cluster yet")
         return link
@@ -178,6 +183,7 @@ class Links:
                 attempt.result()
         if ended:
             raise Unavailable(f"{address} closed the connection")
+        timeout = round(timeout, 2)
         why = no_answer(address, timeout) if ":" in address else f"no answer within {timeout:g} s"
         raise Unavailable(f"{address}: {why}: is a node running there?")
 
@@ -241,12 +247,18 @@ class Links:
     async def _open_direct(self, address: str, now: float) -> Link:
         """Return a new link over a connection to `address` itself."""
         link = Link(address, now)
-        link.connection = await self._dialer.dial(
-            address,
-            timeout=DIAL_SECONDS,
-            on_replies=partial(self._on_replies, link),
-            on_lost=partial(self._on_lost, link),
-        )
+        self._addresses.on_dialing(address, now)
+        try:
+            link.connection = await self._dialer.dial(
+                address,
+                timeout=DIAL_SECONDS,
+                on_replies=partial(self._on_replies, link),
+                on_lost=partial(self._on_lost, link),
+            )
+        except Refused:
+            self._addresses.on_answered(address)
+            raise
+        self._addresses.on_answered(address)
         return link
 
     async def _open_relayed(self, address: str, node: NodeId, relay: str) -> Link:
@@ -266,8 +278,9 @@ class Links:
         except Unauthenticated:
             raise
         except (AegisError, TimeoutError) as error:
-            self._addresses.on_tunnel_failed(address, relay, now())
-            raise Unavailable(f"{address} can't be reached through {relay}: {str(error) or 'no answer'}") from None
+            why = str(error) or "no answer"
+            self._addresses.on_tunnel_failed(address, relay, now(), f"a tunnel through {relay} has failed too: {why}")
+            raise Unavailable(f"{address} can't be reached: is a node running there?") from None
         return link
 
     async def _request_tunnel(self, node: NodeId, relay: str) -> ClientConnection:
@@ -275,19 +288,19 @@ class Links:
         loop = asyncio.get_running_loop()
         link, outcome = Link(relay, loop.time()), loop.create_future()
 
-        def settle(result: int | None) -> None:
+        def settle(status: int | None, why: str) -> None:
             """Record the first outcome."""
             if not outcome.done():
-                outcome.set_result(result)
+                outcome.set_result((status, why))
 
         def on_replies(packets: Sequence[bytes]) -> None:
             """Look for the reply among notices and the reply to the login."""
-            for number, status, _ in map(wire.decode_reply, packets):
+            for number, status, body in map(wire.decode_reply, packets):
                 if number == 1:
-                    settle(status)
+                    settle(status, wire.reply_text(body))
 
         link.connection = await self._dialer.dial(
-            relay, timeout=DIAL_SECONDS, on_replies=on_replies, on_lost=lambda reason: settle(None)
+            relay, timeout=DIAL_SECONDS, on_replies=on_replies, on_lost=lambda reason: settle(None, reason)
         )
         try:
             hello = link.connection.hello
@@ -297,10 +310,11 @@ class Links:
                 raise Unavailable(f"{hello.node} opens no tunnels")
             self._log_in(link)
             link.connection.send(wire.encode_request(wire.TUNNEL, 0, 1, node.encode()))
-            if (status := await outcome) == wire.UNAUTHENTICATED:
+            status, why = await outcome
+            if status == wire.UNAUTHENTICATED:
                 raise Unauthenticated(f"not authenticated at {hello.node}: present a user's token or certificate")
             if status != wire.OK:
-                raise Unavailable(f"{hello.node} has opened no tunnel to {node}")
+                raise Unavailable(why)
         except BaseException:
             link.close()
             raise

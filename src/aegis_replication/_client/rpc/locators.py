@@ -3,7 +3,7 @@
 from contextlib import suppress
 from typing import Final, NamedTuple, Protocol
 
-from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP, FIRST_SHARD, GroupId
+from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP, FIRST_SHARD, GroupId, NodeId
 from aegis_replication._client.rpc.address_book import known_addresses
 from aegis_replication._client.rpc.calls import Declined, decode_leader_hint, why_leaderless
 from aegis_replication._client.rpc.exchange import Exchange
@@ -32,6 +32,7 @@ class LeaderClaim(NamedTuple):
     term: int = 0  # 0: not reported
     leader_address: str | None = None  # where clients connect to another node that leads, if it is known
     text: str = ""  # for errors, such as "says that n2 leads"
+    leader: NodeId | None = None
 
 
 class Locator(Protocol):
@@ -87,7 +88,7 @@ class HomeLocator:
         group = report.group(self.group) or GroupStatus()
         leader = group.leader
         text = why_leaderless(report) if leader is None else f"reports {leader} as the leader"
-        return link, LeaderClaim(group.is_leader, group.term, known_addresses(report).get(leader or ""), text)
+        return link, LeaderClaim(group.is_leader, group.term, known_addresses(report).get(leader or ""), text, leader)
 
     def on_not_found(self) -> None:
         """Do nothing: each status has named the other nodes already."""
@@ -131,7 +132,7 @@ class ShardLocator:
                 raise
             leader, leader_address = decode_leader_hint(declined.body)
             text = f"reports {leader} as the leader" if leader else "knows no leader"
-            return declined.link, LeaderClaim(False, 0, leader_address, text)
+            return declined.link, LeaderClaim(False, 0, leader_address, text, leader)
         return link, LeaderClaim(True, decode_members(body).term)
 
     def on_not_found(self) -> None:

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from aegis_replication._client.rpc.calls import ShardSplit
 from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.groups import Group
-from aegis_replication._client.rpc.replicas import CONNECT_SECONDS, Replicas
+from aegis_replication._client.rpc.replicas import CONNECT_SECONDS, Replicas, SilentReplica
 from aegis_replication._core.coordination.client.feed import POLL_AGE_MS
 from aegis_replication.errors import AegisError, Compacted, DeadlineExceeded, Overloaded, Unavailable
 from aegis_replication.state_machine.commands import encode_query
@@ -68,7 +68,7 @@ class Polls:
         while True:
             if address is None:
                 address = pending.leader or self._random.choice(group.locator.candidates(0))
-            began = now()
+            began, silence = now(), 0.0
             seconds = wait + min(timeout, CONNECT_SECONDS) if deadline is None else deadline - began
             attempt = asyncio.timeout(None)
             pending.attempts[attempt] = address
@@ -83,9 +83,11 @@ class Polls:
                 if address == group.router.leader_address:
                     raise
                 break
-            except (DeadlineExceeded, Unavailable):
+            except (DeadlineExceeded, Unavailable) as error:
                 if not address:
                     raise
+                if isinstance(error, SilentReplica):
+                    silence = now() - max(began, error.since)
                 pause = 0.0 if pending.leader else _LEADERLESS_SECONDS
                 pending.leader, address = None if pending.leader == address else pending.leader, ""
             except TimeoutError:  # the poll was moved
@@ -94,7 +96,7 @@ class Polls:
                 del pending.attempts[attempt]
                 self._schedule_monitor_stop(group, pending)
             if deadline is None:
-                silence = now() - began if now() - began > wait else 0.0
+                silence = now() - began if now() - began > wait else silence
                 query, wait, deadline = replace(query, wait_ms=0), 0.0, now() + max(timeout - silence, timeout / 2)
         return await group.send_query(replace(query, wait_ms=0), timeout, "watch")
 

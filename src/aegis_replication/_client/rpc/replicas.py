@@ -19,6 +19,14 @@ ANSWER_SECONDS: Final = 0.5  # timeout of one replica, before the read fails ove
 _REFUSALS: Final = {wire.NOT_LEADER: "knows no leader", wire.MOVED: "has no replica"}
 
 
+class SilentReplica(DeadlineExceeded):
+    """The single attempt of a read has failed at a node that has sent nothing since the loop's time `since`."""
+
+    def __init__(self, text: str, since: float) -> None:
+        super().__init__(text)
+        self.since = since
+
+
 class Replicas:
     """Sends each group's reads to one replica, and fails over when that replica can't serve them."""
 
@@ -43,7 +51,7 @@ class Replicas:
 
         Raises DeadlineExceeded or Unavailable if no replica replies in time, Overloaded if too many reads are pending,
         or the state machine's error. `what` describes the read in errors. A replica may hold it for `wait` seconds.
-        With `once_at`, there is only one attempt, at that address.
+        With `once_at`, there is only one attempt, at that address, which may raise SilentReplica.
         """
         exchange, links = self._exchange, self._exchange.links
         now = exchange.check_usable().time
@@ -56,13 +64,17 @@ class Replicas:
             address = once_at or (self._choose(locator) if at is None else links.addresses().get(*at))
             link = None
             try:
+                if not address:
+                    raise Unavailable("the leader doesn't know the node's address yet")
                 link = await links.get(address, min(left, CONNECT_SECONDS))
                 if at is not None:
                     exchange.check_node(link, at[0])
                 was_sent = True
                 seconds = min(deadline - now(), wait + ANSWER_SECONDS + links.latency_seconds(address))
                 routed = locator.generation + body  # connecting may have revealed that the cluster has gained shards
-                return await exchange.ask(link, wire.READ, locator.group, routed, what, seconds, is_internal=False)
+                return await exchange.ask(
+                    link, wire.READ, locator.group, routed, what, seconds, is_internal=False, is_poll=wait > 0
+                )
             except (Refused, ProtocolError) as error:
                 refusing.add(address)
                 if link is not None or at is not None or refusing.issuperset(locator.candidates(0)):
@@ -78,6 +90,8 @@ class Replicas:
                     exchange.probe(link)
             self._fail_over(locator, address, failures)
             if once_at:
+                if link is not None and link.keepalive_sent_at is not None:
+                    raise SilentReplica(f"{what}: {last_error}", link.received_at)
                 break
             failures += 1
             pause = failover_seconds(failures) * self._random.uniform(0.5, 1.0)

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from aegis_replication._base.ids import GroupId
 from aegis_replication._base.short_paths import loop_time
-from aegis_replication._client.rpc.calls import Call, Sender, ShardSplit, backpressure_error, refusal_error, reply_text
+from aegis_replication._client.rpc.calls import Call, Sender, ShardSplit, backpressure_error, refusal_error
 from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.leadership import Leadership
 from aegis_replication._client.rpc.links import Link
@@ -136,10 +136,10 @@ class Router(Sender):
         elif status == wire.UNKNOWN:
             call.may_have_applied = True
             self._waiting.append(call)
-            self._leadership.last_error = f"{link.address}: {reply_text(body)}"
+            self._leadership.last_error = f"{link.address}: {wire.reply_text(body)}"
             self._abandon_leader(link)
         else:  # OVERLOADED, DROPPED, REFUSED, DISK_FULL: it had no effect, and may have one a moment later
-            self._leadership.last_error = f"{link.address}: {reply_text(body)}"
+            self._leadership.last_error = f"{link.address}: {wire.reply_text(body)}"
             call.backpressure = backpressure_error(status, body)
             if call.backpressure is not None:
                 self._backpressure_until = link.received_at + BACKPRESSURE_SECONDS

@@ -44,7 +44,7 @@ from aegis_replication._core.consensus.peer_info import RESERVES_KEYS as RESERVE
 from aegis_replication._core.consensus.peer_info import RUNS_INSTANCES as RUNS_INSTANCES
 from aegis_replication._core.consensus.peer_info import SERVES_OBJECTS as SERVES_OBJECTS
 from aegis_replication._core.consensus.peer_info import TRACKS_CHANGES as TRACKS_CHANGES
-from aegis_replication.errors import LimitExceeded, ProtocolError
+from aegis_replication.errors import UNDECODABLE, LimitExceeded, ProtocolError
 from aegis_replication.log import FORMAT_LOWEST, FRAME_HEADER_BYTES, Entry, EntryId, decode_entry
 from aegis_replication.shard.reports import NodeMessage
 from aegis_replication.state_machine.limits import VALUE_BYTES_HIGHEST
@@ -615,6 +615,14 @@ def decode_reply(packet: bytes) -> tuple[int, int, bytes]:
     if len(packet) < 10 or packet[0] != REPLY:
         raise ProtocolError(f"expected a reply, got packet kind {packet[0] if packet else None} of {len(packet)} bytes")
     return int.from_bytes(packet[1:9], "little"), packet[9], packet[10:]
+
+
+def reply_text(body: bytes) -> str:
+    """Return the text in the body of a refusal."""
+    try:
+        return str(msgspec.msgpack.decode(body))
+    except UNDECODABLE:
+        return "a malformed reply"
 
 
 def split_packets(buffer: bytes | bytearray, limit: int) -> tuple[list[bytes], int]:

@@ -205,12 +205,12 @@ async def test_watch_times_out_when_all_nodes_are_silent(cluster: LocalCluster, 
         async with (db := cluster.client()).watch("level", timeout=4) as changes, db.mirror("level") as mirror:
             await asyncio.sleep(0.1)
             muted.update(NODES)
-            began = now()
 
             for start in (lambda: anext(changes), db.watch(timeout=4).__aenter__, db.mirror("", timeout=4).__aenter__):
                 with pytest.raises(aegis.Unavailable):
                     await asyncio.wait_for(start(), 4.6)
-                assert mirror.is_current == (now() < began + 6)
+                await asyncio.sleep(0.5)
+                assert not mirror.is_current
 
 
 @story

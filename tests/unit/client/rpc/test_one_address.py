@@ -12,13 +12,13 @@ import pytest
 import aegis_replication as aegis
 from aegis_replication import sync
 from aegis_replication._client.client import TcpDialer
-from aegis_replication._client.rpc.address_book import TUNNEL_PAUSE_SECONDS, AddressBook
+from aegis_replication._client.rpc.address_book import DIRECT_ONLY_SECONDS, TUNNEL_PAUSE_SECONDS, AddressBook
 from aegis_replication._client.rpc.direct import CALLS_BEFORE_CHANNEL
 from aegis_replication._core.protocol import wire
 from aegis_replication.errors import Unavailable
 from tests.support import variants
 from tests.support.certificate_sets import Certificates
-from tests.support.free_ports import addresses
+from tests.support.free_ports import NOBODY, addresses
 
 NODES = ("n1", "n2", "n3")
 
@@ -127,6 +127,31 @@ async def test_one_address_serves_all_kinds_of_calls(
             assert any(link.is_relayed for link in db._exchange.all_links())
 
 
+@pytest.mark.parametrize("has_tls", [pytest.param(True, marks=pytest.mark.long), *variants.long(False)])
+async def test_one_address_is_enough_over_grpc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_tls: bool) -> None:
+    pytest.importorskip("grpc")
+    certificates = Certificates(tmp_path / "tls") if has_tls else None
+    tls = certificates and certificates.good("client", "app")
+    async with cluster(certificates, transport="grpc") as nodes:
+        hide(monkeypatch, inside := [*nodes.values()])
+        async with balancer(inside[:1]) as address, aegis.connect(f"grpc://{address}", tls=tls, timeout=30) as db:
+            await db.put("large", large := bytes(1_000_000), consistency="all")
+
+            assert (await db.get("large")).value == large
+
+
+@pytest.mark.parametrize("hangs", [pytest.param(False, marks=pytest.mark.long), *variants.long(True)])
+async def test_client_that_reaches_only_followers_writes_through_a_tunnel(
+    monkeypatch: pytest.MonkeyPatch, hangs: bool
+) -> None:
+    monkeypatch.setattr("aegis_replication._client.rpc.address_book.DIRECT_ONLY_SECONDS", 0.01)
+    async with cluster() as nodes:
+        inside = [*nodes.values()]
+        hide(monkeypatch, inside[-1:], hangs=hangs)
+        async with aegis.connect(inside, timeout=30) as db:
+            assert await db.put("k", "v", consistency="all")
+
+
 @pytest.mark.parametrize("calls", variants.long(3 * CALLS_BEFORE_CHANNEL))
 async def test_blocking_client_works_through_a_tunnel(monkeypatch: pytest.MonkeyPatch, calls: int) -> None:
     def count(address: str) -> int:
@@ -204,6 +229,19 @@ async def test_node_opens_tunnels_only_to_members_and_only_for_users() -> None:
         assert await tunnel_status(listen, b"n1") == wire.UNAUTHENTICATED
 
 
+async def test_error_says_why_the_relay_has_opened_no_tunnel() -> None:
+    (listen,) = addresses(1)
+    async with aegis.open(node_id="n1", listen=listen, timeout=60) as node:
+        await node.put("k", "v")
+        async with balancer([listen]) as address, aegis.connect(address, timeout=60) as db:
+            await db.get("k")
+            db._exchange.addresses.add({"n2": NOBODY})
+
+            for _ in range(2):  # tunnels pause after a failure
+                with pytest.raises(Unavailable, match=f"through {address} has failed too: this port has no route"):
+                    await db._exchange.links.get(NOBODY, 60)
+
+
 def outside_book(features: int = wire.FEATURES) -> AddressBook:
     book = AddressBook(["forward:1"])
     book.on_connected("forward:1", wire.Hello("client", 1, 1, node="n1", client_address="n1:1", features=features))
@@ -211,13 +249,42 @@ def outside_book(features: int = wire.FEATURES) -> AddressBook:
     return book
 
 
-def test_client_that_has_reached_an_advertised_address_uses_no_tunnels() -> None:
-    book = outside_book()
-    before = book.relay_for("n2:1", 0.0)
+def inside_book() -> AddressBook:
+    book = AddressBook(["n1:1", "n2:1", "n3:1"])
+    for node in NODES:
+        book.on_connected(
+            f"{node}:1", wire.Hello("client", 1, 1, node=node, client_address=f"{node}:1", features=wire.FEATURES)
+        )
+    return book
 
-    book.on_connected("n3:1", wire.Hello("client", 1, 1, node="n3", client_address="n3:1"))
 
-    assert (before, book.relay_for("n2:1", 0.0)) == (("forward:1", "n2"), None)
+def test_client_that_reaches_other_nodes_tries_tunnels_late_and_rarely() -> None:
+    book = inside_book()
+
+    book.on_dialing("n1:1", 0.0)
+    before = [book.relay_for("n1:1", DIRECT_ONLY_SECONDS * share) for share in (0.9, 1)]
+    book.on_tunnel_failed("n1:1", "n2:1", DIRECT_ONLY_SECONDS)
+    after = [book.relay_for("n1:1", DIRECT_ONLY_SECONDS * share) for share in (1.9, 2)]
+
+    assert (before, after) == ([None, ("n2:1", "n1")], [None, ("n3:1", "n1")])
+
+
+def test_address_that_has_answered_again_needs_no_tunnel() -> None:
+    book = inside_book()
+
+    book.on_dialing("n1:1", 0.0)
+    book.on_answered("n1:1")
+
+    assert book.relay_for("n1:1", DIRECT_ONLY_SECONDS) is None
+
+
+def test_relay_that_answers_is_preferred() -> None:
+    book = inside_book()
+
+    book.on_dialing("n1:1", 0.0)
+    book.on_dialing("n2:1", 0.0)
+
+    assert book.relay_for("n1:1", DIRECT_ONLY_SECONDS) == ("n3:1", "n1")
 
 
 def test_node_of_an_earlier_release_is_no_relay() -> None:
