@@ -7,6 +7,7 @@ Each node's outgoing rate is limited, so the two followers share the leader's. T
     python benchmarks/slow_links.py --mbits 2 --tls --aegis ../earlier/.venv/bin/aegis
 
 values: writes of 1 MiB, one after the other, beside a writer of small values.
+many: 64 concurrent writers of 4 KiB, beside a writer of small values.
 snapshot: a third node joins and gets a snapshot, beside a writer of small values.
 """
 
@@ -20,6 +21,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple
@@ -28,6 +30,7 @@ import aegis_replication as aegis
 
 NODES = (1, 2, 3)
 VALUE_BYTES = 1024 * 1024
+WRITERS, WRITER_VALUE_BYTES = 64, 4096
 CALL_SECONDS = 60.0
 _INSIDE = "AEGIS_SLOW_LINKS_INSIDE"
 
@@ -39,9 +42,11 @@ class Figures(NamedTuple):
     mbits: float
     seconds: float
     elections: int
+    lost_contacts: int  # how often a follower has given up on its leader, even if no election followed
     failed_calls: int
     longest_write_seconds: float  # of the small values
     bytes_ratio: float  # all bytes on the peers' links, headers included, by the bytes that the followers needed
+    follower_ratio: float  # all bytes to the node that received the most, by the size of the load
 
 
 def shell(script: str) -> str:
@@ -68,9 +73,10 @@ def limit_rate(mbits: float) -> None:
         shell(f"tc -n n{n} qdisc replace dev eth1 root tbf rate {mbits}mbit burst 16kb latency 20ms")
 
 
-def sent_bytes() -> int:
-    """Return how many bytes all nodes have sent to their peers."""
-    return sum(json.loads(shell(f"ip -n n{n} -j -s link show eth1"))[0]["stats64"]["tx"]["bytes"] for n in NODES)
+def received_bytes() -> Counter[int]:
+    """Return how many bytes each node has received from its peers."""
+    links = {n: json.loads(shell(f"ip -n n{n} -j -s link show eth1"))[0] for n in NODES}
+    return Counter({n: link["stats64"]["rx"]["bytes"] for n, link in links.items()})
 
 
 class Nodes:
@@ -109,9 +115,7 @@ class Nodes:
         tls = aegis.Tls(str(self._folder / "certs/bench.crt")) if self._options.tls else None
         return aegis.connect([f"10.77.0.{n}:7480" for n in NODES], timeout=CALL_SECONDS, tls=tls)
 
-    def take_snapshots(
-        self,
-    ) -> None:
+    def take_snapshots(self) -> None:
         """Make the nodes discard their logs."""
         flags = ["--endpoints", "10.77.0.1:7480"]
         flags += ["--tls-cert", "certs/bench.crt"] if self._options.tls else []
@@ -126,8 +130,23 @@ async def prepare_values(nodes: Nodes, db: aegis.Client, count: int) -> Load:
     """Return the writes of large values, which end when both followers have them."""
 
     async def work() -> None:
-        for number in range(count):
-            await db.put(f"large/{number}", os.urandom(VALUE_BYTES), consistency="all")
+        for _ in range(count):  # one key, so that the same nodes are the followers with shards too
+            await db.put("large", os.urandom(VALUE_BYTES), consistency="all")
+
+    return work, 2 * count * VALUE_BYTES
+
+
+async def prepare_many(nodes: Nodes, db: aegis.Client, count: int) -> Load:
+    """Return concurrent writes of `count` MiB in total, which end when both followers have them."""
+    numbers = iter(range(count * VALUE_BYTES // WRITER_VALUE_BYTES))
+
+    async def write() -> None:
+        for number in numbers:
+            await db.put(f"many/{number}", os.urandom(WRITER_VALUE_BYTES))
+        await db.put("many/last", "", consistency="all")
+
+    async def work() -> None:
+        await asyncio.gather(*(write() for _ in range(WRITERS)))
 
     return work, 2 * count * VALUE_BYTES
 
@@ -149,7 +168,11 @@ async def prepare_snapshot(nodes: Nodes, db: aegis.Client, count: int) -> Load:
     return work, count * VALUE_BYTES
 
 
-LOADS = {"values": (NODES, prepare_values), "snapshot": (NODES[:2], prepare_snapshot)}  # each with its founders
+LOADS = {  # each with its founders
+    "values": (NODES, prepare_values),
+    "many": (NODES, prepare_many),
+    "snapshot": (NODES[:2], prepare_snapshot),
+}
 
 
 async def measure(load: str, mbits: float, nodes: Nodes, count: int) -> Figures:
@@ -162,7 +185,8 @@ async def measure(load: str, mbits: float, nodes: Nodes, count: int) -> Figures:
         await small.put("small", "", consistency="all")
         work, needed_bytes = await prepare(nodes, db, count)
         limit_rate(mbits)
-        elections, sent, began = nodes.count_lines("won election"), sent_bytes(), time.monotonic()
+        lines = {text: nodes.count_lines(text) for text in ("won election", "lost contact with leader")}
+        before, began = received_bytes(), time.monotonic()
         working, longest, failed = asyncio.ensure_future(work()), 0.0, 0
         while not working.done():
             at = time.monotonic()
@@ -176,8 +200,10 @@ async def measure(load: str, mbits: float, nodes: Nodes, count: int) -> Figures:
             working.result()
         except aegis.AegisError:
             failed += 1
-        seconds, ratio = time.monotonic() - began, (sent_bytes() - sent) / needed_bytes
-        return Figures(load, mbits, seconds, nodes.count_lines("won election") - elections, failed, longest, ratio)
+        seconds, received = time.monotonic() - began, received_bytes() - before
+        elections, lost = (nodes.count_lines(text) - earlier for text, earlier in lines.items())
+        ratios = received.total() / needed_bytes, max(received.values()) / (count * VALUE_BYTES)
+        return Figures(load, mbits, seconds, elections, lost, failed, longest, *ratios)
 
 
 @contextlib.contextmanager
@@ -212,14 +238,15 @@ def main() -> None:
         os.execvpe(command[0], command, {**os.environ, _INSIDE: "1"})
     options.aegis = os.path.abspath(options.aegis)
     make_network()
-    print("| Load | Mbit/s | Seconds | Elections | Failed calls | Longest small write, s | Bytes sent / needed |")
-    print("| --- | ---: | ---: | ---: | ---: | ---: | ---: |", flush=True)
+    print("| Load | Mbit/s | Seconds | Elections | Lost contacts | Failed calls | Longest small write, s ", end="")
+    print("| All bytes / needed | To one follower / needed |")
+    print("| --- |" + " ---: |" * (len(Figures._fields) - 1), flush=True)
     results = []
     for load in options.loads:
         for mbits in options.mbits:
             with new_nodes(options) as nodes:
                 results.append(row := asyncio.run(measure(load, mbits, nodes, options.mebibytes)))
-            print("| {} | {:g} | {:.1f} | {} | {} | {:.2f} | {:.2f} |".format(*row), flush=True)
+            print("| {} | {:g} | {:.1f} | {} | {} | {} | {:.2f} | {:.2f} | {:.2f} |".format(*row), flush=True)
     if options.json:
         options.json.write_text(json.dumps([row._asdict() for row in results], indent=1) + "\n")
 
