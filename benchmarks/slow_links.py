@@ -1,13 +1,13 @@
-"""Measure three nodes whose links are slow: elections, the longest write, and the bytes that the leader sends.
+"""Measure nodes whose links are slow: elections, the longest write, and the bytes that the leader sends.
 
 Needs Linux, root, `ip` and `tc`. The nodes run in network namespaces of their own, which have no route to the outside.
-Each node's outgoing rate is limited, so the two followers share the leader's. The client's link is fast.
+Each node's outgoing rate is limited, so the followers share the leader's. The client's link is fast.
 
     python benchmarks/slow_links.py
     python benchmarks/slow_links.py --mbits 2 --tls --aegis ../earlier/.venv/bin/aegis
 
-values: writes of 1 MiB, one after the other, beside a writer of small values.
-many: 64 concurrent writers of 4 KiB, beside a writer of small values.
+values: three nodes get writes of 1 MiB, one after the other, beside a writer of small values.
+many: five nodes get writes of 4 KiB from 48 concurrent writers, beside a writer of small values.
 snapshot: a third node joins and gets a snapshot, beside a writer of small values.
 """
 
@@ -28,9 +28,9 @@ from typing import NamedTuple
 
 import aegis_replication as aegis
 
-NODES = (1, 2, 3)
+NODES = (1, 2, 3, 4, 5)
 VALUE_BYTES = 1024 * 1024
-WRITERS, WRITER_VALUE_BYTES = 64, 4096
+WRITERS, WRITER_VALUE_BYTES = 48, 4096
 CALL_SECONDS = 60.0
 _INSIDE = "AEGIS_SLOW_LINKS_INSIDE"
 
@@ -80,7 +80,7 @@ def received_bytes() -> Counter[int]:
 
 
 class Nodes:
-    """The three processes of one run, with their data and logs in `folder`."""
+    """The processes of one run, with their data and logs in `folder`."""
 
     def __init__(self, folder: Path, options: argparse.Namespace) -> None:
         self._folder, self._options = folder, options
@@ -111,9 +111,9 @@ class Nodes:
         return sum(path.read_text().count(text) for path in self._folder.glob("*.log"))
 
     def connect(self) -> aegis.Client:
-        """Return a client of all nodes."""
+        """Return a client of the nodes that have been started."""
         tls = aegis.Tls(str(self._folder / "certs/bench.crt")) if self._options.tls else None
-        return aegis.connect([f"10.77.0.{n}:7480" for n in NODES], timeout=CALL_SECONDS, tls=tls)
+        return aegis.connect([f"10.77.0.{n}:7480" for n in self._processes], timeout=CALL_SECONDS, tls=tls)
 
     def take_snapshots(self) -> None:
         """Make the nodes discard their logs."""
@@ -137,18 +137,18 @@ async def prepare_values(nodes: Nodes, db: aegis.Client, count: int) -> Load:
 
 
 async def prepare_many(nodes: Nodes, db: aegis.Client, count: int) -> Load:
-    """Return concurrent writes of `count` MiB in total, which end when both followers have them."""
+    """Return concurrent writes of `count` MiB in total, which end when all four followers have them."""
     numbers = iter(range(count * VALUE_BYTES // WRITER_VALUE_BYTES))
 
     async def write() -> None:
         for number in numbers:
             await db.put(f"many/{number}", os.urandom(WRITER_VALUE_BYTES))
-        await db.put("many/last", "", consistency="all")
 
     async def work() -> None:
         await asyncio.gather(*(write() for _ in range(WRITERS)))
+        await db.put("many/last", "", consistency="all")
 
-    return work, 2 * count * VALUE_BYTES
+    return work, 4 * count * VALUE_BYTES
 
 
 async def prepare_snapshot(nodes: Nodes, db: aegis.Client, count: int) -> Load:
@@ -169,7 +169,7 @@ async def prepare_snapshot(nodes: Nodes, db: aegis.Client, count: int) -> Load:
 
 
 LOADS = {  # each with its founders
-    "values": (NODES, prepare_values),
+    "values": (NODES[:3], prepare_values),
     "many": (NODES, prepare_many),
     "snapshot": (NODES[:2], prepare_snapshot),
 }

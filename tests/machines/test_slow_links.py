@@ -26,5 +26,5 @@ def test_values_and_snapshots_cause_no_election_and_are_sent_once(tmp_path: Path
     subprocess.run([sys.executable, BENCHMARK, "--mbits", "2", "--json", tmp_path / "figures", *flags], check=True)
 
     rows = json.loads((tmp_path / "figures").read_text())
-    assert [(row["elections"], row["failed_calls"]) for row in rows] == [(0, 0), (0, 0)]
-    assert max(row["bytes_ratio"] for row in rows) <= 1.2
+    assert [(row["elections"], row["failed_calls"]) for row in rows] == [(0, 0)] * 3
+    assert max(row["follower_ratio"] for row in rows) <= 1.2

@@ -69,16 +69,27 @@ def test_both_ends_are_told_every_30_ms_while_bytes_trickle(link: Link) -> None:
 
     link.cluster.run(600)
 
-    assert link.reports == [("b", PeerCongested("a")), ("a", PeerCongested("b"))] * (262 // 30)
+    assert link.reports[2:] == [("b", PeerCongested("a")), ("a", PeerCongested("b"))] * (262 // 30)
 
 
-def test_cut_link_is_not_reported_as_congested(link: Link) -> None:
+def test_burst_is_announced_to_an_idle_peer_and_stalls_its_connection(link: Link) -> None:
+    link.send("before", target="c")
+    link.send("burst", MEBIBYTE // 8)
+    link.send("after", target="c")
+
+    link.cluster.run(600)
+
+    assert dict(link.arrived) == pytest.approx({"before": 0, "burst": 131, "after": 500}, abs=5)
+    assert link.reports.count(("c", PeerCongested("a"))) == 1
+
+
+def test_cut_link_is_reported_only_by_the_senders_own_announcement(link: Link) -> None:
     link.cluster.cut("a", "b")
     link.send("large", MEBIBYTE // 4)
 
     link.cluster.run(300)
 
-    assert link.reports == []
+    assert link.reports == [("a", PeerCongested("b"))]
 
 
 def test_lifting_the_limit_delivers_each_waiting_packet_once(link: Link) -> None:

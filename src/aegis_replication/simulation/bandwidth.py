@@ -28,7 +28,7 @@ from aegis_replication.state_machine.commands import Put
 BYTES_RATIO_MAX: Final = 1.2
 """How many times the bytes of its entries and snapshots a follower may be sent."""
 
-_VALUE_BYTES: Final = 1024 * 1024 // SCALE
+_VALUE_SIZES: Final = (1024 * 1024, 1024 * 1024, 64 * 1024)  # the last stands for a batch of small values
 _DURATION_MS: Final = 8_000.0
 _CATCH_UP_MS: Final = 300_000.0  # 18 MiB at 2 Mbit/s, if four followers share them
 _CHECK_MS: Final = 50.0
@@ -97,12 +97,13 @@ class BandwidthRun(Run):
             self.cluster.add_client(index, self._choose, timeout_ms=_PATIENCE_MS, on_result=self._workload.learn)
         self._uplinks: dict[NodeId, Uplink] = {}
         self._traffic = Traffic()
+        self._value_bytes = random.choice(_VALUE_SIZES) // SCALE
 
     def _choose(self, client: Client, random: Random) -> Ask:
-        """Return the workload's next request. Half of the puts get a value that stands for 1 MiB."""
+        """Return the workload's next request. Half of the puts get a large value."""
         asked = self._workload.choose(client, random)
         if isinstance(put := asked.body, Put) and random.random() < 0.5:
-            large = put_request(asked.group, put.key, put.value.ljust(_VALUE_BYTES, b"~"))
+            large = put_request(asked.group, put.key, put.value.ljust(self._value_bytes, b"~"))
             return replace(large, generation=asked.generation)
         return asked
 

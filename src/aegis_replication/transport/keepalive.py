@@ -15,7 +15,6 @@ CONGESTED_PACKET: Final = LENGTH.pack(1) + bytes([CONGESTED])
 # heartbeat interval and this time must fit into the default election timeout.
 CONGESTION_SECONDS: Final = 0.03
 CONGESTION_BYTES: Final = 2 * PIECE_BYTES
-ANNOUNCEMENT_SECONDS: Final = 0.25  # between two reports that precede large packets
 
 
 class LayeredProtocol(asyncio.Protocol):

@@ -181,12 +181,21 @@ class PeerLink:
     """
 
     def __init__(
-        self, port: AcceptingPort, peer: NodeId, where: PeerAddresses, random: Random, queue_bytes_max: int
+        self,
+        port: AcceptingPort,
+        peer: NodeId,
+        where: PeerAddresses,
+        random: Random,
+        queue_bytes_max: int,
+        *,
+        before_bulk: Callable[[int], None],
+        on_congested: Callable[[], None],
     ) -> None:
+        """`before_bulk` gets the size of bulk data before it is sent. `on_congested` gets the peer's reports."""
         self.own = msgspec.structs.replace(port.own, target=peer)
         self.peer, self.where, self.report = peer, where, port.report
-        self.on_congested = partial(port.on_congested, peer)
-        self.before_large_packet: Callable[[], None] = lambda: None
+        self.on_congested = on_congested
+        self._before_bulk = before_bulk
         self.counts = LinkCounts()
         self.queue_bytes_max = queue_bytes_max  # bulk that may wait for the peer
         self.hello: Hello | None = None  # the peer's handshake, while the link is up
@@ -214,7 +223,7 @@ class PeerLink:
         if transport is None:
             self.counts.dropped_unreachable += 1
             return
-        if len(packet) > PIECE_BYTES:
+        if is_large := len(packet) > PIECE_BYTES:
             if len(packet) > self._packet_bytes_max:
                 self.counts.dropped_too_large += 1
                 self.report.log_if_changed(
@@ -224,8 +233,9 @@ class PeerLink:
                 )
                 return
             bulk = True  # only bulk packets can be cut, and only they are ever that large
-            self.before_large_packet()
-        elif not self._is_paused:  # then nothing waits: `_send_queued` stops only at a full socket
+        if bulk:
+            self._before_bulk(len(packet))
+        if not (is_large or self._is_paused):  # then nothing waits: `_send_queued` stops only at a full socket
             self.counts.sent += 1
             transport.write(packet)
             return
@@ -249,6 +259,8 @@ class PeerLink:
         """Send packets, each given with whether it is bulk: in one write if they are small and fit the socket."""
         parts = [packet for packet, _ in packets]
         if self._transport is not None and not self._is_paused and sum(map(len, parts)) <= PIECE_BYTES:
+            if bulk_bytes := sum([len(packet) for packet, bulk in packets if bulk]):
+                self._before_bulk(bulk_bytes)
             self.counts.sent += len(parts)
             self._transport.write(b"".join(parts))
         else:

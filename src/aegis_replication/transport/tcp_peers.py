@@ -15,8 +15,9 @@ from aegis_replication.errors import ConfigError
 from aegis_replication.transport.accepted_peer import AcceptedPeer, AcceptingPort
 from aegis_replication.transport.addresses import parse_address
 from aegis_replication.transport.base import PeerHandler, PeerReadHandler
+from aegis_replication.transport.bursts import BurstDetector
 from aegis_replication.transport.handshake import fit_hello
-from aegis_replication.transport.keepalive import ANNOUNCEMENT_SECONDS, CONGESTED_PACKET, PEER_CHECK_SECONDS
+from aegis_replication.transport.keepalive import CONGESTED_PACKET, PEER_CHECK_SECONDS
 from aegis_replication.transport.listening import Port
 from aegis_replication.transport.peer_addresses import PeerAddresses
 from aegis_replication.transport.sockets import wait_for_event
@@ -64,7 +65,7 @@ class TcpPeerTransport(AcceptingPort):
         self._random = random
         self._queue_bytes = queue_bytes or 2 * own.limits.packet_bytes
         self._links: dict[NodeId, PeerLink] = {}
-        self._announced_at = float("-inf")
+        self._bursts = BurstDetector()
         self._stopping_tasks: set[asyncio.Task[None]] = set()
         for peer, address in peers.items():
             parse_address(address, what=f"address of peer {peer}")
@@ -100,15 +101,15 @@ class TcpPeerTransport(AcceptingPort):
         if self._port is not None:
             self._sync_links_with_peers()
 
-    def announce_burst(self) -> None:
-        """Report congestion to all peers before a large packet.
+    def _on_link_congested(self, peer: NodeId) -> None:
+        """Handle a peer's report that this node's packets only trickle in."""
+        self._bursts.on_congested()
+        self.on_congested(peer)
 
-        On a slow link, its first segments fill the queue that all connections share. The others then lose theirs, and
-        their peers receive nothing until TCP retransmits, which takes longer than an election timeout.
-        """
-        if (now := asyncio.get_running_loop().time()) < self._announced_at + ANNOUNCEMENT_SECONDS:
+    def _announce_if_burst(self, size_bytes: int) -> None:
+        """Report congestion to all peers if the bulk data that is about to be sent makes a burst."""
+        if not self._bursts.should_announce(size_bytes, asyncio.get_running_loop().time()):
             return
-        self._announced_at = now
         for peer, link in self._links.items():
             if link.hello is not None and link.hello.features & REPORTS_CONGESTION:
                 link.send(CONGESTED_PACKET, bulk=False)
@@ -132,8 +133,15 @@ class TcpPeerTransport(AcceptingPort):
                 self._links[peer].update(address)
             else:
                 where = PeerAddresses(address, self._configured_addresses.get(peer, ""))
-                self._links[peer] = link = PeerLink(self, peer, where, self._random, self._queue_bytes)
-                link.before_large_packet = self.announce_burst
+                self._links[peer] = link = PeerLink(
+                    self,
+                    peer,
+                    where,
+                    self._random,
+                    self._queue_bytes,
+                    before_bulk=self._announce_if_burst,
+                    on_congested=partial(self._on_link_congested, peer),
+                )
                 link.start()
 
     def _is_valid_address(self, peer: NodeId, address: str) -> bool:

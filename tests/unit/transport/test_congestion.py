@@ -9,6 +9,7 @@ from aegis_replication._core.consensus.peer_info import REPORTS_CONGESTION
 from aegis_replication._core.protocol.wire import APPEND, LENGTH, PIECE_BYTES, Hello
 from aegis_replication.transport import accepted_peer
 from aegis_replication.transport.accepted_peer import AcceptedPeer
+from aegis_replication.transport.bursts import BURST_BYTES, BurstDetector
 from aegis_replication.transport.keepalive import CONGESTED_PACKET, CONGESTION_SECONDS
 from aegis_replication.transport.tls import load_credentials
 from tests.support.certificate_sets import Certificates
@@ -95,7 +96,8 @@ async def test_report_passes_through_tls_and_grpc(sandbox, until, tmp_path, monk
     await until(lambda: {*sandbox.heard.congested} == {"n1", "n2"})
 
 
-async def test_large_packet_is_announced_to_the_other_peers_too(sandbox, until):
+@pytest.mark.parametrize("sizes", [[PIECE_BYTES + 1], [BURST_BYTES], [1000] * 20], ids=["large", "batch", "many"])
+async def test_burst_is_announced_to_the_other_peers_too(sandbox, until, sizes):
     async def start(node, peers):
         return await sandbox.peers_port(peers, own=sandbox.own(node, features=REPORTS_CONGESTION))
 
@@ -104,7 +106,36 @@ async def test_large_packet_is_announced_to_the_other_peers_too(sandbox, until):
     sender = await start("n1", {node: each.address for node, each in receivers.items()})
     await until(lambda: len(sender.connected()) == 2)
 
-    sender.send("n2", packet(PIECE_BYTES + 1), bulk=True)
+    if len(sizes) == 1:
+        sender.send("n2", packet(*sizes), bulk=True)
+    else:
+        sender.send_all("n2", [(packet(size), True) for size in sizes])
 
     assert sandbox.heard.congested == ["n2", "n3"]
     await until(lambda: bystander.mock_calls == [call("n1")])
+
+
+def announced(detector, size_bytes, times):
+    """Send `size_bytes` at each of `times`, and return the times of the announcements."""
+    return [now for now in times if detector.should_announce(size_bytes, now)]
+
+
+def test_small_packets_make_a_burst_only_in_quick_succession():
+    assert announced(BurstDetector(), 6000, [0, 0.001, 0.002, 0.003]) == [0.002]
+    assert announced(BurstDetector(), 6000, [0, 0.1, 0.2, 0.3]) == []
+
+
+def test_steady_load_is_announced_again_only_after_a_long_pause():
+    assert announced(BurstDetector(), 100_000, [*range(60), 90]) == [0, 90]
+
+
+def test_steady_load_is_announced_again_after_congestion():
+    announced(detector := BurstDetector(), 100_000, [0, 1])
+
+    detector.on_congested()
+
+    assert announced(detector, 100_000, [2]) == [2]
+
+
+def test_large_packets_are_announced_four_times_a_second():
+    assert announced(BurstDetector(), PIECE_BYTES + 1, [0, 0.1, 0.25, 0.4, 0.5]) == [0, 0.25, 0.5]

@@ -3,6 +3,7 @@
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 from aegis_replication._base.ids import GroupId, NodeId
@@ -12,15 +13,18 @@ from aegis_replication._core.replica.events import PeerCongested
 from aegis_replication.simulation.cluster import Cluster
 from aegis_replication.simulation.faults.injector import Injector
 from aegis_replication.simulation.host import Host
+from aegis_replication.transport.bursts import BURST_BYTES, BurstDetector
 from aegis_replication.transport.keepalive import CONGESTION_BYTES, CONGESTION_SECONDS
 
-FAULT_COUNTERS: Final = ("bandwidth_limited", "link_congested")
+FAULT_COUNTERS: Final = ("bandwidth_limited", "link_congested", "link_overflowed")
 
 SCALE: Final = 512
 """The bytes on a link for each byte of a command or snapshot, so that a simulated value of 2 KiB stands for 1 MiB."""
 
 _SOCKET_BYTES: Final = 256 * 1024  # that a socket holds unsent before it counts as full
 _SLICE_MS: Final = 10.0  # the longest that one connection sends before the next has its turn
+_QUEUE_MS: Final = 100.0  # the link's own queue holds the bytes of this time, and `BURST_BYTES` more
+_RETRANSMISSION_MS: Final = 500.0  # until Linux repeats a segment that a full local queue has refused
 _REPORT_MS: Final = 1000.0 * CONGESTION_SECONDS
 
 
@@ -41,7 +45,8 @@ class _Connection:
         self.urgent: deque[_Part] = deque()
         self.bulk: deque[_Part] = deque()
         self.backlog: tuple[float, int] | None = None  # since when bytes have arrived without a pause, and how many
-        self._socket_bytes = 0
+        self.is_stalled = False  # it has lost a segment, and waits to retransmit it
+        self.socket_bytes = 0
 
     def put(self, packet: bytes, size_bytes: int, *, is_bulk: bool) -> None:
         """Queue a packet that takes `size_bytes` on the link. A large one is cut into pieces."""
@@ -52,9 +57,9 @@ class _Connection:
         self._fill_socket()
 
     def _fill_socket(self) -> None:
-        while self._socket_bytes < _SOCKET_BYTES and (queue := self.urgent or self.bulk):
+        while self.socket_bytes < _SOCKET_BYTES and (queue := self.urgent or self.bulk):
             self.socket.append(queue.popleft())
-            self._socket_bytes += self.socket[-1].size_bytes
+            self.socket_bytes += self.socket[-1].size_bytes
 
     def take(self, bytes_max: int) -> tuple[int, list[bytes]]:
         """Remove up to `bytes_max` from the socket. Returns their number, and the packets that they complete."""
@@ -66,7 +71,7 @@ class _Connection:
             taken += size_bytes
             if not part.size_bytes and self.socket.popleft().packet:
                 packets.append(part.packet)
-        self._socket_bytes -= taken
+        self.socket_bytes -= taken
         self._fill_socket()
         return taken, packets
 
@@ -81,8 +86,10 @@ class Uplink:
         self.is_saturated = False
         self._cluster, self._host = cluster, cluster.hosts[node]
         self._bytes_per_ms = mbits * 125.0
+        self._queue_bytes = BURST_BYTES + _QUEUE_MS * self._bytes_per_ms
         self._connections: dict[NodeId, _Connection] = {}  # in the order of their turns
         self._in_transit: tuple[_Connection, int, list[bytes]] | None = None
+        self._bursts = BurstDetector()
         cluster.uplinks[node] = self._send
         cluster.faults["bandwidth_limited"] += 1
         cluster.trace.note(node, f"sends at {mbits:g} Mbit/s")
@@ -103,18 +110,43 @@ class Uplink:
             connection = self._connections[target] = _Connection(self._host, self._cluster.hosts[target])
         group, message = wire.decode_message(packet[4], packet[5:])
         self.on_sent(target, group, message)
-        connection.put(packet, len(packet) + (SCALE - 1) * _data_bytes(message), is_bulk=wire.is_bulk(message))
-        if self._in_transit is None:
-            self._begin_slice()
+        size_bytes, is_bulk = len(packet) + (SCALE - 1) * _data_bytes(message), wire.is_bulk(message)
+        clock = self._cluster.clock
+        if is_bulk and self._bursts.should_announce(size_bytes, clock.now_ms / 1000.0):
+            clock.after(0.0, self._announce_burst)  # after the sender's turn
+        if sum(each.socket_bytes for each in self._connections.values()) < self._queue_bytes < size_bytes:
+            self._stall_others(connection)
+        connection.put(packet, size_bytes, is_bulk=is_bulk)
+        self._begin_slice()
+
+    def _announce_burst(self) -> None:
+        """Report congestion to both ends of all connections, as `transport.tcp_peers.TcpPeerTransport` does."""
+        for target, connection in self._connections.items():
+            if self._is_open(connection):
+                self._host.queue_peer_event(PeerCongested(target))
+                if not self._cluster.network.is_cut(self._host.node, target):
+                    connection.target.queue_peer_event(PeerCongested(self._host.node))
+
+    def _stall_others(self, sender: _Connection) -> None:
+        """Make the other connections lose a segment, because `sender` suddenly fills the link's queue."""
+        self._cluster.faults["link_overflowed"] += 1
+        for connection in self._connections.values():
+            if connection is not sender and not connection.is_stalled:
+                connection.is_stalled = True
+                self._cluster.clock.after(_RETRANSMISSION_MS, partial(self._retransmit, connection))
+
+    def _retransmit(self, connection: _Connection) -> None:
+        connection.is_stalled = False
+        self._begin_slice()
 
     def _is_open(self, connection: _Connection) -> bool:
         """Return whether both ends of a connection are still the same processes."""
         return connection.lives == (self._host.life, connection.target.life) and connection.target.state != "down"
 
     def _begin_slice(self) -> None:
-        """Let the next connection that has anything to send use the link."""
-        connection = next((each for each in self._connections.values() if each.socket and self._is_open(each)), None)
-        if connection is None:
+        """Let the next connection that has anything to send use the link, unless it is busy."""
+        waiting = (each for each in self._connections.values() if each.socket and not each.is_stalled)
+        if self._in_transit is not None or (connection := next(filter(self._is_open, waiting), None)) is None:
             return
         target = connection.target.node
         self._connections[target] = self._connections.pop(target)
@@ -155,6 +187,7 @@ class Uplink:
             cluster.faults["link_congested"] += 1
             target.queue_peer_event(PeerCongested(source.node))
             if not cluster.network.is_cut(target.node, source.node):
+                self._bursts.on_congested()
                 source.queue_peer_event(PeerCongested(target.node))
 
 

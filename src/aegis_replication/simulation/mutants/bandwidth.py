@@ -7,6 +7,7 @@ from aegis_replication._core.consensus.follower import Follower
 from aegis_replication._core.consensus.leader import Leader
 from aegis_replication._core.consensus.replication import Replication
 from aegis_replication.simulation.mutants.mutant import MutantGroup, around, instead, replaced
+from aegis_replication.transport import bursts
 
 bugs = MutantGroup(scenario="bandwidth")
 
@@ -40,4 +41,9 @@ bugs.add(
     "congestion_excuses_for_ever",
     "a follower waits for a silent leader for as long as their link is congested",
     instead(replica_state, "CONGESTED_TIMEOUT_MS", float("inf")),
+)
+bugs.add(
+    "only_large_packets_announced",
+    "a node fills its link with many small values without warning its peers",
+    instead(bursts, "BURST_BYTES", float("inf")),
 )
