@@ -44,6 +44,8 @@ class Progress:
         # When the transfer last got on: an acknowledgement rose, a probe or the first append of a window left, a chunk
         # of a snapshot was taken.
         self.last_progress_ms = now_ms
+        # When congestion last explained why the transfer did not get on.
+        self.held_up_ms = now_ms
         # Since when the follower owes an acknowledgement for what was sent; None: it owes none.
         self.awaiting_reply_since_ms: float | None = None
         # The retransmission timeout: twice the last acknowledgement's delay, doubled after each expiry, so that a slow
@@ -132,13 +134,18 @@ class Progress:
         """
         return self.match >= index and self.mode is not SNAPSHOT
 
+    @property
+    def stalled_since_ms(self) -> float:
+        """When the transfer last got on, or was held up by congestion."""
+        return max(self.last_progress_ms, self.held_up_ms)
+
     def has_timed_out(self, now_ms: float, least_ms: float, most_ms: float) -> bool:
         """Whether the retransmission timeout has expired, so that the messages in flight count as lost.
 
         If so, the timeout doubles, up to `most_ms`.
         """
         resend_after_ms = max(least_ms, self.resend_after_ms)
-        if now_ms - self.last_progress_ms < resend_after_ms:
+        if now_ms - self.stalled_since_ms < resend_after_ms:
             return False
         self.resend_after_ms = min(2.0 * resend_after_ms, most_ms)
         return True

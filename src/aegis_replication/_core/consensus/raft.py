@@ -131,6 +131,7 @@ class Raft(ReplicaView):
         """Record the peer info of `node`, which is this node or a peer whose connection was accepted."""
         state = self._state
         state.peer_infos[node] = introduction
+        state.connected_ms[node] = state.now_ms
         if state.is_damaged:
             self.repair.request_from(node)
         if introduction.configuration > state.configurations.newest:  # also of a member: it may have been added anew
@@ -139,6 +140,7 @@ class Raft(ReplicaView):
     def on_peer_disconnected(self, peer: NodeId) -> None:
         """Treat messages in flight to `peer` as lost, and drop its peer info: a different node may connect next."""
         self._state.peer_infos.pop(peer, None)
+        self._state.connected_ms.pop(peer, None)
         self._state.congested_ms.pop(peer, None)
         self._change_role(self.current_role.on_peer_disconnected(peer))
 

@@ -68,6 +68,8 @@ class ReplicaState(PersistentState):
         self.priority_transfer_attempts: dict[NodeId, int] = {}
         # The latest peer info of each node, including this one.
         self.peer_infos: dict[NodeId, PeerInfo] = {}
+        # When a connection with each peer was last made.
+        self.connected_ms: dict[NodeId, float] = {}
         # When the link with each peer was last reported as congested.
         self.congested_ms: dict[NodeId, float] = {}
         # Nodes that aren't members here and have a later configuration, and which: listened to until that is here.

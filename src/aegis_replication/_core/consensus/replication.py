@@ -19,6 +19,9 @@ STALL_TIMEOUTS: Final = 10
 _SLOW_BYTES_PER_MS: Final = 100
 """The rate at which appends are given time to arrive. On a full link, a first report of congestion can be late."""
 
+_TRANSIT_MS: Final = 120_000.0
+"""How long a message may wait behind others on a congested link: about the time of a full queue at 2 Mbit/s."""
+
 
 class Replication:
     """Tracks each follower's progress and decides what to send next."""
@@ -154,10 +157,22 @@ class Replication:
         """Expire overdue messages in flight, and check which followers have caught up."""
         state = self._state
         for peer, progress in self.progress.items():
-            if state.is_congested(peer):  # what was sent is still on its way, and a second copy would only delay it
-                progress.last_progress_ms = state.now_ms
+            if state.is_congested(peer) and self._may_be_in_transit(
+                peer, progress
+            ):  # a second copy would only delay it
+                progress.held_up_ms = state.now_ms
             self._expire_in_flight(peer, progress)
             progress.check_catching_up(state.log.last_index, state.now_ms, state.config.election_timeout_min_ms)
+
+    def _may_be_in_transit(self, peer: NodeId, progress: Progress) -> bool:
+        """Return whether what a follower was sent can still be waiting on a congested link.
+
+        Traffic to other followers or of other groups can keep a link congested indefinitely, so the wait must end.
+        """
+        state = self._state
+        if progress.last_progress_ms <= state.connected_ms.get(peer, float("-inf")):
+            return False  # it was sent before this connection existed
+        return state.now_ms - progress.last_progress_ms < _TRANSIT_MS + progress.in_flight_bytes / _SLOW_BYTES_PER_MS
 
     def _expire_in_flight(self, peer: NodeId, progress: Progress) -> None:
         """Treat the messages in flight to a follower as lost if their timeout has expired."""
@@ -167,7 +182,7 @@ class Replication:
         if progress.mode is PROBE:
             # The follower is there and doesn't answer: question or answer was lost, or the link is slow.
             # One whose disk is damaged or full takes no entries for a while, and is asked again soon.
-            if progress.heard_ms > progress.last_progress_ms and progress.has_timed_out(
+            if progress.heard_ms > progress.stalled_since_ms and progress.has_timed_out(
                 state.now_ms, config.heartbeat_interval_ms, config.election_timeout_max_ms
             ):
                 progress.is_probing = progress.is_searching = False
@@ -175,7 +190,7 @@ class Replication:
             least_ms = max(config.election_timeout_min_ms, min(progress.in_flight_bytes / _SLOW_BYTES_PER_MS, most_ms))
             if progress.in_flight and progress.has_timed_out(state.now_ms, least_ms, most_ms):
                 progress.start_probing(progress.match + 1, state.now_ms)
-        elif state.now_ms - progress.last_progress_ms >= most_ms:
+        elif state.now_ms - progress.stalled_since_ms >= most_ms:
             if not self.is_responsive(progress):
                 progress.start_probing(progress.match + 1, state.now_ms)
             else:

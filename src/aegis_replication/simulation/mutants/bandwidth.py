@@ -47,3 +47,8 @@ bugs.add(
     "a node fills its link with many small values without warning its peers",
     instead(bursts, "BURST_BYTES", float("inf")),
 )
+bugs.add(
+    "never_resent_on_congested_link",
+    "a leader sends a returning follower nothing for as long as its link is congested",
+    instead(Replication, "_may_be_in_transit", lambda *_: True),
+)

@@ -4,6 +4,7 @@ import pytest
 
 from aegis_replication._core.consensus.messages import AppendEntries, AppendReply, VoteReply
 from aegis_replication._core.consensus.output import Output
+from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication.log import EntryId
 from tests.support.raft_replicas import (
@@ -161,6 +162,27 @@ def test_probe_is_sent_again_only_after_the_congestion_has_ended() -> None:
 
     assert appends_to("b", during) == []
     assert appends_to("b", after)
+
+
+@pytest.mark.parametrize("was_connected", [True, False])
+def test_returning_follower_is_probed_although_the_congestion_lasts(was_connected: bool) -> None:
+    raft = leader()
+    if was_connected:
+        raft.on_peer_disconnected("b")
+    pass_time(raft, 1_000, answering="c")
+
+    raft.on_introduction("b", PeerInfo())
+
+    assert len(appends_to("b", pass_time(raft, 2_000, congested="b", answering="bc"))) == 1
+
+
+def test_lost_entries_are_sent_again_after_two_minutes_of_congestion() -> None:
+    raft = replicating()
+    raft.propose(COMMANDS, b"lost", count=1)
+    settle(raft)
+
+    assert appends_to("b", pass_time(raft, 119_000, congested="b", answering="bc")) == []
+    assert len(appends_to("b", pass_time(raft, 5_000, congested="b", answering="bc"))) == 1
 
 
 def test_snapshot_is_sent_again_only_after_the_congestion_has_ended() -> None:
