@@ -7,7 +7,8 @@ Each node's outgoing rate is limited, so the followers share the leader's. The c
     python benchmarks/slow_links.py --mbits 2 --tls --aegis ../earlier/.venv/bin/aegis
 
 values: three nodes get writes of 1 MiB, one after the other, beside a writer of small values.
-many: five nodes get writes of 4 KiB from 48 concurrent writers, beside a writer of small values.
+many: five nodes get writes of 4 KiB from 48 concurrent writers, beside a writer of small values. Its ratios assume
+    that every node has all data, which isn't so with shards.
 snapshot: a third node joins and gets a snapshot, beside a writer of small values.
 """
 
