@@ -157,10 +157,8 @@ class Replication:
         """Expire overdue messages in flight, and check which followers have caught up."""
         state = self._state
         for peer, progress in self.progress.items():
-            if state.is_congested(peer) and self._may_be_in_transit(
-                peer, progress
-            ):  # a second copy would only delay it
-                progress.held_up_ms = state.now_ms
+            if state.is_congested(peer) and self._may_be_in_transit(peer, progress):
+                progress.held_up_ms = state.now_ms  # a second copy would only delay the first
             self._expire_in_flight(peer, progress)
             progress.check_catching_up(state.log.last_index, state.now_ms, state.config.election_timeout_min_ms)
 
