@@ -14,7 +14,17 @@ STATUSES_MAX: Final = 10_000
 class KnownStatus:
     """The status of one index as a client has last read it. Each use is validated, so it may be outdated."""
 
-    __slots__ = ("copies", "inserts", "is_known", "repair_at", "state", "unrepairable", "value", "wait_until")
+    __slots__ = (
+        "copies",
+        "inserts",
+        "is_known",
+        "join_at",
+        "repair_at",
+        "state",
+        "unrepairable",
+        "value",
+        "wait_until",
+    )
 
     def __init__(self) -> None:
         self.is_known = False
@@ -22,6 +32,7 @@ class KnownStatus:
         self.state = b""
         self.copies: tuple[object, dict[int, bytes]] = (None, {})  # a layout, and a status key in each of its shards
         self.inserts = 0  # how many of this client's last writes in a row have added a record
+        self.join_at = 0.0  # after a refusal, the time of the event loop at which lookups try their short paths again
         self.repair_at = 0.0  # the time of the event loop at which the next background repair may begin
         self.wait_until: float | None = None  # until when calls wait for the first attempt to register the index
         self.unrepairable = 0  # about how many duplicates and invalid records the last repair has left marked

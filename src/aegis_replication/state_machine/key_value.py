@@ -39,6 +39,14 @@ from aegis_replication.state_machine._coordination.txn_plan import answer_txn, a
 from aegis_replication.state_machine._divided_rows import LoadedPiece
 from aegis_replication.state_machine._instances.messages import InstanceQuery
 from aegis_replication.state_machine._instances.state import Instances
+from aegis_replication.state_machine._lookups import (
+    GetIfUnchanged,
+    Join,
+    LookupQuery,
+    RangeWithRevision,
+    get_if_unchanged,
+    join,
+)
 from aegis_replication.state_machine._reading import READ_HANDLERS, check_range
 from aegis_replication.state_machine._references import decode_reference
 from aegis_replication.state_machine._snapshot_formats import SnapshotFormat
@@ -114,7 +122,7 @@ _BYTES_PER_KEY: Final = 4096  # the disk store copies a deleted value, and so ma
 _BULK_PUTS_MIN: Final = 128
 """A batch of at least this many puts, and nothing else, is applied in steps of this size."""
 
-KeyValueQuery: TypeAlias = Query | TrackingQuery | InstanceQuery | Txn
+KeyValueQuery: TypeAlias = Query | LookupQuery | TrackingQuery | InstanceQuery | Txn
 
 _ENCODER = msgspec.msgpack.Encoder()
 _QUERY_DECODER: Final = msgspec.msgpack.Decoder(KeyValueQuery)
@@ -212,6 +220,9 @@ class KeyValueMachine(MachineBase):
             Count: self._count,
             Stats: lambda query: MachineStats(len(self.store), self._revision),
             ReadMarks: lambda query: self.marks.read(query, self._revision),
+            Join: lambda query: join(self.store, self._revision, query),
+            RangeWithRevision: lambda query: (self._read(query.query), self._revision),
+            GetIfUnchanged: lambda query: get_if_unchanged(self.store, self._revision, self.tracked, query),
             Txn: partial(answer_txn, self),
             **TrackingQueries(self).handlers(),
             **self.instances.query_handlers(),

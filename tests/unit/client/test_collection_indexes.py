@@ -7,6 +7,7 @@ from contextvars import Context
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
@@ -83,15 +84,16 @@ async def cleaned(db: aegis.Client) -> None:
 
 
 def before_records_are_read(monkeypatch: pytest.MonkeyPatch, change: Callable[[], Awaitable[Any]]) -> None:
-    """Run `change` once, between a lookup's read of the entries and its read of the records."""
-    get_many, pending = lookups._Live.get_many, [change]
+    """Run `change` once, between the general path's read of the entries and its read of the records."""
+    get_many, pending = lookups.LookupReads.get_many, [change]
 
     async def delayed(live: Any, keys: Any) -> Any:
         if pending:
             await pending.pop()()
         return await get_many(live, keys)
 
-    monkeypatch.setattr(lookups._Live, "get_many", delayed)
+    monkeypatch.setattr(lookups.LookupReads, "get_many", delayed)
+    monkeypatch.setattr(lookups, "read_joined", AsyncMock(return_value=None))
 
 
 class Interrupted(Exception):
@@ -382,7 +384,7 @@ async def test_a_client_whose_cleanup_is_denied_tries_no_other(db: Any, users: U
     await users.put("ada", User("a@x"))
     await db.delete("users/ada")
     denied: list[Any] = []
-    monkeypatch.setattr(lookups, "remove_orphans", deny)
+    monkeypatch.setattr(cleanup, "remove_orphans", deny)
 
     for _ in range(3):
         assert await found(declare(db, BY_CITY), city="York") == []
@@ -468,9 +470,10 @@ async def test_calls_need_a_fixed_number_of_requests(users: Users, size: int, mo
         monkeypatch.setattr(group, method, record(getattr(group, method)))
 
     assert await requests(users.put("ada", User("a@x"))) == ["Batch"]
-    assert await requests(users.find_one(email="a@x")) == [2, "Get"]
-    assert await requests(users.find_one(email="nobody")) == [2]
-    assert await requests(users.find(city="York", limit=20)) == ["Range", 21]
+    assert await requests(users.find_one(email="a@x")) == ["Join"]
+    assert await requests(users.find_one(email="nobody")) == ["Join"]
+    assert await requests(users.find(city="York", limit=20)) == ["Join"]
+    assert await requests(users.count(city="York")) == ["Join"]
 
 
 # --- expiry ---

@@ -5,15 +5,17 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from decimal import Decimal
+from functools import partial
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
 import aegis_replication as aegis
 from aegis_replication import Index
-from aegis_replication._client.collections.indexes import lookups, records
+from aegis_replication._client.collections.indexes import cleanup, joins, lookups, records
 from aegis_replication._client.collections.indexes.values import encode_value
-from aegis_replication.state_machine import _reading
+from aegis_replication.state_machine import _lookups, _reading
 from aegis_replication.state_machine.commands import GetMany
 
 REPLY_BYTES = 50_000  # instead of 1 MiB
@@ -41,9 +43,9 @@ shards = pytest.mark.parametrize("db", [{"shards": 2}], indirect=True, ids=["sha
 
 @pytest.fixture
 async def notes(db: aegis.Client, monkeypatch: pytest.MonkeyPatch) -> Any:
-    for module in (_reading, lookups):
+    for module in (_reading, _lookups, joins, lookups):
         monkeypatch.setattr(module, "REPLY_BYTES_MAX", REPLY_BYTES)
-    monkeypatch.setattr(lookups, "clean_in_background", lambda *_: None)  # stale entries stay
+    monkeypatch.setattr(cleanup, "clean_in_background", lambda *_: None)  # stale entries stay
     notes = db.collection("notes/", Note, key=int, indexes=[Index("title", unique=True), Index("owner", "rank")])
     await notes.build_indexes()
     return notes
@@ -51,14 +53,15 @@ async def notes(db: aegis.Client, monkeypatch: pytest.MonkeyPatch) -> Any:
 
 @pytest.fixture
 def fetched(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """The number of large records in each reply to a GetMany."""
-    decode, counts = GetMany.decode_result, list[int]()
+    """The number of large records in each reply."""
+    counts = list[int]()
 
-    def counting(body: bytes) -> Any:
+    def counting(decode: Any, body: bytes) -> Any:
         counts.append(body.count(LARGE.encode()))
         return decode(body)
 
-    monkeypatch.setattr(GetMany, "decode_result", staticmethod(counting))
+    for kind in (GetMany, _lookups.Join, _lookups.GetIfUnchanged):
+        monkeypatch.setattr(kind, "decode_result", staticmethod(partial(counting, kind.decode_result)))
     return counts
 
 
@@ -75,15 +78,16 @@ def fill_disk(db: Any, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def before_read(monkeypatch: pytest.MonkeyPatch, number: int, change: Callable[[], Awaitable[Any]]) -> None:
-    """Run `change` before a lookup's `get_many` of this number, counted from 0."""
-    get_many, numbers = lookups._Live.get_many, iter(range(1_000))
+    """Run `change` before the general path's `get_many` of this number, counted from 0."""
+    get_many, numbers = lookups.LookupReads.get_many, iter(range(1_000))
 
     async def delayed(live: Any, keys: Any) -> Any:
         if next(numbers) == number:
             await change()
         return await get_many(live, keys)
 
-    monkeypatch.setattr(lookups._Live, "get_many", delayed)
+    monkeypatch.setattr(lookups.LookupReads, "get_many", delayed)
+    monkeypatch.setattr(lookups, "read_joined", AsyncMock(return_value=None))
 
 
 # --- large records ---
@@ -112,8 +116,9 @@ async def test_a_count_holds_one_reply_of_records_at_a_time(notes: Any, monkeypa
         return found
 
     await fill(notes, LARGE)
-    get_many, sizes = lookups._Live.get_many, list[int]()
-    monkeypatch.setattr(lookups._Live, "get_many", measured)
+    get_many, sizes = lookups.LookupReads.get_many, list[int]()
+    monkeypatch.setattr(lookups.LookupReads, "get_many", measured)
+    monkeypatch.setattr(lookups, "read_joined", AsyncMock(return_value=None))
 
     assert await notes.count(owner="ada") == COUNT
     assert max(sizes) <= records.FEW_KEYS

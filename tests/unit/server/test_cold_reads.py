@@ -16,7 +16,8 @@ from aegis_replication._core.replica.spec import ReplicaLimits
 from aegis_replication._core.transactions.commands import IGNORING_LOCKS
 from aegis_replication._server.runtime.store_work import StoreDelays, StoreWork
 from aegis_replication.errors import CorruptRecord
-from aegis_replication.state_machine.commands import Count, Get, GetMany, encode_query
+from aegis_replication.state_machine._lookups import Join
+from aegis_replication.state_machine.commands import Count, Get, GetMany, Range, encode_query
 from aegis_replication.storage._disk_store import page_cache
 from aegis_replication.storage._disk_store.disk_store import DiskStore
 from tests.support.disk_extra import import_or_skip
@@ -102,7 +103,7 @@ async def test_damaged_engine_is_not_replaced_while_a_thread_reads_it():
 
 def serve_cold(*bodies, until_ms=inf, **limits):
     """Serve confirmed queries on a store that has nothing cached. Return the Reads and the effects."""
-    store, machine = Mock(uncached_rows=list), Mock(query=lambda body: None)
+    store, machine = Mock(uncached_rows=list, get=lambda key: (b"pada", 1)), Mock(query=lambda body: None)
     reads, effects = Reads(Mock(group=1), machine, ReplicaLimits(**limits), store), Effects()
     for number, body in enumerate(bodies):
         reads.resume(Mock(caller=(1, number), body=body, lease_ms=until_ms))
@@ -166,3 +167,15 @@ async def test_get_needs_no_thread_while_rows_come_from_the_page_cache(tmp_path,
 
         assert (await db.get("cold")).value == b"1"
         assert not disk.is_reading.is_set()
+
+
+def test_lookup_of_a_unique_value_waits_for_its_entry_and_then_for_its_record():
+    reads, effects = serve_cold(encode_query(Join(b"status", b"users/", Range(b"entry", b"entry\0", 1))))
+
+    for row in (b"entry", b"users/ada"):
+        [load] = effects.snapshot_requests
+        assert (load.rows, effects.replies) == ([row], [])
+        reads.on_rows_loaded(load.ticket)
+        reads.serve(0, effects := Effects())
+
+    assert (len(effects.replies), reads.count) == (1, 0)

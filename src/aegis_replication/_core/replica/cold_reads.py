@@ -8,12 +8,13 @@ from aegis_replication._base.ids import GroupId
 from aegis_replication._core.protocol.replies import Caller
 from aegis_replication._core.replica.effects import Effects, LoadRows
 from aegis_replication._core.transactions.commands import IGNORING_LOCKS
-from aegis_replication.errors import UNDECODABLE
+from aegis_replication.errors import UNDECODABLE, CorruptRecord
+from aegis_replication.state_machine._lookups import GetIfUnchanged, Join, record_keys
 from aegis_replication.state_machine._persistent import PersistentStore
 from aegis_replication.state_machine.commands import Get, GetMany
 
 _ROWS_PER_LOAD: Final = 16  # the host reads the rows of one request in sequence, and several requests in parallel
-_GET_DECODER: Final = msgspec.msgpack.Decoder(Get | GetMany)
+_GET_DECODER: Final = msgspec.msgpack.Decoder(Get | GetMany | GetIfUnchanged | Join)
 
 
 class ColdReads:
@@ -23,12 +24,13 @@ class ColdReads:
         self._group, self._store, self._last_ticket = group, store, 0
         # By ticket: the time until which the replies are valid, and the reads.
         self.waiting: dict[int, tuple[float, list[tuple[Caller, bytes]]]] = {}
-        self._has_waited: set[Caller] = set()
+        # Whether each caller has waited for all its rows. A Join of one entry first waits only for that entry.
+        self._has_waited: dict[Caller, bool] = {}
 
     def defer(self, caller: Caller, body: bytes, until_ms: float, effects: Effects) -> bool:
         """If a query is a get of uncached rows, keep it, ask the host for the rows, and return True."""
-        if caller in self._has_waited:
-            self._has_waited.remove(caller)
+        is_first = caller not in self._has_waited
+        if not is_first and self._has_waited.pop(caller):
             return False
         if not self._store.may_read_disk():
             return False
@@ -36,7 +38,17 @@ class ColdReads:
             query = _GET_DECODER.decode(body.removeprefix(IGNORING_LOCKS))
         except UNDECODABLE:
             return False
-        if not (rows := self._store.uncached_rows((query.key,) if isinstance(query, Get) else query.keys)):
+        store, is_complete = self._store, True
+        if not isinstance(query, Join):
+            rows = store.uncached_rows((query.key,) if isinstance(query, Get) else query.keys)
+        elif is_first and query.is_point and (rows := store.uncached_rows((query.entries.start,))):
+            is_complete = False
+        else:
+            try:
+                rows = store.uncached_rows([*record_keys(store, query)])
+            except CorruptRecord:  # the query itself reports it
+                return False
+        if not rows:
             return False
         load = effects.snapshot_requests[-1] if effects.snapshot_requests else None
         if not (
@@ -50,10 +62,10 @@ class ColdReads:
             self.waiting[load.ticket] = until_ms, []
         load.rows.extend(rows)
         self.waiting[load.ticket][1].append((caller, body))
-        self._has_waited.add(caller)
+        self._has_waited[caller] = is_complete
         return True
 
     def take_all(self) -> list[list[tuple[Caller, bytes]]]:
         """Remove and return all waiting reads."""
-        waiting, self.waiting, self._has_waited = self.waiting, {}, set()
+        waiting, self.waiting, self._has_waited = self.waiting, {}, {}
         return [queries for _, queries in waiting.values()]

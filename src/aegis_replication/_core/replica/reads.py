@@ -19,6 +19,7 @@ from aegis_replication._core.transactions.commands import IGNORING_LOCKS
 from aegis_replication._core.transactions.lock_waits import LockWaits, Waiter
 from aegis_replication._core.transactions.participant import is_locked
 from aegis_replication.errors import CorruptRecord, InvalidArgument, NotLeader, ProtocolError
+from aegis_replication.state_machine._lookups import Joined
 from aegis_replication.state_machine._persistent import PersistentStore
 from aegis_replication.state_machine.base import Failure, Machine, Steps
 
@@ -32,7 +33,7 @@ _TURN_BYTES: Final = 512 * 1024
 """The budget of reply bytes for one turn, so that large scans don't delay heartbeats."""
 
 _REPLY_BYTES: Final = 64
-"""The fixed charge against the turn's budget for each reply."""
+"""The fixed charge against the turn's budget for each reply, and for each record that a Join reads and omits."""
 
 _SCANNED_ROW_BYTES: Final = 8
 """The charge against the turn's budget for each history row that a query scans."""
@@ -285,6 +286,8 @@ class Reads:
                 elif type(result) in REVIEWED_RESULTS and self.watches is not None:
                     result = self.watches.complete_or_park(caller, body, result)
                     left_bytes -= _SCANNED_ROW_BYTES * self.watches.take_scanned_rows()
+                elif type(result) is Joined:
+                    left_bytes -= _REPLY_BYTES * result.omitted
                 if result is PARKED:
                     waiting.append(served + len(waiting))
                     continue

@@ -77,6 +77,11 @@ async def remove_orphans(client: Any, index: StoredIndex, suspects: list[bytes])
     await confirm_stale(client, index, suspects, remove=True, find=find_orphans)
 
 
+def remove_orphans_later(indexes: IndexSet, index: StoredIndex, suspects: list[bytes]) -> None:
+    """Start `remove_orphans` in the background, for one step's worth of `suspects`."""
+    clean_in_background(indexes, partial(remove_orphans, indexes.client, index, suspects[:STEP_ENTRIES]))
+
+
 def clean_in_background(indexes: IndexSet, clean: partial[Coroutine[Any, Any, Any]]) -> None:
     """Start `clean`, unless the client runs it for this collection or was denied it. No result depends on it."""
     _start(indexes.client._exchange, (indexes.root, clean.func), clean)

@@ -16,6 +16,7 @@ from aegis_replication.errors import IndexNotReady, InvalidArgument, InvalidValu
 from aegis_replication.state_machine.commands import KeyValue
 from aegis_replication.state_machine.index_commands import base_of, overlaps_indexes, root_of, status_keys_of
 from aegis_replication.state_machine.limits import KEY_BYTES_HIGHEST
+from aegis_replication.state_machine.message import Span
 
 PERMANENT, EXPIRING = b"p", b"x"  # the first byte of an entry's value; the record's key follows
 
@@ -50,6 +51,8 @@ class StoredIndex:
         self.entries, self.build_key, self.sweep_key = base + b"e", base + b"build", base + b"cursor"
         self.status_keys = status_keys_of(schema.prefix, self.name.encode())
         self.known: KnownStatus = KnownStatus() if client is None else client._indexed.status_of(base)
+        # For each recently counted range: the revision of that count, and the entries that didn't match their records.
+        self.checked: dict[Span, tuple[int, tuple[bytes, ...]]] = {}
 
     def __str__(self) -> str:
         return f"{self.declared!r} of {self.schema!r}"

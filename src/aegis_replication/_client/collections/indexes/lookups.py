@@ -1,14 +1,15 @@
-"""The lookups of an indexed collection."""
+"""The lookups of an indexed collection. Most take a short path of `joins`; this is the general one."""
 
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final
 
-from aegis_replication._client.arguments import async_form, page_limit, seconds_until
-from aegis_replication._client.collections.indexes.cleanup import STEP_ENTRIES, clean_in_background, remove_orphans
+from aegis_replication._client.arguments import async_form, page_limit
+from aegis_replication._client.collections.indexes.cleanup import STEP_ENTRIES, remove_orphans_later
+from aegis_replication._client.collections.indexes.joins import read_joined
 from aegis_replication._client.collections.indexes.layout import IndexSet, StoredIndex
 from aegis_replication._client.collections.indexes.live import LiveReads
+from aegis_replication._client.collections.indexes.lookup_reads import LookupReads
 from aegis_replication._client.collections.indexes.maintenance import repair_in_background
 from aegis_replication._client.collections.indexes.overlay import (
     Matches,
@@ -19,26 +20,20 @@ from aegis_replication._client.collections.indexes.overlay import (
     overlaid,
 )
 from aegis_replication._client.collections.indexes.queries import Query
-from aegis_replication._client.collections.indexes.records import FEW_KEYS, read_first, read_first_in
-from aegis_replication._client.collections.indexes.statuses import await_registration, learn_status
+from aegis_replication._client.collections.indexes.records import read_first_in
+from aegis_replication._client.collections.indexes.statuses import await_registration
 from aegis_replication._client.collections.indexes.uses import IndexUse
 from aegis_replication._client.collections.pages import Entry, EntryPage, decode_cursor, encode_cursor
-from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS
 from aegis_replication._client.sharding.snapshot import Snapshot
-from aegis_replication._client.spans import range_query
-from aegis_replication.errors import DiskFull
 from aegis_replication.state_machine.commands import (
     KEYS_PER_REPLY_MAX,
     REPLY_BYTES_MAX,
-    Get,
     KeyValue,
     Page,
     prefix_end,
 )
 from aegis_replication.state_machine.index_commands import MARKED, SEALED, TOKEN_BYTES, state_of
-from aegis_replication.state_machine.message import Span
 
-_LINEARIZABLE: Final = READ_OPTIONS[QUORUM]
 _FIRST: Final = Paging(1)
 _LAST: Final = Paging(1, reverse=True)
 
@@ -76,33 +71,33 @@ class Lookups:
         with self._indexes:
             if self._scope is not None:
                 return await self._read_in_scope(query, paging)
-            live = _Live(self._client, self._client._deadline(timeout), self._client._random.choice(index.status_keys))
+            live = LookupReads(self._indexes, index, timeout)
             has_changed = False
             if known.value is None or known.state == MARKED:
                 await live.get_many([])
-                learn_status(self._indexes, index, live.status)
+                live.learn_status()
             if not known.state and known.is_unregistered:
                 await await_registration(self._indexes, index, timeout)
             while (status := known.value) is not None:
                 # Each seal has its own value. If that is still there after the reads, no write has bypassed the index.
                 if known.state == MARKED or (known.state and has_changed):
                     found = await self._read_with_marks(query, paging, live)
-                    is_valid = live.status is not None and live.status.value[:TOKEN_BYTES] == status[:TOKEN_BYTES]
+                    is_valid = live.status is not None and live.status[:TOKEN_BYTES] == status[:TOKEN_BYTES]
                 else:
-                    found = await self._collect_live(query, paging, live)
-                    if live.status is not None and live.status.value == status:
+                    found = await read_joined(query, paging, live) or await self._collect_live(query, paging, live)
+                    if live.status == status:
                         return found
                     is_valid, has_changed = False, True
-                learn_status(self._indexes, index, live.status)
+                live.learn_status()
                 if is_valid:
                     return found
             raise index.not_built()
 
-    async def _read_with_marks(self, query: Query, paging: Paging, live: "_Live") -> Matches:
+    async def _read_with_marks(self, query: Query, paging: Paging, live: LookupReads) -> Matches:
         """Return the matches among the entries and among the marked records."""
         paging = paging._replace(counted=set())
         collect = partial(self._collect_live, query, paging, live)
-        found, marked = await marked_meanwhile(query, LiveReads(self._client, live._deadline), collect)
+        found, marked = await marked_meanwhile(query, LiveReads(self._client, live.deadline), collect)
         return overlaid(query, paging, found, marked)
 
     async def _read_in_scope(self, query: Query, paging: Paging) -> Matches:
@@ -125,7 +120,7 @@ class Lookups:
         paging = paging._replace(counted=set())
         return overlaid(query, paging, await self._collect(query, paging, scope, scope), marked)
 
-    async def _collect_live(self, query: Query, paging: Paging, live: "_Live") -> Matches:
+    async def _collect_live(self, query: Query, paging: Paging, live: LookupReads) -> Matches:
         """Return the matches without a scope. A snapshot is taken only if plain reads could miss a moving record."""
         try:
             if query.is_point and paging.cursor is None:
@@ -146,7 +141,7 @@ class Lookups:
             await live.get_many([])
             return await self._collect(query, paging, view, view)
 
-    async def _collect_one(self, query: Query, paging: Paging, live: "_Live") -> Matches:
+    async def _collect_one(self, query: Query, paging: Paging, live: LookupReads) -> Matches:
         """Return the match of a unique value. This is a short path of `_collect`, for the most common lookup."""
         index, schema = query.stored, query.stored.schema
         entry, has_status = await live.get_entry(query.span[0])
@@ -196,14 +191,13 @@ class Lookups:
             else:
                 raise _Unsure
 
-    async def _skip(self, index: StoredIndex, entries: list[KeyValue], live: "_Live | None") -> None:
+    async def _skip(self, index: StoredIndex, entries: list[KeyValue], live: LookupReads | None) -> None:
         """Start the cleanup of stale `entries`. With `live`, first raise _Unsure if any of them has changed."""
         stale = [each.key for each in entries]
         if live is not None and await live.get_many(stale) != entries:
             raise _Unsure
         if self._scope is None:
-            remove = partial(remove_orphans, self._client, index, stale[:STEP_ENTRIES])
-            clean_in_background(self._indexes, remove)
+            remove_orphans_later(self._indexes, index, stale)
 
 
 class _Tally:
@@ -222,7 +216,7 @@ class _Tally:
     async def add(self, entries: Sequence[KeyValue], source: Any) -> tuple[list[KeyValue], Sequence[KeyValue]]:
         """Add the records of `entries` until the page is full. Return the stale entries, and the remaining ones."""
         index, schema, limit = self._index, self._index.schema, self._limit
-        read = source.get_many if type(source) is _Live else partial(read_first_in, source)
+        read = source.get_many if type(source) is LookupReads else partial(read_first_in, source)
         stale: list[KeyValue] = []
         # Between two reads, a record can move to a stale entry of its own.
         seen = set[bytes]() if self._counted is None else self._counted
@@ -245,54 +239,3 @@ class _Tally:
             self.is_full = self.count == limit or self._bytes >= REPLY_BYTES_MAX
             if self.is_full or not entries:
                 return stale, entries
-
-
-class _Live:
-    """Linearizable reads through the client, which share a deadline. Each `get_many` also updates `status`."""
-
-    def __init__(self, client: Any, deadline: float, status_key: bytes) -> None:
-        self._client, self._deadline, self._status_key = client, deadline, status_key
-        self.status: KeyValue | None = None
-
-    async def get(self, key: bytes) -> KeyValue | None:
-        """Read one key."""
-        item = await self._client._read(Get(key), _LINEARIZABLE, seconds_until(self._deadline))
-        return None if item is None else KeyValue(key, item.value, item.version)
-
-    async def get_entry(self, key: bytes) -> tuple[KeyValue | None, bool]:
-        """Read one entry, and also return whether `status` is of the same moment. That takes a single group."""
-        if self._client._routes.map is not None:
-            return await self.get(key), False
-        return (await self.get_many([key]))[0], self._client._routes.map is None
-
-    async def list(self, *, start: bytes, end: bytes | None, limit: int, cursor: bytes | None, reverse: bool) -> Any:
-        """Read one page."""
-        query = range_query((start, end), limit, reverse, cursor)
-        return await self._client._read(query, _LINEARIZABLE, seconds_until(self._deadline))
-
-    async def get_many(self, keys: Sequence[bytes]) -> Any:
-        """Read the status key, and `keys`; only the first of them if their values are large."""
-        names, seconds = [self._status_key, *keys], seconds_until(self._deadline)
-        if len(keys) <= FEW_KEYS:
-            self.status, *found = await self._client._get_many(names, _LINEARIZABLE, seconds)
-        else:
-            self.status, *found = await read_first(self._client, names, seconds)
-        return found
-
-    def spans_shards(self, span: Span) -> bool:
-        """Return whether a read of `span` goes to several shards."""
-        return self._client._routes.map is not None and len(self._client._key_router.layout.ids_of_range(*span)) > 1
-
-    @asynccontextmanager
-    async def snapshot(self, *spans: Span) -> AsyncIterator[Snapshot]:
-        """Open a snapshot of `spans`, whose reads end at the deadline."""
-        client, deadline = self._client, self._deadline
-        view = Snapshot(
-            client._on_layout, client._write, (b"", None), seconds_until(deadline), parts=spans, deadline=deadline
-        )
-        try:
-            async with view:
-                yield view
-        except DiskFull as error:
-            error.args = (f"unlike other reads, this lookup needs a write to the log, for a snapshot: {error}",)
-            raise

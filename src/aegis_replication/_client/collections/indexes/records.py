@@ -20,18 +20,18 @@ from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX, CheckRa
 FEW_KEYS: Final = 8  # so many are read in the ordinary way, which is a little faster
 KEPT_BYTES_MAX: Final = 16 * 1024  # a transaction keeps only the version of a larger record
 
-_LINEARIZABLE: Final = READ_OPTIONS[QUORUM]
-_READ: Final = "a lookup"
+LINEARIZABLE: Final = READ_OPTIONS[QUORUM]
+LOOKUP: Final = "a lookup"
 
 
 async def read_first(client: Any, keys: list[bytes], seconds: float) -> Found:
     """Return the items of the first `keys`, with a linearizable read."""
-    if hasattr(client, "_read_locally") and client._may_be_local(_LINEARIZABLE):  # an embedded node needs no request
+    if hasattr(client, "_read_locally") and client._may_be_local(LINEARIZABLE):  # an embedded node needs no request
         query = GetMany(tuple(keys[:KEYS_PER_REPLY_MAX]))
-        if body := await client._read_locally(query, keys, _LINEARIZABLE, seconds):
+        if body := await client._read_locally(query, keys, LINEARIZABLE, seconds):
             return key_values(keys, GetMany.decode_result(body))
     await move_to_loop()
-    found: Found = await client._on_layout(partial(_ask_shards, keys), seconds, _READ)
+    found: Found = await client._on_layout(partial(_ask_shards, keys), seconds, LOOKUP)
     return found
 
 
@@ -66,7 +66,7 @@ async def _read_first_in_transaction(tx: Any, keys: list[bytes]) -> Found:
                 tx._ranges.checks[CheckRange(shard.id, shard.generation, key, key + b"\0", 1, item.version)] = None
         return len(found)
 
-    if unknown and (count := await keyspace._on_layout(fetch, tx._time_left(), _READ)) < len(unknown):
+    if unknown and (count := await keyspace._on_layout(fetch, tx._time_left(), LOOKUP)) < len(unknown):
         keys = keys[: keys.index(unknown[count])]
     return [large.get(key) or tx._visible_item(key) for key in keys]
 
@@ -76,12 +76,12 @@ async def _ask_shards(keys: list[bytes], layout: Layout, seconds: float) -> Foun
     keys = keys[:KEYS_PER_REPLY_MAX]
     if len(layout.groups) == 1:
         group = layout.group_of(keys[0])
-        return key_values(keys, await group.read(GetMany(tuple(keys)), _LINEARIZABLE, seconds, _READ))
+        return key_values(keys, await group.read(GetMany(tuple(keys)), LINEARIZABLE, seconds, LOOKUP))
     parts: dict[GroupId, list[bytes]] = {}
     for key in keys:
         parts.setdefault(layout.id_of(key), []).append(key)
     queries = {shard: GetMany(tuple(part)) for shard, part in parts.items()}
     found: dict[bytes, KeyValue | None] = {}
-    for shard, items in (await layout.read_each(queries, _LINEARIZABLE, deadline_in(seconds), _READ)).items():
+    for shard, items in (await layout.read_each(queries, LINEARIZABLE, deadline_in(seconds), LOOKUP)).items():
         found.update(zip(parts[shard], key_values(parts[shard], items), strict=False))
     return [found[key] for key in takewhile(found.__contains__, keys)]

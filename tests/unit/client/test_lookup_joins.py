@@ -1,0 +1,240 @@
+"""The short paths of lookups: what they save, and the changes that they must notice."""
+
+import asyncio
+from dataclasses import dataclass
+
+import pytest
+from msgspec.structs import replace
+
+import aegis_replication as aegis
+from aegis_replication._client.collections.indexes import cleanup, joins
+from aegis_replication._client.collections.indexes.lookup_reads import LookupReads
+from aegis_replication._client.rpc.levels import UNCONFIRMED
+from aegis_replication._client.sharding.layouts import Layout
+from aegis_replication.state_machine import _lookups
+from aegis_replication.state_machine._lookups import GetIfUnchanged, Join, RangeWithRevision
+from aegis_replication.state_machine.commands import Summary
+from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
+from tests.support.virtual_time import run
+
+INDEXES = [aegis.Index("email", unique=True), aegis.Index("city", "age")]
+
+
+@dataclass
+class User:
+    email: str
+    age: int = 0
+    city: str = "York"
+
+
+def with_users(check, shards=None):
+    """Run `check(db, users)` with five users of York."""
+
+    async def main():
+        async with aegis.LocalCluster(1, shards=shards, seed=1) as cluster:
+            users = (db := cluster.client()).collection("users/", User, key=int, indexes=INDEXES)
+            await users.build_indexes()
+            for key in range(5):
+                await users.put(key, User(f"{key}@x", key))
+            await check(db, users)
+
+    run(main())
+
+
+async def found(users, **query):
+    return [each.key for each in await users.find(city="York", **query)]
+
+
+def before_each_shard(monkeypatch, change):
+    """Make pages ask one shard at a time, and run `change(layout, shard, query)` before each request."""
+    read_each = Layout.read_each
+
+    async def in_turn(layout, queries, *arguments):
+        replies = {}
+        for shard, query in sorted(queries.items()):
+            if isinstance(query, RangeWithRevision | GetIfUnchanged):
+                await change(layout, shard, query)
+            replies |= await read_each(layout, {shard: query}, *arguments)
+        return replies
+
+    monkeypatch.setattr(Layout, "read_each", in_turn)
+
+
+def after_each_join(monkeypatch, change):
+    """Run `change(reply)` after each Join."""
+    join = joins._join
+
+    async def observed(*arguments):
+        await change(reply := await join(*arguments))
+        return reply
+
+    monkeypatch.setattr(joins, "_join", observed)
+
+
+def evading_record(monkeypatch, *, has_history=True):
+    async def check(db, users):
+        async def evade(layout, shard, query):
+            index, candidates = users._indexes.declared[1], (User("4@x", age) for age in range(10, 99))
+            await users.put(4, next(u for u in candidates if layout.id_of(index.entry_of(users.key(4), u)[0]) != shard))
+
+        if has_history:
+            await users.count(city="York")
+        before_each_shard(monkeypatch, evade)
+        assert await found(users) == [0, 1, 2, 3, 4]
+
+    with_users(check, shards=2)
+
+
+def evading_record_without_history(monkeypatch):
+    evading_record(monkeypatch, has_history=False)
+
+
+def outdated_entries(monkeypatch):
+    async def check(db, users):
+        async def as_replaced_leader(*arguments):
+            if not pages:
+                pages.append(await read_entries(*arguments))
+            return pages[0]
+
+        read_entries, pages = joins._read_entries, []
+        monkeypatch.setattr(joins, "_read_entries", as_replaced_leader)
+        await found(users, age=1)
+        await users.put(5, User("5@x", 1))
+        assert await found(users, age=1) == [1, 5]
+
+    with_users(check, shards=2)
+
+
+def outdated_unique_entry(monkeypatch):
+    async def check(db, users):
+        async def as_replaced_leader(live, key, *options):
+            item = await get(live, key, *options)
+            return first.setdefault(key, item) if UNCONFIRMED in options else item
+
+        async def owners():
+            return [(each := await users.find_one(email=email)) and each.key for email in ("1@x", "new")]
+
+        get, first = LookupReads.get, {}
+        monkeypatch.setattr(LookupReads, "get", as_replaced_leader)
+        await owners()
+        await users.put(1, User("new"))
+        await users.put(2, User("1@x"))
+        assert await owners() == [2, 1]
+
+    with_users(check, shards=2)
+
+
+def bypassed_counts(monkeypatch):
+    async def check(db, users):
+        await users.count(city="York")
+        await db.delete(users.key(0))
+        await db.collection("users/", User, key=int).put(1, User("1@x", 1, "Hull"))
+        await asyncio.sleep(3)  # until the index may be sealed again
+        await users.build_indexes()
+        await db.put(users._indexes.declared[1].entry_of(users.key(2), User("", 9))[0], b"p" + users.key(2)[6:])
+        assert [await users.count(city="York") for _ in range(4)] == [3] * 4
+
+    monkeypatch.setattr(cleanup, "clean_in_background", lambda *_: None)
+    with_users(check)
+
+
+def move_between_replies(monkeypatch):
+    async def check(db, users):
+        async def move(reply):
+            if ages:
+                await users.put(0, User("0@x", ages.pop()))
+
+        ages = [9]
+        after_each_join(monkeypatch, move)
+        assert await users.count(city="York") == 5
+
+    monkeypatch.setattr(_lookups, "REPLY_BYTES_MAX", 1)
+    with_users(check)
+
+
+_join, _page_of = joins._join, joins._page_of
+
+
+async def _join_with_one_revision(*arguments):
+    return replace(await _join(*arguments), revision=0)
+
+
+def _trusting_page(index, rows, cursor):
+    return _page_of(index, [(index.entry_of(k, index.schema.decode(k, v))[0], k, v, n) for _, k, v, n in rows], cursor)
+
+
+MUTANTS = {
+    evading_record: (_lookups, "_may_have_changed", lambda *_: False),
+    evading_record_without_history: (_lookups, "_may_have_changed", lambda tracked, *_: tracked is not None),
+    outdated_entries: (_lookups, "summarize_range", lambda store, query, limit: Summary(limit - 1, 0, None)),
+    outdated_unique_entry: (joins, "_page_of", _trusting_page),
+    bypassed_counts: (joins, "_join", lambda *arguments: _join(*arguments[:3])),
+    move_between_replies: (joins, "_join", _join_with_one_revision),
+}
+
+
+@pytest.mark.parametrize("case", MUTANTS)
+def test_a_lookup_returns_each_match_once(case, monkeypatch):
+    case(monkeypatch)
+
+
+@pytest.mark.parametrize("case", MUTANTS)
+def test_a_lookup_without_one_of_its_checks_is_wrong(case, monkeypatch):
+    monkeypatch.setattr(*MUTANTS[case])
+
+    with pytest.raises(AssertionError):
+        case(monkeypatch)
+
+
+def test_a_page_needs_no_snapshot_while_keys_outside_it_change(monkeypatch):
+    async def check(db, users):
+        await users.count(city="York")  # its snapshot enables the history
+        ages = iter(range(10, 99))
+        before_each_shard(monkeypatch, lambda *_: users.put(4, User("4@x", next(ages))))
+        monkeypatch.delattr(LookupReads, "snapshot")
+
+        assert await found(users, limit=3) == [0, 1, 2]
+
+    with_users(check, shards=2)
+
+
+def test_a_repeated_count_fetches_only_the_changed_records(monkeypatch):
+    async def check(db, users):
+        async def note(reply):
+            fetched.append(len(reply.rows))
+
+        fetched = []
+        after_each_join(monkeypatch, note)
+        await users.count(city="York")
+        await users.put(1, User("new", 1))
+        await users.delete(2)
+
+        assert [await users.count(city="York") for _ in range(2)] == [4, 4]
+        assert fetched == [5, 1, 0]
+
+    with_users(check)
+
+
+def test_an_index_remembers_a_limited_number_of_counts(monkeypatch):
+    async def check(db, users):
+        assert [await users.count(city="York", age=age) for age in range(4)] == [1] * 4
+        assert len(users._indexes.declared[1].checked) == 2
+
+    monkeypatch.setattr(joins, "CHECKED_RANGES_MAX", 2)
+    with_users(check)
+
+
+@pytest.mark.parametrize("shards", [None, 2])
+def test_lookups_work_with_a_node_that_refuses_their_queries(shards, monkeypatch):
+    def refuse(query, limits):
+        refused.append(query)
+        raise aegis.InvalidCommand("unknown")
+
+    async def check(db, users):
+        assert [await found(users) for _ in range(3)] == [[0, 1, 2, 3, 4]] * 3
+        assert len(refused) == (shards or 1)
+
+    refused = []
+    for kind in (Join, RangeWithRevision):
+        monkeypatch.setattr(kind, "validate", refuse)
+    with_users(check, shards)
