@@ -16,6 +16,7 @@ _INT_ZERO_TAG = 0x14  # lengths of one to eight bytes are added to it, or subtra
 _BIG_NEGATIVE, _BIG_POSITIVE = 0x0B, 0x1D
 _UUID, _TIME = 0x30, 0x40
 _END, _ESCAPED_ZERO = b"\x00", b"\x00\xff"
+_TEXT_HEAD = bytes([_TEXT])
 
 DEPTH_MAX = 16
 _SHORT_INT_BYTES, _INT_BYTES_MAX = 8, 255
@@ -29,6 +30,14 @@ def encode(value: KeyValue) -> bytes:
     return _encode(value, 0)
 
 
+def encode_text(value: str) -> bytes:
+    """Return what `encode` returns for text. Raises UnorderableKey."""
+    try:
+        return _TEXT_HEAD + value.encode().replace(b"\x00", _ESCAPED_ZERO) + _END
+    except UnicodeEncodeError:
+        raise UnorderableKey(f"{value!r} is not valid Unicode text: pass its bytes instead") from None
+
+
 def encode_all(values: tuple[KeyValue, ...]) -> bytes:
     """Return the encoded prefix of all composite keys that begin with `values`."""
     return bytes([_COMPOSITE]) + b"".join(_encode(value, 1) for value in values)
@@ -36,6 +45,9 @@ def encode_all(values: tuple[KeyValue, ...]) -> bytes:
 
 def decode(encoded: bytes) -> KeyValue:
     """Decode the result of `encode`. Raises CorruptKey for invalid or non-canonical bytes."""
+    size = len(encoded) - 1
+    if 0 < size <= _SHORT_INT_BYTES and encoded[0] == _INT_ZERO_TAG + size and encoded[1]:  # the most common key
+        return int.from_bytes(encoded[1:], "big")
     try:
         value, after = _decode(encoded, 0, 0)
         if after == len(encoded) and encode(value) == encoded:
@@ -78,10 +90,7 @@ def after_composite_prefix(prefix: bytes) -> bytes:
 
 def _encode(value: object, depth: int) -> bytes:
     if isinstance(value, str):
-        try:
-            return bytes([_TEXT]) + value.encode().replace(b"\x00", _ESCAPED_ZERO) + _END
-        except UnicodeEncodeError:
-            raise UnorderableKey(f"{value!r} is not valid Unicode text: pass its bytes instead") from None
+        return encode_text(value)
     if (number := as_whole_number(value)) is not None:
         return _encode_int(number)
     if isinstance(value, bytes):

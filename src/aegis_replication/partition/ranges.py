@@ -136,8 +136,8 @@ def _token_prefix_as_int(token: bytes | None) -> int:
 
 def common_prefix_length(start: bytes, end: bytes | None) -> int:
     """Return the number of leading bytes that the bounds of a range share, which is 0 for a range without an end."""
-    length = 0
-    while end is not None and length < min(len(start), len(end)) and start[length] == end[length]:
+    length, shortest = 0, min(len(start), len(end := end or b""))
+    while length < shortest and start[length] == end[length]:
         length += 1
     return length
 

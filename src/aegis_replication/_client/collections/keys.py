@@ -38,6 +38,7 @@ class KeyCodec(Generic[K]):
                 f"key = {self._type_name}: give str, int, UUID, datetime, date, an enum whose values are str or int, "
                 "or a tuple of them such as tuple[str, int]"
             )
+        self._plain_type: object = kind if kind in (str, int, UUID) else None  # each of its values is a valid key
         self._is_converted = any(part is date or issubclass(part, Enum) for part in self._parts)
 
     def encode(self, key: Any, *, is_bound: bool = False) -> bytes:
@@ -61,12 +62,14 @@ class KeyCodec(Generic[K]):
         A datetime is returned in UTC. In text keys, bytes that aren't UTF-8 are escaped as in file names.
         """
         data = stored[len(self._prefix) :]
-        with suppress(CorruptKey, ValueError, TypeError):
+        try:  # `suppress` would take longer than the decoding
             key: Any = data.decode(errors="surrogateescape") if self._is_text else encoding.decode(data)
             if self._is_converted:
                 key = self._convert(key, _from_stored)
-            if self._is_text or self._mismatch(key) is None:
+            if type(key) is self._plain_type or self._mismatch(key) is None:
                 return key  # type: ignore[no-any-return]
+        except (CorruptKey, ValueError, TypeError):
+            pass
         raise InvalidValue(
             f"key {stored!r:.200}: the stored key is not a valid {self._type_name}; delete it through the client, "
             "adapt key=, or give the collection a prefix of its own",

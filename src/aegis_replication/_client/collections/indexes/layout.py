@@ -60,8 +60,10 @@ class StoredIndex:
     def entry_of(self, key: bytes, record: object) -> tuple[bytes, bool]:
         """Return the key of the entry for `record` at `key`, and whether it is unique. Raises InvalidValue."""
         try:
-            values = [encode_value(field.read(record)) for field in self.fields]
-            entry, is_unique = self.entries + b"".join(values), self.declared.unique and NONE not in values
+            entry, is_unique = self.entries, self.declared.unique
+            for field in self.fields:
+                entry += (value := encode_value(field.read(record)))
+                is_unique = is_unique and value != NONE
             entry += b"" if is_unique else b"\0" + key[len(self.schema.prefix) :]
             if len(entry) <= KEY_BYTES_HIGHEST:
                 return entry, is_unique

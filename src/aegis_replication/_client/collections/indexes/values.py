@@ -15,7 +15,7 @@ from aegis_replication._client.collections.annotations import field_types, parts
 from aegis_replication._client.collections.codecs import name_of
 from aegis_replication._client.collections.indexes.normalizers import Normalizer, normalized, normalizers_of
 from aegis_replication.errors import InvalidArgument
-from aegis_replication.partition.encoding import encode
+from aegis_replication.partition.encoding import encode, encode_text
 
 NONE: Final = b"\x00"
 _NUMBER, _NAIVE_TIME, _DATE = b"\x41", b"\x42", b"\x43"
@@ -121,7 +121,7 @@ class Field:
 def encode_value(value: Any) -> bytes:
     """Return bytes that compare as the values do. The first byte is the same for all values that Python can order."""
     if type(value) is str:
-        return encode(value)
+        return encode_text(value)
     if type(value) is int and 0 < value < _SHORT_INT_END:  # the most common numbers need no Decimal
         digits = b"%d" % value
         return _SHORT_INT_HEADS[len(digits) - 1] + digits.rstrip(b"0") + b"\0"
