@@ -7,9 +7,10 @@ of entries in the log.
 After a Track command, the machine also keeps a history, leases and deadlines. The package `_coordination` holds these.
 """
 
+import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import chain, islice
+from itertools import chain, islice, repeat
 from types import GeneratorType
 from typing import Any, Final, TypeAlias, TypeGuard, get_args
 
@@ -50,6 +51,13 @@ from aegis_replication.state_machine._lookups import (
 from aegis_replication.state_machine._reading import READ_HANDLERS, check_range
 from aegis_replication.state_machine._references import decode_reference
 from aegis_replication.state_machine._snapshot_formats import SnapshotFormat
+from aegis_replication.state_machine._write_set import (
+    CHANGE_OVERHEAD_BYTES,
+    HELD_BYTES_MAX,
+    DeferredWrites,
+    PlainWrite,
+    WriteSet,
+)
 from aegis_replication.state_machine.base import (
     INVALID,
     LEASE_NOT_FOUND,
@@ -137,18 +145,6 @@ _ONLY_PUTS: Final = frozenset((Put,))
 _CANNOT_FAIL: Final = frozenset((Put, Indexed))  # unless a put bypasses a sealed index
 
 
-class _WriteSet(msgspec.Struct, frozen=True, gc=False):
-    """The uncommitted writes of one command. They are in the store already, and `changes` serves as their undo log."""
-
-    version: int
-    changes: list[Change]
-    is_decided: bool  # the command resolves a committed transaction, so it must not fail
-
-    def last_value_bytes(self) -> int:
-        """Return the size of the value that the last write has replaced or deleted."""
-        return len(before[0]) if self.changes and (before := self.changes[-1][1]) else 0
-
-
 class _Head(msgspec.Struct, frozen=True, array_like=True):
     """A snapshot's first piece."""
 
@@ -165,8 +161,9 @@ _ROWS_DECODER = msgspec.msgpack.Decoder(list[tuple[bytes, bytes, int]])
 class KeyValueMachine(MachineBase):
     """A sorted map from bytes to bytes with versions. SessionMachine wraps it for use behind a group's log.
 
-    `store` must be empty, and defaults to a new MemoryStore. Operations change it only through `_put`, `_delete` and
-    `_delete_range`. `make_tables` returns empty tables when tracking begins or a tracked snapshot is restored.
+    `store` must be empty, and defaults to a new MemoryStore. Operations read it through `_view`, and change it only
+    through `_put`, `_delete` and `_delete_range`. `make_tables` returns empty tables when tracking begins or a tracked
+    snapshot is restored.
     """
 
     def __init__(self, limits: KeyValueLimits | None = None, store: OrderedStore | None = None) -> None:
@@ -177,7 +174,7 @@ class KeyValueMachine(MachineBase):
             raise InvalidArgument("the store already holds keys, whose versions would repeat: give an empty store")
         # Monotonic. Invariant: no committed item has a higher version.
         self._revision = 0
-        self._pending_writes: _WriteSet | None = None  # set while `_transact` runs operations
+        self._pending_writes: WriteSet | None = None  # set while `_transact` runs operations
         self._observer: Observer | None = None
         self.tracked: TrackedState | None = None
         self.make_tables: Callable[[], Tables] = Tables
@@ -210,7 +207,7 @@ class KeyValueMachine(MachineBase):
             Track: self._enable_tracking,
         }
         self._handlers |= TrackingCommands(self).handlers()
-        self._handlers[Txn] = partial(apply_txn, self, self._transact)
+        self._handlers[Txn] = partial(apply_txn, self, partial(self._transact, may_fail=False))
         self._handlers[Claim] = partial(apply_claim, self, self._transact)
         self._handlers |= self.instances.command_handlers()
         self.handlers: Mapping[type, Callable[[Any], Any]] = self._handlers
@@ -260,15 +257,17 @@ class KeyValueMachine(MachineBase):
         """Return False: only the machines of shards have locks."""
         return False
 
-    def remove_keys(self, keys: Sequence[bytes], cause: int) -> Steps:
+    def remove_keys(self, keys: Iterable[bytes], cause: int) -> Steps:
         """Delete keys in one revision, in steps. The history records `cause`."""
-        return self._transact(map(Delete, keys), self._revision + 1, removal_cause=cause)
+        writes = WriteSet(self.store, self._revision + 1, cause, may_fail=False)
+        return self._write_and_publish(writes, zip(keys, repeat(None)))
 
     def observe(self, observer: Observer | None) -> None:
         """Report each successful write to `observer`, beginning with the next command. None stops the reports.
 
         Commands that fail or change nothing, prepared transactions, splits and restores are not reported. A resolved
-        transaction is reported with its reserved version, which may be lower than that of earlier reports.
+        transaction is reported with its reserved version, which may be lower than that of earlier reports. A command
+        that deletes or replaces several MiB is reported in consecutive parts.
         """
         self._observer = observer
         self._rebuild_handlers()
@@ -313,6 +312,11 @@ class KeyValueMachine(MachineBase):
 
     # --- commands ---
 
+    @property
+    def _view(self) -> OrderedStore | DeferredWrites:
+        """The items as the current command sees them."""
+        return self.store if self._pending_writes is None else self._pending_writes.store
+
     def _lift_revision(self, command: Lift) -> Steps | None:
         """Raise the revision past the versions that a restore or recovery has lost, and invalidate all cursors."""
         self._revision = max(self._revision, command.revision)
@@ -341,8 +345,8 @@ class KeyValueMachine(MachineBase):
             return version
         item: Stored = (command.value, pending.version)
         if self.tracked is not None:
-            item = item_after_write(self.store.get(command.key), command.value, pending.version, lease, expires_ms)
-        pending.changes.append((command.key, self.store.put(command.key, item), item))
+            item = item_after_write(pending.store.get(command.key), command.value, pending.version, lease, expires_ms)
+        pending.write(command.key, item)
         if self.marks.by_prefix and self.marks.covers(command.key):
             self.marks.pending.append(command.key)
         return pending.version
@@ -385,18 +389,17 @@ class KeyValueMachine(MachineBase):
 
     def _reset_ttl(self, command: Touch) -> int | Failure:
         """Give a key a new ttl. Return its new version, or 0 if the key is absent."""
-        stored = self.store.get(command.key)
+        stored = self._view.get(command.key)
         return 0 if stored is None else self._store(Store(command.key, stored[0], 0, command.ttl_ms))
 
     def _delete(self, command: Delete | Take) -> Any:
         """Remove a key. For a Take, returns its item or None; for a Delete, its version or 0."""
-        stored = self.store.delete(command.key)
+        pending = self._pending_writes
+        stored = self.store.delete(command.key) if pending is None else pending.write(command.key, None)
         if stored is None:
             return None if type(command) is Take else 0
-        if self._pending_writes is None:
+        if pending is None:
             self._revision += 1
-        else:
-            self._pending_writes.changes.append((command.key, stored, None))
         return stored[:2] if type(command) is Take else stored[1]
 
     def _compare_and_set(self, command: CompareAndSet) -> Swap:
@@ -411,19 +414,19 @@ class KeyValueMachine(MachineBase):
 
     def _matches_expected(self, condition: CompareAndSet | CompareAndStore | Condition) -> bool:
         """Whether a key has the value and the version that are expected of it."""
-        value, version = (self.store.get(condition.key) or (None, 0))[:2]
+        value, version = (self._view.get(condition.key) or (None, 0))[:2]
         return (condition.expect is None or condition.expect == value) and (
             condition.expect_version is None or condition.expect_version == version
         )
 
     def _version(self, key: bytes) -> int:
         """Return the version of a key; 0 if it is absent."""
-        stored = self.store.get(key)
+        stored = self._view.get(key)
         return stored[1] if stored is not None else 0
 
     def _increment(self, command: Increment) -> int | Failure:
         """Add to the integer in a key; returns the sum."""
-        stored = self.store.get(command.key)
+        stored = self._view.get(command.key)
         text = b"0" if stored is None else stored[0]
         total = incremented(text, command.by)
         if total is None:
@@ -437,16 +440,20 @@ class KeyValueMachine(MachineBase):
     def _delete_range(self, command: DeleteRange) -> Steps:
         """Delete the keys of a range in steps; returns how many they were."""
         removed = handled = 0
-        limit = command.limit or len(self.store)
-        while items := self.store.delete_first(command.start, command.end, min(limit - removed, STEP_KEYS)):
-            if self._pending_writes is not None:
-                self._pending_writes.changes.extend([(key, stored, None) for key, stored in items])
+        pending, limit = self._pending_writes, command.limit or sys.maxsize
+        while items := self._view.delete_first(command.start, command.end, min(limit - removed, STEP_KEYS)):
+            size = sum([len(key) + len(stored[0]) for key, stored in items])
             removed += len(items)
-            handled += len(items) + sum([len(stored[0]) for _, stored in items]) // _BYTES_PER_KEY
+            handled += len(items) + size // _BYTES_PER_KEY
+            if pending is not None:
+                pending.changes.extend([(key, stored, None) for key, stored in items])
+                pending.held_bytes += size + CHANGE_OVERHEAD_BYTES * len(items)
+                if pending.held_bytes > HELD_BYTES_MAX:
+                    yield from self._make_room(pending)
             if handled >= STEP_KEYS:
                 yield handled
                 handled = 0
-        if removed and self._pending_writes is None:
+        if removed and pending is None:
             self._revision += 1
         return removed
 
@@ -454,7 +461,7 @@ class KeyValueMachine(MachineBase):
         """Check that a range is unchanged. A decided transaction has kept the range locked since it passed."""
         if self._pending_writes is not None and self._pending_writes.is_decided:
             return Swap(True, 0)
-        return check_range(self.store, command)
+        return check_range(self._view, command)
 
     def _mark_revision(self, command: MarkRevision) -> tuple[int, int] | Failure:
         """Return the id of the history and the current revision."""
@@ -469,7 +476,7 @@ class KeyValueMachine(MachineBase):
 
     def _flag_status(self, command: FlagStatus) -> None:
         """Change a status key from SEALED to MARKED."""
-        if (stored := self.store.get(command.key)) and state_of(stored[0]) == SEALED:
+        if (stored := self._view.get(command.key)) and state_of(stored[0]) == SEALED:
             self._put(Put(command.key, stored[0][:TOKEN_BYTES] + MARKED))
 
     def _unseal(self, indexes: Iterable[Registration]) -> Failure | None:
@@ -500,7 +507,8 @@ class KeyValueMachine(MachineBase):
 
     def _apply_single(self, operation: Operation) -> Steps:
         """Apply one operation atomically, and return its result."""
-        results, failure = yield from self._transact((operation,), self._revision + 1)
+        may_fail = type(operation) is not DeleteRange
+        results, failure = yield from self._transact((operation,), self._revision + 1, may_fail=may_fail)
         return results[0] if failure is None else failure
 
     def _apply_batch(self, command: Batch, *, is_trial: bool = False) -> Steps:
@@ -536,15 +544,16 @@ class KeyValueMachine(MachineBase):
         *,
         is_trial: bool = False,
         is_decided: bool = False,
-        removal_cause: int = DELETE,
+        may_fail: bool = True,
     ) -> Steps:
         """Apply all operations or none, in steps, writing with `version`.
 
         Returns the results before the first failure, and the result of the failed operation or None. A successful
         trial is rolled back too, but reserves its version. A transaction that `is_decided` writes with that
-        version later, and takes a new revision for its rows in the history.
+        version later, and takes a new revision for its rows in the history. Without `may_fail`, the caller
+        guarantees success, which saves reading a large range twice.
         """
-        self._pending_writes = writes = _WriteSet(version, [], is_decided)
+        self._pending_writes = writes = WriteSet(self.store, version, DELETE, may_fail, is_decided)
         results: list[Any] = []
         failure = None
         for count, operation in enumerate(operations, 1):
@@ -559,30 +568,63 @@ class KeyValueMachine(MachineBase):
                 yield STEP_KEYS
             elif type(operation) is not Put and (work := writes.last_value_bytes() // _BYTES_PER_KEY):
                 yield work
+            if writes.held_bytes > HELD_BYTES_MAX:
+                yield from self._make_room(writes)
         bypasses, staged = self.marks.take_pending() if self.marks.pending else ([], [])
         if bypasses and failure is None and not is_decided:
             sealed = {(index.prefix, index.name): index for index, _ in bypasses if index.is_sealed}
             failure = self._unseal(sealed.values()) if sealed else None
         self._pending_writes = None
-        if failure is None and writes.changes and version > self._revision:
-            self._revision = version
+        deferred = () if writes.store is self.store else writes.stop_deferring(self.store)
         if failure is not None or is_trial:
+            assert not writes.published_count, f"a command that was published in part has failed: {failure}"
+            if failure is None and writes.changes and version > self._revision:
+                self._revision = version
             yield from self._roll_back(writes.changes)
             return results, failure
         if writes.changes:
-            yield from self._publish_changes(writes, removal_cause)
+            yield from self._publish_changes(writes)
+        if deferred:
+            yield from self._write_and_publish(writes, deferred)
         if bypasses or staged:
             self._commit_marks(bypasses, staged)
         return results, failure
 
-    def _publish_changes(self, writes: _WriteSet, removal_cause: int) -> Steps:
-        """Pass the changes of a successful command to the tracked state and the observer."""
+    def _make_room(self, writes: WriteSet) -> Steps:
+        """Keep a full write set from growing."""
+        if writes.may_fail:
+            writes.defer()
+        else:
+            yield from self._publish_changes(writes)
+
+    def _write_and_publish(self, writes: WriteSet, remaining: Iterable[PlainWrite]) -> Steps:
+        """Make the remaining writes of a command that has succeeded, and publish them in parts."""
+        self._pending_writes, writes.may_fail = writes, False
+        for count, write in enumerate(remaining, 1):
+            if isinstance(write, DeleteRange):
+                yield min((yield from self._delete_range(write)), STEP_KEYS)  # many short ranges need pauses too
+            elif (before := writes.write(*write)) and (work := len(before[0]) // _BYTES_PER_KEY):
+                yield work
+            if not count % STEP_KEYS:
+                yield STEP_KEYS
+            if writes.held_bytes > HELD_BYTES_MAX:
+                yield from self._publish_changes(writes)
+        self._pending_writes = None
+        if writes.changes:
+            yield from self._publish_changes(writes)
+
+    def _publish_changes(self, writes: WriteSet) -> Steps:
+        """Move a successful command's changes to the tracked state and the observer. All parts get one revision."""
+        position, changes = writes.published_count, writes.take_changes()
+        writes.published_count += len(changes)
+        if writes.version > self._revision:
+            self._revision = writes.version
         if self.tracked is not None:
-            if writes.is_decided:
+            if writes.is_decided and not position:
                 self._revision += 1
-            yield from self.tracked.record_changes(self._revision, writes.changes, removal_cause)
+            yield from self.tracked.record_changes(self._revision, changes, writes.removal_cause, position)
         if self._observer is not None:
-            self._observer(writes.version, writes.changes)
+            self._observer(writes.version, changes)
 
     def _roll_back(self, changes: list[Change]) -> Steps:
         """Undo `changes` in steps, the last one first."""

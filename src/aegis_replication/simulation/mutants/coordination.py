@@ -32,12 +32,12 @@ bugs = MutantGroup(scenario="coordination")
 
 
 @bugs.around(KeyValueMachine, "_publish_changes", scenario="coordination-shards")
-def rows_under_reserved_version(publish: Any, machine: KeyValueMachine, writes: Any, cause: int) -> Steps:
+def rows_under_reserved_version(publish: Any, machine: KeyValueMachine, writes: Any) -> Steps:
     """A resolved transaction enters the history under its reserved version."""
     if machine.tracked is None or not writes.is_decided:
-        yield from publish(machine, writes, cause)
+        yield from publish(machine, writes)
     else:
-        yield from machine.tracked.record_changes(writes.version, writes.changes, cause)
+        yield from machine.tracked.record_changes(writes.version, writes.take_changes(), DELETE)
 
 
 @bugs.around(KeyValueMachine, "_roll_back", scenario="coordination-shards")

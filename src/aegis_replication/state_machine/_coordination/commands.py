@@ -1,7 +1,8 @@
 """The handlers of the commands that manage leases, expire keys and trim the history."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
+from itertools import islice
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -25,6 +26,8 @@ from aegis_replication.state_machine.coordination import (
 LEASES_MAX: Final = 100_000
 EXPIRIES_PER_TICK: Final = 1_000
 """The most leases of a group, and the batch size of a Tick. Replicated state depends on both: never change them."""
+
+_PAGE_KEYS: Final = 128  # the disk store reads their items without a pause
 
 
 class TrackingCommands:
@@ -113,20 +116,19 @@ class TrackingCommands:
         """Remove a lease, delete its unlocked keys in one revision and mark the others as due. Return the key count."""
         machine = self._machine
         state.leases.remove(id)
-        locked: list[bytes] = []
-        unlocked: list[bytes] = []
-        for key in state.keys_of_lease(id):
-            (locked if machine.is_key_locked(key) else unlocked).append(key)
+        count = 0
+        for key in _keys_in_pages(state, id):
+            if machine.is_key_locked(key):
+                item = machine.store.get(key)
+                assert item is not None, f"the index of lease {id} lists an absent key"
+                assert len(item) == 6, f"the index of lease {id} lists a key without a lease"
+                overdue = (*item[:4], 0, OVERDUE_EXPIRES_MS)
+                state.reindex(key, machine.store.put(key, overdue), overdue)
+            count += 1
             yield 1
-        for key in locked:
-            item = machine.store.get(key)
-            assert item is not None, f"the index of lease {id} lists an absent key"
-            assert len(item) == 6, f"the index of lease {id} lists a key without a lease"
-            overdue = (*item[:4], 0, OVERDUE_EXPIRES_MS)
-            state.reindex(key, machine.store.put(key, overdue), overdue)
-            yield 1
-        yield from machine.remove_keys(unlocked, cause)
-        return len(locked) + len(unlocked)
+        if count:
+            yield from machine.remove_keys(_keys_in_pages(state, id), cause)  # the locked keys have left the lease
+        return count
 
     def _compact(self, state: TrackedState, command: Compact) -> Steps | Failure:
         """Discard the history up to a revision that has been reached."""
@@ -142,3 +144,13 @@ class TrackingCommands:
         history.rows_max = command.rows_max or history.rows_max
         history.bytes_max = command.bytes_max or history.bytes_max
         return history.compact()
+
+
+def _keys_in_pages(state: TrackedState, lease: int) -> Iterator[bytes]:
+    """Yield the keys of a lease in order. Unlike `keys_of_lease`, this allows writes to the keys already yielded."""
+    start = b""
+    while True:
+        yield from (keys := list(islice(state.keys_of_lease(lease, start), _PAGE_KEYS)))
+        if len(keys) < _PAGE_KEYS:
+            return
+        start = keys[-1] + b"\0"

@@ -89,9 +89,9 @@ class TrackedState:
         self.is_expiry_blocked = False
         self.scanned_rows = 0
 
-    def record_changes(self, revision: int, changes: Sequence[Change], removal_cause: int) -> Steps:
-        """Add the changes of a successful command to the history and the indexes, in steps."""
-        for position, (key, before, after) in enumerate(changes):
+    def record_changes(self, revision: int, changes: Sequence[Change], removal_cause: int, first: int = 0) -> Steps:
+        """Add changes of a successful command to the history, from position `first`, and to the indexes, in steps."""
+        for position, (key, before, after) in enumerate(changes, first):
             self.history.append((revision, position, key, before, after, PUT if after else removal_cause))
             self.reindex(key, before, after)
             if not (position + 1) % STEP_KEYS:
@@ -150,7 +150,7 @@ class TrackingMachine(Protocol):
     def is_key_locked(self, key: bytes) -> bool:
         """Return whether a prepared transaction holds a lock on `key`, shared or exclusive."""
 
-    def remove_keys(self, keys: Sequence[bytes], cause: int) -> Steps:
+    def remove_keys(self, keys: Iterable[bytes], cause: int) -> Steps:
         """Delete keys in one revision, in steps."""
 
 

@@ -1,7 +1,7 @@
 """The execution of a Txn. It is planned without changing the store, so a failed Txn needs no rollback."""
 
 import operator
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from heapq import merge
 from itertools import chain, islice
 from typing import Any, Final, TypeAlias
@@ -20,8 +20,9 @@ from aegis_replication.state_machine._coordination.state import (
     TrackedState,
     TrackingMachine,
 )
+from aegis_replication.state_machine._key_ranges import KeyRanges
 from aegis_replication.state_machine.base import INVALID, Failure, Steps
-from aegis_replication.state_machine.commands import Delete, Operation, Store
+from aegis_replication.state_machine.commands import Delete, DeleteRange, Operation, Store
 from aegis_replication.state_machine.coordination import Header
 from aegis_replication.state_machine.store import Stored
 from aegis_replication.state_machine.txn import (
@@ -90,12 +91,25 @@ def answer_txn(machine: TrackingMachine, txn: Txn) -> TxnResult | Failure:
 class TxnPlan:
     """Computes the outcomes of one Txn, and the `operations` that apply its writes."""
 
-    __slots__ = ("_bytes_left", "_is_query", "_machine", "_rows_left", "_state", "_planned_writes", "operations")
+    __slots__ = (
+        "_bytes_left",
+        "_is_query",
+        "_machine",
+        "_rows_left",
+        "_state",
+        "_planned_writes",
+        "_removed",
+        "_removed_count",
+        "operations",
+    )
 
     def __init__(self, machine: TrackingMachine, state: TrackedState, *, is_query: bool = False) -> None:
         self._machine, self._state, self._is_query = machine, state, is_query
         self._bytes_left, self._rows_left = RESULT_BYTES_MAX, len(machine.store) + EXTRA_ROWS_MAX
-        self._planned_writes: Overlay = {}
+        self._planned_writes: Overlay = {}  # only the keys of Write steps
+        # The ranges of Remove steps, and the number of their stored keys that aren't in `_planned_writes`. Toward the
+        # limit of examined rows, each such key counts like an entry of `_planned_writes`.
+        self._removed, self._removed_count = KeyRanges(), 0
         self.operations: list[Operation] = []
 
     def build(self, txn: Txn) -> Steps:
@@ -139,16 +153,18 @@ class TxnPlan:
             holds = relation(field(pair), operand)
             return bool(holds)
 
-        yield from self._scan(compare, {}, check)
+        yield from self._scan(compare, {}, None, check)
         return holds
 
     def _read(self, read: Read) -> Steps:
         """Return the selected items and the key count of a range."""
-        overlay = yield from (self._past_overlay(read) if self._is_past(read.at) else self._own_writes(read))
+        is_past = self._is_past(read.at)
+        overlay = yield from (self._past_overlay(read) if is_past else self._own_writes(read))
+        removed = None if is_past else self._removed
         selector = Selector(read, self._bytes_left)
-        count = None if selector.is_complete else (yield from self._scan(read, overlay, selector.add))
+        count = None if selector.is_complete else (yield from self._scan(read, overlay, removed, selector.add))
         if count is None:
-            count = yield from self._count(read, overlay)
+            count = yield from self._count(read, overlay, removed or KeyRanges())
         pairs, has_more = selector.finish()
         return Outcome(self._revision(), list(map(self._charge_returned_item, pairs)), count, has_more)
 
@@ -156,6 +172,8 @@ class TxnPlan:
         """Plan the write of one key."""
         machine, key = self._machine, write.key
         before: Any = self._planned_writes[key] if key in self._planned_writes else machine.store.get(key)
+        if before and self._removed_count and key not in self._planned_writes and key in self._removed:
+            before, self._removed_count = None, self._removed_count - 1
         if before is None and (write.value is None or write.lease is None):
             raise Aborted("key_not_found")
         lease, expires_ms = expiry_of(before) if write.lease is None else (write.lease, 0)
@@ -174,13 +192,19 @@ class TxnPlan:
 
         def delete(pair: KeyItemPair) -> bool:
             """Plan the deletion of one key."""
-            self._planned_writes[pair[0]] = None
-            self.operations.append(Delete(pair[0]))
+            if pair[0] in self._planned_writes:
+                self._planned_writes[pair[0]] = None
+            else:
+                self._removed_count += 1
             if remove.returns_previous:
                 previous.append(self._charge_returned_item(pair))
             return True
 
-        count = yield from self._scan(remove, (yield from self._own_writes(remove)), delete)
+        count = yield from self._scan(remove, (yield from self._own_writes(remove)), self._removed, delete)
+        if count:
+            start, end = remove.start, remove.end
+            self._removed.add(start, end)
+            self.operations.append(Delete(start) if _is_one_key(remove) else DeleteRange(start, end))
         return Outcome(self._revision(), previous, count)
 
     def _revision(self) -> int:
@@ -210,14 +234,14 @@ class TxnPlan:
             for key, former, item in past.versions(start, end):
                 if former is not item:
                     overlay[key] = former
-                yield self._charge_examined_row()
+                yield self._charge_examined_rows()
             return overlay
         for number, (_, _, key, before, _, _) in enumerate(self._state.history.rows.since(read.at + 1), 1):
             if start <= key and (end is None or key < end) and key not in overlay:
                 overlay[key] = before
-                yield self._charge_examined_row()
+                yield self._charge_examined_rows()
             elif not number % _HISTORY_SKIP_COST_DIVISOR:
-                yield self._charge_examined_row()
+                yield self._charge_examined_rows()
         return overlay
 
     def _prefers_index(self, read: Read) -> bool:
@@ -234,55 +258,66 @@ class TxnPlan:
         return all(next(rows, None) for _ in keys)  # whether the keys run out first
 
     def _own_writes(self, span: Read | Remove) -> Steps:
-        """Return the overlay that shows the writes of earlier steps in a range."""
+        """Return the overlay that shows the keys of earlier Write steps in a range."""
         if _is_one_key(span):
             return {span.start: self._planned_writes[span.start]} if span.start in self._planned_writes else {}
         overlay: Overlay = {}
+        if self._removed_count:
+            yield self._charge_examined_rows(self._removed_count)
         for key, item in self._planned_writes.items():
             if span.start <= key and (span.end is None or key < span.end):
                 overlay[key] = item
-            yield self._charge_examined_row()
+            yield self._charge_examined_rows()
         return overlay
 
-    def _scan(self, span: Compare | Read | Remove, overlay: Overlay, visit: Callable[[KeyItemPair], bool]) -> Steps:
+    def _scan(
+        self,
+        span: Compare | Read | Remove,
+        overlay: Overlay,
+        removed: KeyRanges | None,
+        visit: Callable[[KeyItemPair], bool],
+    ) -> Steps:
         """Visit the items of a range in key order, and return their number. If `visit` returns False, return None."""
         store, count, previous = self._machine.store, 0, None
         pairs: Iterable[KeyItemPair]
         pairs = [(span.start, store.get(span.start))] if _is_one_key(span) else store.items(span.start, span.end)
+        if removed is not None and self._removed_count:
+            pairs = _hide_removed(pairs, overlay, removed)
         if overlay:  # of equal keys, the merge yields the overlay's first
             pairs = merge(((key, overlay[key]) for key in sorted(overlay)), pairs, key=FIELD_GETTERS["key"])
-        yield self._charge_examined_row()
+        yield self._charge_examined_rows()
         for pair in pairs:
             if pair[0] != previous and pair[1] is not None:
                 count += 1
                 if not visit(pair):
                     return None
             previous = pair[0]
-            yield self._charge_examined_row()
+            yield self._charge_examined_rows()
         return count
 
-    def _count(self, read: Read, overlay: Overlay) -> Steps:
+    def _count(self, read: Read, overlay: Overlay, removed: KeyRanges) -> Steps:
         """Return the number of keys in a range. The work depends on the store, so it doesn't count as examining."""
         store, count = self._machine.store, 0
-        if store.counts_by_scanning:
-            for _ in store.keys(read.start, read.end):
-                count += 1
-                yield 1
-        else:
-            count = store.count(read.start, read.end)
+        for start, end in removed.gaps(read.start, read.end):
+            if store.counts_by_scanning:
+                for _ in store.keys(start, end):
+                    count += 1
+                    yield 1
+            else:
+                count += store.count(start, end)
         for key, item in overlay.items():
-            count += (item is not None) - (store.get(key) is not None)
+            count += (item is not None) - (key not in removed and store.get(key) is not None)
             yield 1
         return count
 
     # --- limits ---
 
-    def _charge_examined_row(self) -> int:
-        """Count one row against the limit, and return the work of that row."""
-        self._rows_left -= 1
+    def _charge_examined_rows(self, count: int = 1) -> int:
+        """Count rows against the limit, and return their work."""
+        self._rows_left -= count
         if self._rows_left < 0:
             raise Aborted("too_large")
-        return 1
+        return count
 
     def _charge_returned_item(self, pair: KeyItemPair) -> KeyItemPair:
         """Count an item against the limit of the result, and return the item."""
@@ -290,6 +325,14 @@ class TxnPlan:
         if self._bytes_left < 0:
             raise Aborted("too_large")
         return pair
+
+
+def _hide_removed(pairs: Iterable[KeyItemPair], overlay: Overlay, removed: KeyRanges) -> Iterator[KeyItemPair]:
+    """Yield stored `pairs`. Each removed key that `overlay` lacks comes first as absent, as it would from there."""
+    for key, item in pairs:
+        if item is not None and key in removed and key not in overlay:
+            yield key, None
+        yield key, item
 
 
 def _is_one_key(span: Compare | Read | Remove) -> bool:
