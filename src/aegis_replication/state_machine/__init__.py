@@ -7,7 +7,7 @@ Reading order:
 1. `base`: the contract between a replica and a machine.
 2. `sessions`: the deduplication of retried commands.
 3. `message`, `commands`, `coordination`, `txn`: the commands and queries of keys.
-4. `key_value`: their handlers.
+4. `key_value`, `_write_set`: their handlers, and the uncommitted writes of a command.
 5. `store`, `memory_store`: the ordered store that holds the keys. `storage` has the one on disk.
 6. `_coordination`: the history, leases and deadlines, which a group keeps from their first use.
 7. `_user`, `_instances`: replicated classes, as the group's machine or as instances next to its keys.

@@ -17,7 +17,7 @@ from aegis_replication.state_machine import commands as kv
 from aegis_replication.state_machine._coordination import commands, txn_plan
 from aegis_replication.state_machine.base import finish
 from aegis_replication.state_machine.coordination import Grant, LimitHistory, Revoke, Tick, Track
-from aegis_replication.state_machine.index_commands import SEALED, RegisterIndex, SealIndex, status_keys_of
+from aegis_replication.state_machine.index_commands import SEALED, ClearMarks, RegisterIndex, SealIndex, status_keys_of
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.memory_store import MemoryStore
 from aegis_replication.state_machine.sessions import SessionMachine
@@ -105,8 +105,11 @@ def transcript(machine, seed, length):
     """Yield each command of a random log with its result, its observed changes and the snapshot after it."""
     random, observed = Random(seed), []
     machine.observe(lambda version, changes: observed.extend((version, change) for change in changes))
-    index = kv.Batch((RegisterIndex(0, 0, b"9", b"i"), kv.Put(KEYS[2], b"12345678" + SEALED)))
-    fixed = {length // 8: Track(1), length - 21: index, length - 20: SealIndex(0, 0, b"9", b"i")}
+    index = 0, 0, b"9", b"i"
+    built = RegisterIndex(*index), ClearMarks(*index, 10**6, (), (b"9", b":")), kv.Put(KEYS[2], b"12345678" + SEALED)
+    bypass = kv.Batch((kv.DeleteRange(b"0", b"9"), kv.Put(b"9", b"1")))
+    fixed = dict(enumerate([Resolve(((ID, False),)), kv.Batch(built), SealIndex(*index), bypass], length - 20))
+    fixed[length // 8] = Track(1)
     for machine.now_ms in range(length):
         command = fixed.get(machine.now_ms) or random_command(random, machine)
         observed.clear()
