@@ -108,7 +108,7 @@ def transcript(machine, seed, length):
     index = 0, 0, b"9", b"i"
     built = RegisterIndex(*index), ClearMarks(*index, 10**6, (), (b"9", b":")), kv.Put(KEYS[2], b"12345678" + SEALED)
     bypass = kv.Batch((kv.DeleteRange(b"0", b"9"), kv.Put(b"9", b"1")))
-    fixed = dict(enumerate([Resolve(((ID, False),)), kv.Batch(built), SealIndex(*index), bypass], length - 20))
+    fixed = dict(enumerate([kv.Batch(built), SealIndex(*index), bypass], length - 20))
     fixed[length // 8] = Track(1)
     for machine.now_ms in range(length):
         command = fixed.get(machine.now_ms) or random_command(random, machine)
