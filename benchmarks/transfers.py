@@ -173,14 +173,18 @@ def check_sum(balances: list[int]) -> None:
 
 
 @contextmanager
-def postgres_server(programs: Path, clients: int) -> Iterator[tuple[int, int]]:
-    """Run a new server on loopback within this block, and give its process id and port."""
+def postgres_server(programs: Path, clients: int, primary_port: int | None = None) -> Iterator[tuple[int, int]]:
+    """Run a new server, or a replica of a primary, on loopback within this block, and give its process id and port."""
     user, [port] = "postgres" if os.geteuid() == 0 else None, free_ports(1)
     with tempfile.TemporaryDirectory(prefix="aegis-postgres-") as data:
         if user:
             shutil.chown(data, user)
         how: dict[str, Any] = {"user": user, "cwd": data, "stdout": subprocess.DEVNULL}
-        subprocess.run([programs / "initdb", "-D", data, "-U", "bench", "-A", "trust", "--no-sync"], check=True, **how)
+        if primary_port is None:
+            create = [programs / "initdb", "-A", "trust"]
+        else:
+            create = [programs / "pg_basebackup", "-h", "127.0.0.1", "-p", str(primary_port), "-R", "--checkpoint=fast"]
+        subprocess.run([*create, "-D", data, "-U", "bench", "--no-sync"], check=True, **how)
         settings = [f"--port={port}", "--listen_addresses=127.0.0.1", "--unix_socket_directories="]
         settings += [f"--max_connections={clients + 10}", f"--max_prepared_transactions={clients}"]
         with subprocess.Popen(
