@@ -36,7 +36,7 @@ class AnchorHistory(msgspec.Struct, frozen=True, gc=False):
 class Anchor:
     """The paper's arrays (§4, Algorithm 3), indexed by bucket. `names` maps buckets to node ids."""
 
-    __slots__ = ("size_when_removed", "working", "place", "successor", "names")
+    __slots__ = ("size_when_removed", "working", "place", "successor", "names", "in_use")
 
     def __init__(self, capacity: int, history: AnchorHistory) -> None:
         self.size_when_removed = [0] * capacity  # A: working set size after the bucket's removal; 0 = in use
@@ -53,6 +53,7 @@ class Anchor:
         self.names = [""] * capacity
         for name, bucket in history.buckets.items():
             self.names[bucket] = name
+        self.in_use = sorted(history.buckets.values())
 
     def lookup(self, position: int) -> int:
         """Return the working bucket for a position."""
@@ -100,8 +101,7 @@ class AnchorHash(PlacementBase[Anchor]):
         return view.names[view.lookup(position)]
 
     def _failover_order(self, view: Anchor, position: int) -> Iterator[str]:
-        in_use = [bucket for bucket, name in enumerate(view.names) if name]
-        for bucket in distinct_buckets(view.lookup, position, in_use):
+        for bucket in distinct_buckets(view.lookup, position, view.in_use):
             yield view.names[bucket]
 
     def _explain_steps(self, view: Anchor, position: int) -> Iterator[str]:

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from copy import copy
-from itertools import chain
+from itertools import chain, islice
 from typing import Any, ClassVar, Generic, Self, TypeVar
 
 import msgspec
@@ -51,9 +51,9 @@ ENVELOPE = Envelope(magic=b"AEGP", version=1, noun="placement", body=Payload, co
 
 
 class Snapshot(Generic[View]):
-    """The complete state of a placement. Once published it is immutable, except for the lazily built `view`."""
+    """The complete state of a placement. Once published it is immutable, except for what is computed lazily."""
 
-    __slots__ = ("nodes", "history", "view", "basis")
+    __slots__ = ("nodes", "history", "view", "basis", "_domain_counts")
 
     def __init__(self, nodes: dict[str, Node], history: Any = None, basis: Any = None) -> None:
         # In order of addition.
@@ -64,6 +64,13 @@ class Snapshot(Generic[View]):
         self.view: View | None = None
         # An earlier snapshot from whose view this one's is built incrementally. None afterwards.
         self.basis = basis
+        self._domain_counts: dict[str, int] = {}
+
+    def count_domains(self, label: str) -> int:
+        """Return the number of values that a label has among the nodes. A missing label counts as the value ""."""
+        if label not in self._domain_counts:
+            self._domain_counts[label] = len({node.labels.get(label, "") for node in self.nodes.values()})
+        return self._domain_counts[label]
 
 
 class PlacementBase(Generic[View]):
@@ -235,7 +242,7 @@ class PlacementBase(Generic[View]):
         """
         snapshot = self._snapshot
         order = self._failover_order(self._view(snapshot), self.key_position(key))
-        return choose(order, snapshot.nodes, n, spread, strict=strict)
+        return choose(order, snapshot.nodes, snapshot.count_domains, n, spread, strict=strict)
 
     def get_many(self, keys: Iterable[Key]) -> list[str]:
         """Return the primary of each key from one snapshot. Faster than repeated `get_node`, with the same errors."""
@@ -250,7 +257,7 @@ class PlacementBase(Generic[View]):
         """Return up to `n` distinct nodes for a position, as `get_nodes` does for a key."""
         snapshot = self._snapshot
         order = self._failover_order(self._view(snapshot), self._checked_position(position))
-        return choose(order, snapshot.nodes, n, spread, strict=False)
+        return choose(order, snapshot.nodes, snapshot.count_domains, n, spread, strict=False)
 
     def cuts(self) -> list[int] | None:
         """Return the ascending positions after which the primary may change, or None if they can't be enumerated."""
@@ -277,7 +284,7 @@ class PlacementBase(Generic[View]):
     def explain(self, key: Key) -> Explanation:
         """Return the steps that map a key to its node. Raises EmptyPlacement or InvalidKey."""
         view, position = self._view(), self.key_position(key)
-        order = list(self._failover_order(view, position))
+        order = list(islice(self._failover_order(view, position), NODES_SHOWN))
         steps = (f"{self._hash_function.name}({key!r}) = {position}", *self._explain_steps(view, position))
         shown = key if isinstance(key, str) else bytes(key).decode("utf-8", "backslashreplace")
         return Explanation(
@@ -286,7 +293,7 @@ class PlacementBase(Generic[View]):
             hash_function=self._hash_function.name,
             position=position,
             node=order[0],
-            then=tuple(order[1:NODES_SHOWN]),
+            then=tuple(order[1:]),
             steps=steps,
         )
 

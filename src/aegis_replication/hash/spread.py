@@ -1,7 +1,8 @@
 """Replica selection across failure domains, such as zones and hosts."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import islice
+from operator import eq
 
 from aegis_replication.errors import SpreadNotMet
 from aegis_replication.hash.checks import checked_count
@@ -11,26 +12,47 @@ REPLICAS_MAX = 1_000_000
 
 
 def choose(
-    candidates: Iterator[str], nodes: Mapping[str, Node], n: int, spread: Sequence[str], *, strict: bool
+    candidates: Iterator[str],
+    nodes: Mapping[str, Node],
+    count_domains: Callable[[str], int],
+    n: int,
+    spread: Sequence[str],
+    *,
+    strict: bool,
 ) -> Replicas:
     """Choose up to `n` candidates in order of preference, each sharing as few labels as possible with earlier ones.
 
     `spread` lists labels, widest first ("zone", "host"). Nodes that lack a label count as one failure domain. If
-    `strict` is true, an unsatisfied constraint raises SpreadNotMet.
+    `strict` is true, an unsatisfied constraint raises SpreadNotMet. `count_domains` returns the number of a label's
+    values among `nodes`.
     """
     n = checked_count("n", n, 1, REPLICAS_MAX)
     if isinstance(spread, str):
         spread = (spread,)
-    chosen = _spread_by_labels(candidates, nodes, n, spread) if spread else list(islice(candidates, n))
+    chosen = _spread_by_labels(candidates, nodes, count_domains, n, spread) if spread else list(islice(candidates, n))
     unmet = tuple(_unmet_constraints(chosen, nodes, n, spread))
     if unmet and strict:
         raise SpreadNotMet(unmet)
     return Replicas(chosen, unmet)
 
 
-def _spread_by_labels(candidates: Iterator[str], nodes: Mapping[str, Node], n: int, spread: Sequence[str]) -> list[str]:
+def _spread_by_labels(
+    candidates: Iterator[str],
+    nodes: Mapping[str, Node],
+    count_domains: Callable[[str], int],
+    n: int,
+    spread: Sequence[str],
+) -> list[str]:
+    domains = [*map(count_domains, spread)]
     used: list[dict[str, int]] = [{} for _ in spread]
     chosen: list[str] = []
+    passed_over: list[str] = []
+
+    def remaining() -> Iterator[str]:
+        yield from passed_over
+        for candidate in candidates:
+            passed_over.append(candidate)
+            yield candidate
 
     def sharing(candidate: str) -> tuple[int, ...]:
         labels = nodes[candidate].labels
@@ -44,7 +66,6 @@ def _spread_by_labels(candidates: Iterator[str], nodes: Mapping[str, Node], n: i
             counts[value] = counts.get(value, 0) + 1
 
     # One pass finds the candidates that share no label: counts only grow, so a skipped one never qualifies later.
-    passed_over = []
     for candidate in candidates:
         if any(sharing(candidate)):
             passed_over.append(candidate)
@@ -52,9 +73,16 @@ def _spread_by_labels(candidates: Iterator[str], nodes: Mapping[str, Node], n: i
             take(candidate)
             if len(chosen) == n:
                 return chosen
+            if any(map(eq, map(len, used), domains)):  # all further candidates share that label
+                break
     # Widest label first, so that five replicas in three zones lie 2, 2, 1; the order of preference breaks ties.
-    while passed_over and len(chosen) < n:
-        best = min(passed_over, key=sharing)
+    while len(chosen) < n:
+        # No node can share less than this, so the search ends at the first one that shares no more.
+        least = tuple(min(counts.values()) if len(counts) == total else 0 for counts, total in zip(used, domains))
+        best = next((each for each in remaining() if sharing(each) == least), None)
+        if not passed_over:
+            break
+        best = best or min(passed_over, key=sharing)
         passed_over.remove(best)
         take(best)
     return chosen

@@ -1,6 +1,7 @@
 """Tests of replica spreading, movement plans, statistics and explanations."""
 
 from collections import Counter
+from random import Random
 from typing import Any
 
 import pytest
@@ -11,12 +12,14 @@ from aegis_replication.errors import (
 )
 from aegis_replication.hash import (
     ALGORITHMS,
+    AnchorHash,
     BoundedLoad,
     HashRing,
     MaglevHash,
     Node,
     RendezvousHash,
 )
+from tests.support.executed_lines import executed_lines
 
 EVERY = sorted(ALGORITHMS)
 KEYS = [f"user:{index}" for index in range(2_000)]
@@ -49,6 +52,38 @@ def test_replicas_are_spread_over_all_zones() -> None:
         assert sorted(Counter(zone_of[id] for id in five).values()) == [1, 2, 2]
         assert [unmet.label for unmet in five.unmet] == ["zone"]
         assert str(five.unmet[0]).startswith("wanted 5 distinct values of 'zone', found 3")
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_each_replica_is_the_first_node_that_shares_the_fewest_labels(seed: int) -> None:
+    random, ring, labels, spread = Random(seed), HashRing(4), {}, ("zone", "rack")
+
+    def sharing(node: str) -> list[int]:
+        return [sum(labels[node].get(label) == labels[each].get(label) for each in expected) for label in spread]
+
+    for name in "abcdefghijkl":
+        labels[name] = {label: random.choice("xxyz") for label in spread if random.random() < 0.9}
+        ring.add_node(name, labels=labels[name])
+        for key in KEYS[:5]:
+            order, expected = ring.get_nodes(key, len(ring)), list[str]()
+            while order:
+                expected.append(min(order, key=sharing))
+                order.remove(expected[-1])
+
+            assert ring.get_nodes(key, len(ring) + 1, spread) == expected
+
+
+@pytest.mark.parametrize("call", [lambda made, key: made.get_nodes(key, 5, "zone"), AnchorHash.explain])
+def test_spread_replicas_and_explanations_cost_about_the_same_with_ten_times_the_nodes(call: Any) -> None:
+    def cost(count: int) -> int:
+        made = AnchorHash(count, nodes=[Node(f"n{each}", labels={"zone": f"z{each % 3}"}) for each in range(count)])
+        call(made, "builds the tables")
+        with executed_lines("hash") as lines:
+            for key in KEYS[:20]:
+                call(made, key)
+        return lines.count
+
+    assert cost(300) < 1.2 * cost(30)
 
 
 def test_strict_mode_raises_when_spread_cannot_be_met() -> None:
