@@ -1,6 +1,6 @@
 """Arithmetic on ranges of keys, and on the cursors of range queries in both directions."""
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Final
 
 from msgspec.structs import replace
@@ -9,7 +9,7 @@ from aegis_replication._base.loop_thread import page_items
 from aegis_replication._client.arguments import page_limit, whole
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.state_machine.commands import KeyValue, Page, Range, ReverseRange, text_key
-from aegis_replication.state_machine.message import Span, contains, intersection
+from aegis_replication.state_machine.message import Span, intersection
 
 _BUFFERS: Final[tuple[type, ...]] = (bytearray, memoryview)
 
@@ -71,12 +71,3 @@ async def scan_pages(query: Range, read: Callable[[Range], Awaitable[Page]]) -> 
         if page.cursor is None:
             return
         query = resumed(query, page.cursor)
-
-
-def without(span: Span, removed: Iterable[Span]) -> list[Span]:
-    """Return the nonempty parts of `span` outside the nonempty ranges `removed`, in key order."""
-    parts = [span] if contains(span, span[0]) else []
-    for start, end in removed:
-        outside: list[Span] = [(b"", start)] if end is None else [(b"", start), (end, None)]
-        parts = [kept for part in parts for side in outside if (kept := intersection(part, side))]
-    return parts

@@ -1,10 +1,12 @@
 """The ranges that one attempt of a transaction has read or deleted."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator
+from itertools import islice
 from typing import Protocol
 
-from aegis_replication._client.spans import covered, cursor_after, resumed, without
+from aegis_replication._client.spans import covered, cursor_after, resumed
 from aegis_replication._client.transactions.tickets import Ticket
+from aegis_replication.state_machine._key_ranges import KeyRanges
 from aegis_replication.state_machine.commands import (
     KEYS_PER_REPLY_MAX,
     CheckRange,
@@ -15,7 +17,8 @@ from aegis_replication.state_machine.commands import (
     Range,
     ReverseRange,
 )
-from aegis_replication.state_machine.message import Footprint, Span, contains
+from aegis_replication.state_machine.message import Footprint, Span, contains, intersection
+from aegis_replication.state_machine.sorted_keys import SortedKeys
 
 
 class Keyspace(Protocol):
@@ -34,12 +37,14 @@ class Keyspace(Protocol):
 class Ranges:
     """Reads ranges as a transaction sees them, and collects the range operations of its commit."""
 
-    __slots__ = ("checks", "cleared", "scanned")
+    __slots__ = ("_cleared_keys", "_sorted_writes", "checks", "cleared", "scanned")
 
     def __init__(self) -> None:
         self.checks: dict[CheckRange, None] = {}  # an ordered set
         self.cleared: list[Span] = []  # deleted before any of the buffered writes
         self.scanned: list[Span] = []  # the whole ranges that were asked for; a retry may read other pages of them
+        self._cleared_keys = KeyRanges()  # the union of `cleared`
+        self._sorted_writes: SortedKeys | None = None  # the written keys as of the last range read
 
     def __len__(self) -> int:
         return len(self.checks) + len(self.cleared)
@@ -50,11 +55,34 @@ class Ranges:
 
     def is_cleared(self, key: bytes) -> bool:
         """Return whether `key` lies in a deleted range."""
-        return any(contains(span, key) for span in self.cleared)
+        return key in self._cleared_keys
+
+    def clear(self, span: Span, written: dict[bytes, bytes | None]) -> None:
+        """Delete a nonempty range, and remove the buffered writes within it from `written`."""
+        self.cleared.append(span)
+        self._cleared_keys.add(*span)
+        for key in [*self.written_in(span, written)]:
+            self._sorted(written).remove(key)
+            del written[key]
+
+    def written_in(self, span: Span, written: dict[bytes, bytes | None], *, reverse: bool = False) -> Iterator[bytes]:
+        """Iterate over the keys of the buffered writes within `span`, in key order."""
+        return iter(self._sorted(written).irange(*span, (True, False), reverse) if written else ())
+
+    def _sorted(self, written: dict[bytes, bytes | None]) -> SortedKeys:
+        """Return the keys of `written`. Only `clear` may remove keys from that dict, so its new keys are its last."""
+        keys = self._sorted_writes = self._sorted_writes or SortedKeys()
+        if added := len(written) - len(keys):
+            keys.update(islice(reversed(written), added))
+        return keys
+
+    def _uncleared(self, span: Span) -> list[Span]:
+        """Return the nonempty parts of `span` outside the deleted ranges, in key order."""
+        return [*self._cleared_keys.gaps(*span)] if contains(span, span[0]) else []
 
     async def count(self, keyspace: Keyspace, span: Span, time_left: Callable[[], float | None]) -> int:
         """Return the number of stored keys in `span` outside the deleted ranges."""
-        checks = [check for part in without(span, self.cleared) for check in await keyspace.count(part, time_left())]
+        checks = [check for part in self._uncleared(span) for check in await keyspace.count(part, time_left())]
         self._record(span, checks)
         return sum(check.count for check in checks)
 
@@ -62,12 +90,12 @@ class Ranges:
         self,
         keyspace: Keyspace,
         query: Range,
-        written: Mapping[bytes, bytes | None],
+        written: dict[bytes, bytes | None],
         time_left: Callable[[], float | None],
     ) -> Page:
         """Return the first page of `query` with the buffered writes applied. Only the last page may be empty."""
         span, reverse = (query.start, query.end), type(query) is ReverseRange
-        unread = without(span, self.cleared)[:: 1 if reverse else -1]
+        unread = self._uncleared(span)[:: 1 if reverse else -1]
         found: dict[bytes, KeyValue] = {}
         cursor, hidden = None, 0
         while unread and len(found) < query.limit:
@@ -84,10 +112,9 @@ class Ranges:
                     break
         if unread:
             cursor = unread[-1][1] if reverse else unread[-1][0]
-        shown = covered(query, cursor)
-        for key, value in written.items():
-            if value is not None and contains(shown, key):
-                found[key] = KeyValue(key, value, 0)
+        shown = self.written_in(covered(query, cursor), written, reverse=reverse)
+        own = (KeyValue(key, value, 0) for key in shown if (value := written[key]) is not None)
+        found |= {item.key: item for item in islice(own, query.limit + 1)}  # one more shows that a page follows
         keys = sorted(found, reverse=reverse)
         if len(keys) > query.limit:
             cursor = cursor_after(query, keys[query.limit - 1])
@@ -96,5 +123,5 @@ class Ranges:
     def _record(self, span: Span, checks: list[CheckRange]) -> None:
         """Keep the checks of a read within `span`."""
         self.checks |= dict.fromkeys(checks)
-        if without(span, self.scanned[-1:]):
+        if contains(span, span[0]) and not (self.scanned and intersection(span, self.scanned[-1]) == span):
             self.scanned.append(span)

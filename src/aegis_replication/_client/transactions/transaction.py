@@ -314,7 +314,7 @@ class Transaction:
         If another writer changes any key of the range, the commit raises Conflict.
         """
         keyspace, attempt, span = self._open_keyspace(), self._tries, key_range(prefix, start, end)
-        exists = {name: value is not None for name, value in self._written.items() if contains(span, name)}
+        exists = {name: self._written[name] is not None for name in self._ranges.written_in(span, self._written)}
         replaced = [name for name in exists if not self._ranges.is_cleared(name)]
         stored = await self._ranges.count(keyspace, span, self._time_left)
         self._require_attempt(attempt)
@@ -332,9 +332,7 @@ class Transaction:
         span = range_to_delete(prefix, start, end)
         if total := await self.count(prefix=prefix, start=start, end=end):
             self._require_capacity(1)
-            self._ranges.cleared.append(span)
-            for name in [name for name in self._written if contains(span, name)]:
-                del self._written[name]
+            self._ranges.clear(span, self._written)
         return total
 
     async def _page(self, query: Range) -> Page:
@@ -689,7 +687,7 @@ class Transaction:
         """Return whether a key or range that was read has changed since; False if the cluster doesn't answer."""
         if not self._needs_validation():
             return False
-        self._written.clear()
+        self._written = {}  # a range read that is still running needs the old dict unchanged
         self._ranges.cleared.clear()
         self._write_commit = None
         try:

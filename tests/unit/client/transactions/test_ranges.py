@@ -18,6 +18,7 @@ from aegis_replication.simulation.mutants.mutant import instead
 from aegis_replication.state_machine.commands import CheckRange, MarkRevision, Priority, encode_query
 from aegis_replication.state_machine.coordination import LimitHistory
 from tests.support import engine_clients
+from tests.support.executed_lines import executed_lines
 
 story = partial(engine_clients.story, format_highest=3, auto_rebalance=False)
 range_story = partial(story, strategy="range")
@@ -66,6 +67,25 @@ async def compare_with_a_dict(db):
                     await compare_reads(tx, model, random)
             await compare_reads(db, model, random)
             await compare_reads(view, before, random)
+
+
+async def test_range_calls_cost_the_same_after_ten_times_the_writes_and_range_deletions(aegis_cluster):
+    db = aegis_cluster.client()
+
+    async def cost_after(count):
+        tx = db.transaction()
+        for number in range(count):
+            await tx.put(f"gone/{number}/", "1")
+            await tx.delete_range(prefix=f"gone/{number}/")
+            await tx.put(f"kept/{number}/", "1")
+        with executed_lines("_client/transactions") as lines:
+            assert await tx.get("other") is None
+            assert [item.key for item in await tx.list(prefix="kept/", limit=1)] == [b"kept/0/"]
+            assert await tx.count(prefix="kept/1/") == await tx.delete_range(prefix="kept/1/") == 1
+        await tx.rollback()
+        return lines.count
+
+    assert await cost_after(30) == await cost_after(3) > 0
 
 
 async def test_reads_match_a_dict_without_shards(aegis_cluster):
