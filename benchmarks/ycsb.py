@@ -20,6 +20,9 @@ figures are medians. CPU time is per operation; that of the servers includes rep
     postgresql  A record is a row, and an update is one statement. Each caller has an asyncpg connection with prepared
                 statements. There are two copies instead of three, and a read involves only the primary.
 
+In A and F, one operation in 53 updates the hottest record. Such updates succeed one at a time, so they limit the rate
+of a store that compares and sets. --write-all-fields shows the rate without that limit.
+
 Deviations from YCSB:
 
 - The callers are asyncio tasks of one Python process, and a sample lasts for a time, not a number of operations.
