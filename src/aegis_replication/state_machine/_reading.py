@@ -71,7 +71,7 @@ def check_range(store: Readable, check: CheckRange) -> Steps:
     count = 0
     cursor: bytes | None = check.start
     while cursor is not None:
-        part = summarize_range(store, Summarize(cursor, check.end), STEP_KEYS)
+        part = summarize_range(store, Summarize(cursor, check.end), min(STEP_KEYS, check.count + 1))
         count, cursor = count + part.count, part.cursor
         if count > check.count or part.newest > check.newest:
             return Swap(False, 0)

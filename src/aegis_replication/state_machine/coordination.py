@@ -18,6 +18,7 @@ from aegis_replication.state_machine.commands import (
     ReverseRange,
     Summarize,
     _Result,
+    prefix_end,
 )
 from aegis_replication.state_machine.limits import (
     INTEGER_HIGHEST,
@@ -54,6 +55,9 @@ ANY_OWNER: Final = b""
 
 PUT, DELETE, EXPIRY = range(3)
 """The causes of a change."""
+
+LOCK_HOLDERS, LOCK_SLOTS, LOCK_WAITERS = b"holder/", b"slots", b"waiting/"
+"""What follows the prefix of a lock or semaphore in its keys."""
 
 MERGE_ID_BITS: Final = 24
 """Each merge changes so many low bits of a history's id. The others are its lineage."""
@@ -356,6 +360,25 @@ class Select(Message, frozen=True, tag=41):
         check_between("limit", self.limit, 0, KEYS_PER_REPLY_MAX)
 
 
+class SelectLock(Message, frozen=True, tag=85):
+    """Read the keys of the lock or semaphore at `prefix` that decide a contender's next step. Result: Selection.
+
+    `waiter` is the contender's key after the prefix and LOCK_WAITERS. Waiters are ordered by version, and an absent one
+    counts as the last. The result has this waiter, the one before it, the first other one, the number of slots, and the
+    holder of slot 0. If no waiter is ahead, it has all holders. If that is too much, it has only a cursor for a Select.
+    """
+
+    prefix: bytes
+    waiter: bytes = b""
+
+    result = Selection
+    validate = accept_any
+
+    def footprint(self) -> Footprint:
+        """Return the range of the prefix."""
+        return Footprint(scanned=((self.prefix, prefix_end(self.prefix)),))
+
+
 class AsOf(Message, frozen=True, tag=56):
     """Answer `query` as of `revision`, with the statuses of Select. Result: PastResult."""
 
@@ -440,4 +463,4 @@ class TrackingStats(Message, frozen=True, tag=45):
     validate = accept_any
 
 
-TrackingQuery: TypeAlias = Select | AsOf | Changes | Leases | LeaseKeys | TrackingStats
+TrackingQuery: TypeAlias = Select | SelectLock | AsOf | Changes | Leases | LeaseKeys | TrackingStats

@@ -56,6 +56,7 @@ def calls_of(db, users, queue):
         "find by all fields": (lambda n: users.find(city="York", joined=n), 1, 1),
         "find_one by a unique value": (lambda n: users.find_one(email=f"{n}@b"), 1, 1),
         "indexed delete": (lambda n: users.delete(n), 1, 2),
+        "lock and release": (lambda n: lock_and_release(db), 2, 2),
         "put of a job": (queue.put, 1, 1),
         "claim and acknowledgement": (lambda n: claim_and_acknowledge(queue), 2, 2),
     }

@@ -3,10 +3,12 @@
 import itertools
 import sys
 from random import Random
+from unittest.mock import patch
 
 import msgspec
 import pytest
 
+from aegis_replication._core.coordination.server import polls
 from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication._core.sharding.shard_machine import Split
 from aegis_replication._core.transactions.commands import Prepare, Resolve, transaction_id
@@ -15,6 +17,7 @@ from aegis_replication.errors import InvalidArgument, ProtocolError
 from aegis_replication.log import FORMAT_INTERLEAVING, Kind, make_entry
 from aegis_replication.state_machine import commands as kv
 from aegis_replication.state_machine import coordination as co
+from aegis_replication.state_machine._coordination import arrivals
 from aegis_replication.state_machine._coordination.txn_plan import answer_txn
 from aegis_replication.state_machine.base import BEHIND, COMPACTED, INVALID, LEASE_NOT_FOUND, REFUSED, Failure
 from aegis_replication.state_machine.txn import Read, Txn
@@ -382,3 +385,77 @@ def test_put_fast_path_matches_batch_path(limit):
 
         assert fast.ask(co.TrackingStats()) == slow.ask(co.TrackingStats())
         assert [*fast.machine.inner.freeze()] == [*slow.machine.inner.freeze()]
+
+
+def queued(count, prefix=b""):
+    return [kv.Put(b"%bwaiting/%03d" % (prefix, number), b"") for number in reversed(range(count))]
+
+
+def rows_scanned_by(group, query):
+    group.machine.inner.tracked.scanned_rows = 0
+    group.ask(query)
+    return group.machine.inner.tracked.scanned_rows
+
+
+def test_select_lock_returns_the_neighbors_of_a_waiter_after_any_change():
+    random, group = Random(1), Group()
+    group.do(co.LimitHistory(6), *queued(40))
+    for step in range(300):
+        for sequence in range(random.choice((1, 1, 9))):
+            key, id_ = b"waiting/%03d" % random.randrange(40), transaction_id(3, bytes(16), 10 * step + sequence + 1)
+            two_phase = Prepare(id_, kv.batch([kv.Put(key, b""), kv.Put(key, b"2")])), Resolve(((id_, True),))
+            leased = co.Grant(5, 1000), kv.Store(key, b"", 5)
+            group.do(*random.choice([two_phase, leased, [co.Revoke(5)], [kv.Put(key, b"")], [kv.Delete(key)]]))
+        if step == 200:
+            group.ask(co.SelectLock(b""))
+            group.do(Split("range", b"waiting/020"))
+        name = b"%03d" % random.randrange(40)
+
+        found = group.ask(co.SelectLock(b"", name)).items
+
+        queue = sorted(group.ask(co.Select()).items, key=lambda pair: pair[1].version)
+        own = [pair for pair in queue if pair[0].endswith(name)]
+        ahead = queue[: queue.index(own[0])] if own else queue
+        assert found == sorted({*own, *ahead[-1:], *[pair for pair in queue if pair not in own][:1]})
+
+
+def test_select_lock_rescans_only_the_queues_that_exceeded_the_limit(monkeypatch):
+    monkeypatch.setattr(arrivals, "KEYS_MAX", 120)
+    group = Group()
+    for prefix in (b"a", b"b", b"c"):
+        group.do(*queued(50, prefix))
+        group.ask(co.SelectLock(prefix))
+
+    group.do(kv.Delete(b"cwaiting/007"))
+
+    assert [rows_scanned_by(group, co.SelectLock(prefix)) for prefix in (b"c", b"a")] == [3, 52]
+
+
+def test_select_lock_returns_only_a_cursor_if_the_holders_exceed_a_reply():
+    group = Group()
+    group.do(*[kv.Put(b"a/holder/%d" % slot, bytes(kv.REPLY_BYTES_MAX // 2)) for slot in range(3)])
+
+    page = group.ask(co.SelectLock(b"a/"))
+
+    assert (page.items, page.cursor) == ([], b"a/")
+
+
+def test_poll_of_an_unchanged_key_scans_no_rows():
+    group = Group()
+    group.do(kv.Put(b"a", b""), *queued(20))
+
+    assert rows_scanned_by(group, co.Changes(b"a", b"a\0", 3)) == 0
+    assert len(group.ask(co.Changes(b"a", b"a\0", 2)).changes) == 1
+
+
+def test_write_examines_only_the_poll_of_its_own_long_key():
+    group, parked, keys = Group(), polls.Polls(), [bytes(100) + b"%d" % number for number in range(20)]
+    history = group.machine.inner.tracked.history
+    for caller, key in enumerate(keys):
+        parked.park(caller, co.Changes(key, key + b"\0", 2, wait_ms=100), history, 1, 0.0)
+    group.do(kv.Put(keys[1], b""))
+
+    with patch.object(polls, "has_key_in", wraps=polls.has_key_in) as examined:
+        ready = parked.take_ready(history, 2, 0.0)
+
+    assert ([caller for caller, _ in ready], examined.call_count) == ([1], 1)

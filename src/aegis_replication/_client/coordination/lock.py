@@ -6,19 +6,18 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from functools import partial
-from typing import Any, ClassVar, Final, TypeAlias
-from weakref import WeakValueDictionary
+from typing import Any, Final
 
 from aegis_replication._base.arguments import as_real_number
 from aegis_replication._base.forks import is_inherited
 from aegis_replication._client.coordination.lease import Lease
+from aegis_replication._client.coordination.lock_reads import Contenders, read_pages
 from aegis_replication._client.coordination.statements import Statement, paired_entry, paired_exit
 from aegis_replication._client.coordination.watch import Watch
-from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.links import ignore_error
 from aegis_replication._client.rpc.timeouts import RETRY_SECONDS
 from aegis_replication._client.sharding.topology import Topology
-from aegis_replication._core.coordination.client.cursors import Position, Span, position_after
+from aegis_replication._core.coordination.client.cursors import Position, Span
 from aegis_replication._core.coordination.client.feed import Change
 from aegis_replication._core.coordination.client.recipes import Acquired, Read, Recipe, Wait
 from aegis_replication.errors import (
@@ -26,6 +25,7 @@ from aegis_replication.errors import (
     Compacted,
     DeadlineExceeded,
     InvalidArgument,
+    InvalidCommand,
     LeaseLost,
     NotAcquired,
     OutcomeUnknown,
@@ -33,58 +33,12 @@ from aegis_replication.errors import (
     Unavailable,
 )
 from aegis_replication.shard.map import Shard
-from aegis_replication.state_machine.commands import Batch, Condition, Store
-from aegis_replication.state_machine.coordination import Select, Selection
+from aegis_replication.state_machine.commands import Batch, CheckRange, Condition, Store
 
-Pages: TypeAlias = tuple[list[Selection], dict[Shard, Position]]
 _REQUESTS_SECONDS_MIN: Final = 0.5  # a shorter timeout limits only the wait, so that it can acquire a free lock
 _OWN_LOCK: Final = "call db.lock() or db.semaphore() for each request"
 
 log = logging.getLogger("aegis.client")
-
-
-class Contenders:
-    """The tasks of one client that are acquiring the same semaphore. They share reads, and try different slots."""
-
-    _active: ClassVar = WeakValueDictionary[tuple[Exchange, bytes], "Contenders"]()
-
-    @classmethod
-    def of(cls, exchange: Exchange, prefix: bytes) -> "Contenders":
-        """Return the contenders for the semaphore at `prefix` in the client of `exchange`."""
-        return cls._active.setdefault((exchange, prefix), cls())
-
-    def __init__(self) -> None:
-        self.tried: set[bytes] = set()
-        self._turn = asyncio.Lock()
-        self._next: asyncio.Task[Pages] | None = None  # the read that has not begun yet
-
-    async def read(self, topology: Topology, span: Span) -> Pages:
-        """Return the result of a `read_pages` that begins after this call."""
-        if self._next is None:
-            self._next = asyncio.create_task(self._read_next(topology, span))
-            self._next.add_done_callback(ignore_error)
-        return await asyncio.shield(self._next)
-
-    async def _read_next(self, topology: Topology, span: Span) -> Pages:
-        """Read `span` when the previous read has ended."""
-        async with self._turn:
-            self._next = None
-            return await read_pages(topology, span)
-
-
-async def read_pages(topology: Topology, span: Span) -> Pages:
-    """Return the pages of `span`, and the positions from which a watch sees every later change."""
-
-    async def read(shard: Shard) -> list[Selection]:
-        """Return the pages of one shard."""
-        pages = [await topology.ask(shard, Select(*span))]
-        while pages[-1].cursor is not None:
-            pages.append(await topology.ask(shard, Select(pages[-1].cursor, span[1])))
-        return pages
-
-    found = await topology.each(read, span)
-    positions = {shard: position_after(shard, pages[0], initial=False) for shard, pages in found.items()}
-    return [page for pages in found.values() for page in pages], positions
 
 
 class NoReply(NotAcquired, Unavailable):
@@ -301,7 +255,13 @@ class Lock:
                 async with asyncio.timeout_at(deadline):
                     result = await self._wait(topology, step, positions, lease)
             else:
-                result = await self._write_with_lease(topology, step, lease)
+                try:
+                    result = await self._write_with_lease(topology, step, lease)
+                except InvalidCommand:
+                    check = step.operations[-1]
+                    if not isinstance(check, CheckRange) or len(topology.shards((check.start, check.end))) == 1:
+                        raise
+                    result = None  # a split has just divided the queue, so the check can't be made
 
     async def _retry(self, read: Callable[[], Awaitable[Any]], lease: Lease) -> Any:
         """Return the result of `read`. A waiter keeps its place through an outage, until `lease` ends."""

@@ -8,7 +8,7 @@ from aegis_replication._client.arguments import Result, deadline_in, seconds_unt
 from aegis_replication._client.rpc.calls import ForeignSession, ShardSplit
 from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.groups import Group
-from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS
+from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS, ReadOptions
 from aegis_replication._client.rpc.polls import Polls
 from aegis_replication._client.sharding.layouts import Layout, Layouts
 from aegis_replication._core.coordination.client.cursors import Span
@@ -85,9 +85,9 @@ class Topology:
             left = {new.id for old in wanted for new in layout.map.shards_within(old)} - {each.id for each in results}
             chosen = [shard for shard in self.shards(span) if shard.id in left]
 
-    async def ask(self, shard: Shard, query: Message) -> Any:
-        """Return the result of a linearizable query."""
-        return await self.group(shard).read(query, READ_OPTIONS[QUORUM], self._timeout(), self.name)
+    async def ask(self, shard: Shard, query: Message, options: ReadOptions = READ_OPTIONS[QUORUM]) -> Any:
+        """Return the result of a query, by default a linearizable one."""
+        return await self.group(shard).read(query, options, self._timeout(), self.name)
 
     async def write(self, shard: Shard, command: Message) -> Any:
         """Return the result of a command without keys."""

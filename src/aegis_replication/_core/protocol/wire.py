@@ -42,6 +42,7 @@ from aegis_replication._core.consensus.peer_info import (
 from aegis_replication._core.consensus.peer_info import REPORTS_ORIGIN as REPORTS_ORIGIN
 from aegis_replication._core.consensus.peer_info import RESERVES_KEYS as RESERVES_KEYS
 from aegis_replication._core.consensus.peer_info import RUNS_INSTANCES as RUNS_INSTANCES
+from aegis_replication._core.consensus.peer_info import SELECTS_LOCKS as SELECTS_LOCKS
 from aegis_replication._core.consensus.peer_info import SERVES_OBJECTS as SERVES_OBJECTS
 from aegis_replication._core.consensus.peer_info import TRACKS_CHANGES as TRACKS_CHANGES
 from aegis_replication.errors import UNDECODABLE, LimitExceeded, ProtocolError
@@ -160,6 +161,7 @@ def routed_to(*routes: Route) -> tuple[int, ...]:
 OBJECT_KINDS: Final = routed_to("objects")
 FEATURES: Final = (
     TRACKS_CHANGES
+    | SELECTS_LOCKS
     | COMPARES_STATES
     | REPORTS_CONGESTION
     | sum({kind.feature.bit for kind in REQUESTS.values() if kind.feature})

@@ -180,6 +180,7 @@ class ShardState(Participant):
         pieces: list[bytes] = []
         if self.tracked is not None:
             moved = yield from self.tracked.history.extract_moved_rows(cut.moves)
+            self.tracked.arrivals.clear()
             for piece in freeze_tracked(self.tracked, self.now_ms, moved):
                 pieces.append(piece)
                 yield STEP_KEYS

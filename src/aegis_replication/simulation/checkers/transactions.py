@@ -276,14 +276,19 @@ class RangeModel(ShardModel):
         self.has_merged = False  # since the history began
         self.seen: dict[commands.CheckRange, Items] = {}  # what a client read before it made each check
 
+    def _seen_by(self, check: commands.CheckRange) -> Items:
+        """Return the items that `check` expects."""
+        return self.seen[check] if check.count else {}
+
     def append_serial_state(self, batch: commands.Batch, writes: Writes) -> None:
         """Also check that each range is exactly as its client read it, at this point of the serial order."""
         for each in batch.operations:
-            if (
-                isinstance(each, commands.CheckRange)
-                and (now := _items_in_range(self.serial_states[-1], each)) != self.seen[each]
-            ):
-                raise InvariantBroken("no phantoms", f"a transaction read {self.seen[each]}, and commits beside {now}")
+            if isinstance(each, commands.CheckRange) and (
+                now := _items_in_range(self.serial_states[-1], each)
+            ) != self._seen_by(each):
+                raise InvariantBroken(
+                    "no phantoms", f"a transaction read {self._seen_by(each)}, and commits beside {now}"
+                )
         super().append_serial_state(batch, writes)
 
     def execute(self, body: Any) -> Answer:
@@ -300,7 +305,7 @@ class RangeModel(ShardModel):
     def _execute_batch(self, operations: Sequence[Any], conditions: Sequence[Any], version: int) -> tuple[Answer, bool]:
         """Fail a batch if a range differs from what was read. The model compares items, not counts and versions."""
         for position, each in enumerate(operations, len(conditions)):
-            if isinstance(each, commands.CheckRange) and _items_in_range(self.items, each) != self.seen[each]:
+            if isinstance(each, commands.CheckRange) and _items_in_range(self.items, each) != self._seen_by(each):
                 return [False, [], position], False
             if isinstance(each, commands.MarkRevision) and not self.history_id:
                 return failure_answer(REFUSED), False

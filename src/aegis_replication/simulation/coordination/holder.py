@@ -2,6 +2,8 @@
 
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from aegis_replication._core.consensus.leader_lease import SAFE_LEASE_FRACTION
 from aegis_replication._core.coordination.client.cursors import Position, position_after
 from aegis_replication._core.coordination.client.feed import Feed
@@ -15,7 +17,7 @@ from aegis_replication.simulation.cluster import Cluster
 from aegis_replication.simulation.coordination.client import COMPACTED, CoordinatingClient
 from aegis_replication.simulation.shards.transaction_clients import Script
 from aegis_replication.state_machine import commands
-from aegis_replication.state_machine.coordination import Annul, Grant, LimitHistory, Renew, Revoke, Select
+from aegis_replication.state_machine.coordination import Annul, Grant, LimitHistory, Renew, Revoke, Select, SelectLock
 
 FAULT_COUNTERS: Final = (
     "lock_acquired",
@@ -136,6 +138,12 @@ class LockHolder(CoordinatingClient):
     def _write(self, batch: commands.Batch) -> Script:
         """Grant the lease in the shards of the leased keys, and commit. Return None if the outcome is unknown."""
         lease = self._lease
+        if isinstance(check := batch.operations[-1], commands.CheckRange):
+            shard, *others = self._shards_of_recipe(check.start, check.end)
+            if others:
+                return None
+            check = replace(check, shard=shard.id, generation=shard.generation)
+            batch = replace(batch, operations=(*batch.operations[:-1], check))
         for key in [each.key for each in batch.operations if isinstance(each, commands.Store)]:
             if not lease.validity.covers(self._ranges.token(key)):
                 shard, sent_ms = self._ranges.shard_for_key(key), self.own_clock.now_ms
@@ -186,10 +194,11 @@ class LockHolder(CoordinatingClient):
             except StopIteration as end:
                 return end.value and self._on_acquired(end.value, tokens)
             if isinstance(step, Read):
-                shards = self._ranges.shards_for_range(*step)
-                if self._ranges.strategy == "hash":  # all keys of a recipe have one hash tag
-                    shards = (self._ranges.shard_for_key(step.start),)
-                pages = yield from self._ask_each(dict.fromkeys(shards, Select(*step)))
+                shards = self._shards_of_recipe(*step.span)
+                query: Select | SelectLock = Select(*step.span)
+                if len(shards) == 1 and step.waiter is not None and self._lease.id % 4:  # else as with older nodes
+                    query = SelectLock(step.start, step.waiter)
+                pages = yield from self._ask_each(dict.fromkeys(shards, query))
                 positions = {shard: position_after(shard, page, initial=False) for shard, page in pages.items()}
                 result = [*pages.values()]
                 if len(pages) < len(shards):
@@ -199,6 +208,11 @@ class LockHolder(CoordinatingClient):
             elif (result := (yield from self._write(step))) is None:
                 break
         return None
+
+    def _shards_of_recipe(self, start: bytes, end: bytes | None) -> tuple[Shard, ...]:
+        """Return the shards of a range within the keys of a recipe, which all have one hash tag."""
+        ranges = self._ranges
+        return (ranges.shard_for_key(start),) if ranges.strategy == "hash" else ranges.shards_for_range(start, end)
 
     def _wait_for_change(self, span: Wait, positions: dict[Shard, Position]) -> Script:
         """Poll until `span` has changed or a shard has split. Return the first change, if there is one."""

@@ -143,3 +143,10 @@ def handoff_without_fence(acquired: Any, *arguments: Any) -> Acquired:
     """A holder that has lost its lock still hands it over."""
     fence, handoff = acquired(*arguments)
     return Acquired(fence, handoff and replace(handoff, conditions=handoff.conditions[1:]))
+
+
+bugs.add(
+    "stale_read_jumps_lock_queue",
+    "a contender takes a free slot because a replaced leader knows of no waiter",
+    instead(Recipe, "_if_nobody_waits", lambda recipe, take: take),
+)

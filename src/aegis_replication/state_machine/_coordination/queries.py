@@ -19,8 +19,11 @@ from aegis_replication.state_machine._coordination.tables import HistoryRow, row
 from aegis_replication.state_machine._coordination.trimmed import Trimmed, has_key_in
 from aegis_replication.state_machine._reading import READ_HANDLERS
 from aegis_replication.state_machine.base import BEHIND, COMPACTED, Failure
-from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX, REPLY_BYTES_MAX, KeyPage
+from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX, REPLY_BYTES_MAX, KeyPage, prefix_end
 from aegis_replication.state_machine.coordination import (
+    LOCK_HOLDERS,
+    LOCK_SLOTS,
+    LOCK_WAITERS,
     AsOf,
     ChangePage,
     Changes,
@@ -31,6 +34,7 @@ from aegis_replication.state_machine.coordination import (
     PastResult,
     Select,
     Selection,
+    SelectLock,
     TrackingReport,
     TrackingStats,
 )
@@ -50,6 +54,7 @@ class TrackingQueries:
         """Return the handler of each query."""
         return {
             Select: self._select,
+            SelectLock: self._select_lock,
             AsOf: self._as_of,
             Changes: self._changes,
             Leases: self._leases,
@@ -102,6 +107,32 @@ class TrackingQueries:
         restored = sorted((key, item) for key, item in earlier.items() if item)
         return merge(restored, (each for each in items if each[0] not in earlier))
 
+    def _select_lock(self, query: SelectLock) -> Selection | Failure:
+        """Return the keys of a lock that concern one contender, at a cost that doesn't grow with the queue."""
+        state, store = self._machine.tracked, self._machine.store
+        if state is None:
+            return NOT_TRACKED
+        holders, waiters = query.prefix + LOCK_HOLDERS, query.prefix + LOCK_WAITERS
+        order, scanned = state.arrivals.order(waiters, store, state.history, self._machine.revision)
+        state.scanned_rows += scanned
+        if order is None:
+            return Selection(self._header(), [], query.prefix)
+        own = store.get(own_key := waiters + query.waiter) if query.waiter else None
+        place = order.bisect_left((own[1], own_key)) if own else len(order)
+        neighbors = {order[0], *order[place - 1 : place + 1]} if place else order[:2]
+        keys = [holders + b"0"] if place else []
+        keys += [query.prefix + LOCK_SLOTS, *sorted(key for _, key in neighbors)]
+        named = ((key, item) for key in keys if (item := store.get(key)))
+        items: list[Any] = []
+        size = 0
+        for key, item in chain(() if place else store.items(holders, prefix_end(holders)), named):
+            if len(items) >= KEYS_PER_REPLY_MAX or size >= REPLY_BYTES_MAX:
+                return Selection(self._header(), [], query.prefix)
+            items.append((key, item))
+            size += len(key) + len(item[0])
+            state.scanned_rows += 1
+        return Selection(self._header(), items, None)
+
     def _as_of(self, query: AsOf) -> PastResult | Failure:
         """Answer a query as of a revision."""
         state, current = self._machine.tracked, self._machine.revision
@@ -124,6 +155,9 @@ class TrackingQueries:
         if failure := _check_retained(state, query.history_id, query.revision - 1, query):
             return failure
         following = max((self._machine.revision + 1, 0), (query.revision, query.position))
+        is_indexed = end == start + b"\0" and query.revision > history.floor
+        if is_indexed and history.by_key.first_after(start, query.revision - 1) is None:
+            return ChangePage(self._header(), [], *following)
         changes: list[Any] = []
         size = scanned = 0
         last: Any = None

@@ -8,6 +8,7 @@ from typing import Any, Final, Protocol
 
 from sortedcontainers import SortedList  # type: ignore[import-untyped]
 
+from aegis_replication.state_machine._coordination.arrivals import Arrivals
 from aegis_replication.state_machine._coordination.history import History
 from aegis_replication.state_machine._coordination.items import OVERDUE_EXPIRES_MS, expiry_of
 from aegis_replication.state_machine._coordination.tables import Tables
@@ -82,6 +83,7 @@ class TrackedState:
     def __init__(self, tables: Tables, history_id: int, floor: int, rows_max: int, bytes_max: int) -> None:
         self.history = History(tables.history, history_id, floor, rows_max, bytes_max)
         self.leases = LeaseTable()
+        self.arrivals = Arrivals()
         # Invariant: between commands, the indexes match the items in the store.
         self._by_lease, self._by_expiry = tables.by_lease, tables.by_expiry
         # Hints for the replica, which are not replicated: whether the last Tick left only locked keys due, and how many

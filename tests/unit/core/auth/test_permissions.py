@@ -61,6 +61,7 @@ def reads(key: bytes) -> list[Any]:
         co.AsOf(1, 1, kv.GetMany((key,))),
         kv.GetMany((b"r", key)),
         *ranges,
+        co.SelectLock(key),
         co.Changes(key, kv.prefix_end(key), 1),
     ]
 

@@ -71,3 +71,12 @@ def test_lock_handoff_is_skipped_if_waiter_declines_or_may_not_be_first():
 
     assert handoff_after(page(held, waiter(8, 3, b""), waiter(9, 4))) is None
     assert handoff_after(page(held, waiter(8, 4)), page(waiter(9, 3))) is None
+
+
+@pytest.mark.parametrize(("slots", "races"), [(1, 1), (50, 3)])
+def test_contender_queues_after_losing_a_few_races(slots, races):
+    steps = Recipe(b"locks", b"a", slots).acquire(7, b"", waits=True)
+
+    *_, last = map(steps.send, [None, *[[page()], BatchResult(False, (), 0)] * races])
+
+    assert [operation.key for operation in last.operations] == [waiter(7, 1)[0]]

@@ -8,6 +8,8 @@ releases store it beforehand and never delete it. Every acquisition checks the v
 
 If the holder of a lock knows its successor, it hands the lock over before it revokes its lease: under its own fence, it
 writes `holder/0` with the successor's lease. The successor sees that in its watch, and writes nothing itself.
+
+The first Read is unconfirmed. A write that takes a slot after it also checks that nobody waits.
 """
 
 from collections.abc import Generator, Mapping, Sequence
@@ -15,10 +17,13 @@ from typing import Any, Final, NamedTuple
 
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.state_machine.commands import Batch, CheckRange, Condition, Delete, Put, Store, prefix_end
-from aegis_replication.state_machine.coordination import Selection, WholeItem
+from aegis_replication.state_machine.coordination import LOCK_HOLDERS, LOCK_SLOTS, LOCK_WAITERS, Selection, WholeItem
 from aegis_replication.state_machine.limits import REVISION_HIGHEST
 
 SLOTS_MAX: Final = 10_000
+
+_COLLISIONS_MAX: Final = 3
+"""A contender queues after losing so many races for a slot. Otherwise, a whole crowd could race for each release."""
 
 _ACCEPTS_HANDOFF: Final = b"+"
 _HANDOFF_VALUE_BYTES_MAX: Final = 1_024
@@ -26,10 +31,20 @@ _HANDOFF_VALUE_BYTES_MAX: Final = 1_024
 
 
 class Read(NamedTuple):
-    """Read a range linearizably. Result: a list with the Selection of each page and shard."""
+    """Read the range of a lock's keys. Result: a list with the Selection of each page and shard.
+
+    Unless `waiter` is None, the keys that a SelectLock returns for it are enough.
+    """
 
     start: bytes
     end: bytes | None
+    waiter: bytes | None
+    is_confirmed: bool  # if not, the result may be stale
+
+    @property
+    def span(self) -> tuple[bytes, bytes | None]:
+        """The start and the end."""
+        return self.start, self.end
 
 
 class Wait(NamedTuple):
@@ -61,7 +76,7 @@ class Recipe:
             raise InvalidArgument(f"slots = {slots}: give 1 to {SLOTS_MAX:,}")
         self.slots = slots
         self.prefix = prefix = b"%b/{%b}/" % (root.removesuffix(b"/"), name)  # the hash tag selects one shard
-        self._holders, self._waiters, self._size = prefix + b"holder/", prefix + b"waiting/", prefix + b"slots"
+        self._holders, self._waiters, self._size = prefix + LOCK_HOLDERS, prefix + LOCK_WAITERS, prefix + LOCK_SLOTS
 
     def holder_key(self, slot: int) -> bytes:
         """Return the key that exists while `slot` is held."""
@@ -90,19 +105,24 @@ class Recipe:
         was_queued = waits and is_contended and self.slots == 1
         if was_queued:
             yield enqueue
+        reads = collisions = 0
         while True:
-            pages: Sequence[Selection] = yield Read(self.prefix, prefix_end(self.prefix))
+            is_confirmed, reads = was_queued or reads > 0, reads + 1
+            waiter = own.removeprefix(self._waiters) if was_queued else b""
+            pages: Sequence[Selection] = yield Read(self.prefix, prefix_end(self.prefix), waiter, is_confirmed)
             items = {key: item for page in pages for key, item in page.items}
             if first_slot in items and items[first_slot].lease == lease:
                 return self._acquired(first_slot, items[first_slot].version, own, pages)
-            self._check_slot_count(items)
-            size = items.get(self._size)
-            same_size = Condition(self._size, expect_version=size.version if size else 0)
             free = self._free_slot(items, lease % self.slots, tried)
             ahead = self._waiter_before(own, items)
+            error, gives_up = self._slot_count_error(items), not waits and bool(ahead or not free)
+            if not is_confirmed and (error or gives_up or len(pages) > 1):
+                continue  # no write would validate this Read
+            if error:
+                raise error
+            if gives_up:
+                return None
             if ahead or not free:
-                if not waits:
-                    return None
                 if own not in items:
                     yield enqueue
                     # A newcomer can't be first until `ahead` is gone. A waiter whose key vanished may hold the lock.
@@ -117,12 +137,27 @@ class Recipe:
                     return self._acquired(first_slot, change.version, own, pages)
             slot = free or first_slot  # the first waiter of a lock needs no Read to know which key is free
             tried.add(slot)
-            take = Batch((Store(slot, value, lease), Delete(own)), (Condition(slot, expect_version=0), same_size))
-            if self.slots > 1 and size is None:
-                is_no_lock = Condition(first_slot, expect_version=0)
-                take = Batch((*take.operations, Put(self._size, b"%d" % self.slots)), (*take.conditions, is_no_lock))
-            if result := (yield take):
+            take = self._take(Store(slot, value, lease), own, items.get(self._size))
+            if result := (yield take if is_confirmed else self._if_nobody_waits(take)):
                 return self._acquired(slot, result.results[0], own, pages)
+            collisions += 1
+            if waits and own not in items and collisions >= min(self.slots, _COLLISIONS_MAX):
+                was_queued = True
+                yield enqueue
+
+    def _take(self, store: Store, own: bytes, size: WholeItem | None) -> Batch:
+        """Return the batch that takes a free slot and leaves the queue, if the number of slots is still `size`."""
+        same_size = Condition(self._size, expect_version=size.version if size else 0)
+        take = Batch((store, Delete(own)), (Condition(store.key, expect_version=0), same_size))
+        if self.slots == 1 or size is not None:
+            return take
+        is_no_lock = Condition(self.holder_key(0), expect_version=0)
+        return Batch((*take.operations, Put(self._size, b"%d" % self.slots)), (*take.conditions, is_no_lock))
+
+    def _if_nobody_waits(self, take: Batch) -> Batch:
+        """Return `take` with a last operation that fails unless the queue is empty."""
+        is_empty = CheckRange(0, 0, self._waiters, prefix_end(self._waiters), 0, 0)
+        return Batch((*take.operations, is_empty), take.conditions)
 
     def _free_slot(self, items: Mapping[bytes, WholeItem], first: int, tried: set[bytes]) -> bytes | None:
         """Return a free slot, if possible an untried one. Contenders rarely collide if `first` is random."""
@@ -158,13 +193,14 @@ class Recipe:
             queue = [each for each in queue if each < (items[own].version, own)]
         return max(queue)[1] if queue else None
 
-    def _check_slot_count(self, items: Mapping[bytes, WholeItem]) -> None:
-        """Raise InvalidArgument if the name is in use with another number of slots. A lock stores no number."""
+    def _slot_count_error(self, items: Mapping[bytes, WholeItem]) -> InvalidArgument | None:
+        """Return an error if the name is in use with another number of slots. A lock stores no number."""
         size = items.get(self._size)
         if size is None and self.slots > 1 and self.holder_key(0) in items:
-            raise InvalidArgument(f"{self.prefix!r} is held as a lock: give the semaphore another name")
+            return InvalidArgument(f"{self.prefix!r} is held as a lock: give the semaphore another name")
         if size is not None and size.value != b"%d" % self.slots:
-            raise InvalidArgument(
+            return InvalidArgument(
                 f"the semaphore has {size.value[:20].decode(errors='replace')} slots, not {self.slots}: give that "
                 f"number, or delete the key {self._size!r} while no slot is held"
             )
+        return None

@@ -33,6 +33,7 @@ class _Poll(msgspec.Struct, frozen=True, gc=False):
     caller: Caller
     query: Changes
     prefix: bytes  # shared by all keys of the range
+    length: int | None  # of the prefix; None: it is the only key
     deadline_ms: float
     size_bytes: int
 
@@ -42,7 +43,7 @@ class Polls:
 
     def __init__(self) -> None:
         self.parked: dict[int, _Poll] = {}  # by number, in the order of arrival
-        self._by_prefix: dict[int, dict[bytes, set[int]]] = {}  # by the length of the prefix, then by the prefix
+        self._by_prefix: dict[int | None, dict[bytes, set[int]]] = {}  # by `_Poll.length`, then by the prefix
         self._deadlines: Any = SortedList()
         self._last_poll_number = self._size_bytes = 0
         # Invariant: no row of `_history` up to `_revision` matches a parked poll.
@@ -65,9 +66,11 @@ class Polls:
             self._written_bytes, self._turnover = history.appended_bytes, 0.0
         self._last_poll_number += 1
         self._size_bytes += size_bytes
-        prefix = common_prefix(query.start, query.end)
-        poll = self.parked[self._last_poll_number] = _Poll(caller, query, prefix, now_ms + query.wait_ms, size_bytes)
-        self._by_prefix.setdefault(len(prefix), {}).setdefault(prefix, set()).add(self._last_poll_number)
+        is_single_key = query.end == query.start + b"\0"
+        prefix = query.start if is_single_key else common_prefix(query.start, query.end)
+        poll = _Poll(caller, query, prefix, None if is_single_key else len(prefix), now_ms + query.wait_ms, size_bytes)
+        self.parked[self._last_poll_number] = poll
+        self._by_prefix.setdefault(poll.length, {}).setdefault(prefix, set()).add(self._last_poll_number)
         self._deadlines.add((poll.deadline_ms, self._last_poll_number))
         return True
 
@@ -107,7 +110,7 @@ class Polls:
             poll = self.parked.pop(number)
             self._size_bytes -= poll.size_bytes
             self._deadlines.remove((poll.deadline_ms, number))
-            self._unindex(number, poll.prefix)
+            self._unindex(number, poll.prefix, poll.length)
             revision, position = max((poll.query.revision, poll.query.position), (self._revision + 1, 0))
             query = replace(poll.query, revision=revision, position=position, wait_ms=0)
             queries.append((poll.caller, encode_query(query)))
@@ -115,14 +118,14 @@ class Polls:
             self._history = None  # a snapshot may replace it, and its memory must be freed then
         return queries
 
-    def _unindex(self, number: int, prefix: bytes) -> None:
+    def _unindex(self, number: int, prefix: bytes, length: int | None) -> None:
         """Remove a poll from the index of prefixes."""
-        numbers = self._by_prefix[len(prefix)]
+        numbers = self._by_prefix[length]
         numbers[prefix].remove(number)
         if not numbers[prefix]:
             del numbers[prefix]
         if not numbers:
-            del self._by_prefix[len(prefix)]
+            del self._by_prefix[length]
 
 
 def common_prefix(start: bytes, end: bytes | None) -> bytes:

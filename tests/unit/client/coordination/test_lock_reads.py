@@ -1,0 +1,144 @@
+"""What the contenders of a lock read: from long queues, older nodes, replaced leaders and divided ranges."""
+
+import asyncio
+from unittest.mock import patch
+
+import pytest
+
+import aegis_replication as aegis
+from aegis_replication._client.coordination import lock
+from aegis_replication._client.sharding.topology import Topology
+from aegis_replication._core.protocol import wire
+from aegis_replication.state_machine._coordination import arrivals
+from aegis_replication.state_machine.coordination import SelectLock
+from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
+from tests.support.virtual_time import run
+
+
+def with_client(check, **options):
+    async def main():
+        async with aegis.LocalCluster(1, seed=1, **options) as cluster, asyncio.timeout(60):
+            await (db := cluster.client()).count()
+            await check(db)
+
+    run(main())
+
+
+async def enter(lock):
+    async with lock:
+        pass
+
+
+async def admits_in_order(db):
+    order, tasks = [], []
+
+    async def wait(number):
+        async with db.lock("a"):
+            order.append(number)
+
+    async with db.lock("a"):
+        for number in range(10):
+            tasks.append(asyncio.create_task(wait(number)))
+            await asyncio.sleep(0.05)
+        assert not order
+    await asyncio.gather(*tasks)
+    assert order == [*range(10)]
+
+
+@pytest.mark.parametrize(("slots", "shards"), [(1, None), (3, 2)])
+def test_each_of_many_contenders_reads_only_a_few_keys(slots, shards, monkeypatch):
+    ask, sizes = Topology.ask, []
+
+    async def counted(*arguments):
+        page = await ask(*arguments)
+        sizes.append(len(page.items))
+        return page
+
+    monkeypatch.setattr(Topology, "ask", counted)
+
+    with_client(lambda db: asyncio.gather(*[enter(db.semaphore("a", slots)) for _ in range(40)]), shards=shards)
+
+    assert max(sizes) <= slots + 3
+    assert len(sizes) <= 5 * 40
+
+
+def test_long_queue_admits_waiters_in_order():
+    with_client(admits_in_order)
+
+
+def test_queue_beyond_the_limit_of_the_index_admits_waiters_in_order(monkeypatch):
+    monkeypatch.setattr(arrivals, "KEYS_MAX", 3)
+
+    with_client(admits_in_order)
+
+
+@pytest.mark.parametrize("error", [aegis.errors.InvalidCommand, aegis.PermissionDenied, AssertionError])
+def test_older_leader_admits_waiters_in_order(error, monkeypatch):
+    ask = Topology.ask
+
+    async def refuse(topology, shard, query, *options):
+        if type(query) is SelectLock:
+            raise error("unknown query")
+        return await ask(topology, shard, query, *options)
+
+    monkeypatch.setattr(Topology, "ask", refuse)
+    if error is AssertionError:  # a leader that is known to be older isn't asked
+        monkeypatch.setattr(wire, "SELECTS_LOCKS", 1 << 60)
+
+    with_client(admits_in_order)
+
+
+def test_lock_is_acquired_if_its_queue_splits_after_the_first_read():
+    async def check(db):
+        read, cuts = lock.read_pages, ["locks/{a}/waiting/4"]
+
+        async def read_and_split(*arguments):
+            pages = await read(*arguments)
+            if cuts:
+                await db.split_shard((await db.shards())[0].id, at=cuts.pop())
+            return pages
+
+        with patch.object(lock, "read_pages", read_and_split):
+            await enter(db.lock("a", timeout=0))
+        await admits_in_order(db)
+
+    with_client(check, shards="range")
+
+
+def try_lock_at_replaced_leader(known, current):
+    """Try a lock whose keys are `current`, with a client whose leader is cut off and still has the `known` ones."""
+
+    async def main():
+        async with aegis.LocalCluster(3, seed=1, check_quorum=False) as cluster:
+            db, old = cluster.client(), cluster.leader
+            await enter(db.lock("a"))
+            for key in known:
+                await db.put("locks/{a}/" + key, "2")
+            cluster.partition([old])
+            while cluster.leader == old:  # noqa: ASYNC110
+                await asyncio.sleep(0.1)
+            other = cluster.client()
+            for key in known:
+                await other.delete("locks/{a}/" + key)
+            for key in current:
+                await other.put("locks/{a}/" + key, "2")
+            try:
+                await enter(db.lock("a", timeout=0))
+            except aegis.NotAcquired:
+                return False
+            return True
+
+    return run(main())
+
+
+def test_stale_read_does_not_let_a_newcomer_pass_a_waiter():
+    assert not try_lock_at_replaced_leader([], ["waiting/1"])
+
+
+def test_stale_read_does_not_admit_a_second_holder():
+    assert not try_lock_at_replaced_leader([], ["holder/0"])
+
+
+@pytest.mark.parametrize("key", ["holder/0", "slots"])
+def test_stale_read_does_not_refuse_a_free_lock(key):
+    assert try_lock_at_replaced_leader([key], [])
