@@ -9,6 +9,7 @@ import aegis_replication as aegis
 from aegis_replication._client.coordination import lock
 from aegis_replication._client.sharding.topology import Topology
 from aegis_replication._core.protocol import wire
+from aegis_replication.cluster import Cluster
 from aegis_replication.state_machine._coordination import arrivals
 from aegis_replication.state_machine.coordination import SelectLock
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
@@ -95,14 +96,15 @@ def test_lock_is_acquired_if_its_queue_splits_after_the_first_read():
         async def read_and_split(*arguments):
             pages = await read(*arguments)
             if cuts:
-                await db.split_shard((await db.shards())[0].id, at=cuts.pop())
+                await Cluster(db).split(2, at=cuts.pop())
             return pages
 
         with patch.object(lock, "read_pages", read_and_split):
             await enter(db.lock("a", timeout=0))
-        await admits_in_order(db)
+        assert not cuts
+        assert await db.count(prefix="locks/") == 0
 
-    with_client(check, shards="range")
+    with_client(check, shards=aegis.Sharding("range", 1, replication_factor=1))
 
 
 def try_lock_at_replaced_leader(known, current):
