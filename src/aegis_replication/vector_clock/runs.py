@@ -1,6 +1,6 @@
 """Sets of integers stored as runs: sorted, disjoint, non-adjacent, inclusive ranges (first, last)."""
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
 from typing import TypeAlias
 
@@ -23,6 +23,22 @@ def contains(runs: Runs, count: int) -> bool:
     """Return whether a run contains `count`."""
     at = bisect_right(runs, (count, 2**64)) - 1
     return at >= 0 and count <= runs[at][1]
+
+
+def covers(runs: Runs, first: int, last: int) -> bool:
+    """Return whether a run contains all integers from `first` to `last`."""
+    at = bisect_left(runs, (first + 1, 0)) - 1
+    return at >= 0 and last <= runs[at][1]
+
+
+def add(runs: Runs, first: int, last: int) -> None:
+    """Add the integers from `first` to `last` in place."""
+    start, after = bisect_left(runs, (first, 0)), bisect_left(runs, (last + 2, 0))
+    if start and runs[start - 1][1] + 1 >= first:
+        start -= 1
+    if start < after:
+        first, last = min(first, runs[start][0]), max(last, runs[after - 1][1])
+    runs[start:after] = [(first, last)]
 
 
 def intersection(one: Runs, other: Runs) -> Runs:

@@ -1,7 +1,7 @@
 """Version vectors with exceptions (Malkhi and Terry 2005): exact sets of observed events, which may have gaps."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any, ClassVar, Self, TypeAlias
+from typing import Any, ClassVar, Final, Self, TypeAlias
 
 from aegis_replication._base.arguments import as_whole_number, several
 from aegis_replication.errors import InvalidArgument
@@ -15,6 +15,7 @@ Dot: TypeAlias = tuple[str, int]
 """One event: the actor's name and its count, which starts at 1."""
 
 _EMPTY: tuple[()] = ()
+_RUNS_ADDED_SINGLY_MAX: Final = 16  # more are merged by sorting
 
 
 class VersionVector(CausalHistory):
@@ -74,7 +75,7 @@ class VersionVector(CausalHistory):
         if first <= prefix + 1 and actor not in self._beyond:
             self._prefix[actor] = max(prefix, last)
         else:
-            self._replace(actor, [*self.runs(actor), (first, last)])
+            self._add_among_gaps(actor, first, last)
 
     def merge(self, other: "VersionVector") -> Self:
         """Add all dots of `other` and return this vector."""
@@ -82,13 +83,16 @@ class VersionVector(CausalHistory):
         prefix = self._prefix
         for actor, last in other._prefix.items():
             if actor in self._beyond:
-                self._replace(actor, [*self.runs(actor), (1, last)])
+                self._add_among_gaps(actor, 1, last)
             elif last > prefix.get(actor, 0):
                 prefix[actor] = last
         for actor, beyond in other._beyond.items():
             last = prefix.get(actor, 0)
             if len(beyond) == 1 and beyond[0][0] <= last + 1 and actor not in self._beyond:
                 prefix[actor] = max(last, beyond[0][1])  # the run extends the prefix, as in most deltas
+            elif len(beyond) <= _RUNS_ADDED_SINGLY_MAX:
+                for run in beyond:
+                    self._add_among_gaps(actor, *run)
             else:
                 self._replace(actor, [*self.runs(actor), *beyond])
         return self
@@ -123,7 +127,7 @@ class VersionVector(CausalHistory):
         prefix, beyond = self._prefix, self._beyond
         if not other._beyond and not beyond:
             return all(prefix.get(actor, 0) >= last for actor, last in other._prefix.items())
-        return not any(run_sets.difference(other.runs(actor), self.runs(actor)) for actor in other.actors)
+        return all(self._covers_run(actor, *run) for actor in other.actors for run in other.runs(actor))
 
     def exceptions(self) -> list[Dot]:
         """Return the missing dots below each actor's highest, sorted."""
@@ -270,6 +274,20 @@ class VersionVector(CausalHistory):
         for actor in self._prefix.keys() | self._beyond.keys():
             result._replace(actor, operation(self.runs(actor), other.runs(actor)))
         return result
+
+    def _covers_run(self, actor: str, first: int, last: int) -> bool:
+        return last <= self._prefix.get(actor, 0) or run_sets.covers(self._beyond.get(actor, []), first, last)
+
+    def _add_among_gaps(self, actor: str, first: int, last: int) -> None:
+        """Add a run without visiting the actor's other runs."""
+        prefix = self._prefix.get(actor, 0)
+        if last > prefix:
+            beyond = self._beyond.setdefault(actor, [])
+            run_sets.add(beyond, first, last)
+            if beyond[0][0] <= prefix + 1:
+                self._prefix[actor] = beyond.pop(0)[1]
+                if not beyond:
+                    del self._beyond[actor]
 
     def _replace(self, actor: str, found: Runs) -> None:
         """Replace all dots of `actor` with the runs `found`."""
