@@ -235,15 +235,7 @@ def trust_every_actor(patch: Patch) -> None:
 
 
 def order_siblings_by_arrival(patch: Patch) -> None:
-    class Unsorted(fugue.Tree):
-        __slots__ = ()
-
-        def build(self, context: Any) -> Any:
-            yield from super().build(context)
-            for siblings in self._children.values():
-                siblings.sort(key=[*self._store].index)
-
-    patch.setattr(sequence, "Tree", Unsorted)
+    patch.setattr(fugue.Tree, "_original_dot", lambda self, first: [*self._store, first].index(first))
 
 
 def collect_what_is_not_stable(patch: Patch) -> None:

@@ -51,7 +51,7 @@ def test_edit_with_read_context_equals_edit_made_at_read_time(name: str) -> None
 
 
 def test_law_detects_edit_that_ignores_read_context(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Sequence, "_as_of_context", lambda self, context: self)
+    monkeypatch.setattr(Sequence, "_as_of_context", lambda self, context: (self._current_tree(), []))
 
     caught = 0
     for seed in range(100):

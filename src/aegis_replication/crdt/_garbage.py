@@ -10,9 +10,10 @@ from typing import Any, Final
 
 from aegis_replication.crdt import kernel
 from aegis_replication.crdt._incremental import Steps, batches
+from aegis_replication.crdt._run_index import RunIndex
 from aegis_replication.crdt.counters import ResettableCounter
 from aegis_replication.crdt.delta import Delta
-from aegis_replication.crdt.fugue import ROOT, Erase, Run, Tree
+from aegis_replication.crdt.fugue import ROOT, Erase, Run
 from aegis_replication.crdt.kernel import CausalContext, Kind, Shape, Store, kind_named
 from aegis_replication.crdt.maps import LWWMap
 from aegis_replication.crdt.registers import MaxRegister
@@ -90,15 +91,15 @@ class Garbage:
         for batch in batches(store.items()):
             stable.update((dot, entry) for dot, entry in batch if type(entry) is Run or dot in self._stable_cut)
             yield 1
-        tree = Tree(stable)
-        yield from (1 for _ in batches(tree.build(self._stable_cut), 16))
+        index = RunIndex(stable)
+        yield from (1 for _ in batches(index.build(self._stable_cut), 16))
         parents: dict[Dot, Dot] = {}
         dead: dict[Dot, None] = {}
         for batch in batches(stable.items(), 16):
             for dot, run in batch:
                 if type(run) is Run:
-                    parents[dot] = tree.run_of(run.parent) or ROOT
-                    if dot in self._stable_cut and not any(tree.visible(dot, 0, len(run.content))):
+                    parents[dot] = index.run_of(run.parent) or ROOT
+                    if dot in self._stable_cut and index.is_erased(dot):
                         dead[dot] = None
                     if dot in self._stable_cut and parents[dot] == ROOT != run.parent:
                         # A replica that has forgotten the parent's dot hides the insert until it is told again.

@@ -3,17 +3,17 @@
 from collections.abc import Generator, Iterable, Iterator
 from functools import partial
 from heapq import merge as merge_sorted
-from itertools import islice
+from itertools import chain, islice
 from typing import Any, Final, TypeAlias, TypeVar
 
 from aegis_replication.crdt import kernel
 from aegis_replication.crdt.counters import ResettableCounter, net
-from aegis_replication.crdt.delta import Delta, require_same
+from aegis_replication.crdt.delta import NOTHING, Delta, require_same
 from aegis_replication.crdt.encoding import read_body
 from aegis_replication.crdt.kernel import CausalContext, Changes, Kind, Shape, Store, kind_named
 from aegis_replication.crdt.maps import ORMap
 from aegis_replication.crdt.replica import Replica
-from aegis_replication.crdt.sequence import List, Sequence
+from aegis_replication.crdt.sequence import List, Sequence, Text
 from aegis_replication.crdt.values import canonical, thaw
 from aegis_replication.vector_clock import Dot
 from aegis_replication.vector_clock.codec import checked, open_envelope
@@ -79,14 +79,14 @@ def merge(replica: Replica, delta: Delta) -> Steps[None]:
     if dot_count <= _INDEXED_DOTS_MAX and kind.SHAPE is Shape.FUN:
         replica.merge(delta)
         return
-    is_small = dot_count <= _INDEXED_DOTS_MAX and dot_count < len(store) // 4
+    is_small = dot_count <= _INDEXED_DOTS_MAX and replica._is_small(delta.context)
     if is_small and replica._index is None:
         index: dict[Dot, Any] = {}
-        for batch in batches((dot, key) for key in store for dot, _ in kernel.entries(kind, {key: store[key]})):
+        for batch in batches(kernel.locations(kind, store)):
             index.update(batch)
             yield 1
         replica._index = index
-    if is_small and (kind.SHAPE is Shape.MAP or _fits_one_step(replica, delta)):
+    if is_small:
         replica.merge(delta)
         return
     require_same(kind, replica._settings, delta.kind, delta.settings)
@@ -95,18 +95,12 @@ def merge(replica: Replica, delta: Delta) -> Steps[None]:
     replica._index = None
     for changes in found:
         kernel.apply(kind, store, changes)
+        replica._update_caches(changes, NOTHING)
         if isinstance(replica, ORMap):
             replica._release_empty_fields(changes)
         yield 1
     replica._context.merge(delta.context)
-    replica._invalidate_caches()
-
-
-def _fits_one_step(replica: Replica, delta: Delta) -> bool:
-    """Return whether the fields of an indexed map that a delta changes are small enough for one step."""
-    fields = {*delta.store, *map((replica._index or {}).get, delta.context.dots())}
-    touched = {field: replica._store[field] for field in fields if field in replica._store}
-    return next(islice(kernel.entries(ORMap, touched), _INDEXED_DOTS_MAX, None), None) is None
+    replica._update_caches({}, delta.context)
 
 
 def _changes(
@@ -147,9 +141,15 @@ def value(replica: Replica) -> Steps[Any]:
     result: Any
     if isinstance(replica, List):
         result = []
-        for elements in batches(replica._content):
+        for elements in batches(chain.from_iterable(replica._chunks())):
             result += map(thaw, elements)
             yield 1
+    elif isinstance(replica, Text):
+        parts = []
+        for chunks in batches(replica._chunks(), 16):
+            parts += chunks
+            yield 1
+        result = "".join(parts)
     elif isinstance(replica, ResettableCounter):
         result = 0
         for batch in batches(replica._store.items()):

@@ -116,7 +116,8 @@ def _read_store(kind: type[Kind], body: Any, actors: list[str], seen: CausalCont
     if kind.SHAPE is Shape.FUN:
         return _read_leaf(kind, body, actors, seen)
     if kind.SHAPE is Shape.MAP:
-        return {read_key(plain_key): _read_leaf(kind, leaf, actors, seen) for plain_key, leaf in body}
+        leaves = {read_key(plain_key): _read_leaf(kind, leaf, actors, seen) for plain_key, leaf in body}
+        return leaves if all(leaves.values()) else {key: leaf for key, leaf in leaves.items() if leaf}
     if not depth:
         raise InvalidArgument(f"maps nested more than {DEPTH_MAX} deep")
     store: Store = {}

@@ -12,6 +12,7 @@ absent.
 
 import enum
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any, ClassVar, Final, TypeAlias
 
 from aegis_replication.crdt.renaming import Renaming
@@ -124,18 +125,19 @@ def changes(
 ) -> Changes:
     """Return the changes that turn `mine` into the join. Nothing is mutated, so an error has no effect.
 
-    `find(dot)` returns the key that holds a dot. It makes the cost proportional to the delta instead of to `mine`.
+    `find(dot)` returns a dot's location in `mine`, or None. It makes the cost proportional to the delta.
     """
     if kind.SHAPE is Shape.FUN:
         return _dot_fun_changes(kind, mine, my_context, theirs, their_context)
-    left = _keys_to_check(mine, theirs, their_context, find)
+    left = _keys_to_check(kind, mine, theirs, their_context, find)
     if kind.SHAPE is Shape.MAP:
         result = _map_changes(kind, mine, my_context, theirs, their_context, find)
         return result | _removals_of_missing_keys(mine, left, their_context) if left else result
     result = {}
     for field in (*theirs, *left):
         own, other = mine.get(field, {}), theirs.get(field, {})
-        if found := changes(kind_named(field[0]), own, my_context, other, their_context):
+        find_below = None if find is None else partial(_find_in_field, find, field)
+        if found := changes(kind_named(field[0]), own, my_context, other, their_context, find_below):
             result[field] = found
     return result
 
@@ -258,15 +260,52 @@ def _joined_leaf(
 
 
 def _keys_to_check(
-    mine: Store, theirs: Store, their_context: CausalContext, find: Callable[[Dot], Any] | None
+    kind: type[Kind], mine: Store, theirs: Store, their_context: CausalContext, find: Callable[[Dot], Any] | None
 ) -> list[Any]:
     """Return the keys that only `mine` has and whose dots the other state may have removed."""
     if not their_context:
         return []
     if find is not None and len(their_context) < len(mine):
-        found = dict.fromkeys(map(find, their_context.dots()))
-        return [key for key in found if key is not None and key not in theirs]
+        found = [each for each in map(find, their_context.dots()) if each is not None]
+        keys = found if kind.SHAPE is Shape.MAP else [field for field, _ in found]
+        return [key for key in dict.fromkeys(keys) if key not in theirs]
     return [key for key in mine if key not in theirs]
+
+
+# --- the index of dots ----------------------------------------------------------------------------------------------
+
+
+def locations(kind: type[Kind], store: Store) -> Iterator[tuple[Dot, Any]]:
+    """Yield each entry's dot and *location*: None in FUN, its key in MAP, and (field, location there) in FIELDS."""
+    for key, below in store.items():
+        if kind.SHAPE is Shape.MAP:
+            for dot in below:
+                yield dot, key
+        elif kind.SHAPE is Shape.FUN:
+            yield key, None
+        else:
+            for dot, location in locations(kind_named(key[0]), below):
+                yield dot, (key, location)
+
+
+def reindex(kind: type[Kind], store: Store, found: Changes, index: dict[Dot, Any], path: tuple[Any, ...] = ()) -> None:
+    """Update an index of `locations` before `found` is applied. `path` has the enclosing fields, innermost first."""
+    for key, change in found.items():
+        if kind.SHAPE is Shape.FIELDS:
+            reindex(kind_named(key[0]), store.get(key, {}), change, index, (key, *path))
+            continue
+        old, new, location = (store.get(key, ()), change, key) if kind.SHAPE is Shape.MAP else ((key,), (key,), None)
+        for dot in old:
+            index.pop(dot, None)
+        if change is not GONE:
+            for field in path:
+                location = (field, location)
+            index.update(dict.fromkeys(new, location))
+
+
+def _find_in_field(find: Callable[[Dot], Any], field: Any, dot: Dot) -> Any:
+    location = find(dot)
+    return location[1] if location is not None and location[0] == field else None
 
 
 # --- views of a state -----------------------------------------------------------------------------------------------

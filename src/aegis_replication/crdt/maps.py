@@ -164,7 +164,7 @@ class ORMap(TimestampedReplica):
     Each LWWRegister and LWWMap in the map uses the map's `clock`.
     """
 
-    __slots__ = ("_weak_views", "_views", "_has_sequence_views")
+    __slots__ = ("_weak_views", "_views", "_waiting_fields")
     NAME: ClassVar[str] = "ORMap"
     SHAPE: ClassVar[Shape] = Shape.FIELDS
 
@@ -185,7 +185,6 @@ class ORMap(TimestampedReplica):
             if isinstance(view, TimestampedReplica):
                 view._clock = self._clock
             self._views[field] = view
-            self._has_sequence_views |= kind.NAME in ("List", "Text", "ORMap")
         self._retain_view(field)
         assert isinstance(view, kind), f"the view of {field} is a {type(view).__name__}"
         return view
@@ -308,10 +307,20 @@ class ORMap(TimestampedReplica):
         # referenced only weakly.
         self._views: dict[Any, Replica] = {}
         self._weak_views: WeakValueDictionary[Any, Replica] = WeakValueDictionary()
-        self._has_sequence_views = False  # whether a view may be, or contain, a List or Text
+        # The fields in which an insert waits for its parent. A merge can place it without changing the field.
+        self._waiting_fields: dict[Any, None] = {}
 
     def _has_field(self, field: Any) -> bool:
+        if (view := self._views.get(field)) is not None:
+            return view._has_content()
         return field in self._store and kind_named(field[0]).has_content(self._store[field])
+
+    def _has_content(self) -> bool:
+        return any(map(self._has_field, self._store))
+
+    def _is_small(self, their_context: CausalContext) -> bool:
+        # A single field can hold any number of entries, so the dots seen serve as an estimate.
+        return super()._is_small(their_context) or len(their_context) < sum(self._context.prefixes.values()) // 4
 
     def _keys(self, found: Changes) -> tuple[Any, ...]:
         return tuple(dict.fromkeys(field[1] for field in found))
@@ -320,9 +329,20 @@ class ORMap(TimestampedReplica):
         for view in [*self._views.values(), *self._weak_views.values()]:
             view._invalidate_caches()
 
+    def _update_caches(self, found: Changes, seen: CausalContext) -> bool:
+        for field in self._waiting_fields | found:
+            view = self._view(field)
+            if view is None or not view._update_caches(found.get(field, {}), seen):
+                self._waiting_fields.pop(field, None)
+        return bool(self._waiting_fields)
+
+    def _note_waiting(self, field: Any) -> None:
+        self._waiting_fields[field] = None
+        if self._parent is not None:
+            self._parent._note_waiting(self._field)
+
     def _notify_merged(self, found: Changes, other: "Replica | Delta") -> None:
-        if self._watchers or self._has_sequence_views:  # a new dot in the context can place an insert of any of them
-            super()._notify_merged(found, other)
+        super()._notify_merged(found, other)
         for field, below in found.items():
             if (view := self._view(field)) is not None:
                 view._notify_merged(below, other)

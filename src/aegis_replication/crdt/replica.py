@@ -83,7 +83,7 @@ class Replica(Kind):
         # The enclosing map and this object's field in it. None for a top-level object.
         self._parent: Replica | None = None
         self._field: Any = None
-        # Dot -> key. Built when the first small delta is merged, then maintained incrementally.
+        # Dot -> its location. Built when the first small delta is merged, then maintained incrementally.
         self._index: dict[Dot, Any] | None = None
         # Counter rounds that have not been exported. Shared by a map and its nested objects.
         self._rounds: list[Round] = []
@@ -150,9 +150,11 @@ class Replica(Kind):
         found = kernel.changes(type(self), self._store, self._context, theirs.store, theirs.context, find)
         if not found and self._context.covers(theirs.context):
             return False
-        self._reindex(found)
+        if self._index is not None:
+            kernel.reindex(type(self), self._store, found, self._index)
         kernel.apply(type(self), self._store, found)
         self._context.merge(theirs.context)
+        self._update_caches(found, theirs.context)
         self._notify_merged(found, other)
         return True
 
@@ -290,8 +292,7 @@ class Replica(Kind):
         """Finish an update already applied to the store: update the index, notify watchers and return the delta."""
         delta = Delta(type(self), fragment, None, self._settings, self._stable, self._retired, gone, round)
         if self._index is not None:
-            for key, child in fragment.items():
-                self._index.update(dict.fromkeys(child if self.SHAPE is Shape.MAP else _field_dots(key, child), key))
+            self._index.update(kernel.locations(type(self), fragment))
             for dot in gone:
                 self._index.pop(dot, None)
         if self._watchers:
@@ -382,8 +383,18 @@ class Replica(Kind):
     def _invalidate_caches(self) -> None:
         """Invalidate derived data after the store was changed externally."""
 
+    def _update_caches(self, found: Changes, seen: CausalContext) -> bool:
+        """Update derived data after a merge of the dots `seen`. Return whether an insert still waits for its parent."""
+        return False
+
+    def _note_waiting(self, field: Any) -> None:
+        """Record that an insert in a field waits for its parent. Only maps override this."""
+
+    def _has_content(self) -> bool:
+        """Return `has_content` of this replica's store."""
+        return self.has_content(self._store)
+
     def _notify_merged(self, found: Changes, other: "Replica | Delta") -> None:
-        self._invalidate_caches()
         if self._watchers:
             delta = other.delta() if isinstance(other, Replica) else other
             self._notify_watchers(Change(self._keys(found), delta, is_local=False))
@@ -394,39 +405,17 @@ class Replica(Kind):
             raise ActorReused(actor, own + 1, "another replica has written with this replica's actor id")
 
     def _dot_to_key_lookup(self, their_context: CausalContext) -> Callable[[Dot], Any] | None:
-        """Return a lookup from dot to key if their context is small enough to benefit from it, else None."""
-        if self.SHAPE is Shape.FUN or len(their_context) >= len(self._store) // 4:
+        """Return a lookup from dot to location if their context is small enough to benefit from it, else None."""
+        if self.SHAPE is Shape.FUN or not self._is_small(their_context):
             self._index = None  # after a large merge, rebuilding on demand is cheaper than updating
             return None
         if self._index is None:
-            self._index = {
-                dot: key
-                for key, below in self._store.items()
-                for dot in (below if self.SHAPE is Shape.MAP else _field_dots(key, below))
-            }
+            self._index = dict(kernel.locations(type(self), self._store))
         return self._index.get
 
-    def _reindex(self, found: Changes) -> None:
-        """Update the index for the changes `found`, before they are applied."""
-        if self._index is None:
-            return
-        for key, change in found.items():
-            below = self._store.get(key, {})
-            if self.SHAPE is Shape.MAP:
-                for dot in below:
-                    self._index.pop(dot, None)
-                self._index.update(dict.fromkeys(change or (), key))
-            else:
-                kind = kernel.kind_named(key[0])
-                after = kernel.copied(kind, below)
-                kernel.apply(kind, after, change)
-                for dot in _field_dots(key, below):
-                    self._index.pop(dot, None)
-                self._index.update(dict.fromkeys(_field_dots(key, after), key))
-
-
-def _field_dots(field: Any, store: Store) -> list[Dot]:
-    return [dot for dot, _ in kernel.entries(kernel.kind_named(field[0]), store)]
+    def _is_small(self, their_context: CausalContext) -> bool:
+        """Return whether looking up the dots of a context is cheaper than a pass over the store."""
+        return len(their_context) < len(self._store) // 4
 
 
 def _exported_parts(other: Replica | Delta) -> Parts:

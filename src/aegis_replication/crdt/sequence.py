@@ -1,13 +1,15 @@
 """Lists and texts for collaborative editing, based on the Fugue tree."""
 
-from collections import deque
-from collections.abc import Iterator
+from collections import Counter, deque
+from collections.abc import Callable, Iterator
+from itertools import chain
 from typing import Any, ClassVar, Final
 
 from aegis_replication._base.arguments import as_whole_number
+from aegis_replication.crdt._run_index import RunIndex, covers_run
 from aegis_replication.crdt.delta import Delta
-from aegis_replication.crdt.fugue import ROOT, Content, Erase, Run, Tree
-from aegis_replication.crdt.kernel import CausalContext, Store
+from aegis_replication.crdt.fugue import ROOT, Content, Erase, Rewind, Run, Tree
+from aegis_replication.crdt.kernel import GONE, CausalContext, Changes, Store
 from aegis_replication.crdt.renaming import Renaming
 from aegis_replication.crdt.replica import Replica
 from aegis_replication.crdt.values import freeze, plain, thaw
@@ -15,27 +17,25 @@ from aegis_replication.errors import ActorReused, InvalidArgument
 from aegis_replication.vector_clock import Dot, VersionVector
 from aegis_replication.vector_clock.codec import actor_id, count
 
-_ELEMENTS_PER_STEP: Final = 64  # elements per step of `prepare`
+_FEW_ENTRIES: Final = 64  # are put in order without steps
 
 
 class Sequence(Replica):
     """The base class of List and Text: indexing, insertion, deletion and garbage collection."""
 
-    __slots__ = ("_tree", "_dots", "_content", "_prepared")
+    __slots__ = ("_tree", "_prepared")
     EMPTY: ClassVar[Content] = ()
     """The content of an empty sequence."""
 
     def _init_state(self, store: Store, context: CausalContext, stable: CausalContext, settings: Any) -> None:
         super()._init_state(store, context, stable, settings)
-        # A cache of the visible elements, maintained by local updates. Invalid while `_tree` is None.
+        # The order of the elements. Built on first use, and again after entries were removed.
         self._tree: Tree | None = None
-        self._dots: list[Dot] = []
-        self._content: list[Any] = []
-        # The read context passed to `prepare` and the sequence as of that context, until an update uses them.
-        self._prepared: tuple[CausalContext, Sequence] | None = None
+        # The read context passed to `prepare`, with the tree and the rewind that show it, until the next change.
+        self._prepared: tuple[CausalContext, Tree, Rewind] | None = None
 
     def __len__(self) -> int:
-        return len(self._visible_dots())
+        return self._current_tree().rope.top.size
 
     def delete(self, index: int, length: int = 1, *, context: CausalContext | None = None) -> Delta:
         """Delete `length` elements starting at `index` and return the delta. Raises InvalidArgument if out of range.
@@ -44,44 +44,33 @@ class Sequence(Replica):
         moved.
         """
         length = count(length, "length", least=1)
-        shown = self if context is None else self._as_of_context(context)
-        dots = shown._visible_dots()
-        index = self._checked_index(index, len(dots) - length)
-        targets = _as_runs(dots[index : index + length])
-        dot = self._mint_dots()
-        self._store[dot] = Erase(targets)
-        if shown is self:
-            del dots[index : index + length]
-            del self._content[index : index + length]
-        else:
-            self._invalidate_caches()
-        # The tree needs no update: it only uses deletions while it is built, and reads them from the store.
-        return self._emit({dot: self._store[dot]})
+
+        def erase(tree: Tree) -> Erase:
+            ranges = tree.visible(self._checked_index(index, tree.rope.top.size - length), length)
+            return _erase_of([(span.dot[0], span.dot[1] + low, span.dot[1] + high - 1) for span, low, high in ranges])
+
+        return self._edit(erase, context)
 
     def prepare(self, context: CausalContext | None = None) -> Iterator[None]:
-        """Put the visible elements in order, as is needed after each merge: one pass over all runs."""
-        if context is not None:
-            shown = self._from_parts(self._state_parts()._replace(store={}, context=self._check_read(context)), None)
-            yield from _copy_seen_entries(self._store, shown._context, shown._store)
-            yield from shown.prepare()
-            self._prepared = context, shown
-        elif self._tree is None:
-            while self._dots:  # freeing millions at once takes long, too
-                del self._dots[-_ELEMENTS_PER_STEP:], self._content[-_ELEMENTS_PER_STEP:]
-                yield
-            tree = Tree(self._store)
-            yield from tree.build(self._context)
-            for first, start, after in tree.walk():
-                actor, number = first
-                for low, high in tree.visible(first, start, after):
-                    while low < high:
-                        end = min(low + _ELEMENTS_PER_STEP, high)
-                        self._dots += [(actor, number + offset) for offset in range(low, end)]
-                        self._content += self._store[first].content[low:end]
-                        low = end
-                        yield
-                yield
-            self._tree = tree
+        """Put the elements in order: those of the latest changes, or all after loading or a garbage collection."""
+        read = None if context is None else self._check_read(context)
+        tree, self._tree = self._tree, None  # abandoned steps must not leave a half-updated tree
+        if tree is not None:
+            yield from tree.update()
+        if tree is None or tree.is_outdated:
+            tree = Tree(self._store, self._context)
+            yield from tree.update()
+            tree.is_outdated = False
+        self._tree = tree
+        if tree.is_waiting and self._parent is not None:
+            self._parent._note_waiting(self._field)
+        if context is not None and read is not None:
+            if (rewind := tree.rewind_to(read)) is None:
+                seen: Store = {}
+                yield from _copy_seen_entries(self._store, read, seen)
+                tree, rewind = Tree(seen, read), []
+                yield from tree.update()
+            self._prepared = context, tree, rewind
 
     @classmethod
     def resolve(cls, dot: Dot, mine: Any, theirs: Any) -> Any:
@@ -110,8 +99,7 @@ class Sequence(Replica):
     def renamed_payload(cls, dot: Dot, payload: Any, renaming: Renaming) -> Any:
         """Return the payload with the dots in it renamed. `dot` is the entry's dot before renaming."""
         if type(payload) is Erase:
-            targets = VersionVector.of_runs(map(renaming.run, payload.targets))
-            return Erase(tuple((actor, *run) for actor in targets.actors for run in targets.runs(actor)))
+            return _erase_of([*map(renaming.run, payload.targets)])
         renaming.run((*dot, dot[1] + len(payload.content) - 1))  # check that the last dot also predates the retirement
         made_as = payload.first or (dot if dot[0] in renaming else None)
         return payload._replace(parent=renaming.dot(payload.parent), first=made_as)
@@ -136,50 +124,72 @@ class Sequence(Replica):
     @classmethod
     def has_content(cls, store: Store) -> bool:
         """Return whether the store has visible content."""
-        erased = _erased_dots(store, None)
-        return any(type(entry) is Run and not _covers_run(erased, dot, entry) for dot, entry in store.items())
+        erased = VersionVector.of_runs(
+            each for entry in store.values() if type(entry) is Erase for each in entry.targets
+        )
+        return any(type(entry) is Run and not covers_run(erased, dot, entry) for dot, entry in store.items())
 
     @classmethod
     def collect_store(cls, store: Store, cut: CausalContext) -> int:
         """Drop stable tombstones and coalesce adjacent runs. Return the number of entries removed."""
         before = len(store)
         _drop_dead_runs(store, cut)
-        _join_runs(store, cut)
+        _join_runs(store, cut, cls._join)
         return before - len(store)
 
     def _insert(self, index: int, content: Content, context: CausalContext | None) -> Delta:
-        shown = self if context is None else self._as_of_context(context)
-        dots = shown._visible_dots()
-        index = self._checked_index(index, len(dots))
-        if not content:
-            return self._emit({})
-        assert shown._tree is not None, "made with the visible dots"
-        left = dots[index - 1] if index else ROOT
-        right = dots[index] if index < len(dots) else None
-        actor, number = first = self._mint_dots(len(content))
-        run = Run(*shown._tree.place_between(left, right), content)
-        self._store[first] = run
-        new = [(actor, number + offset) for offset in range(len(content))]
-        if shown is self:
-            shown._tree.insert(first, run, left)
-            dots[index:index] = new
-            self._content[index:index] = content
-        else:
-            self._invalidate_caches()
-        return self._emit({first: run})
+        def run(tree: Tree) -> Run:
+            return Run(*tree.place_at(self._checked_index(index, tree.rope.top.size)), content)
 
-    def _as_of_context(self, context: CausalContext) -> "Sequence":
-        """Return the sequence as of a read context."""
+        return self._edit(run, context)
+
+    def _edit(self, make: Callable[[Tree], Run | Erase], context: CausalContext | None) -> Delta:
+        """Store the entry that `make` derives from the sequence as of `context`, and return the delta."""
+        if context is None:
+            entry = make(self._current_tree())
+        else:
+            tree, rewind = self._as_of_context(context)
+            tree.shift(rewind, 1)
+            try:
+                entry = make(tree)
+            finally:
+                tree.shift(rewind, -1)
+        if not (dot_count := self.extent(entry)):
+            return self._emit({})
+        dot = self._mint_dots(dot_count)
+        self._store[dot], self._prepared = entry, None
+        if self._tree is not None:
+            self._tree.added.append(dot)
+        return self._emit({dot: entry})
+
+    def _as_of_context(self, context: CausalContext) -> tuple[Tree, Rewind]:
+        """Return a tree, and the rewind with which it shows the sequence as of a read context."""
         while self._prepared is None or self._prepared[0] is not context:
             deque(self.prepare(context), maxlen=0)
-        (_, shown), self._prepared = self._prepared, None
-        return shown
+        (_, tree, rewind), self._prepared = self._prepared, None
+        return tree, rewind
 
-    def _visible_dots(self) -> list[Dot]:
-        """Return the dots of the visible elements, in order."""
-        if self._tree is None:
+    def _current_tree(self) -> Tree:
+        while self._tree is None or not self._tree.is_current:
             deque(self.prepare(), maxlen=0)
-        return self._dots
+        return self._tree
+
+    def _chunks(self) -> Iterator[Content]:
+        """Return an iterator over the visible content, in parts."""
+        return self._current_tree().rope.chunks(self._join)
+
+    def _has_content(self) -> bool:
+        is_length_cheap = self._tree is not None and len(self._tree.added) <= _FEW_ENTRIES
+        return (is_length_cheap and len(self) > 0) or super()._has_content()
+
+    def _update_caches(self, found: Changes, seen: CausalContext) -> bool:
+        self._prepared = None
+        if self._tree is None or GONE in found.values():
+            self._tree = None
+            return False
+        self._tree.added += found
+        self._tree.note_seen(seen)
+        return self._tree.is_waiting
 
     def _invalidate_caches(self) -> None:
         self._tree = self._prepared = None
@@ -189,6 +199,10 @@ class Sequence(Replica):
         if number is None or not 0 <= number <= last:
             raise InvalidArgument(f"index {index!r}: expected a whole number from 0 to {max(last, 0)}")
         return number
+
+    @staticmethod
+    def _join(parts: list[Content]) -> Content:
+        return tuple(chain.from_iterable(parts))
 
     @staticmethod
     def _serialize_content(content: Content) -> Any:
@@ -215,13 +229,25 @@ class List(Sequence):
 
     def value(self) -> list[Any]:
         """Return the elements as a new list."""
-        self._visible_dots()
-        return [*map(thaw, self._content)]
+        return [*map(thaw, chain.from_iterable(self._chunks()))]
 
     def __getitem__(self, index: int | slice) -> Any:
-        self._visible_dots()
-        found = self._content[index]
-        return [*map(thaw, found)] if isinstance(index, slice) else thaw(found)
+        tree = self._current_tree()
+        try:
+            wanted = range(tree.rope.top.size)[index]
+        except IndexError:
+            raise IndexError("list index out of range") from None
+        if isinstance(wanted, int):
+            span, offset = tree.rope.find(wanted)
+            return thaw(span.run.content[span.offset + offset])
+        if not wanted or wanted.step != 1:
+            return [self[each] for each in wanted]
+        ranges = tree.visible(wanted.start, len(wanted))
+        return [
+            thaw(each)
+            for span, low, high in ranges
+            for each in span.run.content[span.offset + low : span.offset + high]
+        ]
 
     def __iter__(self) -> Iterator[Any]:
         return iter(self.value())
@@ -256,11 +282,14 @@ class Text(Sequence):
 
     def value(self) -> str:
         """Return the text as a str."""
-        self._visible_dots()
-        return "".join(self._content)
+        return "".join(self._chunks())
 
     def __str__(self) -> str:
         return self.value()
+
+    @staticmethod
+    def _join(parts: list[Content]) -> Content:
+        return "".join(parts)
 
     @staticmethod
     def _read_content(plain: Any) -> Content:
@@ -274,62 +303,41 @@ class Text(Sequence):
 
 def _drop_dead_runs(store: Store, cut: CausalContext) -> None:
     """Drop stable runs that are fully deleted and childless, then stable deletes that have no targets left."""
-    erased = _erased_dots(store, cut)
-    while True:
-        tree = Tree(store)
-        deque(tree.build(cut), maxlen=0)
-        dead = [
-            dot
-            for dot, entry in store.items()
-            if type(entry) is Run
-            and _covers_run(erased, dot, entry)
-            and _covers_run(cut, dot, entry)
-            and not tree.has_children(dot)
-        ]
-        if not dead:
-            break
-        for dot in dead:
+    index = RunIndex(store)
+    deque(index.build(cut), maxlen=0)
+    parents = {dot: index.run_of(entry.parent) or ROOT for dot, entry in store.items() if type(entry) is Run}
+    child_counts = Counter(parents.values())
+    for dot in parents:
+        while dot in store and not child_counts[dot] and index.is_erased(dot) and covers_run(cut, dot, store[dot]):
             del store[dot]
-    live_dots = VersionVector.of_runs(
-        (actor, number, number + len(entry.content) - 1)
-        for (actor, number), entry in store.items()
-        if type(entry) is Run
-    )
+            dot = parents[dot]
+            child_counts[dot] -= 1
+    index = RunIndex(store)
+    deque(index.build(cut), maxlen=0)
     for dot, entry in [*store.items()]:
-        if type(entry) is Erase and dot in cut and not live_dots.meet(VersionVector.of_runs(entry.targets)):
+        if type(entry) is Erase and dot in cut and not any(index.last_run_in(*each) for each in entry.targets):
             del store[dot]
 
 
-def _join_runs(store: Store, cut: CausalContext) -> None:
+def _join_runs(store: Store, cut: CausalContext, join: Callable[[list[Content]], Content]) -> None:
     """Coalesce the stable runs that one actor inserted consecutively."""
-    for dot in sorted(dot for dot, entry in store.items() if type(entry) is Run and _covers_run(cut, dot, entry)):
-        while dot in store:
-            actor, number = dot
-            run = store[dot]
-            follower = (actor, number + len(run.content))
+    for dot in sorted(dot for dot, entry in store.items() if type(entry) is Run and covers_run(cut, dot, entry)):
+        if (run := store.get(dot)) is None:
+            continue
+        (actor, number), parts, length = dot, [run.content], len(run.content)
+        while True:
+            follower = (actor, number + length)
             next_run = store.get(follower)
-            if type(next_run) is not Run or not _covers_run(cut, follower, next_run):
+            if type(next_run) is not Run or not covers_run(cut, follower, next_run):
                 break
             if (next_run.parent, next_run.side) != ((actor, follower[1] - 1), 1):
                 break
-            if next_run.first != (run.first and (run.first[0], run.first[1] + len(run.content))):
+            if next_run.first != (run.first and (run.first[0], run.first[1] + length)):
                 break
-            store[dot] = run._replace(content=run.content + next_run.content)
-            del store[follower]
-
-
-def _erased_dots(store: Store, cut: CausalContext | None) -> VersionVector:
-    """Return the deleted dots. If `cut` is given, only the deletes in it count."""
-    return VersionVector.of_runs(
-        target
-        for dot, entry in store.items()
-        if type(entry) is Erase and (cut is None or dot in cut)
-        for target in entry.targets
-    )
-
-
-def _covers_run(seen: CausalContext, dot: Dot, run: Run) -> bool:
-    return seen.covers(VersionVector.of_runs([(dot[0], dot[1], dot[1] + len(run.content) - 1)]))
+            parts.append(store.pop(follower).content)
+            length += len(next_run.content)
+        if len(parts) > 1:
+            store[dot] = run._replace(content=join(parts))
 
 
 def _copy_seen_entries(store: Store, seen: CausalContext, target: Store) -> Iterator[None]:
@@ -352,14 +360,9 @@ def _seen_prefix_length(seen: CausalContext, dot: Dot, run: Run) -> int:
     return min(len(run.content), last - number + 1)
 
 
-def _as_runs(dots: list[Dot]) -> tuple[tuple[str, int, int], ...]:
-    stretches = []
-    actor, first = dots[0]
-    after = first
-    for next_actor, number in dots:
-        if number != after or next_actor != actor:
-            stretches.append((actor, first, after - 1))
-            actor, first = next_actor, number
-        after = number + 1
-    found = VersionVector.of_runs([*stretches, (actor, first, after - 1)])
-    return tuple((actor, first, last) for actor in found.actors for first, last in found.runs(actor))
+def _erase_of(targets: list[tuple[str, int, int]]) -> Erase:
+    """Return the delete of `targets` in its canonical form."""
+    if len(targets) > 1:
+        found = VersionVector.of_runs(targets)
+        targets = [(actor, *run) for actor in found.actors for run in found.runs(actor)]
+    return Erase(tuple(targets))

@@ -84,6 +84,9 @@ class GSet(ElementSet):
             return self._emit({})
         return self._replace(element, True, [*old])
 
+    def __len__(self) -> int:
+        return len(self._store)
+
 
 class TwoPSet(ElementSet):
     """A two-phase set: a removed element leaves a permanent tombstone and can't be added again."""
@@ -160,6 +163,9 @@ class ORSet(ElementSet):
         self._store.clear()
         return self._emit({element: {} for element in gone}, [dot for leaf in gone.values() for dot in leaf])
 
+    def __len__(self) -> int:
+        return len(self._store)
+
 
 class RWSet(ElementSet):
     """A remove-wins set: an element is present only if each of its removes was observed by an add.
@@ -208,7 +214,7 @@ class RWSet(ElementSet):
 class Bag(ElementSet):
     """A multiset, which keeps a resettable count for each element."""
 
-    __slots__ = ("_open",)
+    __slots__ = ("_open", "_open_max")
     NAME: ClassVar[str] = "Bag"
     read_payload = staticmethod(read_pair)
 
@@ -268,13 +274,15 @@ class Bag(ElementSet):
         super()._init_state(store, context, stable, settings)
         # The round that receives each element's next update, unless it has been closed or discarded.
         self._open: dict[Key, Round] = {}
+        self._open_max = 0  # with more, the closed ones are dropped
 
     def _change(self, element: Key, plus: int, minus: int) -> Delta:
         round = self._open.get(element)
         leaf = self._store.get(element, NO_DOTS)
         if round is None or not round.is_open or round.dot not in leaf:
-            # Drop the closed rounds.
-            self._open = {key: each for key, each in self._open.items() if each.is_open}
+            if len(self._open) > self._open_max:
+                self._open = {key: each for key, each in self._open.items() if each.is_open}
+                self._open_max = 2 * len(self._open)
             round = self._open[element] = Round(self._mint_dots(), {element: {}})
             self._rounds.append(round)
         before = leaf.get(round.dot, (0, 0))

@@ -169,8 +169,9 @@ def prepare(root: Replica, call: Call) -> Iterator[int]:
         steps = target.prepare(context if isinstance(context, CausalContext) else None)
         yield from (1 for _ in islice(steps, _STEPS_PER_COST, None, _STEPS_PER_COST))
     elif call.method == "get" and call.args:
-        for kind in target.kinds(call.args[0]):
-            yield from prepare(target.at(call.args[0], kind), Call((), "value", (), {}))
+        for kind in (List, Text, ORMap):
+            if target.has_field(call.args[0], kind):
+                yield from prepare(target.at(call.args[0], kind), Call((), "value", (), {}))
 
 
 def bulk_removal(root: Replica, call: Call) -> Steps[Delta | None]:

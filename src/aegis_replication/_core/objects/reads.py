@@ -7,7 +7,7 @@ import msgspec
 from aegis_replication._core.objects import methods
 from aegis_replication._core.objects.stored import LARGE_BYTES, Stored
 from aegis_replication._core.objects.values import encode_in_steps, pack
-from aegis_replication.crdt import Bag, ORMap, Read, Replica, _incremental, kernel
+from aegis_replication.crdt import Bag, GSet, ORMap, ORSet, Read, Replica, _incremental, kernel
 from aegis_replication.crdt._incremental import Steps, batches
 from aegis_replication.crdt.values import checked_key
 
@@ -46,6 +46,8 @@ def _query_large(root: Replica, call: methods.Call) -> Steps[Any]:
         content = yield from _incremental.field_value(target, named["kind"].NAME, checked_key(named["key"]))
         return default if content is kernel.GONE else content
     is_whole = call.method == "value" or (call.method in _FULL_SCAN_METHODS and target.SHAPE is not kernel.Shape.FUN)
+    if call.method == "length" and isinstance(target, GSet | ORSet):  # they have no tombstones to skip
+        is_whole = False
     if not is_whole or call.args or call.kwargs or not methods.is_query(target.NAME, call.method):
         return (yield from _query(root, call))
     value = yield from _incremental.value(target)

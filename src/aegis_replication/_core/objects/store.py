@@ -222,9 +222,9 @@ class ObjectStore:
         return covers(self.seen, control.needs)
 
     def merge_cost(self, stored: Stored, change: bytes) -> Work:
-        """Yield the cost of a merged change. Merging into a map traverses it, so the map's size counts."""
+        """Yield the cost of a merged change. A small map may be traversed; a large one has counted its steps."""
         yield 1 + len(change) // BYTES_PER_COST
-        if stored.replica.NAME == "ORMap":
+        if stored.replica.NAME == "ORMap" and stored.likely_bytes <= LARGE_BYTES:
             yield stored.scan_cost
         if self._is_size_stale(stored):
             yield from self.measure(stored)
