@@ -41,3 +41,14 @@ def test_the_benchmark_runs_and_prints_json() -> None:
 
     assert result.returncode == 0, result.stderr
     assert '"ORSet.add"' in result.stdout
+
+
+def test_the_editing_benchmark_replays_a_trace_file(tmp_path: Path) -> None:
+    trace = tmp_path / "trace.json"
+    trace.write_text('{"txns": [{"patches": [[0, 0, "hello"], [1, 3, "a"]]}]}')
+    command = [sys.executable, str(ROOT / "benchmarks" / "text_editing.py"), "trace", "--trace", str(trace)]
+
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+
+    assert result.returncode == 0, result.stderr
+    assert "2 edits, 3 characters at the end" in result.stdout
