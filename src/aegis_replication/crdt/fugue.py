@@ -155,7 +155,7 @@ class Tree:
             if type(entry := self._store.get(dot)) is Run:
                 rewind.append((*dot, dot[1] + len(entry.content) - 1, 1))
             elif entry is not None:
-                rewind += [(*target, -1) for target in entry.targets]
+                rewind += [(actor, first, last, -1) for actor, first, last in entry.targets]
                 dot_count += sum(last - first for _, first, last in entry.targets) + len(entry.targets)
         divides_run = any(
             self._continues_run(actor, first) or self._continues_run(actor, last + 1)

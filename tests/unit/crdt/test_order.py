@@ -135,3 +135,23 @@ def test_list_is_indexed_and_sliced_like_a_list():
         assert items[index] == expected[index]
     with pytest.raises(IndexError, match="list index"):
         items[7]
+
+
+def test_read_context_that_ends_inside_an_insert_shows_only_its_beginning():
+    text = Text("a")
+    text.append("abcd")
+    text.append("e")
+
+    delta = text.insert(2, "x", context=CausalContext({"a": 2}))
+
+    assert [*delta.store.values()] == [Run(("a", 2), RIGHT, "x")]
+
+
+def test_orphan_returns_to_its_parent_if_that_arrives_after_all():
+    text = Text()
+    text.merge(Delta(Text, {("b", 1): Run(("a", 2), LEFT, "x")}, CausalContext.of([("a", 2), ("b", 1)])))
+    assert text.value() == "x"
+
+    text.merge(Text("a").append("12"))
+
+    assert text.value() == "1x2"
