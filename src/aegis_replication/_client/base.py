@@ -112,7 +112,7 @@ class ClientBase:
                     seconds = seconds_until(split.deadline)
             await move_to_loop()
         if attempts := RUNNING.get():
-            seconds = note_write(attempts, self._write, command, seconds)
+            seconds = await note_write(attempts, self._write, command, seconds)
         if self._routes.map is None:
             try:
                 return await self._unsharded.write(command, consistency, seconds, name)

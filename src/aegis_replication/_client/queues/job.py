@@ -150,6 +150,8 @@ class Job(JobClaim, Generic[T]):
         try:
             if cancellations := _cancellations():
                 await asyncio.sleep(0)  # one may be on its way, and would look like the job's own
+            for transaction in (enclosing := enclosing_transactions()):
+                await transaction._confirm_early()  # an exception in the block ends the job's attempt for good
             if self._is_ended or self._is_lost or self._is_older_than(AGE_AT_ENTRY):
                 await self._confirm()
         except BaseException:
@@ -157,7 +159,7 @@ class Job(JobClaim, Generic[T]):
             raise
         self._was_entered = True
         self._process = os.getpid()
-        self._enclosing = enclosing_transactions()
+        self._enclosing = enclosing
         self._cancellations = cancellations
         if self._transaction is not None and self._transaction.state is TransactionState.ABORTED:
             self._transaction = None  # that of an earlier block

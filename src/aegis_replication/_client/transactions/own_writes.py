@@ -39,9 +39,11 @@ def running(work: Callable[..., Any], tx: Any) -> Iterator[None]:
             warnings.warn(f"{what}, and a rollback doesn't undo that: {OWN_WRITE_ADVICE}", RuntimeWarning, stacklevel=4)
 
 
-def note_write(attempts: list[Transaction], write: object, command: object, seconds: float) -> float:
+async def note_write(attempts: list[Transaction], write: object, command: object, seconds: float) -> float:
     """Report `command` to the attempts of the client whose method is `write`, and return the command's timeout."""
     if isinstance(command, Command):  # the keys of instances are in another namespace
+        for attempt in attempts.copy():  # also those of other clients, which may use the same cluster
+            await attempt._confirm_before(command.footprint())
         for attempt in [each for each in attempts if each._write_batch == write]:
             seconds = attempt._note_own_write(command.footprint(), seconds)
     return seconds

@@ -78,6 +78,7 @@ CONFIRM_SECONDS_MIN: Final = 1.0
 """The least time for confirming reads, so that a function that outlasts its timeout still gets its own outcome."""
 
 _CONFIRM_BYTES_MAX: Final = 1024 * 1024  # of the keys in one request
+_UNCOMMITTED: Final = (TransactionState.PREPARING, TransactionState.ABORTED)
 
 OWN_WRITE_ATTEMPTS_MAX: Final = 2
 """How many attempts may write through the client to a key that they have read."""
@@ -118,6 +119,7 @@ class Transaction:
         "_ahead",
         "_begun_at",
         "_bypassed_keys",
+        "_changed_key",
         "_conflict",
         "_deadline",
         "_defers_confirmation",
@@ -136,6 +138,7 @@ class Transaction:
         "_random",
         "_ranges",
         "_read",
+        "_read_loop",
         "_reserved",
         "_seconds",
         "_state",
@@ -174,6 +177,7 @@ class Transaction:
         self._process = 0  # that has entered or used the transaction first
         self._endings: builtins.list[Ending] | None = None  # None outside the transaction's block
         self._successor: Transaction | None = None  # the result of `next_attempt`
+        self._read_loop: object = None  # the event loop of its reads
         self._defers_confirmation = False
         self._begin()
 
@@ -186,6 +190,7 @@ class Transaction:
         # Each key as it was read from the cluster.
         self._read: dict[bytes, KeyValue | None] = {}
         self._is_unconfirmed = False  # whether any of them may have come from a leader that was already replaced
+        self._changed_key: bytes | None = None  # the one whose confirmation has failed
         # The new value of each key that is to be written; None: it is to be removed.
         self._written: dict[bytes, bytes | None] = {}
         self._is_confined = False  # whether only the event loop may change `_written`
@@ -243,15 +248,41 @@ class Transaction:
             except LimitExceeded as error:
                 raise _too_large(error, READ) from None
             self._require_attempt(attempt)
-        self._is_unconfirmed = self._defers_confirmation
+            self._read_loop = self._read_loop or running_loop()
+            if options is UNCONFIRMED and not self._defers_confirmation:  # `_confirm_early` has missed these keys
+                await self._fetch(missing)
+                return
+        self._is_unconfirmed |= self._defers_confirmation
         for name, item in zip(missing, found, strict=True):
             self._read.setdefault(name, item)  # another task of this transaction may have read it meanwhile
 
     async def _confirm_reads(self) -> None:
         """Repeat unconfirmed reads that no commit has validated. Raises _ReadChanged if a key has another version."""
-        is_needed, self._is_unconfirmed = self._is_unconfirmed, False
-        if not is_needed or self._is_bypassed:  # its own write has changed a key, and a retry would repeat that write
+        if self._is_unconfirmed:
+            key = await self._first_changed_key()
+            if self._is_unconfirmed:  # otherwise another task was faster, and may have written since
+                self._is_unconfirmed, self._changed_key = False, key
+        if self._changed_key is not None:
+            raise _ReadChanged(self._changed_key)
+
+    async def _confirm_early(self) -> None:
+        """Confirm the reads now, and all later ones at once, before a step that a rerun couldn't undo.
+
+        Raises TransactionEnded if the function must run again. A nested retry loop would take a Conflict for its own.
+        """
+        if self._state not in _UNCOMMITTED or is_inherited(self._process):
             return
+        if self._read_loop not in (None, running_loop()):  # the step is that of a client on another event loop
+            return
+        self._defers_confirmation = False
+        try:
+            await self._confirm_reads()
+        except _ReadChanged as error:
+            if self._state in _UNCOMMITTED:  # otherwise the change may be that of the commit
+                raise TransactionEnded(TransactionState.ABORTED.value) from error
+
+    async def _first_changed_key(self) -> bytes | None:
+        """Read the keys again with confirmation, and return the first that has changed, or None."""
         read, seconds = self._read.copy(), max(self._time_left() or 0.0, CONFIRM_SECONDS_MIN)
         names = [*read]
         step = max(_CONFIRM_BYTES_MAX // (max(map(len, names), default=0) + 1), 1)
@@ -261,7 +292,8 @@ class Transaction:
                 part, await self._get_many(part, READ_OPTIONS[QUORUM], seconds, name=READ), strict=True
             ):
                 if item != read[name]:
-                    raise _ReadChanged(name)
+                    return name
+        return None
 
     def _visible_item(self, name: bytes) -> KeyValue | None:
         """Return the item that this transaction sees for a key that it has read or written."""
@@ -639,6 +671,11 @@ class Transaction:
         except _ReadChanged:
             return True
         return False
+
+    async def _confirm_before(self, write: Footprint) -> None:
+        """Confirm the reads if this attempt's own code is about to change one, which would make it look stale."""
+        if _first_written(write, self._read, ()) is not None:
+            await self._confirm_early()
 
     def _note_own_write(self, write: Footprint, seconds: float) -> float:
         """Record a write that this attempt's own code sends through the client, and return that write's timeout."""

@@ -118,6 +118,7 @@ async def test_transact_timeout_bounds_direct_writes_and_reports_that_they_remai
 
     async def stuck(tx):
         await tx.increment("k")
+        await db.increment("k")  # the first write waits for the confirmation of the read
         cluster.delays = (object,)
         await db.increment("k")
 

@@ -1,6 +1,8 @@
 """Calls whose unconfirmed reads reach a leader that doesn't know yet that it was replaced."""
 
 import asyncio
+from contextlib import suppress
+from contextvars import Context
 from dataclasses import dataclass
 
 import pytest
@@ -95,12 +97,41 @@ async def failed_comparison(db):
     assert (await users_of(db).cas("bob", User("Ely"), expect_version=1)).version > 1
 
 
+async def write_through_the_client(db):
+    async def work(tx):
+        await db.put("k", (await tx.get("k")).value + b"!")
+
+    with pytest.warns(RuntimeWarning, match="wrote through the client"):
+        await db.transact(work)
+    assert (await db.get("k")).value == b"1!"
+
+
+async def suppressed_write_after_rollback(db):
+    async def work(tx):
+        found = await tx.get("k")
+        await tx.rollback()
+        with suppress(aegis.AegisError):
+            await db.put("k", found.value + b"!")
+
+    await db.transact(work)
+    assert (await db.get("k")).value == b"1!"
+
+
+async def lookup_in_transact(db):
+    assert (await db.transact(lambda tx: users_of(db).within(tx).find_one(city="Hull"))).key == "ada"
+
+
+async def lookups(db):
+    users = users_of(db)
+    assert await asyncio.gather(users.count(city="Bath"), users.find_one(city="York")) == [1, None]
+
+
 CONFIRMED_BY_A_READ = [returned_value, value_after_rollback, own_exception, error_of_a_call]
+CONFIRMED_BY_A_READ += [write_through_the_client, suppressed_write_after_rollback]
+INDEXED = [indexed_update, indexed_deletion, failed_comparison, lookup_in_transact, lookups]
 
 
-@pytest.mark.parametrize(
-    "check", [*CONFIRMED_BY_A_READ, written_value, read_in_a_block, indexed_update, indexed_deletion, failed_comparison]
-)
+@pytest.mark.parametrize("check", [*CONFIRMED_BY_A_READ, written_value, read_in_a_block, *INDEXED])
 def test_outcome_never_depends_on_a_stale_read(check):
     with_replaced_leader(check)
 
@@ -159,3 +190,92 @@ def test_former_leader_redirects_an_unconfirmed_read(is_mutant, monkeypatch):
     run(main())
 
     assert seen == [b"old"] * is_mutant + [b"new"]
+
+
+def with_client(check):
+    async def main():
+        async with aegis.LocalCluster(1, seed=1) as cluster:
+            await check(cluster.client(), cluster.client())
+
+    run(main())
+
+
+@pytest.mark.parametrize("raises", [False, True])
+def test_writes_through_the_client_after_a_rollback_are_applied_once(raises):
+    async def check(db, _):
+        async def work(tx):
+            await tx.get("k")
+            await tx.rollback()
+            await asyncio.gather(db.increment("k"), db.increment("k"))
+            if raises:
+                raise LookupError
+
+        await asyncio.gather(*[db.transact(work) for _ in range(5)], return_exceptions=raises)
+        assert (await db.get("k")).value == b"10"
+
+    with_client(check)
+
+
+def test_write_through_another_client_does_not_rerun_a_function_that_reads_one_key():
+    async def check(db, other):
+        async def work(tx):
+            await tx.get("k")
+            return await other.increment("k")
+
+        assert await db.transact(work) == 1
+
+    with_client(check)
+
+
+@pytest.mark.parametrize("reads_first", [False, True])
+def test_function_whose_job_has_failed_is_not_run_again(reads_first):
+    async def check(db, other):
+        async def work(tx):
+            if reads_first:
+                await tx.get("k")
+            async with job:
+                await tx.get("k")
+                await asyncio.create_task(other.increment("k"), context=Context())
+                raise LookupError
+            return "failed"
+
+        await db.queue("jobs", str).put("job")
+        job = await other.queue("jobs", str).get()
+        assert await db.transact(work) == "failed"
+
+    with_client(check)
+
+
+def test_block_of_a_job_is_not_entered_with_an_outdated_value():
+    async def check(db, other):
+        async def work(tx):
+            found = await tx.get("k")
+            await asyncio.create_task(other.cas("k", "1", expect_version=0), context=Context())
+            async with job:
+                seen.append(found and found.value)
+
+        await db.queue("jobs", str).put("job")
+        job, seen = await db.queue("jobs", str).get(), []
+        await db.transact(work)
+        assert seen == [b"1"]
+
+    with_client(check)
+
+
+def test_write_of_a_task_that_outlives_the_function_is_not_lost(monkeypatch):
+    async def after_the_commit(tx):
+        await asyncio.sleep(1)
+        return await first_changed_key(tx)
+
+    async def check(db, _):
+        async def work(tx):
+            await tx.increment("k")
+            tasks.append(asyncio.create_task(db.increment("k")))
+            await asyncio.sleep(0)
+
+        await db.transact(work)
+        assert await asyncio.gather(*tasks) == [2]
+
+    first_changed_key, tasks = Transaction._first_changed_key, []
+    monkeypatch.setattr(Transaction, "_first_changed_key", after_the_commit)
+    with_client(check)
