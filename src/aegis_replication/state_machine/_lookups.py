@@ -26,6 +26,7 @@ from aegis_replication.state_machine.store import Stored
 
 DOUBTED_MAX: Final = 100
 HISTORY_ROWS_EXAMINED: Final = 2_000
+OMITTED_BYTES_MAX: Final = 16 * REPLY_BYTES_MAX  # the disk store reads a whole record to learn its version
 
 JoinedRow: TypeAlias = tuple[bytes, bytes, bytes | None, int]
 """The key of an entry, and the key, value and version of its record. An absent record has None and 0."""
@@ -117,16 +118,18 @@ LookupQuery: TypeAlias = Join | RangeWithRevision | GetIfUnchanged
 
 
 def join(store: Readable, revision: int, query: Join) -> Joined:
-    """Answer `query` in a machine at `revision`. The page ends at REPLY_BYTES_MAX."""
+    """Answer `query` in a machine at `revision`. The page ends at REPLY_BYTES_MAX or OMITTED_BYTES_MAX."""
     get, prefix, checked, doubted = store.get, query.prefix, query.checked, set(query.doubted)
     entries, rows = _entries(store, query), list[JoinedRow]()
-    key, size, omitted = b"", 0, 0
+    key, size, omitted, omitted_bytes = b"", 0, 0, 0
     for key, entry in islice(entries, query.entries.limit):
         record = get(owner := prefix + entry[0][1:])
         if record is None:
             rows.append((key, owner, None, 0))
         elif record[1] <= checked and entry[1] <= checked and key not in doubted:
             omitted += 1
+            if (omitted_bytes := omitted_bytes + len(key) + len(record[0])) >= OMITTED_BYTES_MAX:
+                break
             continue
         else:
             rows.append((key, owner, record[0], record[1]))

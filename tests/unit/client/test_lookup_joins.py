@@ -11,7 +11,8 @@ from aegis_replication._client.collections.indexes import cleanup, joins
 from aegis_replication._client.collections.indexes.lookup_reads import LookupReads
 from aegis_replication._client.rpc.levels import UNCONFIRMED
 from aegis_replication._client.sharding.layouts import Layout
-from aegis_replication.state_machine import _lookups
+from aegis_replication._core.protocol import wire
+from aegis_replication.state_machine import _lookups, _reading
 from aegis_replication.state_machine._lookups import GetIfUnchanged, Join, RangeWithRevision
 from aegis_replication.state_machine.commands import Summary
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
@@ -238,3 +239,145 @@ def test_lookups_work_with_a_node_that_refuses_their_queries(shards, monkeypatch
     for kind in (Join, RangeWithRevision):
         monkeypatch.setattr(kind, "validate", refuse)
     with_users(check, shards)
+
+
+def test_a_node_without_the_queries_is_not_asked_them(monkeypatch):
+    """It would log the unknown query of any user but an admin as a denied request."""
+
+    async def check(db, users):
+        for link in db._exchange.links._links.values():
+            link.connection.hello = replace(link.connection.hello, features=wire.FEATURES & ~wire.JOINS_RECORDS)
+        monkeypatch.delattr(joins, "_join")
+        assert await found(users) == [0, 1, 2, 3, 4]
+
+    with_users(check)
+
+
+@pytest.mark.parametrize("shards", [None, 2])
+def test_only_the_lookup_of_a_forbidden_record_is_logged_as_denied(shards, caplog):
+    async def main():
+        async with aegis.LocalCluster(1, shards=shards, seed=1) as cluster:
+            admin = cluster.client(token=await cluster.client().add_user("root", "admin"))
+            reader = cluster.client(token=await admin.add_user("reader", "read", prefix="users/a"))
+            await admin.grant_role("reader", "read", prefix="__aegis__/index/users/")
+            users, readable = (each.collection("users/", User, indexes=INDEXES) for each in (admin, reader))
+            await users.build_indexes()
+            await users.put("ada", User("a@x"))
+            await users.put("bob", User("b@x", city="Hull"))
+
+            assert await found(readable) == ["ada"]
+            assert "denied request" not in caplog.text
+            with pytest.raises(aegis.PermissionDenied):
+                await readable.find_one(email="b@x")
+            assert "denied request" in caplog.text
+
+    run(main())
+
+
+@pytest.mark.parametrize(("mismatches", "city_bytes"), [(100, 1), (101, 1), (102, 1), (90, 60_000)])
+def test_repeated_counts_skip_any_number_of_mismatched_entries(mismatches, city_bytes):
+    async def check(db, users):
+        index, city = users._indexes.declared[1], "x" * city_bytes
+        await users.put(5, User("5@x", 0, city))
+        await users.count(city=city)
+        for age in range(mismatches):
+            await db.put(index.entry_of(users.key(2), User("", age, city))[0], index.value_of(users.key(2), b"p"))
+
+        assert [await users.count(city=city) for _ in range(3)] == [1] * 3
+        assert not index.known.join_at, "the node has refused a query"
+
+    with_users(check)
+
+
+def test_a_repeated_count_reads_a_limited_number_of_bytes_for_each_reply(monkeypatch):
+    async def check(db, users):
+        async def note(reply):
+            omitted.append(reply.omitted)
+
+        omitted = []
+        await users.count(city="York")
+        after_each_join(monkeypatch, note)
+        monkeypatch.setattr(_lookups, "OMITTED_BYTES_MAX", 150)
+
+        assert (await users.count(city="York"), omitted) == (5, [2, 2, 1])
+
+    with_users(check)
+
+
+def test_a_page_notices_a_move_beyond_the_examined_history(monkeypatch):
+    monkeypatch.setattr(_lookups, "HISTORY_ROWS_EXAMINED", 0)
+    monkeypatch.setattr(_lookups, "contains", lambda *_: False)
+
+    evading_record(monkeypatch)
+
+
+@pytest.mark.parametrize("shards", [None, 2])
+def test_pages_that_end_at_the_size_limit_miss_no_record(shards, monkeypatch):
+    async def check(db, users):
+        for module in (joins, _lookups, _reading):
+            monkeypatch.setattr(module, "REPLY_BYTES_MAX", 70)
+
+        assert len(await found(users)) < 5
+        assert [each.key async for each in users.scan(city="York")] == [0, 1, 2, 3, 4]
+        assert [each.key async for each in users.scan(city="York", reverse=True)] == [4, 3, 2, 1, 0]
+
+    with_users(check, shards)
+
+
+@pytest.mark.parametrize("step", [RangeWithRevision, GetIfUnchanged])
+@pytest.mark.parametrize("merges", [False, True])
+def test_a_page_is_complete_if_its_shards_change_during_the_call(step, merges, monkeypatch):
+    async def check(db, users):
+        async def reshard(layout, shard, query):
+            if isinstance(query, step) and len(layout.groups) == len(shards := (await db.shard_map()).shards) == 3:
+                cluster = aegis.Cluster(db)
+                await (cluster.merge(shards[0].id, into=shards[1].id) if merges else cluster.split(shard))
+
+        await aegis.Cluster(db).split((await db.shard_map()).shards[0].id)  # a merge must leave two shards
+        await found(users)
+        before_each_shard(monkeypatch, reshard)
+        assert await found(users) == [0, 1, 2, 3, 4]
+        assert len((await db.shard_map()).shards) != 3
+
+    with_users(check, shards=2)
+
+
+@pytest.mark.parametrize("shards", [None, 2])
+def test_repeated_counts_follow_the_expiry_of_updated_records(shards):
+    async def check(db, users):
+        await users.put(0, User("0@x", 0), ttl=1)
+        await users.put(1, User("1@x", 1), ttl=1)
+        await users.put(1, User("1@x", 1))
+        counts = []
+        for _ in range(3):  # at the second count, the entries have outlived their record
+            counts.append(await users.count(city="York"))
+            await asyncio.sleep(1.6)
+
+        assert (counts, await found(users)) == ([5, 4, 4], [1, 2, 3, 4])
+
+    with_users(check, shards)
+
+
+def test_a_repeated_count_is_right_after_the_collection_was_recreated():
+    async def check(db, users):
+        await users.count(city="York")
+        await db.delete_range(prefix="users/")
+        await (plain := db.collection("users/", User, key=int)).drop_undeclared_indexes()
+        await plain.put(0, User("0@x", 0, "Hull"))
+        await plain.put(1, User("1@x", 1))
+        await users.build_indexes()
+
+        assert await users.count(city="York") == 1
+
+    with_users(check)
+
+
+def test_lookups_continue_after_shards_were_enabled():
+    async def check(db, users):
+        await users.count(city="York")
+        await aegis.Cluster(db).enable_shards(2)
+        await users.delete(0)
+
+        assert (await users.count(city="York"), await found(users)) == (4, [1, 2, 3, 4])
+
+    with_users(check)

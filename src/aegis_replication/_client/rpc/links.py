@@ -149,6 +149,10 @@ class Links:
         """If only nodes of another cluster answer, the reason for refusing them; otherwise ""."""
         return "" if self.addresses() else self._mismatch
 
+    def all_support(self, feature: int) -> bool:
+        """Return whether all connected nodes have the bit `feature`."""
+        return all(link.connection.hello.features & feature for link in self._links.values())
+
     async def get(self, address: str, timeout: float, *, allow_unverified: bool = False) -> Link:
         """Return the link to `address`, connecting if there is none. Raises what `Dialer.dial` raises.
 

@@ -13,6 +13,7 @@ from aegis_replication._core.transactions.commands import Commit, Prepare, Resol
 from aegis_replication._core.transactions.message_sets import AnyCommand, AnyQuery
 from aegis_replication._core.transactions.reservations import Reserve, decode_reserve
 from aegis_replication.errors import UNDECODABLE, InvalidArgument, ProtocolError
+from aegis_replication.state_machine._lookups import Join
 from aegis_replication.state_machine.base import SessionCommand
 from aegis_replication.state_machine.commands import Get, Put
 from aegis_replication.state_machine.coordination import HistoryCommand, LeaseCommand, LeaseKeys, Leases
@@ -134,6 +135,8 @@ def _check_query(rights: Rights, query: bytes) -> Denial | None:
     if type(asked) is Unsettled and not rights.read.has(b""):  # its result names locked keys
         return _denial_for(rights, "read without a prefix")
     lacking = _missing_role_for_keys(rights, asked)
+    if lacking and type(asked) is Join:  # the client goes on with plain reads, which need a role only for the matches
+        return _denial_for(rights, lacking)._replace(is_failure=bool(_missing_role_for_keys(rights, asked.entries)))
     return _denial_for(rights, lacking) if lacking else None
 
 

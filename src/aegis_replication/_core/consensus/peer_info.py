@@ -21,6 +21,7 @@ SINGLE_GROUP: Final = 1 << 16  # can't run shards: it is a RaftNode, or has a si
 TAKES_SNAPSHOTS: Final = 1 << 17  # knows SNAPSHOT
 REPORTS_CONGESTION: Final = 1 << 18  # knows CONGESTED
 OPENS_TUNNELS: Final = 1 << 19  # knows TUNNEL
+JOINS_RECORDS: Final = 1 << 22  # knows the queries of state_machine._lookups
 SELECTS_LOCKS: Final = 1 << 23  # knows SelectLock
 
 

@@ -34,6 +34,7 @@ from aegis_replication._core.consensus.messages import (
 from aegis_replication._core.consensus.peer_info import (
     CHECKS_ACCESS,
     COMPARES_STATES,
+    JOINS_RECORDS,
     OPENS_TUNNELS,
     REPORTS_CONGESTION,
     TAKES_SNAPSHOTS,
@@ -163,6 +164,7 @@ FEATURES: Final = (
     TRACKS_CHANGES
     | SELECTS_LOCKS
     | COMPARES_STATES
+    | JOINS_RECORDS
     | REPORTS_CONGESTION
     | sum({kind.feature.bit for kind in REQUESTS.values() if kind.feature})
 )

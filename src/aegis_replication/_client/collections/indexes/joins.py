@@ -20,6 +20,7 @@ from aegis_replication._client.rpc.calls import ShardSplit
 from aegis_replication._client.rpc.levels import UNCONFIRMED
 from aegis_replication._client.sharding.layouts import Layout
 from aegis_replication._client.spans import covered, cursor_after, range_query, resumed
+from aegis_replication._core.consensus.peer_info import JOINS_RECORDS
 from aegis_replication.errors import InvalidCommand, InvalidValue, PermissionDenied
 from aegis_replication.state_machine._lookups import (
     DOUBTED_MAX,
@@ -40,8 +41,9 @@ from aegis_replication.state_machine.commands import (
 )
 from aegis_replication.state_machine.message import Message
 
-REFUSED_SECONDS: Final = 600.0  # until the next attempt; long, because a node counts each denial as an auth failure
+REFUSED_SECONDS: Final = 600.0  # until the next attempt
 CHECKED_RANGES_MAX: Final = 1_000  # per index
+DOUBTED_BYTES_MAX: Final = 16 * 1024  # per range; each request of its next count carries these keys
 
 
 async def read_joined(query: Query, paging: Paging, live: LookupReads) -> Matches | None:
@@ -52,6 +54,8 @@ async def read_joined(query: Query, paging: Paging, live: LookupReads) -> Matche
     if live.client._key_router is None or (known.join_at and loop_time() < known.join_at):
         return None
     await move_to_loop()
+    if not live.client._exchange.links.all_support(JOINS_RECORDS):  # a node logs a user's unknown query as denied
+        return None
     try:
         if live.client._routes.map is None:
             return await (_page_in_group(query, paging, live) if paging.limit else _count_in_group(query, live))
@@ -134,7 +138,7 @@ async def _count_once(query: Query, live: LookupReads) -> tuple[int, bool]:
         if joined.cursor is None:
             break
         entries = resumed(entries, joined.cursor)
-    if len(doubted) <= DOUBTED_MAX:
+    if len(doubted) <= DOUBTED_MAX and sum(map(len, doubted)) <= DOUBTED_BYTES_MAX:
         index.checked.pop(query.span, None)
         index.checked[query.span] = min(revisions), tuple(doubted)
         if len(index.checked) > CHECKED_RANGES_MAX:
