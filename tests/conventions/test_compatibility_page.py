@@ -6,6 +6,7 @@ from pkgutil import resolve_name
 
 import pytest
 
+from aegis_replication import __version__
 from aegis_replication.log import ENTRY_FORMATS
 
 REFERENCE = Path(__file__).parents[2] / "docs" / "reference"
@@ -32,6 +33,12 @@ def test_documented_names_can_be_imported() -> None:
 def test_every_entry_format_is_listed() -> None:
     assert [int(each) for each in re.findall(r"^\| (\d+) \|", VERSIONS, re.MULTILINE)] == list(ENTRY_FORMATS)
     assert f"(#entry-formats) | 1 to {max(ENTRY_FORMATS)} |" in VERSIONS
+
+
+def test_this_release_is_listed_with_its_entry_format() -> None:
+    row = f"\n| {__version__} | {max(ENTRY_FORMATS)} |"
+
+    assert row in VERSIONS, "each release needs a row, and a new entry format needs a new release number"
 
 
 def rows(text: str) -> list[tuple[str, str]]:

@@ -8,7 +8,7 @@ import msgspec
 from aegis_replication._core.consensus.cluster_settings import ClusterSettings
 from aegis_replication.log import FORMAT_LOWEST, NOTHING, EntryId
 
-# The bits of `PeerInfo.features` and `Hello.features`. Never reuse one; new bits continue at 19.
+# The bits of `PeerInfo.features` and `Hello.features`. Never reuse one; new bits continue at 24.
 COMPARES_STATES: Final = 1 << 0  # knows StateWanted and StateDigest
 SERVES_OBJECTS: Final = 1 << 4  # knows GOSSIP and the requests about objects
 CHECKS_ACCESS: Final = 1 << 5  # has access control, and knows LOGIN and ACCESS
