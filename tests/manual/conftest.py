@@ -31,7 +31,8 @@ class Project:
     def copy_files(self, page: str) -> str:
         """Save each Python block of a page under the name in its first line, and return the page's text."""
         text = (DOCS / page).read_text(encoding="utf-8")
-        for source, name in re.findall(r"^```python[^\n]*\n(# (\w+\.py)\n.*?)^```", text, re.MULTILINE | re.DOTALL):
+        for source, name in re.findall(r"^```python[^\n]*\n(# ([\w/]+\.py)\n.*?)^```", text, re.MULTILINE | re.DOTALL):
+            (self.directory / name).parent.mkdir(exist_ok=True)
             (self.directory / name).write_text(source)
         return text
 

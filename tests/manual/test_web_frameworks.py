@@ -123,6 +123,19 @@ def test_visit(number, worker_id):
     db.increment("visits")
     db.put(f"workers/{worker_id}", "")
 """
+FLAGS = """
+import os
+from flags import flags, is_enabled, mirrors
+
+print(is_enabled("sale"), flush=True)
+if os.fork() == 0:
+    is_enabled("sale")
+    flags.put("sale", True)
+    mirrors[os.getpid()].changed(timeout=120)
+    print(is_enabled("sale"))
+else:
+    os.wait()
+"""
 OPEN = 'db = sync.open("data", shared=True, timeout=5)\n'
 
 
@@ -223,6 +236,28 @@ def test_unreachable_cluster_gives_503(project, program):
     use_cluster(project, NOBODY)
 
     assert output_of(project, program) == "503 {'error': 'Unavailable'}\n"
+
+
+def test_django_project_registers_and_welcomes_an_address_once(project):
+    project.run("django-admin startproject mysite .").check_returncode()
+    site = Site(project)
+    site.extend("mysite/settings.py", 'MIDDLEWARE.append("django_app.AegisErrors")\n')
+    site.start(f"python manage.py runserver {site.address}")
+    log = project.start("python worker.py")
+    commands = re.findall(r"^\$ (curl .*)", site.page.replace("127.0.0.1:8000", site.address), re.MULTILINE)
+
+    accepted, refused = [project.run(command).stdout for command in commands]
+    with sync.open(project.directory / "data", shared=True, timeout=120) as db:
+        until("no job is left", lambda: not db.queues())
+    project.processes[1].terminate()
+
+    assert list(json.loads(accepted)) == ["id"]
+    assert f"/signup\n{refused}\n```" in site.page
+    assert (project.processes[1].wait(120), log()) == (0, "welcome, ada@example.org\n")
+
+
+def test_flag_reloads_in_a_forked_worker(project, site):
+    assert output_of(project, FLAGS) == "False\nTrue\n"
 
 
 def test_celery_task_that_is_delivered_twice_has_one_effect(project, site):
