@@ -6,6 +6,8 @@ as ```` ```text output ```` is compared with the output of the Python block abov
 the reason:
 ```` ```python no-run: needs three machines ````.
 
+A page with async examples runs a second time in the blocking form that the site shows (tools/site/blocking.py).
+
 Code that isn't run is checked for names that the page never defines or imports.
 """
 
@@ -16,23 +18,30 @@ import contextlib
 import inspect
 import io
 import re
-import symtable
 from collections.abc import Iterator
 from pathlib import Path
-from textwrap import indent
 
 import msgspec
 import pytest
 
+from aegis_replication import sync
+from tools.site.blocking import FENCE, blocking_forms, names, with_tabs
+
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
-FENCE = re.compile(r"^```(?P<label>[^\n`]*)\n(?P<text>.*?)^```[ ]*$", flags=re.MULTILINE | re.DOTALL)
+BLOCKING_HINT = """
+The blocking form of this block, which tools/site/blocking.py derives for the site, has failed:
+
+{text}
+Blocks without a blocking form were skipped, at lines {skipped}. If this block needs data that one of them writes, let it
+write the data itself. If it only makes sense with asyncio, fence it as ```python async-only: REASON"""
 
 
 class Block(msgspec.Struct, frozen=True, gc=False):
     label: str
     text: str
     line: int  # of its first line, counted from 0
+    offset: int  # of its fence
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
@@ -42,6 +51,46 @@ def test_python_blocks_run_and_print_documented_output(
     monkeypatch.chdir(tmp_path)
 
     run_page(page.read_text(encoding="utf-8"), str(page))
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+def test_blocking_forms_print_the_same_output(page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+    run_blocking_page(page.read_text(encoding="utf-8"), str(page))
+
+
+@pytest.mark.parametrize(
+    ("sources", "forms"),
+    [
+        (["print((await db.get('await x')).value)  # await it"], ["print(db.get('await x').value)  # await it"]),
+        (["await f(f'await {await g()}', str(await g()).title)"], ["f(f'await {g()}', str(g()).title)"]),
+        (["async with aegis.open() as db: await anext(db)"], ["with sync.open() as db: next(db)"]),
+        (["import asyncio\nawait asyncio.sleep(1)"], ["import time\n\ntime.sleep(1)"]),
+        (["from aegis_replication import open\nawait f()"], ["from aegis_replication.sync import open\nf()"]),
+        (["x = await asyncio.gather()", "print(x)", "x = await f()", "print(x)"], [None, None, "x = f()", "print(x)"]),
+        (["import json\nawait Cluster(db).nodes()", "await f(json)"], [None, "import json\n\nf(json)"]),
+        (["# main.py\nawait f()"], []),
+    ],
+)
+def test_blocking_form_is_derived_only_where_one_exists(sources: list[str], forms: list[str | None]) -> None:
+    page = "".join(f"```python\n{source}\n```\n" for source in sources)
+
+    assert [form and form.rstrip() for form in blocking_forms(page).values()] == forms
+
+
+def test_only_async_examples_get_tabs() -> None:
+    page = "```python\nawait f()\n```\n```python\ng()\n```\n```python async-only: a reason\nawait h()\n```\n"
+
+    assert re.findall(r"\{tab\} (.*)", with_tabs(page)) == ["Blocking", "asyncio", "asyncio only"]
+
+
+def test_blocking_form_with_other_output_fails_and_names_the_remedy() -> None:
+    page = "```python\nasync def f(): yield\nprint(type(f()).__name__)\n```\n```text output\nasync_generator\n```\n"
+    run_page(page, "page.md")
+
+    with pytest.raises(AssertionError, match="async-only: REASON"):
+        run_blocking_page(page, "page.md")
 
 
 def test_page_runner_detects_wrong_output_and_exceptions() -> None:
@@ -67,7 +116,7 @@ def test_code_uses_only_names_that_its_page_defines(page: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("page", "names"),
+    ("page", "undefined"),
     [
         ("Call `await Cluster(db).enable_shards()`.", {"Cluster"}),
         ("Call `Cluster(db).members()`, or see `Cluster.members`, `Index('a')` and `put()`.", {"Cluster"}),
@@ -76,8 +125,8 @@ def test_code_uses_only_names_that_its_page_defines(page: Path) -> None:
         ("```python\nimport aegis_replication as aegis\n```\nCall `await aegis.Cluster(db).members()`.", set()),
     ],
 )
-def test_undefined_names_are_found_in_blocks_and_in_prose(page: str, names: set[str]) -> None:
-    assert undefined_names(page) == names
+def test_undefined_names_are_found_in_blocks_and_in_prose(page: str, undefined: set[str]) -> None:
+    assert undefined_names(page) == undefined
 
 
 def undefined_names(page: str) -> set[str]:
@@ -85,13 +134,9 @@ def undefined_names(page: str) -> set[str]:
     pieces = [block.text for block in blocks(page) if block.label.startswith("python")]
     pieces += filter(is_statement, (span.replace("\n", " ") for span in re.findall(r"`([^`]+)`", FENCE.sub("", page))))
     read, bound = set[str](), {"db", "error", "__file__", *dir(builtins)}
-    for piece in pieces:  # as a function's body, because symtable may refuse `await` at the top level
-        top = symtable.symtable(f"async def _():\n{indent(piece, ' ')}", "page", "exec").get_children()[-1]
-        bound |= {symbol.get_name() for symbol in top.get_symbols() if symbol.is_local()}
-        tables = [top]
-        for table in tables:
-            read |= {symbol.get_name() for symbol in table.get_symbols() if symbol.is_global()}
-            tables += table.get_children()
+    for piece_reads, piece_binds in map(names, pieces):
+        read |= piece_reads
+        bound |= piece_binds
     return read - bound
 
 
@@ -109,7 +154,7 @@ def is_statement(span: str) -> bool:
 
 def blocks(page: str) -> Iterator[Block]:
     for match in FENCE.finditer(page):
-        yield Block(match["label"].strip(), match["text"], page.count("\n", 0, match.start("text")))
+        yield Block(match["label"].strip(), match["text"], page.count("\n", 0, match.start("text")), match.start())
 
 
 def run_page(page: str, name: str) -> None:
@@ -119,10 +164,37 @@ def run_page(page: str, name: str) -> None:
         for block in blocks(page):
             if block.label == "text output":
                 assert printed == block.text, f"{name}:{block.line}: printed {printed!r}, the page says {block.text!r}"
-            elif block.label == "python":
+            elif is_run(block):
                 printed = run_block(block, name, namespace, runner)
             else:
                 assert not block.label.startswith("python") or block.label.startswith("python no-run: "), block.label
+
+
+def run_blocking_page(page: str, name: str) -> None:
+    """Run the blocks that a reader of the site's "Blocking" tabs would run."""
+    forms = blocking_forms(page)
+    namespace: dict[str, object] = {"__name__": "__main__"}
+    text, printed, skipped = None, "", []
+    with asyncio.Runner() as runner, contextlib.ExitStack() as opened:
+        try:
+            for block in blocks(page) if forms else ():
+                if block.label == "text output" and text is not None:
+                    assert printed == block.text, f"{name}:{block.line}: printed {printed!r}, not {block.text!r}"
+                elif is_run(block):
+                    if (text := forms[block.offset]) is None:
+                        skipped.append(block.line)
+                        continue
+                    printed = run_block(msgspec.structs.replace(block, text=text), name, namespace, runner)
+                    for value in namespace.values():
+                        if isinstance(value, sync.Client):  # a skipped block may be the one that closes it
+                            opened.callback(value.close)
+        except Exception as error:
+            error.add_note(BLOCKING_HINT.format(text=text, skipped=skipped))
+            raise
+
+
+def is_run(block: Block) -> bool:
+    return block.label == "python" or block.label.startswith("python async-only: ")
 
 
 def run_block(block: Block, name: str, namespace: dict[str, object], runner: asyncio.Runner) -> str:

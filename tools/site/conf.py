@@ -21,7 +21,7 @@ import reference
 
 project = "aegis-replication"
 release = aegis_replication.__version__
-extensions = ["myst_parser", "sphinx.ext.autodoc"]
+extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx_inline_tabs"]
 
 myst_heading_anchors = 4  # the same anchors as on GitHub
 smartquotes = False  # `--flag` must not become a dash

@@ -1,7 +1,8 @@
 """Collect the sources of the site in one directory: `python tools/site/stage.py DIRECTORY`.
 
 The pages in docs/ are plain Markdown, so that they read well in the repository. This script adds what only the site
-needs: the navigation, the API reference, and a page for each file outside docs/ that a page links to.
+needs: the navigation, the API reference, the blocking form of each example, and a page for each file outside docs/
+that a page links to.
 """
 
 import os
@@ -10,6 +11,7 @@ import shutil
 import sys
 from pathlib import Path
 
+from blocking import with_tabs
 from reference import generated_pages
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -60,7 +62,7 @@ def page(source: Path, linked: list[Path]) -> str:
         children = [each for each in sorted(source.iterdir()) if not each.name.startswith((".", "__"))]
         text = LINK.sub(adapt, f"# {name}/\n\n" + "".join(map(_listed, children)))
     elif source.suffix == ".md":
-        text = LINK.sub(adapt, source.read_text(encoding="utf-8"))
+        text = LINK.sub(adapt, with_tabs(source.read_text(encoding="utf-8")))
     else:
         language = {".py": "python", ".toml": "toml"}.get(source.suffix, "text")
         text = f"# {name}\n\n`````{language}\n{source.read_text(encoding='utf-8')}\n`````\n"
