@@ -33,8 +33,8 @@ BLOCKING_HINT = """
 The blocking form of this block, which tools/site/blocking.py derives for the site, has failed:
 
 {text}
-Blocks without a blocking form were skipped, at lines {skipped}. If this block needs data that one of them writes, let it
-write the data itself. If it only makes sense with asyncio, fence it as ```python async-only: REASON"""
+Blocks without a blocking form were skipped, at lines {skipped}. If this block needs data that one of them writes, let
+it write the data itself. If it only makes sense with asyncio, fence it as ```python async-only: REASON"""
 
 
 class Block(msgspec.Struct, frozen=True, gc=False):

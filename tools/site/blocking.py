@@ -47,6 +47,7 @@ def blocking_forms(page: str) -> dict[int, str | None]:
     for block in FENCE.finditer(page):
         if not block["label"].startswith("python"):
             continue
+        is_run = "no-run" not in block["label"]  # otherwise it replaces no name that later blocks use
         is_async = bool(_ASYNC.search(_code(block["text"])))
         text = _rewrite(block["text"])
         read, bound = names(text)
@@ -62,14 +63,12 @@ def blocking_forms(page: str) -> dict[int, str | None]:
         ):
             forms[block.start()] = None
             missing_imports |= imports
-            if "no-run" not in block["label"]:
-                unavailable |= bound - imports.keys()
-            unavailable |= bound - imports.keys() - defined
+            unavailable |= bound - imports.keys() - (set() if is_run else defined)
         else:
             added = sorted((read - defined) & missing_imports.keys())
             forms[block.start()] = ("".join(f"{missing_imports[name]}\n" for name in added) + "\n" + text).lstrip()
             unavailable -= bound
-            if "no-run" not in block["label"]:
+            if is_run:
                 defined |= {*bound, *added}
             is_needed |= is_async
     return forms if is_needed else {}
@@ -111,8 +110,8 @@ def _rewrite(source: str) -> str:
             call = re.escape(ast.get_source_segment(original, node.value) or "")
             source = re.sub(rf"(?<![\w)\]])\(({call})\)(?=[.\[])", r"\1", source)  # was `(await call()).value`
         elif isinstance(node, ast.ImportFrom) and node.module == "aegis_replication":
+            line = ast.unparse(node)
             if any(each.name in vars(sync) for each in node.names):  # such as `connect`, which has two forms
-                line = ast.unparse(node)
                 source = source.replace(line, line.replace(" import ", ".sync import "))
     return source.lstrip()
 
