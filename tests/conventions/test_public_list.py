@@ -55,7 +55,8 @@ def test_async_and_blocking_apis_export_the_same_names() -> None:
 
 @pytest.mark.parametrize("page", ["client", "embedded", "classes", "transactions", "objects"])
 def test_each_error_that_the_manual_names_is_exported(page: str) -> None:
-    named = re.findall(r"`([A-Z]\w+)`", (ROOT / "docs" / "how-to" / f"{page}.md").read_text(encoding="utf-8"))
+    paths = [ROOT / "docs" / "how-to" / f"{page}.md", *(ROOT / "docs" / "reference" / "details").glob(f"{page}.md")]
+    named = re.findall(r"`([A-Z]\w+)`", "".join(path.read_text(encoding="utf-8") for path in paths))
 
     assert {name for name in named if hasattr(aegis_replication.errors, name)} - {*sync.__all__} == set()
 
