@@ -58,7 +58,8 @@ def test_each_error_that_the_manual_names_is_exported(page: str) -> None:
     paths = [ROOT / "docs" / "how-to" / f"{page}.md", *(ROOT / "docs" / "reference" / "details").glob(f"{page}.md")]
     named = re.findall(r"`([A-Z]\w+)`", "".join(path.read_text(encoding="utf-8") for path in paths))
 
-    assert {name for name in named if hasattr(aegis_replication.errors, name)} - {*sync.__all__} == set()
+    errors = {name for name, each in vars(aegis_replication.errors).items() if isinstance(each, type)}
+    assert errors.intersection(named) - {*sync.__all__} == set()
 
 
 def test_type_stub_matches_runtime_exports() -> None:
