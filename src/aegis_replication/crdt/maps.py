@@ -204,9 +204,9 @@ class ORMap(TimestampedReplica):
         fields = [field for field in self._fields(key) if kind is None or field[0] == kind.NAME]
         gone: list[Dot] = []
         for field in fields:
-            gone += _remove_observed_dots(kind_named(field[0]), self._store[field], context)
             if (view := self._view(field)) is not None:
                 view._invalidate_caches()
+            gone += _remove_observed_dots(kind_named(field[0]), self._store[field], context)
         view = None  # drop the reference so that an unused view can be freed
         delta = self._emit({field: {} for field in fields}, gone)
         self._release_empty_fields(fields)

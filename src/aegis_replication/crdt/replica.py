@@ -150,11 +150,16 @@ class Replica(Kind):
         found = kernel.changes(type(self), self._store, self._context, theirs.store, theirs.context, find)
         if not found and self._context.covers(theirs.context):
             return False
-        if self._index is not None:
-            kernel.reindex(type(self), self._store, found, self._index)
-        kernel.apply(type(self), self._store, found)
-        self._context.merge(theirs.context)
-        self._update_caches(found, theirs.context)
+        try:
+            if self._index is not None:
+                kernel.reindex(type(self), self._store, found, self._index)
+            kernel.apply(type(self), self._store, found)
+            self._context.merge(theirs.context)
+            self._update_caches(found, theirs.context)
+        except BaseException:  # such as KeyboardInterrupt; a second merge wouldn't find the applied changes again
+            self._index = None
+            self._invalidate_caches()
+            raise
         self._notify_merged(found, other)
         return True
 
@@ -341,16 +346,17 @@ class Replica(Kind):
     def _rename(self, renaming: Renaming) -> None:
         if renaming:
             self.end_rounds()
+            self._invalidate_caches()
             kernel.rename(type(self), self._store, renaming)
             renaming.in_place(self._context)
             self._stable = renaming.context(self._stable)
-            self._invalidate_caches()
 
     def _collect_garbage(self, cut: CausalContext, retired: tuple[Retired, ...]) -> int:
         self.end_rounds()
-        gone = self.collect_store(self._store, cut)
+        self._index = None
         self._invalidate_caches()
-        self._stable, self._retired, self._index = cut.copy(), retired, None
+        gone = self.collect_store(self._store, cut)
+        self._stable, self._retired = cut.copy(), retired
         return gone
 
     def _adopt_stable_cut(self, theirs: Parts) -> None:
@@ -381,7 +387,7 @@ class Replica(Kind):
         """Keep a strong reference to the view of a field. Only maps override this."""
 
     def _invalidate_caches(self) -> None:
-        """Invalidate derived data after the store was changed externally."""
+        """Discard derived data. Call this before changing the store externally, in case the change is interrupted."""
 
     def _update_caches(self, found: Changes, seen: CausalContext) -> bool:
         """Update derived data after a merge of the dots `seen`. Return whether an insert still waits for its parent."""

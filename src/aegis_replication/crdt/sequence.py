@@ -2,7 +2,7 @@
 
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
-from itertools import chain
+from itertools import chain, islice
 from typing import Any, ClassVar, Final
 
 from aegis_replication._base.arguments import as_whole_number
@@ -29,7 +29,8 @@ class Sequence(Replica):
 
     def _init_state(self, store: Store, context: CausalContext, stable: CausalContext, settings: Any) -> None:
         super()._init_state(store, context, stable, settings)
-        # The order of the elements. Built on first use, and again after entries were removed.
+        # The order of the elements. Built on first use, and again after entries were removed. It is also None
+        # while it differs from the store, so that a KeyboardInterrupt can't leave a wrong order behind.
         self._tree: Tree | None = None
         # The read context passed to `prepare`, with the tree and the rewind that show it, until the next change.
         self._prepared: tuple[CausalContext, Tree, Rewind] | None = None
@@ -61,9 +62,9 @@ class Sequence(Replica):
             tree = Tree(self._store, self._context)
             yield from tree.update()
             tree.is_outdated = False
-        self._tree = tree
         if tree.is_waiting and self._parent is not None:
             self._parent._note_waiting(self._field)
+        self._tree = tree
         if context is not None and read is not None:
             if (rewind := tree.rewind_to(read)) is None:
                 seen: Store = {}
@@ -149,17 +150,21 @@ class Sequence(Replica):
             entry = make(self._current_tree())
         else:
             tree, rewind = self._as_of_context(context)
+            kept, self._tree = self._tree, None
             tree.shift(rewind, 1)
             try:
                 entry = make(tree)
             finally:
                 tree.shift(rewind, -1)
+                self._tree = kept
         if not (dot_count := self.extent(entry)):
             return self._emit({})
         dot = self._mint_dots(dot_count)
-        self._store[dot], self._prepared = entry, None
-        if self._tree is not None:
-            self._tree.added.append(dot)
+        kept, self._tree, self._prepared = self._tree, None, None
+        self._store[dot] = entry
+        if kept is not None:
+            kept.added.append(dot)
+            self._tree = kept
         return self._emit({dot: entry})
 
     def _as_of_context(self, context: CausalContext) -> tuple[Tree, Rewind]:
@@ -170,16 +175,17 @@ class Sequence(Replica):
         return tree, rewind
 
     def _current_tree(self) -> Tree:
-        while self._tree is None or not self._tree.is_current:
+        # A tree also looks current while a reader in another thread has taken it to update it.
+        while (tree := self._tree) is None or not tree.is_current or tree is not self._tree:
             deque(self.prepare(), maxlen=0)
-        return self._tree
+        return tree
 
     def _chunks(self) -> Iterator[Content]:
         """Return an iterator over the visible content, in parts."""
         return self._current_tree().rope.chunks(self._join)
 
     def _has_content(self) -> bool:
-        is_length_cheap = self._tree is not None and len(self._tree.added) <= _FEW_ENTRIES
+        is_length_cheap = (tree := self._tree) is not None and len(tree.added) <= _FEW_ENTRIES
         return (is_length_cheap and len(self) > 0) or super()._has_content()
 
     def _update_caches(self, found: Changes, seen: CausalContext) -> bool:
@@ -232,6 +238,8 @@ class List(Sequence):
         return [*map(thaw, chain.from_iterable(self._chunks()))]
 
     def __getitem__(self, index: int | slice) -> Any:
+        if not isinstance(index, slice) and not hasattr(index, "__index__"):
+            raise TypeError(f"list indices must be integers or slices, not {type(index).__name__}")
         tree = self._current_tree()
         try:
             wanted = range(tree.rope.top.size)[index]
@@ -324,7 +332,7 @@ def _join_runs(store: Store, cut: CausalContext, join: Callable[[list[Content]],
     for dot in sorted(dot for dot, entry in store.items() if type(entry) is Run and covers_run(cut, dot, entry)):
         if (run := store.get(dot)) is None:
             continue
-        (actor, number), parts, length = dot, [run.content], len(run.content)
+        (actor, number), parts, length = dot, {dot: run}, len(run.content)
         while True:
             follower = (actor, number + length)
             next_run = store.get(follower)
@@ -334,10 +342,16 @@ def _join_runs(store: Store, cut: CausalContext, join: Callable[[list[Content]],
                 break
             if next_run.first != (run.first and (run.first[0], run.first[1] + length)):
                 break
-            parts.append(store.pop(follower).content)
+            parts[follower] = next_run
             length += len(next_run.content)
         if len(parts) > 1:
-            store[dot] = run._replace(content=join(parts))
+            try:
+                store[dot] = run._replace(content=join([each.content for each in parts.values()]))
+                for follower in islice(parts, 1, None):
+                    del store[follower]
+            except BaseException:  # such as KeyboardInterrupt; each element must stay in exactly one run
+                store.update(parts)
+                raise
 
 
 def _copy_seen_entries(store: Store, seen: CausalContext, target: Store) -> Iterator[None]:

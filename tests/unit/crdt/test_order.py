@@ -155,3 +155,42 @@ def test_orphan_returns_to_its_parent_if_that_arrives_after_all():
     text.merge(Text("a").append("12"))
 
     assert text.value() == "1x2"
+
+
+def test_list_refuses_an_index_of_another_type_like_a_list():
+    with pytest.raises(TypeError, match="list indices must be integers or slices, not str"):
+        List()["0"]
+
+
+def test_insert_at_a_position_that_a_peer_has_deleted_is_kept():
+    text = Text("a")
+    text.append("abcd")
+    read = text.context()
+    text.merge(text.copy("b").delete(1, 2))
+
+    text.insert(2, "x", context=read)
+
+    assert text.value() == "axd"
+
+
+def test_delete_finds_an_insert_among_leading_tombstones():
+    text = Text("a")
+    text.append("abcd")
+    text.delete(0, 2)
+    text.insert(0, "xy")
+
+    text.delete(0)
+
+    assert text.value() == text.copy().value() == "ycd"
+
+
+@pytest.mark.parametrize("actor", "az")
+def test_indexes_count_merged_inserts_whatever_the_order_of_the_actors(actor):
+    here, there = Text(actor), Text("m")
+    here.merge(there.append("cd"))
+
+    there.merge(here.insert(0, "b"))
+    here.merge(there.insert(0, "a"))
+    there.merge(here.insert(3, "_"))
+
+    assert here.value() == there.value() == "abc_d"
