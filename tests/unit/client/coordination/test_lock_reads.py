@@ -11,7 +11,7 @@ from aegis_replication._client.sharding.topology import Topology
 from aegis_replication._core.protocol import wire
 from aegis_replication.cluster import Cluster
 from aegis_replication.state_machine._coordination import arrivals
-from aegis_replication.state_machine.coordination import SelectLock
+from aegis_replication.state_machine.coordination import Revoke, SelectLock
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
 
@@ -144,3 +144,65 @@ def test_stale_read_does_not_admit_a_second_holder():
 @pytest.mark.parametrize("key", ["holder/0", "slots"])
 def test_stale_read_does_not_refuse_a_free_lock(key):
     assert try_lock_at_replaced_leader([key], [])
+
+
+@pytest.mark.parametrize("cut", ["a", "locks/{a}/i"])
+def test_long_queue_keeps_its_order_across_a_split_a_merge_and_departures(cut):
+    async def check(db):
+        order, tasks = [], []
+
+        async def wait(number):
+            async with db.lock("a"):
+                order.append(number)
+
+        async def arrive_and_leave(arriving, leaving):
+            for _ in range(arriving):
+                tasks.append(asyncio.create_task(wait(len(tasks))))
+                await asyncio.sleep(0.5)
+            tasks[leaving].cancel()
+
+        async with db.lock("a"):
+            await arrive_and_leave(10, 4)
+            await Cluster(db).split(2, at=cut)
+            await arrive_and_leave(2, 0)
+            await Cluster(db).merge(3)
+            await arrive_and_leave(2, 5)
+            assert not order
+        await asyncio.wait(tasks)
+        assert order == [1, 2, 3, *range(6, 14)]
+
+    with_client(check, shards=aegis.Sharding("range", 1, replication_factor=1))
+
+
+def test_waiter_whose_lease_ends_queues_again_while_the_lock_is_still_held():
+    async def check(db):
+        async with db.lock("a"):
+            tasks = [asyncio.create_task(enter(db.lock("a", ttl=6))) for _ in range(10)]
+            await asyncio.sleep(1)
+            waiter = sorted(await db.list(prefix="locks/{a}/waiting/"), key=lambda item: item.version)[5]
+
+            await db._write(Revoke(int(waiter.key[-16:], 16)), None, None)
+
+            await asyncio.sleep(12)
+            keys = [item.key for item in await db.list(prefix="locks/{a}/waiting/")]
+            assert len(keys) == 10
+            assert waiter.key not in keys
+            assert not any(task.done() for task in tasks)
+        await asyncio.gather(*tasks)
+
+    with_client(check)
+
+
+@pytest.mark.parametrize("shards", [None, 2])
+def test_user_who_may_write_only_the_keys_of_one_lock_can_queue_for_it(shards):
+    async def main():
+        async with aegis.LocalCluster(1, seed=1, shards=shards) as cluster:
+            admin = cluster.client(token=await cluster.client().add_user("root", "admin"))
+            db = cluster.client(token=await admin.add_user("shop", "write", prefix="locks/{a}/"))
+
+            await admits_in_order(db)
+
+            with pytest.raises(aegis.PermissionDenied):
+                await enter(db.lock("b"))
+
+    run(main())

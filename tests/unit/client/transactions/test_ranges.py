@@ -286,3 +286,29 @@ def test_logged_commands_keep_their_encoding():
     commands = CheckRange(2, 1, b"a", None, 3, 4), MarkRevision(2, 1, b"a", None), Priority(2, 5, 6), Defer(b"a")
 
     assert [encode_query(each).hex() for each in commands] == golden
+
+
+async def test_range_deletion_conflicts_with_a_concurrent_delete_of_a_key_that_it_counted(aegis_cluster):
+    db = aegis_cluster.client()
+    await db.put("a/1", "1")
+    await db.put("a/2", "1")
+    tx = db.transaction()
+    assert await tx.delete_range(prefix="a/") == 2
+
+    await db.delete("a/1")
+
+    with pytest.raises(Conflict):
+        await tx.commit()
+
+
+async def test_overlapping_range_deletions_each_remove_only_earlier_writes(aegis_cluster):
+    db = aegis_cluster.client()
+    await db.put("k00", "1")
+
+    async with db.transaction() as tx:
+        for number in range(1, 30):
+            await tx.put(f"k{number:02}", "1")
+            assert await tx.delete_range(start="k", end=f"k{number:02}") == 1
+        await tx.put("k05", "1")
+
+    assert [item.key for item in await db.list(prefix="k")] == [b"k05", b"k29"]
