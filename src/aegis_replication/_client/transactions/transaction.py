@@ -29,6 +29,7 @@ from aegis_replication._client.arguments import (
 from aegis_replication._client.guards import Fence, Guards, LeaseLike, Ttl, ttl_ms_of
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS, UNCONFIRMED
 from aegis_replication._client.spans import at_most, range_query, scan_pages, scan_query
+from aegis_replication._client.transactions.confirmation import CONFIRM_SECONDS_MIN, Confirmation, ReadChanged
 from aegis_replication._client.transactions.decisions import LogKeys
 from aegis_replication._client.transactions.enclosing import Ending, note_entry
 from aegis_replication._client.transactions.enlistment import Enlistment
@@ -46,7 +47,6 @@ from aegis_replication.errors import (
     NotAnInteger,
     NotEverywhere,
     OutcomeUnknown,
-    Overloaded,
     TransactionEnded,
     Unavailable,
     UniqueViolation,
@@ -74,10 +74,6 @@ from aegis_replication.state_machine.message import NO_KEYS, Footprint, Span, co
 PAUSE_SECONDS: Final = 0.002
 PAUSE_SECONDS_MAX: Final = 0.25
 
-CONFIRM_SECONDS_MIN: Final = 1.0
-"""The least time for confirming reads, so that a function that outlasts its timeout still gets its own outcome."""
-
-_CONFIRM_BYTES_MAX: Final = 1024 * 1024  # of the keys in one request
 _UNCOMMITTED: Final = (TransactionState.PREPARING, TransactionState.ABORTED)
 
 OWN_WRITE_ATTEMPTS_MAX: Final = 2
@@ -90,10 +86,6 @@ READ: Final = "a read of the transaction"
 COMMIT: Final = "the transaction's commit"
 
 Found: TypeAlias = list[KeyValue | None]
-
-
-class _ReadChanged(Conflict):
-    """An attempt that writes nothing has used an unconfirmed value that isn't the current one."""
 
 
 class Transaction:
@@ -119,10 +111,9 @@ class Transaction:
         "_ahead",
         "_begun_at",
         "_bypassed_keys",
-        "_changed_key",
+        "_confirmation",
         "_conflict",
         "_deadline",
-        "_defers_confirmation",
         "_endings",
         "_enlistment",
         "_expiring",
@@ -131,14 +122,12 @@ class Transaction:
         "_incremented",
         "_is_bypassed",
         "_is_confined",
-        "_is_unconfirmed",
         "_keyspace",
         "_log_keys",
         "_process",
         "_random",
         "_ranges",
         "_read",
-        "_read_loop",
         "_reserved",
         "_seconds",
         "_state",
@@ -177,11 +166,9 @@ class Transaction:
         self._process = 0  # that has entered or used the transaction first
         self._endings: builtins.list[Ending] | None = None  # None outside the transaction's block
         self._successor: Transaction | None = None  # the result of `next_attempt`
-        self._read_loop: object = None  # the event loop of its reads
-        self._defers_confirmation = False
         self._begin()
 
-    def _begin(self) -> None:
+    def _begin(self, earlier: Confirmation | None = None) -> None:
         """Forget all reads and writes: the transaction begins, or runs again."""
         self._state = TransactionState.PREPARING
         self._guards = Guards()
@@ -189,8 +176,7 @@ class Transaction:
         self._incremented: set[bytes] = set()  # the written keys that keep the expiry of the item that was read
         # Each key as it was read from the cluster.
         self._read: dict[bytes, KeyValue | None] = {}
-        self._is_unconfirmed = False  # whether any of them may have come from a leader that was already replaced
-        self._changed_key: bytes | None = None  # the one whose confirmation has failed
+        self._confirmation = Confirmation(self._read, earlier)
         # The new value of each key that is to be written; None: it is to be removed.
         self._written: dict[bytes, bytes | None] = {}
         self._is_confined = False  # whether only the event loop may change `_written`
@@ -242,28 +228,24 @@ class Transaction:
         attempt, seconds = self._tries, self._time_left()
         found = None if self._ahead is None else self._ahead.take(missing)
         if found is None:
-            options = UNCONFIRMED if self._defers_confirmation else READ_OPTIONS[QUORUM]
+            options = UNCONFIRMED if self._confirmation.is_deferred else READ_OPTIONS[QUORUM]
             try:
                 found = await self._get_many([*missing], options, seconds, name=READ)
             except LimitExceeded as error:
                 raise _too_large(error, READ) from None
             self._require_attempt(attempt)
-            self._read_loop = self._read_loop or running_loop()
-            if options is UNCONFIRMED and not self._defers_confirmation:  # `_confirm_early` has missed these keys
+            self._confirmation.loop = self._confirmation.loop or running_loop()
+            if options is UNCONFIRMED and not self._confirmation.is_deferred:  # `_confirm_early` has missed these keys
                 await self._fetch(missing)
                 return
-        self._is_unconfirmed |= self._defers_confirmation
+        self._confirmation.is_due |= self._confirmation.is_deferred
         for name, item in zip(missing, found, strict=True):
             self._read.setdefault(name, item)  # another task of this transaction may have read it meanwhile
 
-    async def _confirm_reads(self) -> None:
-        """Repeat unconfirmed reads that no commit has validated. Raises _ReadChanged if a key has another version."""
-        if self._is_unconfirmed:
-            key = await self._first_changed_key()
-            if self._is_unconfirmed:  # otherwise another task was faster, and may have written since
-                self._is_unconfirmed, self._changed_key = False, key
-        if self._changed_key is not None:
-            raise _ReadChanged(self._changed_key)
+    async def _reread(self, names: list[bytes]) -> Found:
+        """Read keys again with confirmation, even after the deadline."""
+        seconds = max(self._time_left() or 0.0, CONFIRM_SECONDS_MIN)
+        return await self._get_many(names, READ_OPTIONS[QUORUM], seconds, name=READ)
 
     async def _confirm_early(self) -> None:
         """Confirm the reads now, and all later ones at once, before a step that a rerun couldn't undo.
@@ -272,28 +254,14 @@ class Transaction:
         """
         if self._state not in _UNCOMMITTED or is_inherited(self._process):
             return
-        if self._read_loop not in (None, running_loop()):  # the step is that of a client on another event loop
+        if self._confirmation.loop not in (None, running_loop()):  # the step is that of a client on another event loop
             return
-        self._defers_confirmation = False
+        self._confirmation.is_deferred = False
         try:
-            await self._confirm_reads()
-        except _ReadChanged as error:
+            await self._confirmation.confirm(self._reread)
+        except ReadChanged as error:
             if self._state in _UNCOMMITTED:  # otherwise the change may be that of the commit
                 raise TransactionEnded(TransactionState.ABORTED.value) from error
-
-    async def _first_changed_key(self) -> bytes | None:
-        """Read the keys again with confirmation, and return the first that has changed, or None."""
-        read, seconds = self._read.copy(), max(self._time_left() or 0.0, CONFIRM_SECONDS_MIN)
-        names = [*read]
-        step = max(_CONFIRM_BYTES_MAX // (max(map(len, names), default=0) + 1), 1)
-        for first in range(0, len(names), step):
-            part = names[first : first + step]
-            for name, item in zip(
-                part, await self._get_many(part, READ_OPTIONS[QUORUM], seconds, name=READ), strict=True
-            ):
-                if item != read[name]:
-                    return name
-        return None
 
     def _visible_item(self, name: bytes) -> KeyValue | None:
         """Return the item that this transaction sees for a key that it has read or written."""
@@ -519,7 +487,7 @@ class Transaction:
         if not (has_writes or self._needs_validation()):
             self._state = TransactionState.ABORTED  # unless the confirmation succeeds
             self._release()
-            await self._confirm_reads()
+            await self._confirmation.confirm(self._reread)
             self._state = TransactionState.COMMITTED
             return
         self._state, is_conflict = TransactionState.COMMITTING, False
@@ -536,7 +504,7 @@ class Transaction:
             raise
         finally:
             if is_conflict:  # the error itself says that the reads were outdated
-                self._is_unconfirmed = False
+                self._confirmation.is_due = False
             else:  # a retry that lost its turn would disturb the next owner
                 self._release()
         self._state = TransactionState.COMMITTED
@@ -638,9 +606,9 @@ class Transaction:
                 f"transact: the function aborted {OWN_WRITE_ATTEMPTS_MAX} attempts by writing through the client to a "
                 f"key that they had read: {OWN_WRITE_ADVICE}"
             ) from None
-        if await self._has_stale_reads(error):
+        if await self._confirmation.may_have_caused(error, self._reread):
             # A reservation would make a reader wait for writers, and the retry's validation would need a write.
-            self._tries, self._defers_confirmation = self._tries + 1, False
+            self._tries += 1
             self._begin()
             return
         keys = self._keys_to_reserve()
@@ -657,20 +625,10 @@ class Transaction:
                 raise error
             await asyncio.sleep(pause)
         earlier, has_read_ahead = self._read, self._has_read_ahead
-        self._begin()
+        self._begin(self._confirmation)
         # An attempt whose own code changes a key before reading it would fail after every read-ahead.
         if is_reserved and self._ticket is not None and not has_read_ahead:
             self._ahead = ReadAhead(self._ticket.values, earlier)
-
-    async def _has_stale_reads(self, error: Exception) -> bool:
-        """Return whether unconfirmed reads may have caused `error`. Raises if the cluster can't tell."""
-        if isinstance(error, Conflict | DeadlineExceeded | Overloaded | Unavailable):
-            return isinstance(error, _ReadChanged)
-        try:
-            await self._confirm_reads()
-        except _ReadChanged:
-            return True
-        return False
 
     async def _confirm_before(self, write: Footprint) -> None:
         """Confirm the reads if this attempt's own code is about to change one, which would make it look stale."""
@@ -746,7 +704,7 @@ class Transaction:
             elif self._state is TransactionState.PREPARING and not is_inherited(self._process):
                 await self.commit()
             elif self._state is TransactionState.ABORTED and not is_inherited(self._process):
-                await self._confirm_reads()  # the function returns a result after its own rollback
+                await self._confirmation.confirm(self._reread)  # the function returns a result after its own rollback
         except BaseException as failure:
             await self._run_endings(failure)
             raise
@@ -809,7 +767,7 @@ def defer_confirmation(tx: Any) -> None:
 
     The caller must run it in its block, and pass every exception to `next_attempt`, as `transact` does.
     """
-    async_form(tx)._defers_confirmation = True
+    async_form(tx)._confirmation.is_deferred = True
 
 
 def _increments(key: bytes, by: int) -> list[Increment]:

@@ -9,7 +9,7 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication._client.collections.indexes.writes import ClientWrites
-from aegis_replication._client.transactions.transaction import Transaction
+from aegis_replication._client.transactions.confirmation import Confirmation
 from aegis_replication._core.replica.reads import Reads
 from aegis_replication.state_machine.commands import Batch
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
@@ -138,7 +138,7 @@ def test_outcome_never_depends_on_a_stale_read(check):
 
 @pytest.mark.parametrize("check", CONFIRMED_BY_A_READ)
 def test_mutant_without_confirmation_is_found(check, monkeypatch):
-    monkeypatch.setattr(Transaction, "_confirm_reads", lambda tx: asyncio.sleep(0))
+    monkeypatch.setattr(Confirmation, "confirm", lambda *_: asyncio.sleep(0))
 
     with pytest.raises((AssertionError, aegis.NotAnInteger)):
         with_replaced_leader(check)
@@ -263,9 +263,9 @@ def test_block_of_a_job_is_not_entered_with_an_outdated_value():
 
 
 def test_write_of_a_task_that_outlives_the_function_is_not_lost(monkeypatch):
-    async def after_the_commit(tx):
+    async def after_the_commit(*arguments):
         await asyncio.sleep(1)
-        return await first_changed_key(tx)
+        return await first_changed_key(*arguments)
 
     async def check(db, _):
         async def work(tx):
@@ -276,6 +276,6 @@ def test_write_of_a_task_that_outlives_the_function_is_not_lost(monkeypatch):
         await db.transact(work)
         assert await asyncio.gather(*tasks) == [2]
 
-    first_changed_key, tasks = Transaction._first_changed_key, []
-    monkeypatch.setattr(Transaction, "_first_changed_key", after_the_commit)
+    first_changed_key, tasks = Confirmation._first_changed_key, []
+    monkeypatch.setattr(Confirmation, "_first_changed_key", after_the_commit)
     with_client(check)
