@@ -30,6 +30,7 @@ from aegis_replication._client.queues.layout import Body, generated_id, names_pr
 from aegis_replication._client.queues.search import JobSearch
 from aegis_replication._client.queues.settings import QueueSettings
 from aegis_replication._client.spans import range_query, resumed, scan_query
+from aegis_replication._client.transactions.enclosing import enclosing_transactions
 from aegis_replication._client.transactions.transaction import Transaction
 from aegis_replication.errors import (
     ClaimLost,
@@ -93,6 +94,8 @@ class Queue(Generic[T]):
             raise InvalidArgument(f"timeout = {timeout!r}: give seconds, 0 to try once, or None to wait indefinitely")
         deadline = deadline_in(seconds) if seconds else None
         note_progress(asyncio.current_task())
+        for transaction in enclosing_transactions():
+            await transaction._confirm_early()  # a rerun would leave the job claimed
         while claimed := await self._settings.claimer.get(seconds_until(deadline) if deadline else seconds):
             job: Job[T] = Job(self._settings, claimed)
             try:

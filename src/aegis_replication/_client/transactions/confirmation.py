@@ -1,6 +1,6 @@
 """Deferred confirmation of a transaction's reads. docs/internals/why-it-is-safe.md has the argument."""
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Container
 from typing import Final
 
 from aegis_replication.errors import Conflict, DeadlineExceeded, Overloaded, Unavailable
@@ -21,12 +21,13 @@ class ReadChanged(Conflict):
 class Confirmation:
     """Checks that the values in `read`, which one attempt fills, didn't come from a replaced leader."""
 
-    __slots__ = ("_changed_key", "_read", "is_deferred", "is_due", "loop")
+    __slots__ = ("_changed_key", "_read", "is_deferred", "is_due", "loop", "repeated")
 
     def __init__(self, read: dict[bytes, KeyValue | None], earlier: "Confirmation | None") -> None:
         self.is_deferred: bool = earlier is not None and earlier.is_deferred  # whether further reads may be unconfirmed
         self.is_due = False  # whether any value is unconfirmed
         self.loop: object = earlier and earlier.loop  # the event loop of the reads
+        self.repeated: Container[bytes] = ()  # the keys of the previous attempt, if its confirmation has failed
         self._read = read
         self._changed_key: bytes | None = None
 

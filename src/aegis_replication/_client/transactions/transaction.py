@@ -228,6 +228,8 @@ class Transaction:
         attempt, seconds = self._tries, self._time_left()
         found = None if self._ahead is None else self._ahead.take(missing)
         if found is None:
+            if seconds is not None and missing[0] in self._confirmation.repeated:
+                seconds = max(seconds, CONFIRM_SECONDS_MIN)
             options = UNCONFIRMED if self._confirmation.is_deferred else READ_OPTIONS[QUORUM]
             try:
                 found = await self._get_many([*missing], options, seconds, name=READ)
@@ -609,7 +611,9 @@ class Transaction:
         if await self._confirmation.may_have_caused(error, self._reread):
             # A reservation would make a reader wait for writers, and the retry's validation would need a write.
             self._tries += 1
+            repeated = self._read.keys()
             self._begin()
+            self._confirmation.repeated = repeated
             return
         keys = self._keys_to_reserve()
         is_final = isinstance(error, AegisError) and not isinstance(error, UniqueViolation)

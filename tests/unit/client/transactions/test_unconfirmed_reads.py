@@ -12,6 +12,7 @@ from aegis_replication._client.collections.indexes.writes import ClientWrites
 from aegis_replication._client.transactions.confirmation import Confirmation
 from aegis_replication._core.replica.reads import Reads
 from aegis_replication.state_machine.commands import Batch
+from aegis_replication.transport.memory import MemoryPeerTransport
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
 
@@ -278,4 +279,43 @@ def test_write_of_a_task_that_outlives_the_function_is_not_lost(monkeypatch):
 
     first_changed_key, tasks = Confirmation._first_changed_key, []
     monkeypatch.setattr(Confirmation, "_first_changed_key", after_the_commit)
+    with_client(check)
+
+
+def test_reader_that_outlasts_its_timeout_gets_its_result_although_its_key_changes(monkeypatch):
+    async def check(db, other):
+        async def work(tx):
+            found = await tx.get("k")
+            await asyncio.create_task(other.put("k", "new"), context=Context())
+            await asyncio.sleep(2)
+            return found.value
+
+        await db.put("k", "old")
+        assert await db.transact(work, timeout=1) == b"new"
+
+    async def main():
+        deliver, later = MemoryPeerTransport._deliver, asyncio.get_running_loop().call_later
+        monkeypatch.setattr(MemoryPeerTransport, "_deliver", lambda peer: later(0.01, deliver, peer))
+        async with aegis.LocalCluster(3, seed=1) as cluster:
+            await check(cluster.client(), cluster.client())
+
+    run(main())
+
+
+@pytest.mark.parametrize("reads_first", [False, True])
+def test_reader_whose_key_changes_claims_only_one_job(reads_first):
+    async def check(db, other):
+        async def work(tx):
+            if reads_first:
+                await tx.get("k")
+            claimed.append(await queue.get())
+            await tx.get("k")
+            await asyncio.create_task(other.increment("k"), context=Context())
+
+        queue, claimed = db.queue("jobs", str), []
+        await queue.put("first")
+        await queue.put("second")
+        await db.transact(work)
+        assert len(claimed) == 1
+
     with_client(check)
