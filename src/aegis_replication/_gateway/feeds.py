@@ -27,6 +27,7 @@ EXACT_FEEDS_MAX: Final = 64
 RETRY_SECONDS: Final = 0.1
 _CHANGE_OVERHEAD_BYTES: Final = 256
 _REFERENCE_BYTES: Final = 8
+_PREFIX_BYTES_MAX: Final = 64  # a change is looked up once for each length of prefix
 
 Read: TypeAlias = Callable[[Any], Awaitable[Any]]
 
@@ -59,7 +60,7 @@ class Subscription:
 
     def __init__(self, inbox: Inbox, span: Span, revision: int, history_id: int) -> None:
         self.inbox, self.span, self._history_id = inbox, span, history_id
-        self.prefix = common_prefix(*span)
+        self.prefix = _short_prefix(*span)
         self.feed: _Feed | None = None
         self.next_revision = revision  # all earlier changes have been taken
         self._first_wanted_revision = revision  # a feed's earlier changes are ignored
@@ -166,9 +167,9 @@ class Feeds:
 
     async def _merge_exact_feeds(self) -> None:
         """Replace the exact feeds under the longest crowded prefix by one feed, if the user may read that prefix."""
-        own = sorted(common_prefix(*span) for span in self._exact_range_feeds)
+        own = sorted(_short_prefix(*span) for span in self._exact_range_feeds)
         runs = zip(own, own[EXACT_FEEDS_MAX // 2 :], strict=False)
-        crowded = {common_prefix(first, prefix_end(last)) for first, last in runs}
+        crowded = {_short_prefix(first, prefix_end(last)) for first, last in runs}
         prefix = max(sorted(crowded - self._denied_prefixes), key=len, default=None)
         if prefix is None:
             return
@@ -178,7 +179,7 @@ class Feeds:
         except PermissionDenied:
             self._denied_prefixes.add(prefix)
             return
-        merged = [feed for each, feed in self._exact_range_feeds.items() if common_prefix(*each).startswith(prefix)]
+        merged = [feed for each, feed in self._exact_range_feeds.items() if _short_prefix(*each).startswith(prefix)]
         await asyncio.gather(*(feed.advance_to_revision(header.revision) for feed in merged))
         for subscription in [each for feed in merged for each in feed.members()]:
             subscription.detach()
@@ -282,3 +283,8 @@ async def _complete_first_revision(read: Read, query: Changes, page: ChangePage)
         page = await read(replace(query, position=page.next_position, wait_ms=0))
         changes += page.changes
     return replace(page, changes=changes)
+
+
+def _short_prefix(start: bytes, end: bytes | None) -> bytes:
+    """Return the longest prefix, up to _PREFIX_BYTES_MAX, that all keys of [start, end) share."""
+    return common_prefix(start[:_PREFIX_BYTES_MAX], end)

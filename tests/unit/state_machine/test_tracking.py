@@ -448,14 +448,32 @@ def test_poll_of_an_unchanged_key_scans_no_rows():
     assert len(group.ask(co.Changes(b"a", b"a\0", 2)).changes) == 1
 
 
-def test_write_examines_only_the_poll_of_its_own_long_key():
+@pytest.mark.parametrize("end_of", [lambda key: key + b"\0", kv.prefix_end], ids=["key", "prefix"])
+def test_write_examines_only_the_poll_of_its_own_long_key_or_prefix(end_of):
     group, parked, keys = Group(), polls.Polls(), [bytes(100) + b"%d" % number for number in range(20)]
     history = group.machine.inner.tracked.history
     for caller, key in enumerate(keys):
-        parked.park(caller, co.Changes(key, key + b"\0", 2, wait_ms=100), history, 1, 0.0)
+        parked.park(caller, co.Changes(key, end_of(key), 2, wait_ms=100), history, 1, 0.0)
     group.do(kv.Put(keys[1], b""))
 
     with patch.object(polls, "has_key_in", wraps=polls.has_key_in) as examined:
         ready = parked.take_ready(history, 2, 0.0)
 
     assert ([caller for caller, _ in ready], examined.call_count) == ([1], 1)
+
+
+def test_write_wakes_exactly_the_polls_whose_range_has_one_of_its_keys():
+    random = Random(1)
+    keys = sorted(bytes(key) for size in (1, 2, 3) for key in itertools.product((0, 1, 255), repeat=size))
+    for _ in range(50):
+        group, parked = Group(), polls.Polls()
+        history, written = group.machine.inner.tracked.history, random.sample(keys, random.randint(1, 8))
+        starts = random.sample([b"", *keys], 12)
+        spans = [(key, random.choice([key + b"\0", key + b"\1", kv.prefix_end(key), None])) for key in starts]
+        for span in spans:
+            parked.park(span, co.Changes(*span, 2, wait_ms=100), history, 1, 0.0)
+        group.do(kv.batch([kv.Put(key, b"") for key in written]))
+
+        woken = [span for span, _ in parked.take_ready(history, 2, 0.0)]
+
+        assert woken == [span for span in spans if polls.has_key_in(sorted(written), *span)]

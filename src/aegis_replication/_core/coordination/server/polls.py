@@ -1,6 +1,7 @@
 """The long polls that wait in one replica for a change in their range."""
 
-from collections.abc import Iterable
+from bisect import bisect_left
+from collections.abc import Iterable, KeysView
 from itertools import islice
 from math import inf
 from typing import Any, Final
@@ -22,9 +23,8 @@ POLL_BYTES_MAX: Final = 16 * 1024 * 1024
 _TURNOVER_MAX: Final = 0.25
 """When this share of the history has been written, all polls are answered, so that no cursor falls below the floor."""
 
-_PREFIX_BYTES_MAX: Final = 64
 _MATCHED_ROWS_MAX: Final = 50_000
-"""Bounds on the work of matching. After a larger command, all polls are woken, and each scans in pages."""
+"""A bound on the work of matching. After a larger command, all polls are woken, and each scans in pages."""
 
 
 class _Poll(msgspec.Struct, frozen=True, gc=False):
@@ -98,7 +98,7 @@ class Polls:
         return [
             number
             for length, numbers in self._by_prefix.items()
-            for prefix in numbers.keys() & {key[:length] for key in keys}
+            for prefix in _prefixes_of(keys, numbers.keys(), length)
             for number in numbers[prefix]
             if has_key_in(keys, (query := self.parked[number].query).start, query.end)
         ]
@@ -128,9 +128,21 @@ class Polls:
             del self._by_prefix[length]
 
 
+def _prefixes_of(keys: list[bytes], prefixes: KeysView[bytes], length: int | None) -> Iterable[bytes]:
+    """Return those `prefixes` that are the first `length` bytes of one of the sorted `keys`.
+
+    It walks the smaller side, so the work for all lengths together is bounded by the number of polls.
+    """
+    if len(keys) <= len(prefixes):
+        return prefixes & {key[:length] for key in keys}
+    return [each for each in prefixes if (at := bisect_left(keys, each)) < len(keys) and keys[at][:length] == each]
+
+
 def common_prefix(start: bytes, end: bytes | None) -> bytes:
-    """Return the longest prefix, up to _PREFIX_BYTES_MAX, that all keys of [start, end) share."""
-    prefix = start[:_PREFIX_BYTES_MAX]
-    while (after := prefix_end(prefix)) is not None and (end is None or after < end):
-        prefix = prefix[:-1]
-    return prefix
+    """Return the longest prefix that all keys of [start, end) share."""
+
+    def is_too_long(length: int) -> bool:
+        """Return whether the range has a key that lacks the first `length` bytes of `start`."""
+        return (after := prefix_end(start[:length])) is not None and (end is None or after < end)
+
+    return start[: bisect_left(range(len(start)), True, key=is_too_long) - 1] if is_too_long(len(start)) else start
