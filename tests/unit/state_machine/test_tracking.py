@@ -477,3 +477,15 @@ def test_write_wakes_exactly_the_polls_whose_range_has_one_of_its_keys():
         woken = [span for span, _ in parked.take_ready(history, 2, 0.0)]
 
         assert woken == [span for span in spans if polls.has_key_in(sorted(written), *span)]
+
+
+def test_select_lock_forgets_the_waiters_that_a_restore_has_lost():
+    group = Group()
+    group.do(*queued(10))
+    saved, before = [*group.machine.freeze()], group.ask(co.SelectLock(b"")).items
+    group.do(*queued(20))
+    assert group.ask(co.SelectLock(b"")).items != before
+
+    group.machine.restore(saved)
+
+    assert group.ask(co.SelectLock(b"")).items == before

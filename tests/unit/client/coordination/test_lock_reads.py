@@ -206,3 +206,23 @@ def test_user_who_may_write_only_the_keys_of_one_lock_can_queue_for_it(shards):
                 await enter(db.lock("b"))
 
     run(main())
+
+
+def test_select_lock_finds_the_waiters_that_a_merge_has_brought():
+    async def check(db):
+        async def ends_of_queues():
+            topology = await db._topology("lock", 5)
+            pages = await topology.each(lambda shard: topology.ask(shard, SelectLock(b"")), (b"", None))
+            return sorted(key for page in pages.values() for key, _ in page.items)
+
+        await enter(db.lock("a"))  # begins the history
+        for name in "abcdefghstuvwxyz":
+            await db.put("waiting/" + name, "")
+        await Cluster(db).split(2, at="waiting/m")
+        assert await ends_of_queues() == [b"waiting/a", b"waiting/h", b"waiting/s", b"waiting/z"]
+
+        await Cluster(db).merge(3)
+
+        assert await ends_of_queues() == [b"waiting/a", b"waiting/z"]
+
+    with_client(check, shards=aegis.Sharding("range", 1, replication_factor=1))
