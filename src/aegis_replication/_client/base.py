@@ -27,6 +27,7 @@ from aegis_replication._client.sharding.layouts import Layout
 from aegis_replication._client.sharding.shards import KeyQuery, ShardedRouter
 from aegis_replication._client.sharding.topology import Topology
 from aegis_replication._client.transactions.own_writes import RUNNING, note_write
+from aegis_replication._core.consensus.peer_info import JOINS_RECORDS
 from aegis_replication.shard.map import Shard
 from aegis_replication.state_machine.commands import Get, KeyValue
 from aegis_replication.state_machine.message import Message
@@ -93,6 +94,16 @@ class ClientBase:
         if not self._direct.admit():
             return None
         return self._unsharded if self._routes.map is None else router.known_group(request)
+
+    def _may_be_local(self, options: ReadOptions | None) -> bool:
+        """Return False: only an embedded database can answer a read without a request."""
+        return False
+
+    def _offers_unconfirmed(self) -> bool:
+        """Return whether the nodes are known to answer GetWithTerm, and a confirmed read would need a request."""
+        if self._key_router is None or self._may_be_local(READ_OPTIONS[QUORUM]):
+            return False
+        return self._exchange.links.all_support(JOINS_RECORDS)
 
     # --- requests ---
 

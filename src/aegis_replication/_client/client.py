@@ -687,7 +687,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
             timeout=seconds,
             random=self._random,
             log_keys=self._log_keys,
-            keyspace=ClusterKeyspace(self._on_layout),
+            keyspace=ClusterKeyspace(self._on_layout, self._offers_unconfirmed),
         )
 
     async def transact(

@@ -1,4 +1,4 @@
-"""The queries that let a lookup read the entries of an index and their records with one confirmation by a majority.
+"""The queries that let an index lookup or a transaction make several reads with one confirmation by a majority.
 
 docs/internals/why-it-is-safe.md describes how clients use them.
 """
@@ -114,7 +114,20 @@ class GetIfUnchanged(Message, frozen=True, tag=82):
         check_between("revision", self.revision, 0, REVISION_HIGHEST)
 
 
-LookupQuery: TypeAlias = Join | RangeWithRevision | GetIfUnchanged
+class ItemsWithTerm(_Result, frozen=True):
+    """The result of a GetMany, and the term in which its replica leads; 0 if it doesn't. The replica sets the term."""
+
+    items: list[Item | None]
+    term: int = 0
+
+
+class GetWithTerm(GetMany, frozen=True, tag=83):
+    """Read like GetMany. Result: ItemsWithTerm."""
+
+    result = ItemsWithTerm  # type: ignore[assignment]
+
+
+LookupQuery: TypeAlias = Join | RangeWithRevision | GetIfUnchanged | GetWithTerm
 
 
 def join(store: Readable, revision: int, query: Join) -> Joined:

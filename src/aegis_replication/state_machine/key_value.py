@@ -42,6 +42,8 @@ from aegis_replication.state_machine._instances.messages import InstanceQuery
 from aegis_replication.state_machine._instances.state import Instances
 from aegis_replication.state_machine._lookups import (
     GetIfUnchanged,
+    GetWithTerm,
+    ItemsWithTerm,
     Join,
     LookupQuery,
     RangeWithRevision,
@@ -83,6 +85,7 @@ from aegis_replication.state_machine.commands import (
     Delete,
     DeleteRange,
     Get,
+    GetMany,
     Increment,
     Keys,
     Lift,
@@ -220,6 +223,7 @@ class KeyValueMachine(MachineBase):
             Join: lambda query: join(self.store, self._revision, query),
             RangeWithRevision: lambda query: (self._read(query.query), self._revision),
             GetIfUnchanged: lambda query: get_if_unchanged(self.store, self._revision, self.tracked, query),
+            GetWithTerm: lambda query: ItemsWithTerm(self._read(GetMany(query.keys))),
             Txn: partial(answer_txn, self),
             **TrackingQueries(self).handlers(),
             **self.instances.query_handlers(),

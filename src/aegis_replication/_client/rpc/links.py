@@ -150,8 +150,8 @@ class Links:
         return "" if self.addresses() else self._mismatch
 
     def all_support(self, feature: int) -> bool:
-        """Return whether all connected nodes have the bit `feature`."""
-        return all(link.connection.hello.features & feature for link in self._links.values())
+        """Return whether all connected nodes have the bit `feature`. Any thread may call this."""
+        return all(link.connection.hello.features & feature for link in self._links.copy().values())
 
     async def get(self, address: str, timeout: float, *, allow_unverified: bool = False) -> Link:
         """Return the link to `address`, connecting if there is none. Raises what `Dialer.dial` raises.

@@ -1,18 +1,25 @@
-"""Range reads that a commit can validate, and reservations, with or without shards."""
+"""Reads that a commit can validate, and reservations, with or without shards."""
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
-from typing import Protocol
+from typing import Final, Protocol
 
 from aegis_replication._base.ids import GroupId
 from aegis_replication._client.arguments import Result, deadline_in
-from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS
+from aegis_replication._client.rpc.groups import key_values
+from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS, UNCONFIRMED
 from aegis_replication._client.sharding.layouts import Layout
 from aegis_replication._client.spans import covered
+from aegis_replication._client.transactions.confirmation import Leaders
 from aegis_replication._client.transactions.tickets import Ticket
-from aegis_replication._client.transactions.transaction import READ
-from aegis_replication.state_machine.commands import CheckRange, KeyValue, Page, Range, Summarize
+from aegis_replication._client.transactions.transaction import READ, Found
+from aegis_replication.errors import InvalidCommand, PermissionDenied
+from aegis_replication.state_machine._lookups import GetWithTerm
+from aegis_replication.state_machine.commands import CheckRange, Item, KeyValue, Page, Range, Summarize
 from aegis_replication.state_machine.message import Footprint, Span, contains, intersection
+
+_OF_OLDER_LEADER: Final = (InvalidCommand, PermissionDenied)  # 0.1.0 denies a user the queries that it doesn't know
 
 
 class OnLayout(Protocol):
@@ -27,8 +34,29 @@ class OnLayout(Protocol):
 class ClusterKeyspace:
     """The Keyspace of a client's transactions."""
 
-    def __init__(self, on_layout: OnLayout) -> None:
-        self._on_layout = on_layout
+    def __init__(self, on_layout: OnLayout, offers_unconfirmed: Callable[[], bool]) -> None:
+        self._on_layout, self.offers_unconfirmed = on_layout, offers_unconfirmed
+
+    async def get_unconfirmed(self, keys: list[bytes], timeout: float | None) -> tuple[Found, Leaders] | None:
+        """Return the items of `keys` and the leaders that have read them; None if an ordinary read is needed."""
+        with suppress(*_OF_OLDER_LEADER):
+            return await self._on_layout(partial(_get_unconfirmed, keys), timeout, READ)
+        return None
+
+    async def still_lead(self, leaders: Leaders, timeout: float) -> bool:
+        """Return whether a majority confirms each of `leaders` in its term."""
+
+        async def attempt(layout: Layout, seconds: float) -> bool:
+            """Ask the shards for their terms, unless one has split or merged."""
+            if not all(layout.has(shard) for shard, _ in leaders):
+                return False
+            queries = {shard.id: GetWithTerm(()) for shard, _ in leaders}
+            replies = await layout.read_each(queries, READ_OPTIONS[QUORUM], deadline_in(seconds), READ)
+            return all(replies[shard.id].term == term for shard, term in leaders)
+
+        with suppress(*_OF_OLDER_LEADER):
+            return await self._on_layout(attempt, timeout, READ)
+        return False
 
     async def page(self, query: Range, timeout: float | None) -> tuple[Page, list[CheckRange]]:
         """Return the first page of `query`, and the checks that validate it."""
@@ -47,6 +75,22 @@ class ClusterKeyspace:
             return bool(parts) and await ticket.acquire(layout.groups, parts, work_seconds, deadline_in(seconds))
 
         return await self._on_layout(attempt, timeout, READ)
+
+
+async def _get_unconfirmed(keys: list[bytes], layout: Layout, seconds: float) -> tuple[Found, Leaders] | None:
+    """Send one request to each shard of `keys`. Return None if a reply is incomplete, or isn't that of a leader."""
+    parts: dict[GroupId, list[bytes]] = {}
+    for key in keys:
+        parts.setdefault(layout.id_of(key), []).append(key)
+    queries = {shard: GetWithTerm(tuple(part)) for shard, part in parts.items()}
+    replies = await layout.read_each(queries, UNCONFIRMED, deadline_in(seconds), READ)
+    items: dict[bytes, Item | None] = {}
+    for shard, reply in replies.items():
+        if not reply.term or len(reply.items) < len(parts[shard]):
+            return None
+        items.update(zip(parts[shard], reply.items, strict=True))
+    leaders = frozenset([(layout.map[shard], reply.term) for shard, reply in replies.items()])
+    return key_values(keys, [items[key] for key in keys]), leaders
 
 
 async def read_page(query: Range, name: str, layout: Layout, seconds: float) -> tuple[Page, list[CheckRange]]:

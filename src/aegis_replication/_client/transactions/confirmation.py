@@ -1,63 +1,57 @@
 """Deferred confirmation of a transaction's reads. docs/internals/why-it-is-safe.md has the argument."""
 
 from collections.abc import Awaitable, Callable, Container
-from typing import Final
+from typing import Final, TypeAlias
 
+from aegis_replication._base.ids import Term
 from aegis_replication.errors import Conflict, DeadlineExceeded, Overloaded, Unavailable
-from aegis_replication.state_machine.commands import KeyValue
+from aegis_replication.shard.map import Shard
 
 CONFIRM_SECONDS_MIN: Final = 1.0
-"""The least time for repeating a read, so that a function that outlasts its timeout still gets its own outcome."""
+"""The least time for confirming a read, so that a function that outlasts its timeout still gets its own outcome."""
 
-_REQUEST_BYTES_MAX: Final = 1024 * 1024  # of the keys in one request
+Leaders: TypeAlias = frozenset[tuple[Shard, Term]]
+"""The leaders that have answered unconfirmed reads, each identified by its shard and its term."""
 
-Reread = Callable[[list[bytes]], Awaitable[list[KeyValue | None]]]
+StillLead: TypeAlias = Callable[[Leaders], Awaitable[bool]]
 
 
-class ReadChanged(Conflict):
-    """An attempt that writes nothing has used an unconfirmed value that isn't the current one."""
+class LeaderChanged(Conflict):
+    """An attempt that writes nothing may have read from a leader that was already replaced."""
+
+    def __init__(self) -> None:
+        super().__init__(b"", "the leader or the shard changed while this transaction was reading")
 
 
 class Confirmation:
-    """Checks that the values in `read`, which one attempt fills, didn't come from a replaced leader."""
+    """Checks that the values that one attempt has read didn't come from a replaced leader."""
 
-    __slots__ = ("_changed_key", "_read", "is_deferred", "is_due", "loop", "repeated")
+    __slots__ = ("_has_failed", "is_deferred", "is_due", "leaders", "loop", "repeated")
 
-    def __init__(self, read: dict[bytes, KeyValue | None], earlier: "Confirmation | None") -> None:
+    def __init__(self, earlier: "Confirmation | None") -> None:
         self.is_deferred: bool = earlier is not None and earlier.is_deferred  # whether further reads may be unconfirmed
+        # Values that come with a reservation are only as recent as the earlier attempt's, so its leaders count too.
+        self.leaders: Leaders = earlier.leaders if earlier and self.is_deferred else frozenset()
         self.is_due = False  # whether any value is unconfirmed
         self.loop: object = earlier and earlier.loop  # the event loop of the reads
         self.repeated: Container[bytes] = ()  # the keys of the previous attempt, if its confirmation has failed
-        self._read = read
-        self._changed_key: bytes | None = None
+        self._has_failed = False
 
-    async def confirm(self, reread: Reread) -> None:
-        """Repeat unconfirmed reads that no commit has validated. Raises ReadChanged if a key has another version."""
+    async def confirm(self, still_lead: StillLead) -> None:
+        """Confirm the reads that no commit has validated. Raises LeaderChanged if they may be stale."""
         if self.is_due:
-            key = await self._first_changed_key(reread)
-            if self.is_due:  # otherwise another task was faster, and may have written since
-                self.is_due, self._changed_key = False, key
-        if self._changed_key is not None:
-            raise ReadChanged(self._changed_key)
+            is_confirmed = await still_lead(self.leaders)
+            if self.is_due:  # otherwise another task was faster, and has acted on its result
+                self.is_due, self._has_failed = False, not is_confirmed
+        if self._has_failed:
+            raise LeaderChanged
 
-    async def may_have_caused(self, error: Exception, reread: Reread) -> bool:
+    async def may_have_caused(self, error: Exception, still_lead: StillLead) -> bool:
         """Return whether unconfirmed reads may have caused `error`. Raises if the cluster can't tell."""
         if isinstance(error, Conflict | DeadlineExceeded | Overloaded | Unavailable):
-            return isinstance(error, ReadChanged)
+            return isinstance(error, LeaderChanged)
         try:
-            await self.confirm(reread)
-        except ReadChanged:
+            await self.confirm(still_lead)
+        except LeaderChanged:
             return True
         return False
-
-    async def _first_changed_key(self, reread: Reread) -> bytes | None:
-        """Read the keys again, and return the first that has changed, or None."""
-        read = self._read.copy()
-        names = [*read]
-        step = max(_REQUEST_BYTES_MAX // (max(map(len, names), default=0) + 1), 1)
-        for first in range(0, len(names), step):
-            part = names[first : first + step]
-            for name, item in zip(part, await reread(part), strict=True):
-                if item != read[name]:
-                    return name
-        return None

@@ -5,6 +5,7 @@ from itertools import islice
 from typing import Protocol
 
 from aegis_replication._client.spans import covered, cursor_after, resumed
+from aegis_replication._client.transactions.confirmation import Leaders
 from aegis_replication._client.transactions.tickets import Ticket
 from aegis_replication.state_machine._key_ranges import KeyRanges
 from aegis_replication.state_machine.commands import (
@@ -23,6 +24,17 @@ from aegis_replication.state_machine.sorted_keys import SortedKeys
 
 class Keyspace(Protocol):
     """The requests of a transaction that depend on how keys are divided among shards."""
+
+    offers_unconfirmed: Callable[[], bool]
+    """Returns whether `get_unconfirmed` is likely to save a round trip. Any thread may call it."""
+
+    async def get_unconfirmed(
+        self, keys: list[bytes], timeout: float | None
+    ) -> tuple[list[KeyValue | None], Leaders] | None:
+        """Return the items of `keys` and the leaders that have read them; None if an ordinary read is needed."""
+
+    async def still_lead(self, leaders: Leaders, timeout: float) -> bool:
+        """Return whether a majority confirms each of `leaders` in its term."""
 
     async def page(self, query: Range, timeout: float | None) -> tuple[Page, list[CheckRange]]:
         """Return the first page of `query`, and the checks that validate it."""

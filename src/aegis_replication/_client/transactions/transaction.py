@@ -27,9 +27,14 @@ from aegis_replication._client.arguments import (
     whole,
 )
 from aegis_replication._client.guards import Fence, Guards, LeaseLike, Ttl, ttl_ms_of
-from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS, UNCONFIRMED
+from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS
 from aegis_replication._client.spans import at_most, range_query, scan_pages, scan_query
-from aegis_replication._client.transactions.confirmation import CONFIRM_SECONDS_MIN, Confirmation, ReadChanged
+from aegis_replication._client.transactions.confirmation import (
+    CONFIRM_SECONDS_MIN,
+    Confirmation,
+    LeaderChanged,
+    Leaders,
+)
 from aegis_replication._client.transactions.decisions import LogKeys
 from aegis_replication._client.transactions.enclosing import Ending, note_entry
 from aegis_replication._client.transactions.enlistment import Enlistment
@@ -176,7 +181,7 @@ class Transaction:
         self._incremented: set[bytes] = set()  # the written keys that keep the expiry of the item that was read
         # Each key as it was read from the cluster.
         self._read: dict[bytes, KeyValue | None] = {}
-        self._confirmation = Confirmation(self._read, earlier)
+        self._confirmation = Confirmation(earlier)
         # The new value of each key that is to be written; None: it is to be removed.
         self._written: dict[bytes, bytes | None] = {}
         self._is_confined = False  # whether only the event loop may change `_written`
@@ -230,24 +235,31 @@ class Transaction:
         if found is None:
             if seconds is not None and missing[0] in self._confirmation.repeated:
                 seconds = max(seconds, CONFIRM_SECONDS_MIN)
-            options = UNCONFIRMED if self._confirmation.is_deferred else READ_OPTIONS[QUORUM]
             try:
-                found = await self._get_many([*missing], options, seconds, name=READ)
+                found = await self._read_keys([*missing], seconds)
             except LimitExceeded as error:
                 raise _too_large(error, READ) from None
             self._require_attempt(attempt)
-            self._confirmation.loop = self._confirmation.loop or running_loop()
-            if options is UNCONFIRMED and not self._confirmation.is_deferred:  # `_confirm_early` has missed these keys
-                await self._fetch(missing)
-                return
-        self._confirmation.is_due |= self._confirmation.is_deferred
+        self._confirmation.is_due |= self._confirmation.is_deferred and bool(self._confirmation.leaders)
         for name, item in zip(missing, found, strict=True):
             self._read.setdefault(name, item)  # another task of this transaction may have read it meanwhile
 
-    async def _reread(self, names: list[bytes]) -> Found:
-        """Read keys again with confirmation, even after the deadline."""
-        seconds = max(self._time_left() or 0.0, CONFIRM_SECONDS_MIN)
+    async def _read_keys(self, names: builtins.list[bytes], seconds: float | None) -> Found:
+        """Return the items of `names`, without confirmation if that is allowed and possible."""
+        confirmation = self._confirmation
+        if confirmation.is_deferred and self._keyspace is not None and self._keyspace.offers_unconfirmed():
+            await move_to_loop()
+            read = await self._keyspace.get_unconfirmed(names, seconds)
+            if read and confirmation.is_deferred:  # otherwise `_confirm_early` has missed this read
+                confirmation.leaders, confirmation.loop = confirmation.leaders | read[1], running_loop()
+                return read[0]
+            seconds = self._time_left()
         return await self._get_many(names, READ_OPTIONS[QUORUM], seconds, name=READ)
+
+    async def _still_lead(self, leaders: Leaders) -> bool:
+        """Return whether majorities confirm `leaders`, even after the deadline."""
+        assert self._keyspace is not None, "only a keyspace makes unconfirmed reads"
+        return await self._keyspace.still_lead(leaders, max(self._time_left() or 0.0, CONFIRM_SECONDS_MIN))
 
     async def _confirm_early(self) -> None:
         """Confirm the reads now, and all later ones at once, before a step that a rerun couldn't undo.
@@ -260,9 +272,9 @@ class Transaction:
             return
         self._confirmation.is_deferred = False
         try:
-            await self._confirmation.confirm(self._reread)
-        except ReadChanged as error:
-            if self._state in _UNCOMMITTED:  # otherwise the change may be that of the commit
+            await self._confirmation.confirm(self._still_lead)
+        except LeaderChanged as error:
+            if self._state in _UNCOMMITTED:  # otherwise the commit validates the reads
                 raise TransactionEnded(TransactionState.ABORTED.value) from error
 
     def _visible_item(self, name: bytes) -> KeyValue | None:
@@ -489,7 +501,7 @@ class Transaction:
         if not (has_writes or self._needs_validation()):
             self._state = TransactionState.ABORTED  # unless the confirmation succeeds
             self._release()
-            await self._confirmation.confirm(self._reread)
+            await self._confirmation.confirm(self._still_lead)
             self._state = TransactionState.COMMITTED
             return
         self._state, is_conflict = TransactionState.COMMITTING, False
@@ -608,7 +620,7 @@ class Transaction:
                 f"transact: the function aborted {OWN_WRITE_ATTEMPTS_MAX} attempts by writing through the client to a "
                 f"key that they had read: {OWN_WRITE_ADVICE}"
             ) from None
-        if await self._confirmation.may_have_caused(error, self._reread):
+        if await self._confirmation.may_have_caused(error, self._still_lead):
             # A reservation would make a reader wait for writers, and the retry's validation would need a write.
             self._tries += 1
             repeated = self._read.keys()
@@ -635,7 +647,7 @@ class Transaction:
             self._ahead = ReadAhead(self._ticket.values, earlier)
 
     async def _confirm_before(self, write: Footprint) -> None:
-        """Confirm the reads if this attempt's own code is about to change one, which would make it look stale."""
+        """Confirm the reads if this attempt's own code is about to change one of their keys through a client."""
         if _first_written(write, self._read, ()) is not None:
             await self._confirm_early()
 
@@ -708,7 +720,7 @@ class Transaction:
             elif self._state is TransactionState.PREPARING and not is_inherited(self._process):
                 await self.commit()
             elif self._state is TransactionState.ABORTED and not is_inherited(self._process):
-                await self._confirmation.confirm(self._reread)  # the function returns a result after its own rollback
+                await self._confirmation.confirm(self._still_lead)  # the function has returned after its rollback
         except BaseException as failure:
             await self._run_endings(failure)
             raise

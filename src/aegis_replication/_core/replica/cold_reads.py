@@ -9,12 +9,12 @@ from aegis_replication._core.protocol.replies import Caller
 from aegis_replication._core.replica.effects import Effects, LoadRows
 from aegis_replication._core.transactions.commands import IGNORING_LOCKS
 from aegis_replication.errors import UNDECODABLE, CorruptRecord
-from aegis_replication.state_machine._lookups import GetIfUnchanged, Join, record_keys
+from aegis_replication.state_machine._lookups import GetIfUnchanged, GetWithTerm, Join, record_keys
 from aegis_replication.state_machine._persistent import PersistentStore
 from aegis_replication.state_machine.commands import Get, GetMany
 
 _ROWS_PER_LOAD: Final = 16  # the host reads the rows of one request in sequence, and several requests in parallel
-_GET_DECODER: Final = msgspec.msgpack.Decoder(Get | GetMany | GetIfUnchanged | Join)
+_GET_DECODER: Final = msgspec.msgpack.Decoder(Get | GetMany | GetIfUnchanged | GetWithTerm | Join)
 
 
 class ColdReads:

@@ -19,7 +19,7 @@ from aegis_replication._core.transactions.commands import IGNORING_LOCKS
 from aegis_replication._core.transactions.lock_waits import LockWaits, Waiter
 from aegis_replication._core.transactions.participant import is_locked
 from aegis_replication.errors import CorruptRecord, InvalidArgument, NotLeader, ProtocolError
-from aegis_replication.state_machine._lookups import Joined
+from aegis_replication.state_machine._lookups import ItemsWithTerm, Joined
 from aegis_replication.state_machine._persistent import PersistentStore
 from aegis_replication.state_machine.base import Failure, Machine, Steps
 
@@ -69,6 +69,7 @@ class Reads:
         self.count = self._bytes = 0
         # Long reads that continue on a fixed view of the state, each with the time until which its reply is good.
         self.unfinished: deque[tuple[Query, float, Steps]] = deque()
+        self._applied: LogIndex = 0  # as of the last `serve`
         # Whether there are reads that Raft doesn't know yet.
         self.is_waiting = False
 
@@ -234,6 +235,7 @@ class Reads:
 
     def serve(self, applied: LogIndex, effects: Effects) -> None:
         """Answer the confirmed reads whose entry is applied, as many as one turn may."""
+        self._applied = applied
         ready, leased, left_bytes = self.ready, self.leased, _TURN_BYTES
         while left_bytes > 0 and ready and ready[0][0] <= applied:
             index, queries = ready.popleft()
@@ -288,6 +290,8 @@ class Reads:
                     left_bytes -= _SCANNED_ROW_BYTES * self.watches.take_scanned_rows()
                 elif type(result) is Joined:
                     left_bytes -= _REPLY_BYTES * result.omitted
+                elif type(result) is ItemsWithTerm and self._leads_with(self._applied):
+                    result = ItemsWithTerm(result.items, self._raft.term)
                 if result is PARKED:
                     waiting.append(served + len(waiting))
                     continue

@@ -9,8 +9,10 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication._client.collections.indexes.writes import ClientWrites
+from aegis_replication._client.sharding.keyspace import ClusterKeyspace
 from aegis_replication._client.transactions.confirmation import Confirmation
 from aegis_replication._core.replica.reads import Reads
+from aegis_replication.state_machine._lookups import GetWithTerm, ItemsWithTerm
 from aegis_replication.state_machine.commands import Batch
 from aegis_replication.transport.memory import MemoryPeerTransport
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
@@ -42,6 +44,8 @@ def with_replaced_leader(check):
             await other.put("k", "1")
             await users_of(other).put("ada", User("Hull"))
             await users_of(other).put("bob", User("Bath"))
+            await other.queue("jobs", str).put("job")
+            db.job = await other.queue("jobs", str).get()
             await check(db)
 
     run(main())
@@ -196,7 +200,8 @@ def test_former_leader_redirects_an_unconfirmed_read(is_mutant, monkeypatch):
 def with_client(check):
     async def main():
         async with aegis.LocalCluster(1, seed=1) as cluster:
-            await check(cluster.client(), cluster.client())
+            await (db := cluster.client()).get("k")  # a client's first read is always confirmed
+            await check(db, cluster.client())
 
     run(main())
 
@@ -247,26 +252,48 @@ def test_function_whose_job_has_failed_is_not_run_again(reads_first):
     with_client(check)
 
 
-def test_block_of_a_job_is_not_entered_with_an_outdated_value():
+@pytest.mark.parametrize("raises", [False, True])
+def test_function_that_reads_one_key_runs_once_although_the_key_changes(raises):
     async def check(db, other):
         async def work(tx):
-            found = await tx.get("k")
-            await asyncio.create_task(other.cas("k", "1", expect_version=0), context=Context())
-            async with job:
-                seen.append(found and found.value)
+            seen.append(await tx.get("k"))
+            await asyncio.create_task(other.increment("k"), context=Context())
+            if raises:
+                raise LookupError
 
-        await db.queue("jobs", str).put("job")
-        job, seen = await db.queue("jobs", str).get(), []
+        seen = []
+        await asyncio.gather(db.transact(work), return_exceptions=raises)
+        assert seen == [None]
+
+    with_client(check)
+
+
+def test_block_of_a_job_is_not_entered_with_an_outdated_value():
+    async def check(db):
+        async def work(tx):
+            found = await tx.get("k")
+            async with db.job:
+                seen.append(found.value)
+
+        seen = []
         await db.transact(work)
         assert seen == [b"1"]
 
-    with_client(check)
+    with_replaced_leader(check)
+
+
+def test_mutant_that_ignores_the_term_is_found(monkeypatch):
+    decode = GetWithTerm.decode_result
+    monkeypatch.setattr(GetWithTerm, "decode_result", staticmethod(lambda body: ItemsWithTerm(decode(body).items, 1)))
+
+    with pytest.raises(AssertionError):
+        with_replaced_leader(returned_value)
 
 
 def test_write_of_a_task_that_outlives_the_function_is_not_lost(monkeypatch):
     async def after_the_commit(*arguments):
         await asyncio.sleep(1)
-        return await first_changed_key(*arguments)
+        return False
 
     async def check(db, _):
         async def work(tx):
@@ -277,8 +304,8 @@ def test_write_of_a_task_that_outlives_the_function_is_not_lost(monkeypatch):
         await db.transact(work)
         assert await asyncio.gather(*tasks) == [2]
 
-    first_changed_key, tasks = Confirmation._first_changed_key, []
-    monkeypatch.setattr(Confirmation, "_first_changed_key", after_the_commit)
+    tasks = []
+    monkeypatch.setattr(ClusterKeyspace, "still_lead", after_the_commit)
     with_client(check)
 
 
@@ -291,7 +318,7 @@ def test_reader_that_outlasts_its_timeout_gets_its_result_although_its_key_chang
             return found.value
 
         await db.put("k", "old")
-        assert await db.transact(work, timeout=1) == b"new"
+        assert await db.transact(work, timeout=1) == b"old"
 
     async def main():
         deliver, later = MemoryPeerTransport._deliver, asyncio.get_running_loop().call_later

@@ -56,6 +56,7 @@ def reads(key: bytes) -> list[Any]:
         _lookups.Join(b"r", key, kv.Range(b"r", b"s")),
         _lookups.Join(b"r", b"r", ranges[0]),
         _lookups.RangeWithRevision(ranges[0]),
+        _lookups.GetWithTerm((key,)),
         _lookups.GetIfUnchanged((key,), (b"r", b"s"), 0, 0, True),
         _lookups.GetIfUnchanged((), (key, kv.prefix_end(key)), 0, 0, True),
         co.AsOf(1, 1, kv.GetMany((key,))),

@@ -36,7 +36,7 @@ class LookupReads:
     @property
     def may_be_local(self) -> bool:
         """Whether an embedded node may answer gets without a request."""
-        return hasattr(self.client, "_read_locally") and self.client._may_be_local(LINEARIZABLE)
+        return bool(self.client._may_be_local(LINEARIZABLE))
 
     def choose_status_key(self, beside: bytes) -> None:
         """Use a status key in the shard of the key `beside`, if that shard has one."""

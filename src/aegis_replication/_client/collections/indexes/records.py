@@ -26,7 +26,7 @@ LOOKUP: Final = "a lookup"
 
 async def read_first(client: Any, keys: list[bytes], seconds: float) -> Found:
     """Return the items of the first `keys`, with a linearizable read."""
-    if hasattr(client, "_read_locally") and client._may_be_local(LINEARIZABLE):  # an embedded node needs no request
+    if client._may_be_local(LINEARIZABLE):  # an embedded node needs no request
         query = GetMany(tuple(keys[:KEYS_PER_REPLY_MAX]))
         if body := await client._read_locally(query, keys, LINEARIZABLE, seconds):
             return key_values(keys, GetMany.decode_result(body))
