@@ -236,7 +236,7 @@ def test_laws_detect_bounded_load_exceeding_capacity() -> None:
 
 
 def test_laws_detect_replica_selection_ignoring_labels(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(spread, "_spread_by_labels", lambda candidates, nodes, n, labels: list(candidates)[:n])
+    monkeypatch.setattr(spread, "_spread_by_labels", lambda candidates, nodes, _, n, labels: list(candidates)[:n])
 
     law = lambda make, nodes, keys: laws.replicas_spread_as_far_as_they_can(make, nodes, keys, 2)  # noqa: E731
     assert breaks(law, nodes_and_keys(MAKERS["ring"]))
