@@ -44,6 +44,7 @@ async def test_full_disks_allow_reads_and_writes_resume_when_space_is_freed(clus
         with pytest.raises(DiskFull, match=r"doesn't accept writes: .* is full .*: free .*reads are still served"):
             await write_until_answered(database)
         read = await database.get("before")
+        assert await database.transact(lambda tx: tx.get("before")) == read
         shown = cluster.status(timeout=HUNG_SECONDS)
         for name in cluster.nodes:
             free_space(cluster, name)

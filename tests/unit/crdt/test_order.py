@@ -1,7 +1,7 @@
 """Tests that the order which a sequence maintains equals the traversal of its Fugue tree."""
 
 from collections import defaultdict
-from itertools import islice, product
+from itertools import islice, permutations, product
 from random import Random
 
 import pytest
@@ -194,3 +194,36 @@ def test_indexes_count_merged_inserts_whatever_the_order_of_the_actors(actor):
     there.merge(here.insert(3, "_"))
 
     assert here.value() == there.value() == "abc_d"
+
+
+def values_in_all_orders(deltas):
+    """Return the final values of texts that merge `deltas` in each order, and are read after each merge."""
+    values = set()
+    for order in permutations(deltas):
+        text = Text("reader")
+        for delta in order:
+            text.merge(delta)
+            value = text.value()
+        values.add(value)
+    return values
+
+
+def test_edits_that_arrive_before_their_neighbours_or_targets_keep_their_effect():
+    deltas = [Text("a").append("12")]
+    for text in (Text("b"), Text("c")):
+        for delta in deltas:
+            text.merge(delta)
+        deltas.append(text.insert(1, text.actor))
+    deltas.append(text.delete(0))
+
+    assert values_in_all_orders(deltas) == {"cb2"}
+
+
+def test_concurrent_inserts_beside_a_leading_tombstone_converge():
+    first, second, third = map(Text, "xyz")
+    second.merge(start := first.append("a"))
+    deltas = [start, first.append("c"), first.delete(0)]
+    for delta in deltas:
+        third.merge(delta)
+
+    assert values_in_all_orders([*deltas, second.append("b"), third.insert(0, "d")]) == {"dcb"}

@@ -191,15 +191,18 @@ class Reads:
         bounded, self._bounded_staleness = self._bounded_staleness, []
         fresh: dict[int, list[Query]] = {}
         of_any_age: list[Query] = []
+        unconfirmed: list[Query] = []
         for age_ms, query in bounded:
             if age_ms == wire.UNCONFIRMED_MS:
-                (of_any_age if self._leads_with(applied) else self._leader_only).append(query)
+                (unconfirmed if self._leads_with(applied) else self._leader_only).append(query)
             elif age_ms == wire.ANY_AGE_MS and self._raft.may_show(applied):
                 of_any_age.append(query)
             elif now_ms < self._raft.fresh_until_ms(age_ms, applied):
                 fresh.setdefault(age_ms, []).append(query)
             else:
                 self._any_replica.append(query)
+        if unconfirmed:  # followers may already have shown the committed entries that this leader has yet to apply
+            self.ready.append((self._raft.log.committed, unconfirmed))
         if of_any_age:
             self.ready.appendleft((applied, of_any_age))
         for age_ms, queries in fresh.items():

@@ -12,6 +12,7 @@ from aegis_replication._client.collections.indexes.writes import ClientWrites
 from aegis_replication._client.sharding.keyspace import ClusterKeyspace
 from aegis_replication._client.transactions.confirmation import Confirmation
 from aegis_replication._core.replica.reads import Reads
+from aegis_replication._core.replica.replica import Replica
 from aegis_replication.state_machine._lookups import GetWithTerm, ItemsWithTerm
 from aegis_replication.state_machine.commands import Batch
 from aegis_replication.transport.memory import MemoryPeerTransport
@@ -346,3 +347,82 @@ def test_reader_whose_key_changes_claims_only_one_job(reads_first):
         assert len(claimed) == 1
 
     with_client(check)
+
+
+def stall_leader(cluster, monkeypatch):
+    """Keep the leaders from applying committed entries for three seconds, as a busy disk store does."""
+    advance, has_more, loop = Replica._advance_machine, Replica._has_more, asyncio.get_running_loop()
+    replicas = [each for node in cluster.nodes.values() for each in node.engine.replicas.values()]
+    stalled = [each for each in replicas if each.raft.is_leader]
+    monkeypatch.setattr(Replica, "_advance_machine", lambda self, effects: self in stalled or advance(self, effects))
+    monkeypatch.setattr(Replica, "_has_more", lambda self: self not in stalled and has_more(self))
+    loop.call_later(3, stalled.clear)
+
+
+@pytest.mark.parametrize("has_read_lease", [False, True])
+def test_transact_sees_a_write_that_followers_have_applied_before_the_leader(has_read_lease, monkeypatch):
+    async def main():
+        async with aegis.LocalCluster(3, seed=1) as cluster:
+            db = cluster.client()
+            await db.set_lease(has_read_lease)
+            await db.put("k", "old")
+            stall_leader(cluster, monkeypatch)
+            write = asyncio.create_task(db.put("k", "1"))
+            await asyncio.sleep(0.2)
+            reads = [asyncio.create_task(cluster.client().get("k", replica="any")) for _ in range(6)]
+            assert (await next(asyncio.as_completed(reads))).value == b"1"
+            assert not write.done()
+
+            await returned_value(db)
+            await asyncio.gather(write, *reads)
+
+    run(main())
+
+
+@pytest.mark.parametrize("change", ["enable", "split", "merge"])
+def test_function_that_only_reads_runs_again_if_its_shard_changes(change):
+    async def main():
+        sharding = aegis.Sharding("range", replication_factor=1, adaptive=False)
+        async with aegis.LocalCluster(1, shards=None if change == "enable" else sharding, seed=1) as cluster:
+            db, admin, seen = cluster.client(), aegis.Cluster(other := cluster.client()), []
+
+            async def reshard():
+                if change == "enable":
+                    await admin.enable_shards(sharding)
+                else:
+                    left, right = (await other.shard_map()).shards
+                    await (admin.split(right.id, at="j") if change == "split" else admin.merge(right.id, into=left.id))
+                await other.put("k", "new")
+
+            async def work(tx):
+                seen.append((await tx.get("k")).value)
+                if len(seen) == 1:
+                    await asyncio.create_task(reshard(), context=Context())
+
+            if change != "enable":
+                await admin.split((await other.shard_map()).shards[0].id, at="b")
+            await db.put("k", "old")
+            await db.transact(work, timeout=60)
+            assert seen == [b"old", b"new"]
+
+    run(main())
+
+
+def test_reader_with_a_role_on_one_prefix_can_confirm_its_leader():
+    async def work(tx):
+        seen.append((await tx.get("own/k")).value)
+
+    async def main():
+        async with aegis.LocalCluster(1, seed=1) as cluster:
+            await (root := cluster.client()).add_user("root", "admin")
+            await root.put("own/k", "1")
+            db = cluster.client(token=await root.add_user("app", "read", prefix="own/"))
+            await db.get("own/k")
+
+            await db.transact(work)
+            with pytest.raises(aegis.PermissionDenied, match="read on 'k'"):
+                await returned_value(db)
+
+    seen = []
+    run(main())
+    assert seen == [b"1"]
