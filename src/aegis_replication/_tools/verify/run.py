@@ -394,6 +394,7 @@ class _Run:
                     "merges": overview.merges,
                 }
             if self.coordination is not None:  # first, because the logs grow while its workers run
+                self.coordination.reconnect(await stack.enter_async_context(self._connect()))
                 await self.coordination.check(CATCH_UP_SECONDS)
             await asyncio.to_thread(self.cluster.wait_caught_up, timeout=CATCH_UP_SECONDS)
         except Unavailable as error:

@@ -186,6 +186,10 @@ class Workload(ABC, Generic[Event]):
         """Disturb the workers until the run ends."""
         await self.crew.inject_faults(self._setup.faults, self._is_preferred_victim, self._setup.ended)
 
+    def reconnect(self, database: Client) -> None:
+        """Use `database` from now on. Faults may have replaced every node that an idle client knows."""
+        self._database = database
+
     @abstractmethod
     async def check(self, seconds: float) -> None:
         """Check that all workers make progress in the healed cluster within `seconds`, and stop them."""
