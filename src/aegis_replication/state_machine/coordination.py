@@ -57,7 +57,7 @@ PUT, DELETE, EXPIRY = range(3)
 """The causes of a change."""
 
 LOCK_HOLDERS, LOCK_SLOTS, LOCK_WAITERS = b"holder/", b"slots", b"waiting/"
-"""What follows the prefix of a lock or semaphore in its keys."""
+"""The key segments that follow the prefix of a lock or semaphore."""
 
 MERGE_ID_BITS: Final = 24
 """Each merge changes so many low bits of a history's id. The others are its lineage."""

@@ -79,9 +79,7 @@ class ClusterKeyspace:
 
 async def _get_unconfirmed(keys: list[bytes], layout: Layout, seconds: float) -> tuple[Found, Leaders] | None:
     """Send one request to each shard of `keys`. Return None if a reply is incomplete, or isn't that of a leader."""
-    parts: dict[GroupId, list[bytes]] = {}
-    for key in keys:
-        parts.setdefault(layout.id_of(key), []).append(key)
+    parts = layout.keys_by_shard(keys)
     queries = {shard: GetWithTerm(tuple(part)) for shard, part in parts.items()}
     replies = await layout.read_each(queries, UNCONFIRMED, deadline_in(seconds), READ)
     items: dict[bytes, Item | None] = {}

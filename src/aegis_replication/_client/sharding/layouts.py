@@ -135,6 +135,13 @@ class Layout:
         shards, is_ordered = self.ids_of_range(query.start, query.end), self.map.strategy == "range"
         return Merge(shards, query.start, query.end, is_ordered=is_ordered, reverse=type(query) is ReverseRange)
 
+    def keys_by_shard(self, keys: list[bytes]) -> dict[GroupId, list[bytes]]:
+        """Return each shard's part of `keys`, in their order. Shards without a key are left out."""
+        parts: dict[GroupId, list[bytes]] = {}
+        for key in keys:
+            parts.setdefault(self.id_of(key), []).append(key)
+        return parts
+
     async def read_each(
         self, queries: Mapping[GroupId, Message], options: ReadOptions | None, deadline: float, name: str = ""
     ) -> dict[GroupId, Any]:

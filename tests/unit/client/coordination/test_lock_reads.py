@@ -1,4 +1,4 @@
-"""What the contenders of a lock read: from long queues, older nodes, replaced leaders and divided ranges."""
+"""The reads of a lock's contenders: from long queues, older nodes, replaced leaders and divided ranges."""
 
 import asyncio
 from unittest.mock import patch

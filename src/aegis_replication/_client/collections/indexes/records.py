@@ -7,7 +7,6 @@ from functools import partial
 from itertools import takewhile
 from typing import Any, Final
 
-from aegis_replication._base.ids import GroupId
 from aegis_replication._base.short_paths import move_to_loop
 from aegis_replication._client.arguments import deadline_in
 from aegis_replication._client.rpc.groups import key_values
@@ -77,9 +76,7 @@ async def _ask_shards(keys: list[bytes], layout: Layout, seconds: float) -> Foun
     if len(layout.groups) == 1:
         group = layout.group_of(keys[0])
         return key_values(keys, await group.read(GetMany(tuple(keys)), LINEARIZABLE, seconds, LOOKUP))
-    parts: dict[GroupId, list[bytes]] = {}
-    for key in keys:
-        parts.setdefault(layout.id_of(key), []).append(key)
+    parts = layout.keys_by_shard(keys)
     queries = {shard: GetMany(tuple(part)) for shard, part in parts.items()}
     found: dict[bytes, KeyValue | None] = {}
     for shard, items in (await layout.read_each(queries, LINEARIZABLE, deadline_in(seconds), LOOKUP)).items():
