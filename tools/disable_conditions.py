@@ -143,7 +143,7 @@ def recorded() -> dict[Condition, dict[str, float]]:
 
 
 def most_promising(condition: Condition, tests: dict[str, float], seconds: float) -> list[str]:
-    """Return tests that take about `seconds`, preferring quick ones, different ones, and those named like the module."""
+    """Return tests that take about `seconds`, preferring quick and varied ones, and those named like the module."""
     words = {word[:5] for word in Path(condition.place).stem.split("_")} | {Path(condition.place).parent.name[:5]}
     seen: Counter[str] = Counter()
     rank = {}
