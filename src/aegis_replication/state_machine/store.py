@@ -103,7 +103,10 @@ class OrderedStore(Protocol):
         """Return the encoded pieces of `snapshot`. During a checkpoint, return one encoded Reference instead."""
 
     def resolve(self, pieces: Iterable[bytes]) -> Iterator[bytes]:
-        """Return `pieces` with each Reference replaced by its rows. During a checkpoint, return them unchanged."""
+        """Return `pieces` with each Reference replaced by its rows. During a checkpoint, return them unchanged.
+
+        The rows are read lazily, but CorruptRecord is raised at once if the store doesn't have them.
+        """
 
     def attach(self, reference: Reference) -> Iterator[None]:
         """Replace all items by those of `reference`, in steps. Raises if the store doesn't have these rows."""

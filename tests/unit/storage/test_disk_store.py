@@ -217,6 +217,21 @@ def test_disk_and_memory_snapshots_match_after_repeated_splits(strategy, monkeyp
         assert (list(on_disk.freeze()), on_disk.digest()) == (list(in_memory.freeze()), in_memory.digest())
 
 
+def test_restore_rejects_a_checkpoint_whose_split_off_rows_are_lost():
+    lab, machine = Lab(), shard_machine()
+    store = install_store(machine, 1, lab.store)
+    machine.inner.handlers[Put](Put(b"z", b"moves"))
+    finish(machine.inner.handlers[Split](Split("range", b"m")))
+    while store.absorb_layers():
+        pass
+    checkpoint = list(store.checkpoint(machine.freeze))
+
+    lab.space.reset()
+
+    with pytest.raises(CorruptRecord):
+        machine.restore(checkpoint)
+
+
 def test_size_count_for_split_includes_concurrent_writes():
     for strategy in "range", "hash":
         store, random = filled(Lab().store()), Random(0)

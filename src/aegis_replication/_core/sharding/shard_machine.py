@@ -232,6 +232,8 @@ class ShardState(Participant):
             kept.append(bytes(piece))
             yield
         split_off = _read_split_off(format_version, generation, kept) if kept else None
+        # A disk store that has lost the rows that were split off must raise now, when the replica can ask for a repair.
+        self.store.resolve(kept)
         yield from super().restore_in_steps(stream)
         self.generation, self.split_off = generation, split_off
 
