@@ -4,6 +4,7 @@ import contextlib
 import os
 import re
 import secrets
+import shutil
 import ssl
 import tempfile
 import time
@@ -16,7 +17,8 @@ from typing import Final, Literal, NamedTuple, Self
 
 from aegis_replication._base.ids import parse_node_id
 from aegis_replication.errors import ConfigError, InvalidArgument, StorageError
-from aegis_replication.transport.credential_files import read_pem
+from aegis_replication.transport.credential_files import check_private, read_pem
+from aegis_replication.transport.reporting import LOG
 from aegis_replication.transport.tls import AUTHORITY_FILE, NAME, NAME_RULE, UNITS, Credentials, Tls, ssl_reason
 
 try:
@@ -219,13 +221,33 @@ def _read_existing_certificate(path: Path) -> x509.Certificate | None:
         return None
 
 
+def _copy_access(former: Path, new: Path) -> None:
+    """Give `new` the owner, group, mode and ACL of `former`, if that exists. An exposed key's mode is not copied."""
+    if os.name != "posix" or not os.path.isfile(former):
+        return
+    found = former.stat()
+    try:
+        os.chown(new, -1, found.st_gid)  # first, so that the mode never applies to another group
+        with contextlib.suppress(ConfigError):
+            if former.suffix == ".key":
+                check_private(found.st_mode, str(former))
+            shutil.copystat(former, new)
+        os.chown(new, found.st_uid, -1)
+    except OSError as error:
+        LOG.warning(
+            "%s: cannot keep its owner, group and mode (%s): make sure that its user can still read it",
+            former,
+            error.strerror,
+        )
+
+
 def _save_certificate(
     path: Path,
     certificate: x509.Certificate,
     key: ec.EllipticCurvePrivateKey,
     verify: Callable[[Path], None] | None = None,
 ) -> None:
-    """Write a certificate and its key for their owner only. Nothing is replaced before `verify` has passed."""
+    """Write a certificate and its key. New files are private. Nothing is replaced before `verify` has passed."""
     pem = serialization.Encoding.PEM
     secret = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
     files = {path.with_suffix(".key"): secret, path: certificate.public_bytes(pem)}
@@ -235,6 +257,7 @@ def _save_certificate(
             for target, content in files.items():
                 with Path(aside, target.name).open("wb") as file:
                     Path(file.name).chmod(0o600)
+                    _copy_access(target, Path(file.name))  # before the write, because it also copies the times
                     file.write(content)
                     file.flush()
                     os.fsync(file.fileno())

@@ -165,3 +165,32 @@ def test_pem_file_that_cannot_be_converted_is_refused_with_its_encoding(certs, m
 
     with pytest.raises(ConfigError, match="encoded as UTF-16"):
         Credentials(certs.none())
+
+
+@pytest.mark.parametrize(("mode", "key_mode"), [(0o640, 0o640), (0o440, 0o440), (0o666, 0o600)])
+def test_renewal_keeps_owner_group_and_mode_unless_the_key_was_exposed(certs, mode, key_mode):
+    files = Path("certs/n1.crt"), Path("certs/n1.key")
+    owner = (1234, 5678) if os.geteuid() == 0 else (os.geteuid(), os.getegid())
+    for path in files:
+        os.chown(path, *owner)
+        os.utime(path, (0, 0))
+        path.chmod(mode)
+
+    certs.authority.issue("node", "n1", renew=True)
+
+    found = [path.stat() for path in files]
+    assert [(each.st_uid, each.st_gid, each.st_mode & 0o777) for each in found] == [(*owner, mode), (*owner, key_mode)]
+    assert all(each.st_mtime for each in found)
+
+
+def test_renewal_that_cannot_keep_the_group_warns_and_leaves_the_key_private(certs, monkeypatch, caplog):
+    def refuse(*arguments):
+        raise PermissionError(1, "Operation not permitted")
+
+    Path("certs/n1.key").chmod(0o640)
+    monkeypatch.setattr("os.chown", refuse)
+
+    renewed = certs.authority.issue("node", "n1", renew=True)
+
+    assert renewed.key.stat().st_mode & 0o777 == 0o600
+    assert "n1.key: cannot keep its owner" in caplog.text
