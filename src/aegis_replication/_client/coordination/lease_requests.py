@@ -9,7 +9,7 @@ from math import inf
 from typing import Final
 
 from aegis_replication._client.arguments import key_range
-from aegis_replication._client.rpc.calls import ShardSplit
+from aegis_replication._client.rpc.calls import ForeignSession, ShardSplit
 from aegis_replication._client.rpc.locators import UNSHARDED
 from aegis_replication._client.sharding.topology import ALL_KEYS, Topology
 from aegis_replication._core.coordination.client.cursors import Span
@@ -84,7 +84,10 @@ async def revoke_everywhere(topology: Topology, id: int) -> bool:
 
 async def lease_page(topology: Topology, shard: Shard, first: int, limit: int = 1_000) -> LeasePage:
     """Return the leases of `shard` from the id `first` on that this user may see."""
-    page: LeasePage = await topology.as_owner(lambda owner: topology.ask(shard, Leases(first, limit, owner)))
+    try:  # not `as_owner`: its remembered owner would still hide leases after the user has gained full access
+        page: LeasePage = await topology.ask(shard, Leases(first, limit))
+    except ForeignSession as error:
+        page = await topology.ask(shard, Leases(first, limit, error.prefix))
     return page
 
 

@@ -13,7 +13,7 @@ from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS
 from aegis_replication._client.rpc.links import ignore_error
 from aegis_replication._client.sharding.topology import Topology
 from aegis_replication._core.coordination.client.validity import Validity
-from aegis_replication.errors import OutcomeUnknown, Retryable
+from aegis_replication.errors import OutcomeUnknown, PermissionDenied, Retryable
 from aegis_replication.shard.map import Shard
 from aegis_replication.state_machine.coordination import LEASES_PER_RENEWAL_MAX
 
@@ -99,12 +99,22 @@ async def _renew(topology: Topology, shard: Shard, leases: list[Kept]) -> list[i
 
 
 async def _check_fences(topology: Topology, shard: Shard, leases: list[Kept]) -> None:
-    """Report the loss of each lock whose key in `shard` has changed. After an error, the next renewal tries again."""
+    """Report the loss of each lock whose key in `shard` has changed, or may no longer be read.
+
+    After any other error, the next renewal tries again.
+    """
     find = topology.layout.map.shard_for_key
     held = [(each, fence) for each in leases if (fence := each.validity.fence) and find(fence.key).id == shard.id]
-    items = await topology.group(shard).get_many(
-        [fence.key for _, fence in held], READ_OPTIONS[QUORUM], topology.seconds
-    )
+    try:
+        items = await topology.group(shard).get_many(
+            [fence.key for _, fence in held], READ_OPTIONS[QUORUM], topology.seconds
+        )
+    except PermissionDenied as error:
+        if len(held) == 1:
+            held[0][0].lose(str(error))
+        else:  # one forbidden key fails the whole read
+            await asyncio.gather(*[_check_fences(topology, shard, [lease]) for lease, _ in held])
+        return
     for (lease, fence), item in zip(held, items, strict=True):
         if item is None or item.version != fence.expect_version:
             lease.lose(f"its key {fence.key!r} was deleted or overwritten")

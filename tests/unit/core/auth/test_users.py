@@ -317,3 +317,44 @@ async def test_denied_transaction_listing_raises_and_dry_run_is_not_audited(
 
     assert "user shop lacks a role for a read" in caplog.text
     assert caplog.text.count("state=asked: Rebalance") == 1
+
+
+@story
+async def test_unreadable_lock_is_lost_and_other_locks_are_still_checked() -> None:
+    async with LocalCluster(1, seed=1) as cluster:
+        root = cluster.client()
+        await root.add_user("root", "admin")
+        shop = cluster.client(token=await root.add_user("shop", "write", prefix="revoked/"))
+        for prefix in ("deleted/", "kept/"):
+            await root.grant_role("shop", "write", prefix=prefix)
+
+        async def hold(prefix: str) -> None:
+            async with shop.lock("report", ttl=3, root=prefix):
+                await asyncio.sleep(3)
+
+        holders = asyncio.gather(*map(hold, ("revoked/", "deleted/", "kept/")), return_exceptions=True)
+        await asyncio.sleep(0.5)
+
+        await root.revoke_role("shop", "write", prefix="revoked/")
+        await root.delete_range(prefix="deleted/")
+
+        revoked, deleted, kept = await holders
+        assert (type(revoked), type(deleted), kept) == (aegis.LeaseLost, aegis.LeaseLost, None)
+        assert "lacks the role read" in str(revoked)
+        assert "was deleted" in str(deleted)
+
+
+@pytest.mark.parametrize("change", ["promote", "disable"])
+@story
+async def test_connected_client_sees_all_leases_once_it_has_full_access(change: str) -> None:
+    async with LocalCluster(1, seed=1) as cluster:
+        root = cluster.client()
+        await root.add_user("root", "admin")
+        shop = cluster.client(token=await root.add_user("shop", "write"))
+        async with root.lease(30) as lease:
+            await root.put("k", "1", lease=lease)
+            assert await shop.ttl("k") == 0
+
+            await (root.grant_role("shop", "admin") if change == "promote" else root.remove_all_users())
+
+            assert await shop.ttl("k") == pytest.approx(30, abs=1)
