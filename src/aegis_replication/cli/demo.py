@@ -31,7 +31,7 @@ from aegis_replication.cli.options import (
     make_command,
     subcommand,
 )
-from aegis_replication.cli.output import print_record, print_rows, say
+from aegis_replication.cli.output import print_record, print_rows, quantity, say
 from aegis_replication.cli.progress import progress
 from aegis_replication.cli.target import DEFAULT_ENDPOINTS
 from aegis_replication.config.sharding import ShardCount
@@ -205,7 +205,7 @@ def _print_ready(cluster: LocalProcesses, output: str, leader: str, term: int, s
     http_addresses = [node.http_address for node in cluster.nodes.values() if node.http_address]
     filesystem = RealFiles().filesystem(str(cluster.directory))
     say(
-        f"aegis {__version__} · {len(rows)} nodes · data: {cluster.directory} ({filesystem}) · "
+        f"aegis {__version__} · {quantity(len(rows), 'node')} · data: {cluster.directory} ({filesystem}) · "
         f"python {platform.python_version()}"
     )
     print_rows(rows, output, columns=["node", "role", "clients", "peers", *(["http"] if http_addresses else []), "log"])

@@ -19,6 +19,7 @@ from aegis_replication.cli.output import (
     print_done,
     print_record,
     print_rows,
+    quantity,
     reporting_result,
     say,
     shell_quote,
@@ -255,7 +256,7 @@ def incr(
     """
     total = options.call(lambda db: db.increment(os.fsencode(key), by, ttl=ttl, consistency=consistency))
     with reporting_result(f"{key} is now {total}"):
-        _print_answer(str(total), {"key": key, "value": total}, options.output)
+        _print_answer(str(total), {**text_or_base64("key", os.fsencode(key)), "value": total}, options.output)
 
 
 @subcommand(
@@ -370,7 +371,7 @@ def _delete_prefix(prefix: str, typed: bool, consistency: WriteLevel, options: C
     count = options.call(lambda db: db.delete_range(start=start, end=end, consistency=consistency))
     if not count:
         raise exit_codes.NotFound(f"no key begins with {prefix!r}")
-    done = f"removed {count:,} key{'' if count == 1 else 's'}"
+    done = f"removed {quantity(count, 'key')}"
     print_done(done, {**text_or_base64("prefix", os.fsencode(prefix)), "removed_keys": count}, options.output)
 
 

@@ -30,9 +30,14 @@ def say(*lines: str) -> None:
         print_stderr(line)
 
 
+def quantity(count: int, noun: str) -> str:
+    """Return "1 key" or "2,000 keys"."""
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
+
+
 def counted(counts: Mapping[str, int]) -> str:
     """Return the counts that aren't 0, such as "2 instances, 1 object"."""
-    return ", ".join(f"{number:,} {name}{'s' * (number != 1)}" for name, number in counts.items() if number)
+    return ", ".join(quantity(number, name) for name, number in counts.items() if number)
 
 
 def confirm(name: str, *, yes: bool) -> None:

@@ -12,7 +12,17 @@ from aegis_replication._client.queues.inspection import DeadLetter, JobInfo, Que
 from aegis_replication._client.queues.queue import Queue
 from aegis_replication.cli.exit_codes import NotFound
 from aegis_replication.cli.options import Flag, Yes, make_command, subcommand
-from aegis_replication.cli.output import Row, confirm, print_done, print_record, print_rows, say, shown, text_or_base64
+from aegis_replication.cli.output import (
+    Row,
+    confirm,
+    print_done,
+    print_record,
+    print_rows,
+    quantity,
+    say,
+    shown,
+    text_or_base64,
+)
 from aegis_replication.cli.target import CLIENT_OPTIONS, ClientOptions
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX
@@ -120,7 +130,7 @@ def clear(name: Name, /, *, yes: Yes = False, root: Root = "queues", options: Cl
     """Permanently delete all waiting, delayed and claimed jobs of a queue. Dead letters remain."""
     confirm(name, yes=yes)
     count = options.call(lambda db: db.queue(name, bytes, root=root).clear())
-    done = f"cancelled {count:,} job{'s' * (count != 1)} of queue {name!r}"
+    done = f"cancelled {quantity(count, 'job')} of queue {name!r}"
     print_done(done, {"queue": name, "cancelled_jobs": count}, options.output)
 
 
@@ -189,5 +199,5 @@ def _report(verb: str, count: int, name: str, id: str | None, options: ClientOpt
     if id is not None and not count:
         queued = ", or a job with that id is queued" if verb == "retried" else ""
         raise NotFound(f"queue {name!r} has no dead letter {id!r}{queued}: see `aegis queue dead`")
-    done = f"{verb} {count:,} dead letter{'s' * (count != 1)} of queue {name!r}"
+    done = f"{verb} {quantity(count, 'dead letter')} of queue {name!r}"
     print_done(done, {"queue": name, f"{verb}_jobs": count}, options.output)

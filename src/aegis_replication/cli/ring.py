@@ -8,7 +8,7 @@ from cyclopts import Parameter
 
 from aegis_replication._server.observability.writing import printable
 from aegis_replication.cli.options import FORMAT, Flag, Format, make_command, subcommand
-from aegis_replication.cli.output import print_record, print_rows, say
+from aegis_replication.cli.output import print_record, print_rows, quantity, say
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.hash import ALGORITHMS, BoundedLoad, HashRing, MovementPlan, Node, PlacementStats
 from aegis_replication.hash.base import PlacementBase
@@ -242,7 +242,8 @@ def _print_balance(stats: PlacementStats) -> None:
     print_rows(rows, "table", columns=("node", "share", "due", ""), titles={"due": "of fair share"})
     how = "exact" if stats.exact else f"estimated from {stats.sample_count:,} positions"
     print(
-        f"{stats.algorithm} of {stats.node_count} nodes: the fullest has {stats.max_over_mean:.2f}, the emptiest "
+        f"{stats.algorithm} of {quantity(stats.node_count, 'node')}: "
+        f"the fullest has {stats.max_over_mean:.2f}, the emptiest "
         f"{stats.min_over_mean:.2f} of its fair share ({how}; | marks the fair share)"
     )
 
@@ -257,7 +258,7 @@ def _print_movement(moved: MovementPlan) -> None:
     if rows:
         print_rows(rows, "table", columns=("from", "to", "part"))
     if len(moved.moves) > MOVES_SHOWN:
-        print(f"... and {len(moved.moves) - MOVES_SHOWN} smaller moves (-o json lists all)")
+        print(f"... and {quantity(len(moved.moves) - MOVES_SHOWN, 'smaller move')} (-o json lists all)")
 
 
 def render_bar(length: float, mark: float, width: int = BAR_WIDTH) -> str:

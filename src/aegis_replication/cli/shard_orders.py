@@ -14,9 +14,9 @@ from aegis_replication._core.protocol.management import EnableShards, Management
 from aegis_replication._server.observability.rows import move_steps
 from aegis_replication.cli.exit_codes import StillInProgress
 from aegis_replication.cli.options import Flag
-from aegis_replication.cli.output import reporting_result, say
+from aegis_replication.cli.output import quantity, reporting_result, say
 from aegis_replication.cli.progress import progress, progress_callback
-from aegis_replication.cli.shard_output import counted, format_duration, format_size, print_manager_notes, print_steps
+from aegis_replication.cli.shard_output import format_duration, format_size, print_manager_notes, print_steps
 from aegis_replication.cluster import Cluster
 from aegis_replication.errors import DeadlineExceeded, InvalidArgument
 
@@ -92,7 +92,7 @@ def _describe_dry_run(overview: ShardOverview) -> str:
         return "nothing would move"
     size_bytes = sum(step.size_bytes for step in steps)
     copying = f" and copy {format_size(size_bytes)}" if size_bytes else ""
-    return f"{counted(len(steps), 'move')} would take about {format_duration(overview.remaining_s)}{copying}"
+    return f"{quantity(len(steps), 'move')} would take about {format_duration(overview.remaining_s)}{copying}"
 
 
 async def _run_with_progress(db: Client, order: ShardOperation, seconds: float) -> ShardOverview:

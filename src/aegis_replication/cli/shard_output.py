@@ -6,7 +6,7 @@ import msgspec
 
 from aegis_replication._core.protocol.management import NodeRow, ShardOverview, ShardRow
 from aegis_replication._server.observability.rows import Step, move_steps, named_shards, replica_state
-from aegis_replication.cli.output import print_bytes, print_json, print_rows, say, text_or_base64
+from aegis_replication.cli.output import print_bytes, print_json, print_rows, quantity, say, text_or_base64
 from aegis_replication.cli.typed_keys import shown_key
 
 _GRID_NODES_MAX = 12  # with more, a column for each node is wider than a terminal
@@ -119,23 +119,18 @@ def summary_line(overview: ShardOverview) -> str:
         moves = "merging " + ", ".join(f"shard {donor} into {into}" for donor, into in overview.merging.items())
     elif overview.moving or overview.planned:
         moves = (
-            f"{counted(len(overview.moving), 'move')} in progress, {len(overview.planned)} planned, about "
+            f"{quantity(len(overview.moving), 'move')} in progress, {len(overview.planned)} planned, about "
             f"{format_duration(overview.remaining_s)} left"
         )
     return (
-        f"{counted(len(overview.shards), 'shard')} of {counted(overview.sharding.replication_factor, 'replica')}"
-        f"{short}, {counted(keys, 'key')}, {format_size(size_bytes)}; {moves}"
+        f"{quantity(len(overview.shards), 'shard')} of {quantity(overview.sharding.replication_factor, 'replica')}"
+        f"{short}, {quantity(keys, 'key')}, {format_size(size_bytes)}; {moves}"
     )
 
 
 def print_manager_notes(overview: ShardOverview) -> None:
     """Say what the manager waits for, and what it can't reach."""
     say(*(f"aegis: {note}" for note in overview.notes))
-
-
-def counted(count: int, noun: str) -> str:
-    """Return "1 key" or "2,000 keys"."""
-    return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
 def format_size(size_bytes: int) -> str:

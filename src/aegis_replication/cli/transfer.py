@@ -24,7 +24,7 @@ from aegis_replication.cli.importing.keys import quoted
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.new_file import check_export_name, new_file
 from aegis_replication.cli.options import Flag, KeyPrefix, make_command
-from aegis_replication.cli.output import counted, escape_json, say, text_or_base64
+from aegis_replication.cli.output import counted, escape_json, quantity, say, text_or_base64
 from aegis_replication.cli.progress import progress, progress_callback
 from aegis_replication.cli.reading import FORMAT_BY_EXTENSION, BadLine, Line, read_lines
 from aegis_replication.cli.streams import ReadAhead, open_input, read_some, read_up_to, write_all
@@ -128,7 +128,8 @@ def import_file(
         seconds = run(job.run(target, in_flight), "auto")
     found = importer.found
     count = found.total() - found["equal"] - only_missing * found["differing"]
-    done = f"would import {count:,} keys" if dry_run else f"imported {count:,} keys in {seconds:.1f} s"
+    keys = quantity(count, "key")
+    done = f"would import {keys}" if dry_run else f"imported {keys} in {seconds:.1f} s"
     fate = "kept" if only_missing else "to overwrite" if dry_run else "overwritten"
     detail = f": {found['missing']:,} missing, {found['differing']:,} differing ({fate}), {found['equal']:,} equal"
     say(done + detail * importer.compares, *importer.notes())
@@ -241,7 +242,8 @@ class _Import:
         if (count := self._importer.found.total()) and not self._is_dry:
             line = self._importer.resume_line(min([*self._unacknowledged_lines, self._last_line_number + 1]))
             advice = "repeat the command" if self._is_backup else f"resume with --from-line {line}"
-            say(f"aegis: {count:,} keys were {'handled' if self._importer.compares else 'imported'} {when} {advice}")
+            subject = "1 key was" if count == 1 else f"{count:,} keys were"
+            say(f"aegis: {subject} {'handled' if self._importer.compares else 'imported'} {when} {advice}")
 
 
 # --- writing files --------------------------------------------------------------------------------------------------
@@ -277,7 +279,7 @@ def export_file(
         else:
             with new_file(file, force=force) as sink:
                 count = run(_export(sink, prefix, target, shown, left_out), "auto")
-    say(f"exported {count:,} keys")
+    say(f"exported {quantity(count, 'key')}")
     if text := counted(left_out):
         say(f"aegis: left out {text}; `aegis backup` saves everything, and `aegis restore --shards` can shard it")
 

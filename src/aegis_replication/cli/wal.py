@@ -9,7 +9,7 @@ import msgspec
 from aegis_replication._server.offline.quarantine import quarantine as move_aside
 from aegis_replication.cli import exit_codes
 from aegis_replication.cli.options import FORMAT, Format, StoppedDirectory, Yes, make_command, subcommand
-from aegis_replication.cli.output import confirm, print_done, print_json, print_rows, say
+from aegis_replication.cli.output import confirm, print_done, print_json, print_rows, quantity, say
 from aegis_replication.errors import CorruptRecord, InvalidArgument
 from aegis_replication.storage.inspection import DAMAGE, Inspection
 
@@ -71,7 +71,8 @@ def verify(directory: StoppedDirectory, /, *, format: Format = FORMAT) -> int:
     elif rows:
         print_rows(rows, format.output, columns=("severity", "path", "offset", "message"))
     verdict = "damaged" if damaged else "whole"
-    say(f"aegis: {directory}: node {identity.node} of cluster {identity.cluster}, {count:,} records: {verdict}")
+    records = quantity(count, "record")
+    say(f"aegis: {directory}: node {identity.node} of cluster {identity.cluster}, {records}: {verdict}")
     return exit_codes.ERROR if damaged else exit_codes.OK
 
 

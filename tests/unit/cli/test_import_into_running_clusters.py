@@ -1190,6 +1190,6 @@ def test_queue_that_overruns_the_history_is_left_out_and_the_rest_is_imported(db
 def test_dry_run_with_jobs_does_not_turn_on_tracking(aegis, db, tmp_path):
     (file := tmp_path / "job.jsonl").write_text('{"key": "queues/{mail}/job/1", "value": "x"}\n')
 
-    assert "would import 1 keys" in aegis("import", str(file), "--dry-run").err
+    assert "would import 1 key:" in aegis("import", str(file), "--dry-run").err
 
     assert aegis("history", "show", "-o", "json").json[0]["rows_max"] == 0
