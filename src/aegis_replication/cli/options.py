@@ -70,13 +70,14 @@ def make_command(name: str, *examples: str, help: str | None = None) -> App:
     """Return a command, or a group of commands, whose --help ends with `examples`.
 
     A command that is registered by its import path needs no `help`: the text of the registration replaces it.
+    Only `aegis` itself has --version, or else `aegis kv del KEY --version 3` would do nothing and succeed.
     """
-    return App(name=name, help=help, help_epilogue=_epilogue(examples))
+    return App(name=name, help=help, help_epilogue=_epilogue(examples), version_flags=())
 
 
 def subcommand(app: App, *examples: str, name: str | None = None) -> Callable[[_Function], _Function]:
     """Return a decorator that adds a function to `app`, as a command whose --help ends with `examples`."""
-    return app.command(name=name, help_epilogue=_epilogue(examples))
+    return app.command(name=name, help_epilogue=_epilogue(examples), version_flags=())
 
 
 def _epilogue(examples: Iterable[str]) -> str:

@@ -55,5 +55,16 @@ def test_del_removes_a_prefix_but_never_the_empty_one(aegis, served):
     assert served.count() == 1
 
 
+def test_version_option_after_a_command_is_a_usage_error(aegis, served):
+    for command in ("kv cas k new", "kv del k", "export", "lock job true"):
+        ran = aegis(*command.split(), "--version", "3")
+
+        assert (ran.code, ran.out) == (exit_codes.USAGE, ""), command
+
+
+def test_incr_reports_a_key_that_is_not_text(aegis, served):
+    assert aegis("kv", "incr", "\udcff", "-o", "json").json == {"key_base64": "/w==", "value": 1}
+
+
 def test_user_add_labels_the_token_id(aegis, served):
     assert "(token id " in aegis("auth", "user", "add", "root", "--role", "admin").err
