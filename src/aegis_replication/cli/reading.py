@@ -10,7 +10,7 @@ from typing import Any, Final
 import msgspec
 
 from aegis_replication._base.decoding import BOM, LINE_LENGTH_MAX, TextLine, text_lines
-from aegis_replication.cli.output import say
+from aegis_replication.cli.output import quantity, say
 from aegis_replication.errors import AegisError
 
 FORMAT_BY_EXTENSION: Final = {"jsonl": "jsonl", "ndjson": "jsonl", "csv": "csv", "tsv": "csv"}
@@ -29,6 +29,7 @@ _CSV_DIALECTS: Final = [
 _LINES_ABOVE_HEADER_MAX: Final = 20
 # How Excel is told the delimiter; the names of the columns show it as well.
 _SEPARATOR_LINE: Final = re.compile(r'"?sep=.?"?', re.IGNORECASE)  # a tab is stripped off
+_KEY_COLUMN: Final = re.compile(r"\s*key([\s_-]+base64)?\s*", re.IGNORECASE)
 _NAMES_SHOWN_MAX: Final = 8
 _ENCODING_HINT: Final = (
     "save the file as UTF-8, or specify its encoding, such as --encoding cp1252; put binary data in key_base64 and "
@@ -128,11 +129,12 @@ def _read_csv(lines: Iterator[TextLine], name: str, from_line: int, tell: OnWarn
         )
     least = max(at for at, each in enumerate(names, 1) if each.strip())  # cells behind that may be missing
     padded = [field for field, place in places.items() if names[place] != names[place].strip()]
+    unnamed = [at for at, each in enumerate(names) if not each.strip()]
     for number, row, read_bytes in rows:
         if number < from_line or not any(map(str.strip, row)):  # of an empty row spreadsheets write the delimiters
             continue
         where = f"{name}:{number}"
-        if row[0].lstrip(BOM) == names[0] and row[1:] == names[1:]:
+        if _repeats_header(row, names, header.number, where):
             tell(f"aegis: {where}: skipped a repeated header line; were two files concatenated?")
             continue
         if len(row) < least or any(row[len(names) :]):
@@ -140,7 +142,10 @@ def _read_csv(lines: Iterator[TextLine], name: str, from_line: int, tell: OnWarn
             cure = f"put quotation marks around a field that holds a {style['delimiter']!r}"
             if len(row) < least:
                 cure = "complete the line, or remove it"
-            raise BadLine(f"{where}: found {len(row)} fields, but {named} has {len(names)}: {cure}")
+            raise BadLine(f"{where}: found {quantity(len(row), 'field')}, but {named} has {len(names)}: {cure}")
+        for at in [at for at in unnamed if at < len(row) and row[at].strip()]:
+            tell(f"aegis: {where}: not imported: column {at + 1}, which has no name but holds {shortened(row[at])}")
+            unnamed.remove(at)
         given = {field: row[place] for field, place in places.items()}
         if found := next((given[field] for field in padded if given[field] != given[field].strip()), None):
             tell(f"aegis: {where}: spaces around {shortened(found)} are kept, unlike those around the column names")
@@ -157,6 +162,18 @@ def _read_csv(lines: Iterator[TextLine], name: str, from_line: int, tell: OnWarn
         elif any(value):
             shown = shortened(value[0] or value[1])
             raise BadLine(f"{where}: the value {shown} has no key: add a key, or remove the line")
+
+
+def _repeats_header(row: list[str], names: list[str], header_number: int, where: str) -> bool:
+    """Return whether `row` is the header or `sep=` line of an appended file. Raises BadLine if its columns differ."""
+    if not (any(map(_KEY_COLUMN.fullmatch, row)) and _names_both(row)):
+        return row == ["sep=", ""]
+    if _column_indexes(row, where) != _column_indexes(names, where):
+        raise BadLine(
+            f"{where}: this header differs from the one in line {header_number}: import concatenated files one by "
+            "one, or use JSON Lines if this line is data"
+        )
+    return True
 
 
 def _field_text_and_base64(field: str, given: dict[str, str]) -> tuple[str | None, str | None]:
@@ -177,7 +194,7 @@ def _read_csv_rows(
         nonlocal latest
         yield first.text
         for latest in lines:
-            yield latest.text
+            yield latest.text.lstrip(BOM) if latest.number == number else latest.text  # an appended file's mark
 
     rows = csv.reader(texts(), strict=True, **style)
     number = first.number

@@ -97,7 +97,7 @@ def test_reading_can_resume_from_a_line_number():
         ("jsonl", b'{"key":"\xff","value":"1"}', "data:1: not JSON"),
         ("csv", b"", "data: empty"),
         ("csv", b"name,value\na,1\n", "data:1: no column key"),
-        ("csv", b"key,value\na,1\nb\n", "data:3: found 1 fields, but the first line has 2"),
+        ("csv", b"key,value\na,1\nb\n", "data:3: found 1 field, but the first line has 2"),
         ("csv", b'key,value\na,"1\n', "data:2: not CSV"),
         ("csv", b"key,value\na,\xff\n", "not UTF-8"),
     ],
@@ -182,6 +182,32 @@ def test_concatenated_files_may_repeat_the_header_and_bom():
 
     lines = ['{"key": "a", "value": "1"}\n', '{"key": "b", "value": "2"}\n']
     assert pairs_of(b"".join(line.encode("utf-8-sig") for line in lines), "jsonl") == [("a", "1"), ("b", "2")]
+
+
+@pytest.mark.parametrize("start", ["Key, VALUE\n", '"key","value"\r\n', "key,value,,\n", "sep=,\nkey,value\n", ""])
+def test_start_of_an_appended_csv_file_is_not_imported(start):
+    text = f'key,value\nkey,"1\n\ufeff"\n\ufeff{start}b,value\n'
+
+    assert pairs_of(text.encode(), "csv") == [("key", "1\n\ufeff"), ("b", "value")]
+
+
+@pytest.mark.parametrize("header", [b"value,key", b"key,value_base64", b"Key Base64,Value"])
+def test_appended_csv_file_with_other_columns_is_rejected(header):
+    with pytest.raises(BadLine, match="data:3: this header differs from the one in line 1"):
+        lines_of(b"key,value\na,1\n%b\nYg==,Yg==\n" % header, "csv")
+
+
+def test_data_in_a_column_without_a_name_is_reported_once():
+    told: list[str] = []
+
+    lines_of(b"key,value,,\na,1,,\nb,2,50,\nc,3,75,\n", "csv", tell=told.append)
+
+    assert told == ["aegis: data:3: not imported: column 3, which has no name but holds '50'"]
+
+
+def test_large_numbers_and_quotation_marks_inside_a_field_are_kept():
+    assert pairs_of(b'{"key":"a","value":1413617112501850121}', "jsonl") == [("a", "1413617112501850121")]
+    assert pairs_of(b"key\tvalue\na\t'x\nb\t5\"\nc\t007\n", "csv") == [("a", "'x"), ("b", '5"'), ("c", "007")]
 
 
 def test_csv_ignores_a_space_before_a_quoted_field():
