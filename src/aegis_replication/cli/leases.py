@@ -19,12 +19,14 @@ from aegis_replication.cli.exit_codes import NotFound
 from aegis_replication.cli.options import make_command, subcommand
 from aegis_replication.cli.output import print_bytes, print_record, print_rows
 from aegis_replication.cli.target import CLIENT_OPTIONS, TARGET, ClientOptions, Target
-from aegis_replication.errors import InvalidArgument, LeaseLost
+from aegis_replication.errors import DeadlineExceeded, InvalidArgument, LeaseLost, OutcomeUnknown, Retryable
 from aegis_replication.shard.map import Shard
 from aegis_replication.state_machine.coordination import LEASE_TTL_MS_MIN, Compact, LimitHistory, TrackingStats
 
 app = make_command("lease", "aegis lease list")
 history_app = make_command("history", "aegis history show")
+
+_RETRY_SECONDS = 0.25
 
 LeaseId = Annotated[str, Parameter(help="The lease id, as printed by `aegis lease grant`.")]
 
@@ -48,13 +50,25 @@ def grant(ttl: float = 10.0, *, options: ClientOptions = CLIENT_OPTIONS) -> None
 
 @subcommand(app, "aegis lease keep 1f0c5e7a9b3d2468")
 def keep(id: LeaseId, /, *, target: Target = TARGET) -> None:
-    """Renew a lease until interrupted. If the lease has expired or was revoked, the exit code is 5."""
+    """Renew a lease until interrupted. If the lease has expired or was revoked, the exit code is 5.
+
+    During an outage, the command keeps trying until the lease's TTL has passed since its last renewal.
+    """
     number = parse_lease_id(id)
 
     async def renew(db: Client) -> None:
         topology = await db._topology("renew lease")
+        now = asyncio.get_running_loop().time
+        retry_until = now()
         while True:
-            [ttl_ms] = min((await topology.each(lambda at: lease_requests.renew(topology, at, number))).values())
+            try:
+                [ttl_ms] = min((await topology.each(lambda at: lease_requests.renew(topology, at, number))).values())
+            except (Retryable, DeadlineExceeded, OutcomeUnknown):
+                if now() >= retry_until:
+                    raise
+                await asyncio.sleep(_RETRY_SECONDS)
+                continue
+            retry_until = now() + ttl_ms / 1000
             if not ttl_ms:
                 raise LeaseLost(f"lease {id} has expired or was revoked: grant a new one")
             await asyncio.sleep(ttl_ms / 1000 / RENEWALS_PER_TTL)

@@ -1,16 +1,19 @@
 """Locks, leases and expiry work from the command line and through the blocking API."""
 
+import asyncio
 import shlex
 from base64 import b64decode
 from itertools import product
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
 from aegis_replication import Client, sync
 from aegis_replication._base.loop_thread import LoopThread
+from aegis_replication.cli import leases
+from tests.support import virtual_time
 
 
 def test_lock_runs_a_command_only_while_it_holds_the_lock(aegis: Any, served: sync.Client) -> None:
@@ -51,6 +54,25 @@ def test_export_keeps_ttls_and_omits_leased_keys(aegis: Any, served: sync.Client
 
     assert (served.ttl("leased"), served.ttl("timed")) == (None, pytest.approx(1e5, rel=0.1))
     assert aegis("kv", "watch", "--since", changes.cursor).code == 5
+
+
+@pytest.mark.parametrize("error", [sync.Unavailable, sync.OutcomeUnknown, sync.DeadlineExceeded])
+@pytest.mark.parametrize(("outage", "ends_at"), [(range(10, 50), 100), (range(10, 99), 60), (range(50), 0)])
+def test_lease_keep_retries_while_its_lease_can_be_alive(error: Any, outage: range, ends_at: int) -> None:
+    times = []
+
+    async def renew(_: Any) -> dict[int, list[int]]:
+        times.append(asyncio.get_running_loop().time())
+        if int(elapsed := times[-1] - times[0]) in outage:
+            raise error("renew lease", "no leader")
+        return {1: [60_000 if elapsed < 100 else 0]}
+
+    db = Mock(_topology=AsyncMock(return_value=Mock(each=renew)))
+
+    with pytest.raises(sync.LeaseLost if ends_at == 100 else error):
+        leases.keep("1f", target=Mock(call=lambda use: virtual_time.run(use(db))))
+
+    assert ends_at <= times[-1] - times[0] < ends_at + 20
 
 
 def test_user_locks_and_watches_only_within_its_prefix(aegis_cluster_sync: sync.LocalCluster) -> None:
