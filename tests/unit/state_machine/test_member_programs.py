@@ -2,7 +2,9 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from datetime import date
 from enum import Enum
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -233,3 +235,43 @@ def test_single_member_with_wrong_machine_does_not_block_commands() -> None:
         "n1 replicates key-value, and n3, which leads, Shop: start all nodes with the same state machine"
     )
     assert mistaken.explain_unknown_command(msgspec.msgpack.encode((NO_SESSION, 0, 0, [["no name"]])), "n3") == ""
+
+
+def defaulting(hint: Any, default: Any) -> type[StateMachine]:
+    receive = taking(hint)
+    receive.__defaults__ = (default,)
+    return shop(receive)
+
+
+@pytest.mark.parametrize("default", [None, float("inf"), object(), msgspec.UNSET, 2**64, "\ud800"])
+def test_default_that_no_replica_could_read_is_not_logged(default: Any) -> None:
+    cls = defaulting(int, default)
+
+    assert logged(cls, cls, 1) == ["receive", 1]
+    with pytest.raises(InvalidCommand, match=r"Shop\.receive: the default of `what` doesn't match its type"):
+        logged(cls, cls)
+
+
+def test_default_is_logged_without_fields_that_its_annotation_lacks() -> None:
+    cls = defaulting(Note, SignedNote("a", "ada"))
+
+    assert logged(cls, cls) == ["receive", {"text": "a"}]
+
+
+@pytest.mark.parametrize("other", [None, date])
+def test_new_field_is_not_logged_while_a_member_forbids_unknown_fields(other: Any) -> None:
+    older = msgspec.defstruct("Line", [("sku", str)], forbid_unknown_fields=True)
+    newer = msgspec.defstruct("Line", [("sku", str), ("count", int, 1)], forbid_unknown_fields=True)
+
+    with pytest.raises(InvalidCommand, match="can't take this value as `what`"):
+        logged(shop(taking(list[newer | other])), shop(taking(list[older | other])), [newer("tea")])
+
+
+@pytest.mark.parametrize("options", [{"tag": True}, {"tag": 1}, {"array_like": True}, {}])
+def test_own_command_that_is_no_tagged_array_is_logged_unchanged(options: dict[str, Any]) -> None:
+    add = msgspec.defstruct("Add", [("amount", int, 1)], **options)
+    leader = MemberPrograms(machine_for(SimpleNamespace(kind="sum", handlers={add: id})))
+    leader.record_member_program("n2", b"")
+    asked = encode_command(NO_SESSION, 0, 0, add())
+
+    assert leader.complete(asked) == asked

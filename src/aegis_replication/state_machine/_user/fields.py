@@ -42,7 +42,14 @@ def strip_unknown_fields(form: TypeForm, data: bytes | Raw) -> bytes:
     return keep_fields(form, data, "", lambda _, is_known: is_known)
 
 
-def keep_fields(form: TypeForm, data: bytes | Raw, path: str, keeps: Callable[[str, bool], bool]) -> bytes:
+def strip_ignored_fields(form: TypeForm, data: bytes | Raw) -> bytes:
+    """Return the same as `strip_unknown_fields`. Raises ValueError for a field whose class forbids unknown ones."""
+    return keep_fields(form, data, "", lambda _, is_known: is_known, checks_forbidden=True)
+
+
+def keep_fields(
+    form: TypeForm, data: bytes | Raw, path: str, keeps: Callable[[str, bool], bool], *, checks_forbidden: bool = False
+) -> bytes:
     """Return `data` with only those fields for which `keeps(path, whether form has the field)` is true."""
     data = bytes(data)
     is_map, parts = _split_container(data) if record_forms_in(form) else (False, [])
@@ -54,8 +61,10 @@ def keep_fields(form: TypeForm, data: bytes | Raw, path: str, keeps: Callable[[s
         return data
     if member[0] != "fields":  # the keys and values of a dict alternate
         within = zip(cycle(member[1:]), parts, repeat(f"{path}[*]"))
-        return _join_container(is_map, [keep_fields(*each, keeps) for each in within])
-    tag, tag_field, *fields = member[3:]
+        return _join_container(
+            is_map, [keep_fields(*each, keeps, checks_forbidden=checks_forbidden) for each in within]
+        )
+    is_strict, tag, tag_field, *fields = member[2:]
     forms = ({} if tag is None else {tag_field: "tag"}) | {name: each for name, each, _ in fields}
     if is_map:
         pairs = zip(parts[::2], map(_decode, parts[::2]), parts[1::2], strict=True)
@@ -65,8 +74,10 @@ def keep_fields(form: TypeForm, data: bytes | Raw, path: str, keeps: Callable[[s
         found = [([], f"{path}[{position}]", next(in_order, None), part) for position, part in enumerate(parts)]
     kept: list[bytes | Raw] = []
     for key, field, own, part in found:
+        if own is None and is_strict and checks_forbidden:
+            raise ValueError(f"the unknown field {field} is forbidden")
         if keeps(field, own is not None):
-            kept += [*key, keep_fields(own or "", part, field, keeps)]
+            kept += [*key, keep_fields(own or "", part, field, keeps, checks_forbidden=checks_forbidden)]
     return _join_container(is_map, kept)
 
 

@@ -26,7 +26,11 @@ from aegis_replication.state_machine._instances.messages import CallInstance, In
 from aegis_replication.state_machine._instances.state import explain_missing
 from aegis_replication.state_machine._user.api import StateMachine, resolve_type_hints
 from aegis_replication.state_machine._user.containers import set_defaults
-from aegis_replication.state_machine._user.fields import mark_all_fields_required, strip_unknown_fields
+from aegis_replication.state_machine._user.fields import (
+    mark_all_fields_required,
+    strip_ignored_fields,
+    strip_unknown_fields,
+)
 from aegis_replication.state_machine._user.instance_classes import classes_of, runners_of
 from aegis_replication.state_machine._user.machine import UPDATE_NODES_FIRST_ADVICE, UserMachine
 from aegis_replication.state_machine._user.type_forms import TypeForm, form_of, record_forms_in, type_from_form
@@ -90,7 +94,7 @@ def describe_commands(machine: Machine) -> bytes:
         commands = [_describe_command(kind) for kind in inner.handlers]
     except (TypeError, RecursionError, AttributeError):
         return b""
-    if not commands:
+    if not commands or any(command.tag is None for command in commands):
         return b""
     commands.sort(key=lambda command: str(command.tag))
     description = zlib.compress(_encode((inner.kind, commands)), 9)
@@ -147,6 +151,12 @@ def _describe_command(kind: type) -> Command:
     return Command(info.cls.__name__, info.tag, tuple(parameters))
 
 
+@lru_cache(maxsize=1024)
+def _parameter_decoders(kind: type) -> "list[msgspec.msgpack.Decoder[Any]]":
+    """Return a decoder for each parameter of the command with this message type."""
+    return [msgspec.msgpack.Decoder(field.type) for field in msgspec.structs.fields(kind)]
+
+
 class Program:
     """The commands that one program reads, made from its description."""
 
@@ -196,7 +206,7 @@ class Program:
         try:
             if decoder is None:
                 decoder = self._decoders[command.tag, position] = msgspec.msgpack.Decoder(type_from_form(form))
-            return _encode(decoder.decode(strip_unknown_fields(form, argument)))
+            return _encode(decoder.decode(strip_ignored_fields(form, argument)))
         except (*UNDECODABLE, LookupError, ValueError):  # TypeError: a type that can't be made here
             return None
 
@@ -279,7 +289,10 @@ class MemberPrograms:
         if self._other_machines and 2 * alike <= self._member_count:
             other = min(self._other_machines)
             raise InvalidCommand(f"{self._describe_wrong_machine(other, 'the leader')}. Nothing was done")
-        tag, *given = _PARTS_DECODER.decode(body)
+        try:
+            tag, *given = _PARTS_DECODER.decode(body)
+        except msgspec.ValidationError:  # a struct without `array_like`, whose fields have no positions to compare
+            return command
         asked = self._own_program.commands[msgspec.msgpack.decode(tag)]
         has_records = (
             self._user_machine is not None and self._command_types_by_tag[asked.tag] in self._user_machine.with_records
@@ -309,25 +322,37 @@ class MemberPrograms:
 
     def _agree_on_arguments(self, asked: Command, body: msgspec.Raw, given: list[msgspec.Raw]) -> list[msgspec.Raw]:
         """Return the arguments to log for a call. Raises InvalidCommand if some member can't read them."""
-        arguments = given  # they stay as they came, so that dicts keep their order
-        if len(given) < len(asked.parameters):
-            arguments = (
-                given + _PARTS_DECODER.decode(msgspec.msgpack.encode(self._decode.decode(body)))[1 + len(given) :]
-            )
-        count = len(arguments)
+        count = len(asked.parameters)
         for program in self._differing_programs.values():
             if program is None:
                 count = len(given)  # nobody knows which parameters that program has
                 continue
             known = program.commands.get(asked.tag)
             count = max(len(given), min(count, len(known.parameters) if known is not None else 0))
+        arguments = given  # they stay as they came, so that dicts keep their order
+        if len(given) < count:
+            values = msgspec.structs.astuple(self._decode.decode(body))
+            arguments = given + [self._encode_default(asked, each, values[each]) for each in range(len(given), count)]
         for node, program in sorted(self._differing_programs.items()):
-            if program and (why := program.find_obstacle(asked, arguments[:count], self._is_same(asked))):
+            if program and (why := program.find_obstacle(asked, arguments, self._is_same(asked))):
                 raise InvalidCommand(
                     f"{node} runs a version whose {why}: start {node} with the caller's version first, or remove it "
                     "from the members if it is permanently gone. Nothing was done"
                 )
-        return arguments[:count]
+        return arguments
+
+    def _encode_default(self, asked: Command, position: int, default: Any) -> msgspec.Raw:
+        """Return a parameter's default as it is logged. Raises InvalidCommand if no replica could read it."""
+        parameter = asked.parameters[position]
+        try:
+            encoded = msgspec.msgpack.encode(default)
+            _parameter_decoders(self._command_types_by_tag[asked.tag])[position].decode(encoded)
+        except (*UNDECODABLE, ValueError, OverflowError) as error:
+            raise InvalidCommand(
+                f"{self.kind}.{asked.name}: the default of `{parameter.name}` doesn't match its type ({error}): pass a "
+                "value, or correct the default or the annotation. Nothing was done"
+            ) from None
+        return msgspec.Raw(strip_unknown_fields(parameter.form, encoded))  # such as those of a subclass
 
     def fill_in_instance_defaults(self, command: bytes, asked: InstanceCommand, leader: NodeId) -> bytes:
         """Check and complete the call within a command whose decoded body is `asked`, as `complete` does for others.
@@ -375,11 +400,11 @@ class MemberPrograms:
 
     def _is_same(self, asked: Command) -> ArgumentComparer:
         """Return the function that compares what another program has read of the arguments of `asked`."""
-        fields = msgspec.structs.fields(self._command_types_by_tag[asked.tag])
+        decoders = _parameter_decoders(self._command_types_by_tag[asked.tag])
 
         def is_same(position: int, argument: msgspec.Raw, read: bytes) -> bool:
             """Return whether `read` means the same as the argument at `position`."""
-            own = msgspec.msgpack.Decoder(fields[position].type)
+            own = decoders[position]
             try:
                 meant, found = (_encode(set_defaults(own.decode(each))) for each in (argument, read))
                 # The values may differ only in fields that the other program lacks, and these must have defaults.
