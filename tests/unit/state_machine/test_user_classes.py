@@ -4,7 +4,8 @@ from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import date
-from typing import Any
+from itertools import count, cycle
+from typing import Annotated, Any
 
 import pytest
 
@@ -82,6 +83,7 @@ def test_unsupported_attribute_type_is_rejected_with_its_name(hint: Any, value: 
         (dict[str, dict[int, list[Place]]], {"a": {1: [Place(1, "")]}}),
         (Place, Place(1, "x")),
         (bool, True),
+        (Annotated[dict[str, int], "by name"], {"a": 1}),
         (bytearray, bytearray(b"x")),
     ],
 )
@@ -285,3 +287,35 @@ def test_malformed_query_returns_invalid(node: Node) -> None:
 def test_call_rejects_undecorated_method() -> None:
     with pytest.raises(InvalidArgument, match="neither"):
         call(Store.__init__)
+
+
+def test_parameter_named_function_can_be_passed_by_keyword() -> None:
+    @command
+    def assign(self: Any, function: str) -> None: ...
+
+    assert call(assign, function="cook") == call(assign, "cook")
+
+
+@pytest.mark.parametrize("value", [deque(), count(), cycle("ab")], ids=type)
+def test_queue_or_counter_without_annotation_is_rejected(value: Any) -> None:
+    with pytest.raises(InvalidArgument, match=r"Jobs\.next is a .* no snapshot would hold"):
+        type("Jobs", (StateMachine,), {"next": value})
+
+
+def test_state_of_a_second_base_class_must_be_repeated() -> None:
+    class Orders(StateMachine):
+        placed: list[str]
+        total: int = 0
+
+        def __init__(self) -> None:
+            self.placed = []
+
+    bases = (attribute_of(int, 0), Orders)
+    forgetful = type("Shop", bases, {})
+    complete = type("Shop", bases, {"__annotations__": {"placed": list[str]}})
+
+    with pytest.raises(InvalidArgument, match=r"Shop\.placed.*repeat the annotation"):
+        machine_for(forgetful)
+    with pytest.raises(AttributeError, match=r"Shop\.total.*repeat the annotation"):
+        _ = forgetful().total
+    assert b"placed" in b"".join(machine_for(complete).freeze())

@@ -25,6 +25,8 @@ network, globals, `id()`, `hash()`, or the order of a set that it makes itself (
 import copy
 import dataclasses
 import inspect
+import itertools
+from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cache, cached_property
@@ -147,13 +149,13 @@ class StateMachine:
 
 _NO_DEFAULT: Any = object()
 
-_HIDES_STATE = (list, dict, set, bytearray, cached_property, type(cache(len)))
+_HIDES_STATE = (list, dict, set, bytearray, deque, itertools.count, itertools.cycle, cached_property, type(cache(len)))
 
 
 def _require_no_hidden_state(cls: type[StateMachine], state: set[str]) -> None:
     """Raise InvalidArgument for a value on the class that a command could change, as no snapshot would hold it.
 
-    Such values are containers without annotation, and caches.
+    Such values are containers and counters without annotation, and caches.
     """
     for owner in cls.__mro__:
         constants = [name for name, hint in inspect.get_annotations(owner).items() if _is_class_variable(hint)]
@@ -163,6 +165,24 @@ def _require_no_hidden_state(cls: type[StateMachine], state: set[str]) -> None:
                     f"{owner.__qualname__}.{name} is a {type(value).__name__} that no snapshot would hold: annotate it "
                     f"in {cls.__qualname__}, as `{name}: <type>`, or as ClassVar if no command changes it"
                 )
+
+
+def _explain_not_inherited(cls: type, name: str) -> str:
+    """Return the message that an attribute of a further base class is no part of the state of `cls`."""
+    return (
+        f"no snapshot would hold {cls.__qualname__}.{name}, because a class inherits state only from its first "
+        f"StateMachine base: repeat the annotation and the initial value in {cls.__qualname__}"
+    )
+
+
+def require_no_untracked_state(machine: StateMachine) -> None:
+    """Raise InvalidArgument if a further base class has given `machine` a value that commands could change unseen."""
+    cls = type(machine)
+    for name in sorted(machine.__dict__.keys() - set(cls._aegis_attributes)):
+        if isinstance(inspect.getattr_static(cls, name, None), _Attribute):
+            hint = resolve_type_hints(cls, cls.__qualname__)[name]
+            if _make_codec(hint, f"{cls.__qualname__}.{name}").shape.mutable:
+                raise InvalidArgument(_explain_not_inherited(cls, name))
 
 
 def _is_class_variable(hint: Any) -> bool:
@@ -185,6 +205,8 @@ class _Attribute:
             return self
         state, name = machine.__dict__, self.name
         if name not in state:
+            if name not in machine._aegis_attributes:
+                raise AttributeError(_explain_not_inherited(owner, name))
             raise AttributeError(f"{owner.__qualname__}.{name} has no value yet: set it in __init__")
         if REPLICATION_ATTRIBUTE in state:
             replicated: ReplicationState = state[REPLICATION_ATTRIBUTE]
@@ -344,7 +366,7 @@ def method_of(function: Callable[..., Any]) -> Method:
     return Method(function)
 
 
-def call(function: Callable[..., Any], *args: Any, **kwargs: Any) -> msgspec.Struct:
+def call(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> msgspec.Struct:
     """Return the command or query that calls `function`, such as `Inventory.reserve`, to be proposed or asked.
 
     Parameters at the end that have no value are left out, so that nodes that don't know them yet can read it too.

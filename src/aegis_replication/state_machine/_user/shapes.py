@@ -6,7 +6,7 @@ bare `dict`, `Any`, a class that it doesn't know) are refused before anything is
 
 from collections.abc import Callable
 from operator import or_
-from typing import Any, NamedTuple, get_args, get_origin
+from typing import Annotated, Any, NamedTuple, get_args, get_origin
 
 import msgspec
 from msgspec import inspect
@@ -99,7 +99,9 @@ def key_and_value(hint: Any) -> tuple[Any, Any] | None:
     info = _type_info(hint)
     plain = isinstance(info, inspect.DictType) and info.min_length is None and info.max_length is None
     arguments = get_args(hint)
-    return (arguments[0], arguments[1]) if plain and len(arguments) == 2 else None
+    if not plain or len(arguments) != 2:
+        return None
+    return key_and_value(arguments[0]) if get_origin(hint) is Annotated else (arguments[0], arguments[1])
 
 
 def _type_info(hint: Any) -> inspect.Type:
