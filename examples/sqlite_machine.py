@@ -15,19 +15,19 @@ from typing import Any
 
 import msgspec
 
-from aegis_replication import CommandFailed, InvalidCommand, RaftConfig, RaftNode, StorageError
+from aegis_replication import CommandFailed, IncompatibleVersion, InvalidCommand, RaftConfig, RaftNode, StorageError
 from aegis_replication.log import Entry
-from aegis_replication.state_machine.base import FAILED, INVALID, Failure
+from aegis_replication.state_machine.base import FAILED, INVALID, DurableCommandMachine, Failure
 
 
-class Deposit(msgspec.Struct, frozen=True, array_like=True, tag=1):
+class Deposit(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag=1):
     """Add to an account. Result: what is in it now."""
 
     account: str
     amount: int
 
 
-class Transfer(msgspec.Struct, frozen=True, array_like=True, tag=2):
+class Transfer(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag=2):
     """From one account to another. Result: what is left in the first."""
 
     source: str
@@ -35,11 +35,14 @@ class Transfer(msgspec.Struct, frozen=True, array_like=True, tag=2):
     amount: int
 
 
-class Balance(msgspec.Struct, frozen=True, array_like=True, tag=1):
+class Balance(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag=1):
     """Ask what is in an account."""
 
     account: str
 
+
+VERSION = 1  # of the tables and of the pieces of a snapshot: raise it when you change either
+BALANCE_MAX = 2**63 - 1  # SQLite's largest integer
 
 _QUERY = msgspec.msgpack.Decoder(Balance)
 _LINE = msgspec.msgpack.Decoder(tuple[str, int])
@@ -52,8 +55,8 @@ insert or ignore into position values (1, 0, 0);
 """
 
 
-class Accounts:
-    """A DurableCommandMachine on one SQLite file."""
+class Accounts(DurableCommandMachine):
+    """Accounts in one SQLite file."""
 
     kind = "accounts"
 
@@ -67,11 +70,16 @@ class Accounts:
     def open(self) -> tuple[int, int]:
         try:
             self._db = self._connect()
-            self._db.executescript(_SCHEMA)
+            self._require_known(self._db.execute("pragma user_version").fetchone()[0], str(self._path))
+            self._db.executescript(f"begin; {_SCHEMA} pragma user_version = {VERSION}; commit;")
             term, index = self._db.execute("select term, log_index from position").fetchone()
         except sqlite3.Error as error:
             raise StorageError(f"{self._path}: {error}: move it away, and this node starts from its snapshot") from None
         return term, index
+
+    def _require_known(self, version: int, what: str) -> None:
+        if version > VERSION:
+            raise IncompatibleVersion(f"{what} has version {version}, and this code {VERSION}: run the newer code")
 
     def _connect(self) -> sqlite3.Connection:
         db = sqlite3.connect(self._path, isolation_level=None, check_same_thread=False)
@@ -98,7 +106,10 @@ class Accounts:
 
     def sync(self, term: int, index: int) -> None:
         self._db.execute("pragma synchronous = full")  # the next commit flushes the whole write-ahead log
-        self._db.execute("update position set term = ?, log_index = ?", (term, index))
+        self._db.execute("begin immediate")
+        # The position may be stored already, and SQLite doesn't flush a transaction that has changed nothing.
+        self._db.execute("update position set log_index = -1")
+        self.commit(term, index, {})
         self._db.execute("pragma synchronous = normal")
 
     def close(self) -> None:
@@ -114,6 +125,7 @@ class Accounts:
 
         def pieces() -> Iterator[bytes]:
             try:
+                yield msgspec.msgpack.encode(VERSION)
                 if first is not None:
                     yield msgspec.msgpack.encode(first)
                 for line in lines:
@@ -124,6 +136,8 @@ class Accounts:
         return pieces()
 
     def restore_at(self, pieces: Iterable[bytes], term: int, index: int, rows: Mapping[bytes, bytes | None]) -> None:
+        pieces = iter(pieces)
+        self._require_known(msgspec.msgpack.decode(next(pieces), type=int), "a snapshot")
         self._db.execute("pragma synchronous = full")
         self._db.execute("begin immediate")
         try:
@@ -152,13 +166,18 @@ class Accounts:
         self._db.execute("insert or replace into accounts values (?, ?)", (account, amount))
         return amount
 
-    def _deposit(self, command: Deposit) -> int:
-        return self._set(command.account, self._amount(command.account) + command.amount)
+    def _deposit(self, command: Deposit) -> int | Failure:
+        total = self._amount(command.account) + command.amount
+        if total > BALANCE_MAX:  # SQLite would raise, which stops every node
+            return Failure(FAILED, ("TooMuch", f"{command.account} is full"))
+        return self._set(command.account, total)
 
     def _transfer(self, command: Transfer) -> int | Failure:
         left = self._amount(command.source) - command.amount
         if left < 0:  # before anything was changed
             return Failure(FAILED, ("TooLittle", f"{command.source} lacks {-left}"))
+        if command.target != command.source and self._amount(command.target) + command.amount > BALANCE_MAX:
+            return Failure(FAILED, ("TooMuch", f"{command.target} is full"))
         self._set(command.source, left)
         self._set(command.target, self._amount(command.target) + command.amount)
         return self._amount(command.source)

@@ -109,6 +109,7 @@ class Machine(Protocol):
 
     def restore(self, pieces: Iterable[bytes]) -> None:
         """Replace the state with the one that `freeze` wrote. A large one is better restored by `restore_in_steps`."""
+        raise NotImplementedError(f"{type(self).__name__} must implement restore to load a Raft snapshot")
 
     def digest(self) -> str:
         """Return a short hexadecimal digest of `comparable_pieces`. Replicas that applied the same entries agree."""
@@ -130,6 +131,7 @@ class DurableMachine(Machine, Protocol):
 
     def restore_at(self, pieces: Iterable[bytes], position: EntryId) -> None:
         """Replace the state like `restore`, and set the position, durably and atomically."""
+        raise NotImplementedError(f"{type(self).__name__} must implement restore_at to load a Raft snapshot")
 
     def close(self) -> None:
         """Release the storage. No other method is called afterwards."""
@@ -164,6 +166,7 @@ class CommandMachine(Protocol):
 
     def restore(self, pieces: Iterable[bytes]) -> None:
         """Replace the state with the one that `freeze` wrote. If the method raises, the state must be unchanged."""
+        raise NotImplementedError(f"{type(self).__name__} must implement restore to load a Raft snapshot")
 
 
 SessionRows = Mapping[bytes, bytes | None]
@@ -221,6 +224,7 @@ class DurableCommandMachine(Protocol):
 
         If the method raises or the process crashes, the state must be unchanged.
         """
+        raise NotImplementedError(f"{type(self).__name__} must implement restore_at to load a Raft snapshot")
 
     def close(self) -> None:
         """Release the storage."""

@@ -1,6 +1,7 @@
 """Tests of durable machines: each command is applied once, and check_durable_machine detects contract violations."""
 
 from collections.abc import Iterable, Iterator
+from contextlib import closing
 from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
 from random import Random
@@ -9,13 +10,19 @@ from typing import Any
 
 import pytest
 
-from aegis_replication.errors import StorageError
+from aegis_replication.errors import IncompatibleVersion, StorageError
 from aegis_replication.log import EntryId, Kind, make_entry
 from aegis_replication.simulation.disk import SimulatedDisk
 from aegis_replication.simulation.own_disk import KeyValueOnDisk, own_disk
 from aegis_replication.state_machine import commands
 from aegis_replication.state_machine._user.machine import machine_for
-from aegis_replication.state_machine.base import DurableMachine, SessionRows
+from aegis_replication.state_machine.base import (
+    CommandMachine,
+    DurableCommandMachine,
+    DurableMachine,
+    Machine,
+    SessionRows,
+)
 from aegis_replication.state_machine.durable_sessions import DurableSessionMachine
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
@@ -66,7 +73,59 @@ def test_sqlite_example_passes_contract_check(tmp_path: Path) -> None:
     check_durable_machine(lambda name: accounts.Accounts(tmp_path / f"{name}.db"), commands)
 
 
+def test_sqlite_example_refuses_data_of_newer_code(tmp_path: Path) -> None:
+    older, newer = example(), example()
+    vars(newer)["VERSION"] += 1
+    with closing(newer.Accounts(tmp_path / "new.db")) as machine:
+        machine.open()
+        pieces = list(machine.freeze())
+
+    with closing(older.Accounts(tmp_path / "new.db")) as machine, pytest.raises(IncompatibleVersion):
+        machine.open()
+    with closing(older.Accounts(tmp_path / "old.db")) as machine:
+        machine.open()
+        with pytest.raises(IncompatibleVersion):
+            machine.restore_at(pieces, 1, 1, {})
+
+
+def test_sqlite_example_writes_when_it_syncs_a_stored_position(tmp_path: Path) -> None:
+    """SQLite flushes only a transaction that writes."""
+    with closing(example().Accounts(tmp_path / "a.db")) as machine:
+        position = machine.open()
+        before = (tmp_path / "a.db-wal").stat().st_size
+
+        machine.sync(*position)
+
+        assert (tmp_path / "a.db-wal").stat().st_size > before
+
+
+def test_sqlite_example_refuses_a_balance_that_sqlite_cannot_hold() -> None:
+    accounts = example()
+    calls = [accounts.Deposit("ada", 2**63 - 1), accounts.Deposit("bob", 1)]
+    calls += [accounts.Deposit("ada", 1), accounts.Transfer("bob", "ada", 1)]
+
+    with closing(accounts.Accounts(":memory:")) as machine:
+        machine.open()
+        results = [machine.handlers[type(each)](each) for each in calls]
+
+    assert [each.detail[0] for each in results[2:]] == ["TooMuch", "TooMuch"]
+
+
 # --- mistakes ---
+
+
+@pytest.mark.parametrize(
+    ("contract", "method", "position"),
+    [
+        (Machine, "restore", ()),
+        (CommandMachine, "restore", ()),
+        (DurableMachine, "restore_at", (EntryId(1, 1),)),
+        (DurableCommandMachine, "restore_at", (1, 1, {})),
+    ],
+)
+def test_subclass_that_cannot_restore_does_not_skip_the_snapshot(contract: type, method: str, position: Any) -> None:
+    with pytest.raises(NotImplementedError, match=f"Mine must implement {method} "):
+        getattr(type("Mine", (contract,), {})(), method)([], *position)
 
 
 class ForgetsSessions(KeyValueOnDisk):
