@@ -6,7 +6,7 @@ from typing import Any, ClassVar, TypeVar
 from weakref import WeakValueDictionary
 
 from aegis_replication.crdt import kernel
-from aegis_replication.crdt.delta import Delta, Round
+from aegis_replication.crdt.delta import NOTHING, Delta, Round
 from aegis_replication.crdt.kernel import KINDS, CausalContext, Changes, Shape, Store, kind_named
 from aegis_replication.crdt.registers import LWWRegister, latest_write, next_stamp
 from aegis_replication.crdt.renaming import Retired
@@ -203,12 +203,17 @@ class ORMap(TimestampedReplica):
             context = self._check_read(context)
         fields = [field for field in self._fields(key) if kind is None or field[0] == kind.NAME]
         gone: list[Dot] = []
+        watched: Changes = {}
         for field in fields:
             if (view := self._view(field)) is not None:
                 view._invalidate_caches()
+                observed = self._context if context is None else context
+                if view._is_watched() and (found := kernel.changes(type(view), view._store, NOTHING, {}, observed)):
+                    watched[field] = found
             gone += _remove_observed_dots(kind_named(field[0]), self._store[field], context)
         view = None  # drop the reference so that an unused view can be freed
         delta = self._emit({field: {} for field in fields}, gone)
+        self._notify_views(watched, delta, is_local=True)
         self._release_empty_fields(fields)
         return delta
 
@@ -284,8 +289,12 @@ class ORMap(TimestampedReplica):
     def _release_empty_fields(self, fields: Iterable[Any]) -> None:
         """Delete those of `fields` that are empty and whose views are no longer referenced."""
         for field in fields:
-            if kernel.is_empty(kind_named(field[0]), self._store[field]):
-                if field in self._views and not self._views[field]._watchers:
+            # A watcher's update may have deleted the field already.
+            if field in self._store and kernel.is_empty(kind_named(field[0]), self._store[field]):
+                if isinstance(view := self._view(field), ORMap):  # its own views refer to it
+                    view._release_empty_fields([*view._store])
+                view = None
+                if field in self._views and not self._views[field]._is_watched():
                     self._weak_views[field] = self._views.pop(field)
                 if self._view(field) is None:
                     del self._store[field]
@@ -341,13 +350,18 @@ class ORMap(TimestampedReplica):
         if self._parent is not None:
             self._parent._note_waiting(self._field)
 
-    def _notify_merged(self, found: Changes, other: "Replica | Delta") -> None:
-        super()._notify_merged(found, other)
+    def _is_watched(self) -> bool:
+        return super()._is_watched() or any(view._is_watched() for view in self._views.values())
+
+    def _notify_changed(self, found: Changes, other: "Replica | Delta", *, is_local: bool) -> None:
+        super()._notify_changed(found, other, is_local=is_local)
+        self._notify_views(found, other, is_local=is_local)
+        self._release_empty_fields(found)
+
+    def _notify_views(self, found: Changes, other: "Replica | Delta", *, is_local: bool) -> None:
         for field, below in found.items():
             if (view := self._view(field)) is not None:
-                view._notify_merged(below, other)
-        view = None  # drop the reference so that an unused view can be freed
-        self._release_empty_fields(found)
+                view._notify_changed(below, other, is_local=is_local)
 
 
 def _remove_observed_dots(kind: type[kernel.Kind], store: Store, context: CausalContext | None) -> list[Dot]:

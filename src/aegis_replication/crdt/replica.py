@@ -160,7 +160,7 @@ class Replica(Kind):
             self._index = None
             self._invalidate_caches()
             raise
-        self._notify_merged(found, other)
+        self._notify_changed(found, other, is_local=False)
         return True
 
     def merged(self, other: "Replica | Delta") -> Self:
@@ -205,8 +205,10 @@ class Replica(Kind):
     def subscribe(self, watcher: Callable[[Change], None]) -> Callable[[], None]:
         """Call `watcher` after every local or merged change. Return a function that unsubscribes it."""
         self._watchers.append(watcher)
-        if self._parent is not None:
-            self._parent._retain_view(self._field)
+        view: Replica = self
+        while view._parent is not None:
+            view._parent._retain_view(view._field)
+            view = view._parent
         return lambda: self._watchers.remove(watcher) if watcher in self._watchers else None
 
     def to_json(self) -> str:
@@ -295,15 +297,16 @@ class Replica(Kind):
 
     def _emit(self, fragment: Store, gone: Collection[Dot] = (), round: Round | None = None) -> Delta:
         """Finish an update already applied to the store: update the index, notify watchers and return the delta."""
-        delta = Delta(type(self), fragment, None, self._settings, self._stable, self._retired, gone, round)
+        if self._parent is None:
+            delta = Delta(type(self), fragment, None, self._settings, self._stable, self._retired, gone, round)
+        else:  # the map's index must be current before any watcher runs, which may raise or make an update
+            delta = self._parent._emit({self._field: fragment}, gone, round)
         if self._index is not None:
             self._index.update(kernel.locations(type(self), fragment))
             for dot in gone:
                 self._index.pop(dot, None)
         if self._watchers:
             self._notify_watchers(Change(self._keys(fragment), delta, is_local=True))
-        if self._parent is not None:
-            return self._parent._emit({self._field: fragment}, gone, round)
         return delta
 
     def _replace_dots(self, payload: Any, gone: Sequence[Dot]) -> Delta:
@@ -400,10 +403,15 @@ class Replica(Kind):
         """Return `has_content` of this replica's store."""
         return self.has_content(self._store)
 
-    def _notify_merged(self, found: Changes, other: "Replica | Delta") -> None:
+    def _is_watched(self) -> bool:
+        """Return whether this object, or one nested in it, has a watcher."""
+        return bool(self._watchers)
+
+    def _notify_changed(self, found: Changes, other: "Replica | Delta", *, is_local: bool) -> None:
+        """Report the changes that a merge, or a removal from an enclosing map, has made."""
         if self._watchers:
             delta = other.delta() if isinstance(other, Replica) else other
-            self._notify_watchers(Change(self._keys(found), delta, is_local=False))
+            self._notify_watchers(Change(self._keys(found), delta, is_local))
 
     def _check_actor(self, their_context: CausalContext) -> None:
         actor = self._actor

@@ -9,6 +9,7 @@ from aegis_replication.crdt import (
     Bag,
     BoundedCounter,
     Change,
+    Delta,
     DWFlag,
     EWFlag,
     GCounter,
@@ -485,3 +486,60 @@ def test_none_in_mv_register_replicates_as_a_value() -> None:
     there.merge(here.set(None))
 
     assert there.value() == [None]
+
+
+def test_nested_watcher_sees_removal_of_its_key_and_later_updates() -> None:
+    entries, mirror = ORMap("a"), ORMap("b")
+    entries.at("outer", ORMap).at("list", List).subscribe(lambda change: mirror.merge(change.delta))
+    entries.at("outer", ORMap).at("list", List).append(1)
+
+    entries.remove("outer")
+    assert mirror.value() == {}
+    assert ("ORMap", "outer") in entries._views  # or Python's collector would free the watcher
+    entries.at("outer", ORMap).at("list", List).append(2)
+
+    assert mirror.value() == {"outer": {"list": [2]}}
+
+
+def test_subscribing_below_a_removed_key_keeps_the_enclosing_views() -> None:
+    entries = ORMap("a")
+    inner = entries.at("outer", ORMap).at("list", List)
+    entries.remove("outer")
+
+    inner.subscribe(print)
+
+    assert ("ORMap", "outer") in entries._views
+
+
+def test_update_whose_nested_watcher_raised_can_be_removed_by_a_peer() -> None:
+    here = ORMap("a")
+    here.at("s", ORSet).update(range(40))
+    there = here.copy("b")
+    here.merge(there.at("s", ORSet).add("builds the index"))
+    stop = here.at("s", ORSet).subscribe(lambda _: 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        here.at("s", ORSet).add("x")
+    stop()
+    there.merge(here)
+
+    here.merge(Delta.from_bytes(there.at("s", ORSet).remove("x").to_bytes()))
+
+    assert here == there
+
+
+def test_watcher_can_remove_the_key_that_was_merged() -> None:
+    inbox = ORMap("a")
+    inbox.subscribe(lambda change: change.is_local or inbox.remove("job"))
+
+    inbox.merge(ORMap("b").at("job", Text).append("x"))
+
+    assert inbox.value() == {}
+
+
+def test_removed_inner_map_is_freed() -> None:
+    entries = ORMap("a")
+    entries.at("outer", ORMap).at("text", Text).append("x")
+
+    entries.remove("outer")
+
+    assert not entries.has_field("outer", ORMap)
