@@ -3,6 +3,7 @@
 import operator
 from collections import Counter
 from collections.abc import Callable
+from functools import reduce
 from itertools import pairwise
 from typing import Any, ClassVar, TypeAlias
 
@@ -325,9 +326,16 @@ def _sum_pairs(one: tuple[int, int], other: tuple[int, int]) -> tuple[int, int]:
 def fold(store: Store, cut: CausalContext, add: Callable[[Any, Any], Any] = _sum_pairs) -> int:
     """Compact the dots in the cut into one and return the number of entries removed.
 
-    Every replica keeps the highest dot, so compacted and uncompacted states join correctly.
+    Every replica keeps the highest dot, so compacted and uncompacted states join correctly. Totals whose sum couldn't
+    be decoded stay apart.
     """
     below = sorted(dot for dot in store if dot in cut)
+    if len(below) < 2 or _overflows(reduce(add, map(store.get, below))):
+        return 0
     for one, other in pairwise(below):
         store[other] = add(store.pop(one), store[other])
-    return max(0, len(below) - 1)
+    return len(below) - 1
+
+
+def _overflows(payload: Any) -> bool:
+    return any(map(_overflows, payload)) if type(payload) is tuple else type(payload) is int and payload > COUNT_MAX

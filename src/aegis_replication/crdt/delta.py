@@ -106,6 +106,8 @@ class Delta(msgspec.Struct, eq=False, gc=False):
         if not context:
             return self  # the peer lacks everything
         context = Renaming(self.retired).context(context)  # the peer may still use the names of retired actors
+        if not context.covers(self.stable):  # such a peer can't compact the entries of the cut by itself
+            context = context.minus(self.stable)
         store = kernel.since(self.kind, self.store, context)
         live_dots = kernel.live(self.kind, self.store).minus(kernel.live(self.kind, store)).meet(context)
         return self._with_contents(store, self.context.minus(live_dots))

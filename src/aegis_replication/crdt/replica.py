@@ -146,6 +146,10 @@ class Replica(Kind):
             _require_covers_cut(self._stable, theirs.context, f"the state of {other.actor!r}")
         if not self._stable.covers(theirs.stable):
             self._adopt_stable_cut(theirs)
+        elif self._stable and not self._context.covers(self._stable) and theirs.context.covers(self._stable):
+            # This replica began with a delta, whose cut it adopted before it had anything to collect.
+            theirs = theirs._replace(store=kernel.copied(type(self), theirs.store))
+            self.collect_store(theirs.store, self._stable)
         find = self._dot_to_key_lookup(theirs.context)
         found = kernel.changes(type(self), self._store, self._context, theirs.store, theirs.context, find)
         if not found and self._context.covers(theirs.context):
@@ -333,13 +337,14 @@ class Replica(Kind):
     def _check_read(self, context: CausalContext) -> CausalContext:
         """Validate a read context and return it with retired actors renamed."""
         context = self._renamed_context(context)
-        if not self._context.covers(context):
+        root = self._root()
+        # A context from before a forgotten retirement names dots that only seem to be unseen.
+        if level(context) >= level(root._stable) and not self._context.covers(context):
             raise ContextNotSeen(
                 f"the read context contains dots that this replica has not seen: {context.minus(self._context)!r}; "
                 "merge first, or update the replica that was read"
             )
-        root = self._root()
-        if not context.covers(root._stable) or not context.covers(root._renamed_context(root._oldest_read)):
+        if not context.covers(root._stable) or not context.covers(root._oldest_read):
             raise ContextTooOld("the read context is older than the last garbage collection: read again")
         return context
 
@@ -359,8 +364,12 @@ class Replica(Kind):
         self._index = None
         self._invalidate_caches()
         gone = self.collect_store(self._store, cut)
-        self._stable, self._retired = cut.copy(), retired
+        self._set_stable_cut(cut, retired)
         return gone
+
+    def _set_stable_cut(self, cut: CausalContext, retired: tuple[Retired, ...]) -> None:
+        self._oldest_read = Renaming(retired).context(self._oldest_read)
+        self._stable, self._retired = cut.copy(), retired
 
     def _adopt_stable_cut(self, theirs: Parts) -> None:
         """Apply the retirements and the stable cut of another state."""
@@ -373,7 +382,7 @@ class Replica(Kind):
         if self._context:
             self._collect_garbage(theirs.stable.copy().merge(self._stable), theirs.retired)
         else:
-            self._stable, self._retired = theirs.stable.copy(), theirs.retired
+            self._set_stable_cut(theirs.stable, theirs.retired)
 
     def _root(self) -> "Replica":
         return self if self._parent is None else self._parent._root()

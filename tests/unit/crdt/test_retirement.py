@@ -221,3 +221,45 @@ def test_retiring_an_unknown_actor_has_no_effect() -> None:
 
     assert replica.context() == VersionVector({"a": 1})
     assert ORSet.from_bytes(replica.to_bytes()) == replica
+
+
+def test_only_old_reads_are_too_old_after_a_retirement_is_forgotten() -> None:
+    server = ORSet("server")
+    server.merge(ORSet("phone").add("x"))
+    old = server.context()
+    for retired in (["phone"], []):
+        server.add("y")
+        server.refuse_older_reads(server.context())
+        server.collect(server.context(), retired=retired)
+
+    server.remove("x", context=server.context())
+
+    assert server.value() == {"y"}
+    with pytest.raises(ContextTooOld):
+        server.remove("y", context=old)
+
+
+@pytest.mark.parametrize("kind", [GCounter, PNCounter, ResettableCounter, BoundedCounter])
+def test_collected_counter_with_a_huge_sum_can_be_loaded(kind: Any) -> None:
+    counter = kind("a")
+    for actor in "bc":
+        counter.merge(kind(actor).increment(2**62))
+
+    counter.collect(counter.context(), retired=["b", "c"])
+
+    assert kind.from_bytes(counter.to_bytes()).value() == 2**63
+
+
+@pytest.mark.parametrize("late", ["delta", "state"])
+def test_new_replica_catches_up_after_merging_data_from_before_a_collection(late: str) -> None:
+    text, new = Text("a"), Text("new")
+    old = {"delta": text.append("a")}
+    text.append("b")
+    old["state"] = text.delta()
+    text.collect(text.context())
+    new.merge(text.append("c"))
+    new.merge(old[late])
+
+    new.merge(text.delta(new.context()))
+
+    assert new.value() == "abc"
