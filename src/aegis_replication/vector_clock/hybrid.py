@@ -5,6 +5,7 @@ from typing import Any, ClassVar, Final, Self
 
 import msgspec
 
+from aegis_replication._base.arguments import as_whole_number
 from aegis_replication.errors import ClockSkewError, InvalidArgument
 from aegis_replication.vector_clock.codec import actor_id, count
 from aegis_replication.vector_clock.encodable import Encodable
@@ -32,6 +33,8 @@ class HybridTimestamp(Encodable, msgspec.Struct, frozen=True, gc=False, order=Tr
         if type(self.physical_ms) is not int or type(self.logical) is not int:
             msgspec.structs.force_setattr(self, "physical_ms", physical_ms)
             msgspec.structs.force_setattr(self, "logical", logical)
+        if type(self.node) is not str and (number := as_whole_number(self.node)) is not None:
+            msgspec.structs.force_setattr(self, "node", str(number))
 
     def pack(self) -> int:
         """Return an order-preserving integer of 48 physical and 16 logical bits. The node is omitted."""
@@ -40,8 +43,10 @@ class HybridTimestamp(Encodable, msgspec.Struct, frozen=True, gc=False, order=Tr
     @classmethod
     def unpack(cls, packed: int, node: str = "") -> Self:
         """Create a timestamp from the result of `pack` and a node."""
-        packed = count(packed, "packed")
-        return cls(packed >> 16, packed & LOGICAL_MAX, node)
+        number = as_whole_number(packed)
+        if number is None or not 0 <= number < 2**64:
+            raise InvalidArgument(f"packed {packed!r}: give a whole number from 0 to 2**64 - 1")
+        return cls(number >> 16, number & LOGICAL_MAX, node)
 
     def _to_body(self, carrier: Carrier) -> Any:
         return self.body()
@@ -93,7 +98,7 @@ class HybridLogicalClock:
         if self._persist_step_ms > self.max_offset_ms:
             raise InvalidArgument(
                 f"persist_step_ms = {persist_step_ms}: must not exceed max_offset_ms ({max_offset_ms} ms), or a "
-                "restarted clock could be too far ahead; try 100"
+                f"restarted clock could be too far ahead; try {min(100, self.max_offset_ms)}"
             )
         # The latest timestamp, which only increases. Initially the whole millisecond of the old bound counts as used.
         self._physical_ms = count(resume_after_ms, "resume_after_ms")
@@ -141,12 +146,12 @@ class HybridLogicalClock:
             physical_ms, logical = physical_ms + 1, 0
         if physical_ms - now_ms > self.max_offset_ms:
             raise ClockSkewError(source, physical_ms - now_ms, self.max_offset_ms)
+        stamp = HybridTimestamp(physical_ms, logical, self.node)  # an invalid time must not become the bound
         if physical_ms > self._bound_ms:
             bound_ms = physical_ms + self._persist_step_ms - 1
             if self._persist is not None:
                 self._persist(bound_ms)  # if this raises, the clock is unchanged
             self._bound_ms = bound_ms
-        stamp = HybridTimestamp(physical_ms, logical, self.node)
         self._physical_ms, self._logical = physical_ms, logical
         return stamp
 

@@ -102,6 +102,7 @@ class VersionVector(CausalHistory):
     def rename(self, actor: str, to: str, by: int) -> None:
         """Replace each dot (actor, n) with (to, n + by)."""
         self._require_mutable()
+        actor, to = actor_id(actor), actor_id(to)
         moved = [(first + by, last + by) for first, last in self.runs(actor)]
         self._replace(actor, [])
         self._replace(to, [*self.runs(to), *moved])
@@ -200,7 +201,7 @@ class VersionVector(CausalHistory):
         """Create a vector from inclusive runs (actor, first, last)."""
         by_actor: dict[str, Runs] = {}
         for actor, first, last in runs:
-            by_actor.setdefault(actor, []).append((first, last))
+            by_actor.setdefault(actor if type(actor) is str else actor_id(actor), []).append((first, last))
         result = VersionVector()
         for actor, found in by_actor.items():
             result._replace(actor, found)

@@ -162,3 +162,20 @@ def test_values_out_of_range_are_refused(make: object) -> None:
 
 def test_hybrid_clock_is_an_alias_of_hybrid_logical_clock() -> None:
     assert HybridClock is HybridLogicalClock
+
+
+def test_time_in_the_wrong_unit_is_not_persisted() -> None:
+    saved: list[int] = []
+    clock = HybridLogicalClock("a", persist=saved.append)
+
+    with pytest.raises(InvalidArgument):
+        clock.now(1_700_000_000 * 10**9)
+    clock.now(1_000)
+
+    assert saved == [1_099]
+
+
+def test_highest_timestamp_of_a_numbered_node_round_trips() -> None:
+    stamp = HybridTimestamp(2**48 - 1, 3, 7)
+
+    assert HybridTimestamp.from_bytes(stamp.to_bytes()) == HybridTimestamp.unpack(stamp.pack(), "7") == stamp

@@ -123,3 +123,11 @@ def test_integer_actor_id_equals_its_string_form() -> None:
     assert seen.event("1") == ("1", 4)
     assert (seen.highest(1), seen.prefix(1), (1, 4) in seen) == (4, 4, True)  # type: ignore[arg-type, comparison-overlap]
     assert seen.actors == ["1"]
+
+
+def test_numbered_actors_can_be_listed_removed_and_renamed() -> None:
+    vector = VersionVector.of([(1, 1), ("1", 2), (1, 3)]).without([(1, 3)])
+
+    vector.rename(1, 2, 0)
+
+    assert vector == VersionVector({"2": 2})
