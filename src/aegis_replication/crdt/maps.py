@@ -299,6 +299,13 @@ class ORMap(TimestampedReplica):
                 if self._view(field) is None:
                     del self._store[field]
 
+    def _drop_if_empty(self, field: Any) -> None:
+        """Delete a field if it is empty. Its view must not be used afterwards."""
+        if field in self._store and kernel.is_empty(kind_named(field[0]), self._store[field]):
+            del self._store[field]
+            self._views.pop(field, None)
+            self._weak_views.pop(field, None)
+
     def _retain_view(self, field: Any) -> None:
         """Restore the strong reference to the field's view."""
         if field in self._weak_views:

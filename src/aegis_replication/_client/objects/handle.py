@@ -138,7 +138,7 @@ class ObjectHandle(ObjectMethods[K_co]):
             wait = Wait(self.name, self._root, "changed", "one", shown.marks, WAIT_MS_MAX)
             if (await self._calls.read(what, wait, self._node, deadline + WAIT_MS_MAX / 1000.0)).result is None:
                 before, shown = shown, await self._ask("value", (), {}, None, timeout)
-                if (value := unpack(shown.result)) != unpack(before.result):
+                if not _is_same(value := unpack(shown.result), unpack(before.result)):
                     yield value
 
     def _method(self, method: str) -> Callable[..., Awaitable[Any]]:
@@ -219,3 +219,12 @@ def level_of(consistency: str) -> Level:
     if consistency not in ("one", "quorum", "all"):
         raise LevelNotSupported(f"consistency = {consistency!r}: objects have the levels 'one', 'quorum' and 'all'")
     return cast(Level, consistency)
+
+
+def _is_same(one: Any, other: Any) -> bool:
+    """Return whether two values are equal. Unlike `==`, this tells 1, 1.0 and True apart."""
+    if type(one) is not type(other) or one != other:
+        return False
+    if type(one) is dict:
+        return all(_is_same(each, other[key]) for key, each in one.items())
+    return type(one) is not list or all(map(_is_same, one, other))

@@ -11,7 +11,7 @@ from aegis_replication._core.objects.values import ARGUMENT_DEPTH_MAX, pack, unp
 from aegis_replication.crdt import KINDS, CausalContext, Delta, List, ORMap, Replica, Text
 from aegis_replication.crdt._incremental import Steps, live_dots, state_of
 from aegis_replication.crdt.values import checked_key
-from aegis_replication.errors import UNDECODABLE, InvalidArgument, InvalidCommand, LimitExceeded
+from aegis_replication.errors import UNDECODABLE, AegisError, InvalidArgument, InvalidCommand, LimitExceeded
 
 CALL_BYTES_MAX: Final = 256 * 1024
 PATH_STEPS_MAX: Final = 16
@@ -190,7 +190,11 @@ def change(root: Replica, call: Call, wall_ms: int) -> Delta:
     """Apply a mutating call and return its delta. `wall_ms` is the default timestamp. An error changes nothing."""
     if call.path:
         (key, kind), outer = call.path[0], _as_map(root)
-        delta = change(outer.at(key, type_of(kind)), call._replace(path=call.path[1:]), wall_ms)
+        try:
+            delta = change(outer.at(key, type_of(kind)), call._replace(path=call.path[1:]), wall_ms)
+        except AegisError:
+            outer._drop_if_empty((kind, checked_key(key)))  # the traceback refers to the view, so `release` keeps it
+            raise
         outer.release(key)
         return delta
     check_change(root.NAME, call.method)

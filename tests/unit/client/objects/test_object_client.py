@@ -327,3 +327,28 @@ async def test_read_succeeds_although_every_reply_is_slow(lab, db):
     lab.drops = delay
 
     assert await db.crdt(*COUNTER_ID).value(timeout=20.0) == 0
+
+
+@story()
+async def test_changes_yields_an_equal_value_of_another_type(lab, db):
+    setting = db.crdt("setting", "LWWRegister")
+    await setting.set({"on": [1]})
+    changes = setting.changes()
+    await anext(changes)
+
+    await setting.set({"on": [True]})
+
+    assert (await asyncio.wait_for(anext(changes), 1))["on"][0] is True
+
+
+@story()
+async def test_refused_update_leaves_no_field_in_a_map(lab, db):
+    notes = db.crdt("notes", ORMap)
+    await notes.at("kept", Text).append("x")
+
+    for text in (notes.at("kept", Text), notes.at("absent", ORMap).at("note", Text)):
+        with pytest.raises(errors.InvalidCommand):
+            await text.delete(3)
+
+    assert not lab.replica("a", ("notes", "ORMap")).has_field("absent", ORMap)
+    assert await notes.value() == {"kept": "x"}
