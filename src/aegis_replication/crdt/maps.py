@@ -170,12 +170,12 @@ class ORMap(TimestampedReplica):
 
     def at(self, key: Any, kind: type[R]) -> R:
         """Return a mutable view of the object of type `kind` under `key`. Its updates return the map's deltas."""
-        if not getattr(kind, "NAME", "") or not kind.IS_RESETTABLE:
+        field = (_name_of(kind), checked_key(key))
+        if not kind.IS_RESETTABLE:
             raise InvalidArgument(
-                f"{getattr(kind, '__name__', kind)} can't be nested in a map, because it can't be reset: use "
+                f"{kind.__name__} can't be nested in a map, because it can't be reset: use "
                 "ResettableCounter for counters and ORSet for sets"
             )
-        field = (kind.NAME, checked_key(key))
         view = self._view(field)
         if view is None:
             view = kind.__new__(kind)
@@ -186,12 +186,13 @@ class ORMap(TimestampedReplica):
                 view._clock = self._clock
             self._views[field] = view
         self._retain_view(field)
-        assert isinstance(view, kind), f"the view of {field} is a {type(view).__name__}"
+        if not isinstance(view, kind):
+            raise InvalidArgument(f"{key!r} is already in use as {type(view).__name__}: give that type, not a subclass")
         return view
 
     def get(self, key: Any, kind: type[Replica], default: Any = None) -> Any:
         """Return the value of the object of type `kind` under `key`, or `default` if it has no content."""
-        field = (kind.NAME, checked_key(key))
+        field = (_name_of(kind), checked_key(key))
         return self.at(key, kind).value() if self._has_field(field) else default
 
     def remove(self, key: Any, kind: type[Replica] | None = None, *, context: CausalContext | None = None) -> Delta:
@@ -201,7 +202,7 @@ class ORMap(TimestampedReplica):
         """
         if context is not None:
             context = self._check_read(context)
-        fields = [field for field in self._fields(key) if kind is None or field[0] == kind.NAME]
+        fields = [field for field in self._fields(key) if kind is None or field[0] == _name_of(kind)]
         gone: list[Dot] = []
         watched: Changes = {}
         for field in fields:
@@ -241,7 +242,7 @@ class ORMap(TimestampedReplica):
 
     def has_field(self, key: Any, kind: type[Replica]) -> bool:
         """Return whether an object of type `kind` is stored under `key`, even one without visible content."""
-        return (kind.NAME, checked_key(key)) in self._store
+        return (_name_of(kind), checked_key(key)) in self._store
 
     def release(self, key: Any) -> None:
         """Free the empty objects under `key` that are no longer referenced."""
@@ -369,6 +370,13 @@ class ORMap(TimestampedReplica):
         for field, below in found.items():
             if (view := self._view(field)) is not None:
                 view._notify_changed(below, other, is_local=is_local)
+
+
+def _name_of(kind: type[Replica]) -> str:
+    """Return the name of a CRDT type. Raises InvalidArgument for anything else."""
+    if not getattr(kind, "NAME", ""):
+        raise InvalidArgument(f"kind {shortened(kind)}: give a class of aegis_replication.crdt, such as Text")
+    return kind.NAME
 
 
 def _remove_observed_dots(kind: type[kernel.Kind], store: Store, context: CausalContext | None) -> list[Dot]:

@@ -138,6 +138,8 @@ class Replica(Kind):
         """
         if self._parent is not None:
             raise InvalidArgument("this object is nested in a map: merge the whole map")
+        if not isinstance(other, (Delta, Replica)):
+            raise InvalidArgument(f"can't merge {type(other).__name__}: give a replica, or Delta.from_bytes(encoded)")
         require_same(type(self), self._settings, type(other) if isinstance(other, Replica) else other.kind,
                      other._settings if isinstance(other, Replica) else other.settings)  # fmt: skip
         theirs = raised(type(self), _exported_parts(other), self._state_parts(), "the incoming state")
@@ -349,6 +351,8 @@ class Replica(Kind):
         return context
 
     def _renamed_context(self, context: CausalContext) -> CausalContext:
+        if not isinstance(context, CausalContext):
+            raise InvalidArgument(f"the context has type {type(context).__name__}: give read().context or context()")
         return Renaming(self._root()._retired).context(context)
 
     def _rename(self, renaming: Renaming) -> None:

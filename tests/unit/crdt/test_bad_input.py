@@ -45,6 +45,10 @@ from aegis_replication.vector_clock.codec import pack
     "misuse",
     [
         lambda: GCounter(""),
+        lambda: ORSet("a").merge(ORSet("b").to_bytes()),
+        lambda: ORSet("a").remove(1, context=ORSet("b").read()),
+        lambda: ORMap("a").get("key", "Text"),
+        lambda: [*map(ORMap("a").at, "kk", (Text, type("Note", (Text,), {})))],
         lambda: GCounter(1.5),  # type: ignore[arg-type]
         lambda: GCounter("a").increment(0),
         lambda: GCounter("a").increment(-1),
