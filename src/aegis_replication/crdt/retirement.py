@@ -39,8 +39,10 @@ def raised(kind: type[Kind], parts: Parts, to: Parts, whose: str) -> Parts:
     """Return `parts` renamed to the level of `to`, if its own level is lower. The arguments are not mutated."""
     if to.retired and parts.retired:
         require_one_history(to.retired, parts.retired)
-    if level(parts.stable) >= level(to.stable) or not parts.context:
+    if level(parts.stable) >= level(to.stable):
         return parts
+    if not parts.context:  # nothing to rename but the cut, which the later one includes
+        return parts._replace(stable=to.stable, retired=to.retired)
     renaming = renaming_from(level(parts.stable), to.retired, whose)
     store = kernel.renamed(kind, parts.store, renaming)
     context, stable = renaming.context(parts.context), renaming.context(parts.stable)

@@ -262,4 +262,17 @@ def test_new_replica_catches_up_after_merging_data_from_before_a_collection(late
 
     new.merge(text.delta(new.context()))
 
-    assert new.value() == "abc"
+    assert (new.value(), new.digest()) == ("abc", text.digest())
+
+
+def test_empty_delta_from_before_a_retirement_changes_nothing() -> None:
+    here = ORSet("here")
+    here.merge(ORSet("phone").add("x"))
+    here.collect(here.context())
+    there = here.copy("there")
+    here.collect(here.context(), retired=["phone"])
+
+    empty = there.remove("absent")
+
+    assert not here.merge(empty)
+    assert here.delta().join(empty) == here.delta()
