@@ -1,9 +1,10 @@
-"""Validation of numeric arguments. Errors state the argument, its value and the valid range."""
+"""Validation of arguments. Errors state the argument, its value and the valid range."""
 
+from collections.abc import Iterable
 from math import isfinite
 
-from aegis_replication._base.arguments import as_real_number, as_whole_number
-from aegis_replication.errors import InvalidCount
+from aegis_replication._base.arguments import as_real_number, as_whole_number, several
+from aegis_replication.errors import AegisError, InvalidCount
 
 U64_COUNT = 1 << 64
 
@@ -22,6 +23,15 @@ def checked_u64(what: str, value: object) -> int:
     if number is None or not 0 <= number < U64_COUNT:
         raise InvalidCount(f"{what} = {value!r}: give an unsigned 64-bit number, in [0, 2**64)")
     return number
+
+
+def ordered_names(what: str, names: str | Iterable[str], error: type[AegisError]) -> tuple[str, ...]:
+    """Return one or several names as a tuple. Raises `error` unless their order is the same in every process."""
+    if type(names) is tuple:
+        return names
+    if isinstance(names, set | frozenset) and len(names) > 1:
+        raise error(f"{what} = {names!r} is a set, whose order differs between processes: give a list")
+    return (names,) if isinstance(names, str) else tuple(several(what, names, error))
 
 
 def finite_number(value: object) -> float | None:

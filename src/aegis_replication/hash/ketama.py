@@ -41,7 +41,7 @@ class KetamaRing(PointRing):
             hash_count = floor(_float32(fraction * _HASHES_PER_NODE * len(nodes)))
             # libketama leaves out a server lighter than a fortieth of the average; a node here always has a point.
             for index in range(max(1, hash_count)):
-                digest = hashlib.md5(f"{node.id}-{index}".encode(), usedforsecurity=False).digest()
+                digest = hashlib.md5(b"%b-%d" % (node.id.encode(), index), usedforsecurity=False).digest()
                 for part, point in enumerate(_DIGEST_POINTS_STRUCT.unpack(digest)):
                     yield point, node.id, 4 * index + part
 

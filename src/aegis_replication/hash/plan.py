@@ -5,7 +5,8 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
-from aegis_replication.hash.checks import checked_count
+from aegis_replication.errors import PlacementError
+from aegis_replication.hash.checks import checked_count, ordered_names
 from aegis_replication.hash.functions import mix
 from aegis_replication.hash.model import (
     Move,
@@ -39,6 +40,7 @@ def movement_plan(
 ) -> MovementPlan:
     """Compute the result of `Placement.diff`."""
     replicas = checked_count("replicas", replicas, 1, REPLICAS_MAX)
+    spread = ordered_names("spread", spread, PlacementError) if replicas > 1 else ()
     regions, sample_count = _regions(before, after, sample_count)
     sums: dict[tuple[str, str], float] = {}
     ranges: dict[tuple[str, str], list[PositionRange]] = {}

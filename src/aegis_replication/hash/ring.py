@@ -225,7 +225,8 @@ def point_count(node: Node, vnodes: int) -> int:
 
 def point_positions(node: Node, vnodes: int, digest: Callable[[bytes], int]) -> list[int]:
     """Return the positions of a node's virtual nodes, by index."""
-    return [digest(f"{node.id}:{index}".encode()) for index in range(point_count(node, vnodes))]
+    name = node.id.encode()  # formatting would give an enum member's name instead of its text
+    return [digest(b"%b:%d" % (name, index)) for index in range(point_count(node, vnodes))]
 
 
 def _slot_table(points: list[int], owners: list[str], shift: int, slot_count: int) -> list[str]:

@@ -4,8 +4,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import islice
 from operator import eq
 
-from aegis_replication.errors import SpreadNotMet
-from aegis_replication.hash.checks import checked_count
+from aegis_replication.errors import PlacementError, SpreadNotMet
+from aegis_replication.hash.checks import checked_count, ordered_names
 from aegis_replication.hash.model import Node, Replicas, Unmet
 
 REPLICAS_MAX = 1_000_000
@@ -27,8 +27,7 @@ def choose(
     values among `nodes`.
     """
     n = checked_count("n", n, 1, REPLICAS_MAX)
-    if isinstance(spread, str):
-        spread = (spread,)
+    spread = ordered_names("spread", spread, PlacementError)
     chosen = _spread_by_labels(candidates, nodes, count_domains, n, spread) if spread else list(islice(candidates, n))
     unmet = tuple(_unmet_constraints(chosen, nodes, n, spread))
     if unmet and strict:

@@ -3,6 +3,7 @@
 import subprocess
 import sys
 from collections import Counter
+from enum import Enum
 from random import Random
 from typing import Any
 
@@ -17,6 +18,7 @@ from aegis_replication.errors import (
     InvalidNode,
     InvalidWeight,
     NotSupported,
+    PlacementError,
     UnknownHashFunction,
     UnknownNode,
 )
@@ -489,3 +491,20 @@ def test_ketama_node_at_accepts_only_32_bit_positions() -> None:
     assert ring.node_at((1 << 32) - 1) in {"n1", "n2"}
     with pytest.raises(InvalidCount):
         ring.node_at(1 << 32)
+
+
+@pytest.mark.parametrize("algorithm", ["ring", "ketama", "bounded_load"])
+def test_members_of_a_text_enum_are_placed_by_their_values(algorithm: str) -> None:
+    servers = Enum("servers", {"A": "n1", "B": "n2", "C": "n3"}, type=str)
+
+    assert placement(algorithm, *servers).get_many(KEYS[:50]) == placement(algorithm).get_many(KEYS[:50])
+
+
+def test_spread_may_be_an_iterator_but_not_a_set() -> None:
+    ring: Any = HashRing(4, nodes=[Node(f"n{index}", labels={"zone": "ab"[index % 2]}) for index in range(6)])
+    other = HashRing(4, nodes=ring.nodes[1:])
+
+    assert all(ring.get_nodes(key, 2, iter(["zone"])) == ring.get_nodes(key, 2, ["zone"]) for key in KEYS[:50])
+    assert ring.diff(other, replicas=2, spread=iter(["zone"])) == ring.diff(other, replicas=2, spread=["zone"])
+    with pytest.raises(PlacementError, match="is a set"):
+        ring.get_nodes("key", 2, {"zone", "host"})
