@@ -6,6 +6,7 @@ from typing import Any, Self
 
 from aegis_replication._base.arguments import as_whole_number
 from aegis_replication.errors import MissingColumn
+from aegis_replication.hash.checks import ordered_names
 from aegis_replication.hash.functions import DEFAULT_HASH_FUNCTION, HashFunction, hash_function
 from aegis_replication.partition.encoding import KeyValue, decode, encode
 
@@ -77,7 +78,7 @@ class KeyExtractor:
 
     def __init__(self, columns: str | Sequence[str], types: Mapping[str, type] | None = None) -> None:
         """Create an extractor. Raises MissingColumn if `columns` is empty or `types` names another column."""
-        self.columns: tuple[str, ...] = (columns,) if isinstance(columns, str) else tuple(columns)
+        self.columns: tuple[str, ...] = ordered_names("columns", columns, MissingColumn)
         self._types = dict(types or {})
         if not self.columns or not all(self.columns):
             raise MissingColumn(

@@ -12,7 +12,7 @@ from aegis_replication.partition.encoding import KeyValue
 from aegis_replication.partition.key import PartitionKey
 from aegis_replication.partition.ranges import PIECES_MAX, PartitionRange, checked_ranges, ranges_cut_at
 from aegis_replication.partition.registry import strategy_of
-from aegis_replication.partition.strategy import ENVELOPE, AnyKey, Strategy
+from aegis_replication.partition.strategy import ENVELOPE, AnyKey, Strategy, as_bound
 
 
 class PartitionMap:
@@ -80,7 +80,10 @@ class PartitionMap:
 
         Raises InvalidCount, or InvalidBoundary if the partition can't be split there.
         """
-        token = self.strategy.token(at) if isinstance(at, PartitionKey) else at
+        given: object = at
+        if not isinstance(given, PartitionKey | bytes | bytearray):
+            raise InvalidBoundary(f"can't split at {at!r}: give PartitionKey({at!r}), or a token")
+        token = self.strategy.token(as_bound(at, len(self.strategy.columns))) if isinstance(at, PartitionKey) else at
         index = self._checked_index(index)
         return self._with_ranges_replaced(index, 1, self.ranges[index].split_at(token))
 

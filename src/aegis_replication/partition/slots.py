@@ -4,8 +4,9 @@ from binascii import crc_hqx
 from collections.abc import Sequence
 from typing import Any, ClassVar
 
-from aegis_replication.errors import InvalidBoundary, UnorderableKey
+from aegis_replication.errors import InvalidBoundary, InvalidKey, UnorderableKey
 from aegis_replication.hash.checks import checked_count
+from aegis_replication.hash.functions import key_bytes
 from aegis_replication.partition.encoding import KeyValue
 from aegis_replication.partition.key import PartitionKey
 from aegis_replication.partition.ranges import PartitionRange, ranges_cut_at
@@ -22,7 +23,7 @@ def slot_of(key: str | bytes) -> int:
 
 def hash_tag(key: str | bytes) -> bytes:
     """Return the bytes between the first { and the next }, or the whole key if there are none."""
-    raw = key.encode() if isinstance(key, str) else bytes(key)
+    raw = key if type(key) is bytes else _slot_key_bytes(key)
     opened = raw.find(b"{")
     if opened < 0:
         return raw
@@ -83,6 +84,13 @@ def _slot_token(slot: int) -> bytes:
 
 
 def _slot_token_of(value: KeyValue) -> bytes:
-    if not isinstance(value, str | bytes):
-        raise UnorderableKey(f"{value!r} of type {type(value).__name__} has no slot: use str or bytes")
-    return _slot_token(slot_of(value))
+    return _slot_token(slot_of(_slot_key_bytes(value)))
+
+
+def _slot_key_bytes(value: Any) -> bytes:
+    try:
+        return key_bytes(value)
+    except InvalidKey:
+        raise UnorderableKey(
+            f"{value!r} of type {type(value).__name__} has no slot: use Unicode text or bytes"
+        ) from None

@@ -5,8 +5,8 @@ from itertools import count, pairwise
 from typing import Any, ClassVar, Self
 
 from aegis_replication._base.arguments import several
-from aegis_replication.errors import InvalidBoundary, NoPartition, UnorderableKey
-from aegis_replication.hash.checks import checked_count
+from aegis_replication.errors import InvalidBoundary, MissingColumn, NoPartition, UnorderableKey
+from aegis_replication.hash.checks import checked_count, ordered_names
 from aegis_replication.hash.functions import DEFAULT_HASH_FUNCTION, HashFunction
 from aegis_replication.hash.functions import hash_function as named_hash_function
 from aegis_replication.partition.encoding import KeyValue, decode, encode
@@ -200,8 +200,8 @@ class CompositeStrategy(Strategy):
         *,
         hash_function: str | HashFunction = DEFAULT_HASH_FUNCTION,
     ) -> None:
-        hashed = (hash_columns,) if isinstance(hash_columns, str) else tuple(hash_columns)
-        ordered = (range_columns,) if isinstance(range_columns, str) else tuple(range_columns)
+        hashed = ordered_names("hash_columns", hash_columns, MissingColumn)
+        ordered = ordered_names("range_columns", range_columns, MissingColumn)
         if not hashed or not ordered:
             raise UnorderableKey("a composite strategy needs at least one column to hash and one to sort by")
         super().__init__((*hashed, *ordered), even_ranges(checked_count("partitions", partitions, 1, PARTITIONS_MAX)))

@@ -122,9 +122,14 @@ class Strategy:
         """
         count = len(self.columns)
         low_key, high_key = (None if bound is None else as_bound(bound, count) for bound in (low, high))
-        if low_key is not None and high_key is not None and not low_key < high_key:
-            if low_key != high_key or not (low_inclusive and high_inclusive):
-                return ()
+        start = b"" if low_key is None else low_key.encoded if low_inclusive else _exclusive_upper_bound(low_key, count)
+        end = None
+        if high_key is not None:
+            end = _exclusive_upper_bound(high_key, count) if high_inclusive else high_key.encoded
+        # The keys can't be compared instead: a prefix sorts before the keys that it stands for.
+        if end is not None and start >= end:
+            return ()
+        if low_key is not None and low_key == high_key:
             if _is_partial_key(low_key, count):
                 return self.scan_prefix(*low_key.value)  # type: ignore[misc]  # it is composite
             # A point lookup is exact in every strategy.
@@ -135,10 +140,6 @@ class Strategy:
             return (PartitionRange.between(token, token, end_inclusive=True),)
         if low_key is None and high_key is None:
             return (PartitionRange.full(),)
-        start = b"" if low_key is None else low_key.encoded if low_inclusive else _exclusive_upper_bound(low_key, count)
-        end = None
-        if high_key is not None:
-            end = _exclusive_upper_bound(high_key, count) if high_inclusive else high_key.encoded
         return tuple(self._scan(low_key, high_key, PartitionRange(start, end)))
 
     def scan_prefix(self, *values: KeyValue) -> tuple[PartitionRange, ...]:

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from datetime import UTC, datetime, timedelta
+from itertools import product
 from typing import Any
 
 import pytest
@@ -10,6 +11,7 @@ from aegis_replication.errors import (
     InvalidArgument,
     InvalidBoundary,
     InvalidCount,
+    MissingColumn,
     NoPartition,
     UnorderableKey,
 )
@@ -408,3 +410,55 @@ def test_numpy_integers_are_accepted() -> None:
     assert KeyExtractor("id", {"id": int}).require({"id": four}) == PartitionKey(4)
     with pytest.raises(UnorderableKey):
         PartitionKey(numpy.float64(4.0))
+
+
+@pytest.mark.parametrize(
+    "strategy",
+    [
+        RangeStrategy(["day", "id"]),
+        HashStrategy(["day", "id"]),
+        TimeStrategy(["day", "id"]),
+        ListStrategy(["day", "id"], {"first": [utc(2024, 1, 1)]}, default="other"),
+        CompositeStrategy("day", "id"),
+    ],
+)
+def test_scan_between_a_key_and_its_own_prefix_misses_nothing(strategy: Any) -> None:
+    days = [utc(2024, 1, 1), utc(2024, 1, 2)]
+    keys = [*product(days, (1, 2))]
+    bounds = [*keys, *zip(days)]
+
+    for low, high, has_low, has_high in product(bounds, bounds, (True, False), (True, False)):
+        ranges = strategy.scan(low, high, low_inclusive=has_low, high_inclusive=has_high)
+
+        for key in keys:
+            is_above = key[: len(low)] >= low if has_low else key[: len(low)] > low
+            is_below = key[: len(high)] <= high if has_high else key[: len(high)] < high
+            if is_above and is_below:
+                assert any(each.contains(strategy.token(key)) for each in ranges), (low, high, key)
+
+
+@pytest.mark.parametrize("kind", [RangeStrategy, TimeStrategy])
+def test_split_at_a_single_value_treats_it_as_a_prefix_of_composite_keys(kind: Any) -> None:
+    halves = PartitionMap(kind(["day", "id"])).split(0, PartitionKey(utc(2024, 1, 2)))
+
+    assert [halves.partition_for_key((utc(2024, 1, day), 7)) for day in (1, 2, 3)] == [0, 1, 1]
+
+
+def test_split_at_a_plain_value_asks_for_a_partition_key() -> None:
+    with pytest.raises(InvalidBoundary, match=r"PartitionKey\(1400\)"):
+        PartitionMap(RangeStrategy()).split(0, 1400)  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize("key", [123, [1], None, "\udc80"], ids=ascii)
+def test_only_text_and_bytes_have_a_slot(key: Any) -> None:
+    with pytest.raises(UnorderableKey):
+        slot_of(key)
+
+
+@pytest.mark.parametrize(
+    "make", [HashStrategy, lambda names: CompositeStrategy(names, "c"), lambda names: CompositeStrategy("c", names)]
+)
+def test_set_of_columns_is_rejected_because_its_order_differs_between_processes(make: Any) -> None:
+    assert make({"a"}) == make("a")
+    with pytest.raises(MissingColumn, match="is a set"):
+        make({"a", "b"})
