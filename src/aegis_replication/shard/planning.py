@@ -56,7 +56,9 @@ class Move(msgspec.Struct, frozen=True, gc=False):
 def place(
     strategy: Strategy, shard_count: int, nodes: Iterable[NodeId], *, factor: int = 3, first_id: GroupId = 2
 ) -> ShardMap:
-    """Return the map of a new cluster: `shard_count` shards, each on `factor` nodes, spread evenly.
+    """Return the map of a new cluster: `shard_count` shards, each on `factor` consecutive nodes.
+
+    Leaders are spread evenly. Replica counts may differ by up to `factor`, which `plan` evens out.
 
     With "range", the distribution of the keys is not yet known, so the map has a single shard. Raises InvalidArgument
     if there are fewer nodes than `factor`, or if a node is listed twice.
@@ -161,11 +163,12 @@ class _Plan:
                     shard, tuple(node for node in voters if node != surplus), "has more replicas than wanted"
                 )
 
-    def _drop_priority(self, shard: GroupId, node: NodeId) -> tuple[bool, bool, bool, int, int, NodeId]:
-        """Rank a replica for removal. Lost and leaving nodes come first, then avoided, crowded and full ones."""
+    def _drop_priority(self, shard: GroupId, node: NodeId) -> tuple[int, bool, bool, int, int, NodeId]:
+        """Rank a replica for removal. Lost nodes come first, then leaving, avoided, crowded and full ones."""
+        departure = {"lost": 2, "leaving": 1}.get(self.nodes.get(node, "lost"), 0)
         is_avoided = node in self.avoided_nodes
         is_suspect = is_avoided and self.nodes.get(node) == "up"  # a drained node is avoided too, but is healthy
-        return node not in self.holds, is_suspect, is_avoided, self._crowding(shard, None, node), self.holds[node], node
+        return departure, is_suspect, is_avoided, self._crowding(shard, None, node), self.holds[node], node
 
     def add_missing_replicas(self, factor: int) -> None:
         """Add replicas to each under-replicated shard until it has `factor`."""

@@ -150,3 +150,13 @@ def test_rebalancing_after_node_loss_copies_only_lost_replicas(lost) -> None:
 
     assert sum("leads more" not in move.why for move in moves) == replicas(shards)[lost]
     assert set(replicas(carried_out(shards, moves)).values()) == {12}
+
+
+@pytest.mark.parametrize(("lost", "leaving"), [("a", "b"), ("b", "a")])
+@pytest.mark.parametrize("is_listed", [True, False])
+def test_lower_factor_drops_a_lost_replica_before_one_that_still_has_the_data(lost, leaving, is_listed) -> None:
+    nodes = {leaving: "leaving", "c": "up"} | ({lost: "lost"} if is_listed else {})
+
+    moves = plan([Shard(2, voters=("a", "b"))], nodes, factor=1, avoid=[leaving])
+
+    assert [move.voters for move in moves] == [(leaving,), ("c",)]
