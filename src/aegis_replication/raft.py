@@ -61,6 +61,7 @@ from aegis_replication.state_machine.commands import (
 from aegis_replication.transport.base import PeerTransport
 from aegis_replication.transport.client_connection import ClientConnection
 from aegis_replication.transport.kinds import TransportKind
+from aegis_replication.transport.memory_clients import MemoryClientPort
 from aegis_replication.transport.tls import Tls
 
 __all__ = [
@@ -95,8 +96,8 @@ class RaftNode:
 
     `config` may also be the result of `load_config`, which then supplies the omitted arguments, as in `open`.
 
-    A stopped node can be restarted on the same storage. If the node fails, for example after a disk error, calls raise
-    NodeFailed immediately, and so does `async with`.
+    A stopped node can be restarted on the same storage, unless `state_machine` is an instance. If the node fails, for
+    example after a disk error, calls raise NodeFailed immediately, and so does `async with`.
     """
 
     def __init__(
@@ -140,10 +141,15 @@ class RaftNode:
 
     async def start(self) -> None:
         """Recover from storage and start the node. After a StorageError or ConfigError, nothing is left running."""
-        self._member.on_failed = lambda error: self._state_changed.set()
-        node = await self._member.start()
-        node.observe(lambda change: self._state_changed.set())
-        port = self._member.local_ports[self.id].port
+        self._member.on_failed = lambda error: self._wake_waiters()
+        self._member.on_started = self._connect
+        await self._member.start()
+
+    async def _connect(self, node: Node) -> None:
+        """Observe and connect to a node that has just started."""
+        node.observe(lambda change: self._wake_waiters())
+        self._wake_waiters()
+        port = next(each for each in node.client_ports if isinstance(each, MemoryClientPort))
         self._connection = await port.connect(CLIENT_HELLO, on_replies=self._on_replies, on_lost=self._on_lost)
 
     async def stop(self) -> None:
@@ -154,7 +160,12 @@ class RaftNode:
         try:
             await self._member.stop()
         finally:
-            self._state_changed.set()
+            self._wake_waiters()
+
+    def _wake_waiters(self) -> None:
+        """Wake the callers of `wait_leader`. The event is replaced, because it is bound to their event loop."""
+        self._state_changed.set()
+        self._state_changed = asyncio.Event()
 
     async def __aenter__(self) -> Self:
         await self.start()
@@ -202,8 +213,7 @@ class RaftNode:
         notice_fork()
         try:
             async with asyncio.timeout(seconds_of(timeout)):
-                while self._member.is_running:
-                    self._state_changed.clear()
+                while self._member.is_running or self._member.is_restarting:
                     if self.leader is not None:
                         return self.leader
                     await self._state_changed.wait()
@@ -239,11 +249,7 @@ class RaftNode:
         if isinstance(command, compat.Command):
             return await self._propose_compat(command, timeout)
         asked, decode = _prepare_request(command, args, kwargs, COMMAND_KIND)
-        try:
-            body = encode_command(NO_SESSION, 0, 0, asked)
-        except (TypeError, ValueError, OverflowError) as error:
-            raise InvalidArgument(f"{describe(asked)}: {error}") from None
-        return decode(await self._call(wire.COMMAND, body, describe(asked), seconds_of(timeout)))
+        return decode(await self._call(wire.COMMAND, asked, seconds_of(timeout)))
 
     async def read(self, query: Any, *args: Any, timeout: float = TIMEOUT_SECONDS, **kwargs: Any) -> Any:
         """Run a linearizable query on this node, which must be the leader, and return its result.
@@ -251,7 +257,7 @@ class RaftNode:
         `query` is a @query method with its arguments, or a value such as state_machine.commands.Get.
         """
         asked, decode = _prepare_request(query, args, kwargs, QUERY_KIND)
-        return decode(await self._call(wire.QUERY, encode_query(asked), describe(asked), seconds_of(timeout)))
+        return decode(await self._call(wire.QUERY, asked, seconds_of(timeout)))
 
     async def _propose_compat(self, command: compat.Command, timeout: float) -> compat.CommandResult:
         """Propose a `compat.Command`. State machine errors become the result; cluster errors are raised."""
@@ -261,8 +267,13 @@ class RaftNode:
         except (NotAnInteger, InvalidCommand) as error:
             return compat.CommandResult.of(command, error)
 
-    async def _call(self, kind: int, body: bytes, what: str, seconds: float) -> bytes:
-        """Send this node one request, and return the body of its OK reply. `what` names it in errors."""
+    async def _call(self, kind: int, asked: Any, seconds: float) -> bytes:
+        """Send this node one command or query, and return the body of its OK reply."""
+        what = describe(asked)
+        try:
+            body = encode_command(NO_SESSION, 0, 0, asked) if kind == wire.COMMAND else encode_query(asked)
+        except (TypeError, ValueError, OverflowError) as error:
+            raise InvalidArgument(f"{what}: {error}") from None
         notice_fork()
         connection = self._connection
         if connection is None or not self._member.is_running:
@@ -284,7 +295,7 @@ class RaftNode:
             self._pending_calls.pop(number, None)
         if status == wire.OK:
             return answer
-        raise final_error(status, answer) or _retryable_error(status, answer, what)
+        raise final_error(status, answer) or _retryable_error(kind, status, answer, what)
 
     def _on_replies(self, packets: Sequence[bytes]) -> None:
         """Match replies to the calls that wait."""
@@ -334,12 +345,12 @@ def _encode_text_fields(value: Any) -> Any:
     return value
 
 
-def _retryable_error(status: int, body: bytes, what: str) -> AegisError:
+def _retryable_error(kind: int, status: int, body: bytes, what: str) -> AegisError:
     """Return the error for a refusal after which the caller may try again, here or on the node that leads."""
     detail = msgspec.msgpack.decode(body)
     if status == wire.NOT_LEADER:
         return NotLeader(DATA_GROUP, detail[0])
-    if status == wire.UNKNOWN:
+    if status == wire.UNKNOWN and kind == wire.COMMAND:
         return OutcomeUnknown(what, str(detail))
     if status == wire.OVERLOADED:
         return Overloaded(str(detail))

@@ -2,12 +2,13 @@
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+import aegis_replication as aegis
 from aegis_replication import RaftConfig, RaftNode, StateMachine, command, query
 from aegis_replication.errors import (
     CommandFailed,
@@ -280,3 +281,66 @@ async def test_commands_and_queries_accept_text() -> None:
         await node.propose(Batch([Put("l", "w")], [Condition("k", expect="ä")]))
 
         assert [item.value for item in await node.read(GetMany(["k", b"l"]))] == ["ä".encode(), b"w"]
+
+
+def test_node_restarts_on_another_event_loop() -> None:
+    node = RaftNode(RaftConfig(1, [1, 2]), cluster="loops")
+
+    async def wait_in_vain() -> None:
+        async with node:
+            with pytest.raises(Unavailable, match="after"):
+                await node.wait_leader(timeout=0.001)
+
+    asyncio.run(wait_in_vain())
+    asyncio.run(wait_in_vain())
+
+
+async def test_single_nodes_of_one_name_that_start_together_keep_their_own_state() -> None:
+    nodes = [RaftNode(RaftConfig(1, [1]), state_machine=Counter, cluster="namesakes") for _ in range(2)]
+    try:
+        await asyncio.gather(*(node.start() for node in nodes))
+        await asyncio.gather(*(node.wait_leader() for node in nodes))
+
+        assert [await node.propose(Counter.add, 1) for node in nodes] == [1, 1]
+    finally:
+        await asyncio.gather(*(node.stop() for node in nodes))
+
+
+@pytest.mark.usefixtures("small_segments")
+async def test_two_tcp_clusters_with_the_same_names_in_one_process_keep_their_own_keys(tmp_path: Path) -> None:
+    async with AsyncExitStack() as stack:
+        databases = []
+        for cluster in ("first", "second"):
+            peers = dict(zip("ab", addresses(2)))
+            for name, listen in zip(peers, addresses(2)):
+                database = aegis.open(tmp_path / f"{cluster}-{name}", node_id=name, peers=peers, listen=listen)
+                databases.append(await stack.enter_async_context(database))
+
+        await databases[0].put("key", b"first")
+
+        assert [await each.get("key") is not None for each in databases] == [True, True, False, False]
+
+
+@pytest.mark.usefixtures("small_segments")
+async def test_node_is_usable_after_joining_the_cluster_that_its_peers_already_form(tmp_path: Path) -> None:
+    first, second, listen = addresses(3)
+    async with aegis.open(tmp_path / "a", node_id="a", peers={"a": first}, listen=listen) as database:
+        await database.put("key", "value")
+
+        async with RaftNode(RaftConfig("b", {"a": first, "b": second}), tmp_path / "b") as node:
+            assert await node.wait_leader() == "a"
+            with pytest.raises(NotLeader):
+                await node.propose(Put(b"key", b"other"))
+
+
+async def test_failed_read_raises_neither_type_error_nor_outcome_unknown() -> None:
+    async with three("failed-reads") as nodes:
+        leader, followers = await led(nodes)
+        with pytest.raises(InvalidArgument, match="can't be sent"):
+            await leader.read(Get(object()))  # type: ignore[arg-type]
+        for follower in followers:
+            await follower.stop()
+
+        error, _ = await asyncio.gather(leader.read(Get(b"key")), leader.stop(), return_exceptions=True)
+
+        assert isinstance(error, Unavailable | NotLeader)

@@ -6,7 +6,7 @@ import logging
 import os
 import threading
 import weakref
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import partial
 from typing import Any
 
@@ -58,6 +58,8 @@ class EmbeddedNode:
             self.parts = replace(self.parts, storage=absolute_path(directory))
         self.http_port: AdminPort | None = None  # while the node runs, if it has one
         self.on_failed: Callable[[NodeFailed], None] | None = None  # called on the node's event loop
+        self.on_started: Callable[[Node], Awaitable[None]] | None = None  # also after the restart of a late join
+        self.is_restarting = False  # whether a late join has stopped the node, and is about to start it again
         self.has_kept_leadership = False  # whether the last stop tried to transfer leadership, and failed
         self._warnings = warnings
         self._node: Node | None = None
@@ -138,6 +140,8 @@ class EmbeddedNode:
                 self._late_join = asyncio.create_task(self._join_running_peers(node))
             for warning in self._warnings:
                 log.warning("node=%s: %s", self.id, warning)
+            if self.on_started is not None:
+                await self.on_started(node)
             return node
 
     async def _start(self, node: Node, joins_later: bool) -> None:
@@ -192,11 +196,19 @@ class EmbeddedNode:
             return
         log.warning("node=%s: its peers already form a cluster without it: joining it at %s", self.id, address)
         try:
-            await self._lifecycle_lock.finish(self._stop)
-            self.config = self.config.with_value("cluster.join", (address,), "cluster.peers")
-            await join(await self.start(joins_later=True), self.config, self.parts.join_token)
+            await join(await self._restart_to_join(address), self.config, self.parts.join_token)
         except AegisError as error:
             self.node.abort(error)
+
+    async def _restart_to_join(self, address: str) -> Node:
+        """Stop the node, and start it as one that waits to be added to the cluster at `address`."""
+        self.is_restarting = True
+        try:
+            await self._lifecycle_lock.finish(self._stop)
+            self.config = self.config.with_value("cluster.join", (address,), "cluster.peers")
+            return await self.start(joins_later=True)
+        finally:
+            self.is_restarting = False
 
     async def _undo_start(self, node: Node | None) -> None:
         """Release what a failed or cancelled start has opened."""
@@ -286,13 +298,15 @@ class EmbeddedNode:
 def embed(config: NodeConfig, parts: NodeParts, *, is_shared: bool = False) -> EmbeddedNode:
     """Return a node for a program: it has a client port in memory, and logs its configuration's warnings.
 
-    A node that has peers, or `is_shared`, finds the other nodes in this process by the name of their cluster.
+    A node that has peers, or `is_shared`, finds the other nodes in this process by the name of their cluster. A
+    node with peer addresses doesn't, because another cluster in this process may use the same names.
     """
     local_ports = LocalPorts()
-    if is_shared or (config.peers and not config.cluster.join):
+    has_addresses = config.peer_listen or any(config.peers.values())
+    if not has_addresses and (is_shared or (config.peers and not config.cluster.join)):
         with _local_ports_lock:
             local_ports = _local_ports.setdefault(config.cluster.name, local_ports)
-        if parts.transport is None and not config.peer_listen and not any(config.peers.values()):
+        if parts.transport is None:
             parts = replace(parts, transport=default_network(config.cluster.name))
     return EmbeddedNode(config, replace(parts, local_ports=local_ports), start_warnings(config))
 
