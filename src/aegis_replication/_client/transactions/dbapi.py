@@ -33,6 +33,7 @@ class DbApiResource:
             )
         self._connect = connect
         self._sessions: dict[str, Session] = {}  # by xid; a method that uses a session takes it out
+        self._unbegun: set[str] = set()  # the xids whose `begin` is running, or has failed and awaits `rollback`
         call_after_fork(self, DbApiResource._on_forked)
 
     def _on_forked(self) -> None:
@@ -42,13 +43,15 @@ class DbApiResource:
         call_after_fork(self, DbApiResource._on_forked)
 
     async def begin(self, xid: str) -> Any:
-        """Return a new connection on which the transaction `xid` has begun."""
+        """Return a new connection on which the transaction `xid` has begun. `rollback` must follow any error."""
+        self._unbegun.add(xid)
         session = await self._open()
         try:
             await session.begin(xid)
         except BaseException:
             await session.close()
             raise
+        self._unbegun.discard(xid)
         self._sessions[xid] = session
         return session.connection
 
@@ -75,7 +78,10 @@ class DbApiResource:
 
     async def rollback(self, xid: str) -> None:
         """Roll back `xid` unless it is already finished."""
-        await self._finish("rollback", xid)
+        if xid in self._unbegun:  # nothing is left to undo, and another connection would probably fail too
+            self._unbegun.remove(xid)
+        else:
+            await self._finish("rollback", xid)
 
     async def release(self, xid: str) -> None:
         """Close the connection of `xid`, which stays prepared."""

@@ -6,7 +6,7 @@ from base64 import b64decode, b64encode
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
-from inspect import iscoroutinefunction
+from inspect import isawaitable, iscoroutinefunction
 from typing import Any, Final, Self
 
 import xxhash
@@ -73,6 +73,10 @@ class Session:
 
     async def close(self) -> None:
         """Close the connection, ignoring errors. After a cancelled blocking call, only queue the close."""
+        await asyncio.shield(self._close())  # a pool would lose the connection if a cancellation skipped a step
+
+    async def _close(self) -> None:
+        """Invalidate the connection if it is spoiled, and close it."""
         with suppress(Exception):
             is_queued = self._is_busy and not iscoroutinefunction(self.connection.close)
             for function in (*(self._invalidation_calls() if self._is_spoiled else ()), self.connection.close):
@@ -208,7 +212,8 @@ class _Postgres(Session):
         try:
             return await self._execute(statement)
         finally:
-            await self._call(self.connection.rollback)
+            if not self._is_busy:  # the rollback would wait for the call that has timed out
+                await self._call(self.connection.rollback)
 
 
 class _Psycopg(_Postgres):
@@ -265,7 +270,8 @@ class _MariaDb(Session):
                 f"XA {action} X'{data[:length].encode().hex()}', X'{data[length:].encode().hex()}', {FORMAT_ID}"
             )
         finally:
-            await self._execute("SET autocommit = @aegis_autocommit")
+            if not self._is_busy:
+                await self._execute("SET autocommit = @aegis_autocommit")
 
     def _encode(self, xid: str) -> Any:
         """Return an xid of 64 characters: the 52 digits of the global id, and a hash of the resource name."""
@@ -294,7 +300,7 @@ _SESSIONS: Final[dict[str, type[Session]]] = {
 async def open_session(name: str, connect: Callable[[], Any]) -> Session:
     """Connect, and return the session for the driver. Raises InvalidArgument if the driver lacks two-phase commit."""
     worker = Worker()
-    connection = await worker.call(connect)
+    connection = await _connect(worker, connect)
     if not hasattr(connection, "tpc_begin"):
         await Session(name, connection, connection, worker).close()
         raise InvalidArgument(
@@ -307,6 +313,19 @@ async def open_session(name: str, connect: Callable[[], Any]) -> Session:
             if kind := _SESSIONS.get(base.__module__) or _SESSIONS.get(base.__module__.partition(".")[0]):
                 return kind(name, connection, driver, worker)
     return Session(name, connection, connection, worker)
+
+
+async def _connect(worker: Worker, connect: Callable[[], Any]) -> Any:
+    """Return a new connection. A blocking `connect` outlasts a cancellation, so its result is then closed."""
+    if iscoroutinefunction(connect):
+        return await connect()
+    opened: list[Any] = []
+    try:
+        await worker.start(lambda: opened.append(connect()))
+    except asyncio.CancelledError:
+        worker.start(lambda: [each.close() for each in opened]).add_done_callback(ignore_error)
+        raise
+    return await opened[0] if isawaitable(opened[0]) else opened[0]
 
 
 def _columns(row: Iterable[Any]) -> list[Any]:

@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+import threading
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
@@ -198,3 +199,62 @@ def test_xid_overlooked_by_an_earlier_release_is_never_presumed_aborted(
 
     assert report == (RecoveryReport(committed=[xid]) if has_record else RecoveryReport(foreign=[xid]))
     assert server.rows == ["order"]
+
+
+class StallingConnection(Connection):
+    """A pooled connection to PostgreSQL, whose statements fail. It blocks in `step` until `resumed` is set."""
+
+    __module__ = "psycopg2"
+
+    def __init__(self, step: str) -> None:
+        self.step, self.loop = step, asyncio.get_running_loop()
+        self.stalled, self.closed, self.resumed = asyncio.Event(), asyncio.Event(), threading.Event()
+
+    def connect(self) -> Any:
+        self._reach("connect")
+        return self
+
+    def cursor(self) -> None:
+        self._reach("cursor")
+        raise ConnectionError
+
+    def rollback(self) -> None:
+        pass
+
+    def invalidate(self) -> None:
+        self._reach("invalidate")
+
+    def close(self) -> None:
+        self.loop.call_soon_threadsafe(self.closed.set)
+
+    def _reach(self, step: str) -> None:
+        if step == self.step:
+            self.loop.call_soon_threadsafe(self.stalled.set)
+            self.resumed.wait()
+
+
+@pytest.mark.parametrize("step", ["connect", "cursor", "invalidate"])
+async def test_cancelled_call_ends_at_once_and_returns_its_connection_later(step: str) -> None:
+    connection = StallingConnection(step)
+    call = asyncio.create_task(DbApiResource("a", connection.connect).confirm_commit("xid", "1/1"))
+    await connection.stalled.wait()
+
+    call.cancel()
+    await asyncio.wait([call], timeout=10)  # the timeouts only detect hangs
+    connection.resumed.set()
+
+    assert call.cancelled()
+    await asyncio.wait_for(connection.closed.wait(), 10)
+
+
+def test_failed_enlist_needs_no_second_connection_and_no_recovery(db: Any, caplog: Any) -> None:
+    def connect() -> None:
+        attempts.append("connect")
+        raise ConnectionError
+
+    attempts: list[str] = []
+    with pytest.raises(ConnectionError):
+        order(db, DbApiResource("a", connect))
+
+    assert attempts == ["connect"]
+    assert "recover_resources" not in caplog.text
