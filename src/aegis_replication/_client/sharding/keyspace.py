@@ -39,8 +39,11 @@ class ClusterKeyspace:
 
     async def get_unconfirmed(self, keys: list[bytes], timeout: float | None) -> tuple[Found, Leaders] | None:
         """Return the items of `keys` and the leaders that have read them; None if an ordinary read is needed."""
-        with suppress(*_OF_OLDER_LEADER):
+        try:
             return await self._on_layout(partial(_get_unconfirmed, keys), timeout, READ)
+        except _OF_OLDER_LEADER as error:
+            if isinstance(error, PermissionDenied) and self.offers_unconfirmed():  # no connected node is older
+                raise
         return None
 
     async def still_lead(self, leaders: Leaders, timeout: float) -> bool:

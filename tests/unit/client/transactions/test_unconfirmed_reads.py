@@ -1,7 +1,7 @@
 """Calls whose unconfirmed reads reach a leader that doesn't know yet that it was replaced."""
 
 import asyncio
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from contextvars import Context
 from dataclasses import dataclass
 
@@ -9,8 +9,10 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication._client.collections.indexes.writes import ClientWrites
+from aegis_replication._client.rpc.links import Links
 from aegis_replication._client.sharding.keyspace import ClusterKeyspace
 from aegis_replication._client.transactions.confirmation import Confirmation
+from aegis_replication._core.auth import permissions
 from aegis_replication._core.replica.reads import Reads
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication.state_machine._lookups import GetWithTerm, ItemsWithTerm
@@ -426,3 +428,47 @@ def test_reader_with_a_role_on_one_prefix_can_confirm_its_leader():
     seen = []
     run(main())
     assert seen == [b"1"]
+
+
+@pytest.mark.parametrize(("is_older", "denials"), [(False, 1), (True, 2)])
+def test_denied_read_is_repeated_only_if_it_may_have_reached_an_older_node(is_older, denials, monkeypatch):
+    def check(*arguments):
+        denied.append(denial := original(*arguments))
+        monkeypatch.setattr(Links, "all_support", lambda *_: not is_older)
+        return denial
+
+    async def main():
+        async with aegis.LocalCluster(1, seed=1) as cluster:
+            await (root := cluster.client()).add_user("root", "admin")
+            db = cluster.client(token=await root.add_user("app", "read", prefix="own/"))
+            await db.get("own/k")
+            monkeypatch.setattr(permissions, "_check_query", check)
+
+            with pytest.raises(aegis.PermissionDenied):
+                await returned_value(db)
+
+    denied, original = [], permissions._check_query
+    run(main())
+    assert len(denied) == denials
+
+
+@pytest.mark.parametrize("second_key", ["k", "other"])
+def test_rerun_after_the_timeout_has_time_only_for_the_keys_that_were_unconfirmed(second_key, monkeypatch):
+    async def work(tx):
+        found = await tx.get(next(keys))
+        await asyncio.sleep(2)
+        return found.value
+
+    async def main():
+        deliver, later = MemoryPeerTransport._deliver, asyncio.get_running_loop().call_later
+        monkeypatch.setattr(MemoryPeerTransport, "_deliver", lambda peer: later(0.05, deliver, peer))
+        async with aegis.LocalCluster(3, seed=1) as cluster:
+            await (db := cluster.client()).put("k", "1")
+
+            with nullcontext() if second_key == "k" else pytest.raises(aegis.DeadlineExceeded):
+                assert await db.transact(work, timeout=1) == b"1"
+
+    keys = iter(["k", second_key])
+    monkeypatch.setattr(ClusterKeyspace, "still_lead", lambda *_: asyncio.sleep(0, False))
+    run(main())
+    assert [*keys] == []
