@@ -253,10 +253,10 @@ class Transaction(GeneratedTwin):
         """If another client's write caused `error`, reserve the keys and return a new attempt. The deadline stays.
 
         `transact` calls this; call it only in a retry loop of your own. This transaction stays ended, so tasks or
-        threads that still use it get TransactionEnded. Besides a Conflict, a UniqueViolation or an exception of your
-        own code is retried if the transaction had read outdated values. Raises `error` if it has another cause, if the
-        timeout leaves no time, and always after a commit, including one of unknown outcome. An exception with which a
-        signal handler has interrupted a blocking call is never retried.
+        threads that still use it get TransactionEnded. Besides a Conflict, an InvalidValue, NotAnInteger,
+        UniqueViolation or exception of your own code is retried if the transaction had read outdated values. Raises
+        `error` if it has another cause, if the timeout leaves no time, and always after a commit, including one of
+        unknown outcome. An exception with which a signal handler has interrupted a blocking call is never retried.
         """
         return Transaction.around(self._thread.call(self._inner.next_attempt(error)), self._thread)
 

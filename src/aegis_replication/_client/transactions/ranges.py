@@ -81,6 +81,10 @@ class Ranges:
         """Iterate over the keys of the buffered writes within `span`, in key order."""
         return iter(self._sorted(written).irange(*span, (True, False), reverse) if written else ())
 
+    def changes_in(self, span: Span, written: dict[bytes, bytes | None]) -> object:
+        """Return a value that changes whenever the transaction adds or removes a key of `span`."""
+        return self._uncleared(span), {key: written[key] is None for key in self.written_in(span, written)}
+
     def _sorted(self, written: dict[bytes, bytes | None]) -> SortedKeys:
         """Return the keys of `written`. Only `clear` may remove keys from that dict, so its new keys are its last."""
         keys = self._sorted_writes = self._sorted_writes or SortedKeys()
@@ -107,7 +111,8 @@ class Ranges:
     ) -> Page:
         """Return the first page of `query` with the buffered writes applied. Only the last page may be empty."""
         span, reverse = (query.start, query.end), type(query) is ReverseRange
-        unread = self._uncleared(span)[:: 1 if reverse else -1]
+        uncleared = self._uncleared(span)
+        unread = uncleared[:: 1 if reverse else -1]
         found: dict[bytes, KeyValue] = {}
         cursor, hidden = None, 0
         while unread and len(found) < query.limit:
@@ -122,6 +127,8 @@ class Ranges:
                 unread.append((rest.start, rest.end))
                 if found and len(page.items) < request.limit:  # the page is full by size
                     break
+        if self._uncleared(span) != uncleared:  # another task has deleted a range, and the buffered writes within it
+            return await self.page(keyspace, query, written, time_left)
         if unread:
             cursor = unread[-1][1] if reverse else unread[-1][0]
         shown = self.written_in(covered(query, cursor), written, reverse=reverse)

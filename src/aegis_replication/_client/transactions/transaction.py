@@ -48,6 +48,7 @@ from aegis_replication.errors import (
     Conflict,
     DeadlineExceeded,
     InvalidArgument,
+    InvalidValue,
     LimitExceeded,
     NotAnInteger,
     NotEverywhere,
@@ -80,6 +81,7 @@ PAUSE_SECONDS: Final = 0.002
 PAUSE_SECONDS_MAX: Final = 0.25
 
 _UNCOMMITTED: Final = (TransactionState.PREPARING, TransactionState.ABORTED)
+_CAUSED_BY_VALUES: Final = (InvalidValue, NotAnInteger, UniqueViolation)
 
 OWN_WRITE_ATTEMPTS_MAX: Final = 2
 """How many attempts may write through the client to a key that they have read."""
@@ -344,10 +346,15 @@ class Transaction:
         Raises InvalidArgument if no range is given; `start=""` removes everything.
         """
         span = range_to_delete(prefix, start, end)
-        if total := await self.count(prefix=prefix, start=start, end=end):
-            self._require_capacity(1)
-            self._ranges.clear(span, self._written)
-        return total
+        self._require_open()
+        while True:
+            changes = self._ranges.changes_in(span, self._written)
+            if not (total := await self.count(prefix=prefix, start=start, end=end)):
+                return 0
+            if changes == self._ranges.changes_in(span, self._written):  # else another task has outdated the count
+                self._require_capacity(1)
+                self._ranges.clear(span, self._written)
+                return total
 
     async def _page(self, query: Range) -> Page:
         """Return the first page of `query` as this transaction sees it."""
@@ -572,10 +579,10 @@ class Transaction:
         """If another client's write caused `error`, reserve the keys and return a new attempt. The deadline stays.
 
         `transact` calls this; call it only in a retry loop of your own. This transaction stays ended, so tasks or
-        threads that still use it get TransactionEnded. Besides a Conflict, a UniqueViolation or an exception of your
-        own code is retried if the transaction had read outdated values. Raises `error` if it has another cause, if the
-        timeout leaves no time, and always after a commit, including one of unknown outcome. An exception with which a
-        signal handler has interrupted a blocking call is never retried.
+        threads that still use it get TransactionEnded. Besides a Conflict, an InvalidValue, NotAnInteger,
+        UniqueViolation or exception of your own code is retried if the transaction had read outdated values. Raises
+        `error` if it has another cause, if the timeout leaves no time, and always after a commit, including one of
+        unknown outcome. An exception with which a signal handler has interrupted a blocking call is never retried.
         """
         attempt = copy(self)
         attempt._endings = attempt._successor = None
@@ -628,7 +635,7 @@ class Transaction:
             self._confirmation.repeated = repeated
             return
         keys = self._keys_to_reserve()
-        is_final = isinstance(error, AegisError) and not isinstance(error, UniqueViolation)
+        is_final = isinstance(error, AegisError) and not isinstance(error, _CAUSED_BY_VALUES)
         if isinstance(error, Conflict):
             self._conflict = error
         elif is_final or not await self._is_outdated():

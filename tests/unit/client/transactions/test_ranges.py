@@ -312,3 +312,30 @@ async def test_overlapping_range_deletions_each_remove_only_earlier_writes(aegis
         await tx.put("k05", "1")
 
     assert [item.key for item in await db.list(prefix="k")] == [b"k05", b"k29"]
+
+
+async def test_concurrent_range_deletions_of_one_transaction_count_each_key_once(aegis_cluster):
+    await fill(db := aegis_cluster.client(), *"abcd")
+
+    async with db.transaction() as tx:
+        assert sum(await asyncio.gather(tx.delete_range(start="a"), tx.delete_range(start="b"))) == 4
+
+
+@pytest.mark.parametrize("stored", ["", "ab"])
+async def test_write_during_a_range_deletion_is_either_kept_or_counted(aegis_cluster, stored):
+    await fill(db := aegis_cluster.client(), "0", *stored)
+
+    async with db.transaction() as tx:
+        removed, _ = await asyncio.gather(tx.delete_range(start="a"), tx.put("new", ""))
+
+    assert removed + await db.count(start="a") == len(stored) + 1
+
+
+async def test_scan_during_a_range_deletion_does_not_show_a_key_that_was_deleted_before(aegis_cluster):
+    await fill(db := aegis_cluster.client(), "a", "b")
+
+    async with db.transaction() as tx:
+        await tx.cas("a", None, expect="1")
+        _, seen = await asyncio.gather(tx.delete_range(start="a"), pairs(tx))
+
+    assert seen in ([], [(b"b", b"1")])

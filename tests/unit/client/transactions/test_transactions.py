@@ -210,6 +210,21 @@ async def test_transact_retries_an_exception_caused_by_stale_reads(aegis_cluster
     assert runs == 2
 
 
+@pytest.mark.parametrize("is_typed", [False, True])
+async def test_transact_retries_if_a_stale_read_led_to_a_value_of_another_type(
+    aegis_cluster: LocalCluster, is_typed: bool
+) -> None:
+    db, other = aegis_cluster.client(), aegis_cluster.client()
+
+    async def work(tx: Transaction) -> object:
+        if await tx.get("migrated"):
+            return "migrated"
+        await other.batch().put("migrated", "").put("n/1", "one").commit()
+        return await (db.collection("n/", int).within(tx).get("1") if is_typed else tx.increment("n/1"))
+
+    assert await db.transact(work) == "migrated"
+
+
 async def test_transact_propagates_an_exception_if_reads_are_current(aegis_cluster: LocalCluster) -> None:
     db = aegis_cluster.client()
     runs = 0
