@@ -255,8 +255,9 @@ class Transaction(GeneratedTwin):
         `transact` calls this; call it only in a retry loop of your own. This transaction stays ended, so tasks or
         threads that still use it get TransactionEnded. Besides a Conflict, an InvalidValue, NotAnInteger,
         UniqueViolation or exception of your own code is retried if the transaction had read outdated values. Raises
-        `error` if it has another cause, if the timeout leaves no time, and always after a commit, including one of
-        unknown outcome. An exception with which a signal handler has interrupted a blocking call is never retried.
+        Conflict if the timeout leaves no time for that. Raises `error` if it has another cause, and always after a
+        commit, including one of unknown outcome. An exception with which a signal handler has interrupted a blocking
+        call is never retried.
         """
         return Transaction.around(self._thread.call(self._inner.next_attempt(error)), self._thread)
 

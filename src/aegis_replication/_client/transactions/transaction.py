@@ -53,6 +53,7 @@ from aegis_replication.errors import (
     NotAnInteger,
     NotEverywhere,
     OutcomeUnknown,
+    Retryable,
     TransactionEnded,
     Unavailable,
     UniqueViolation,
@@ -581,8 +582,9 @@ class Transaction:
         `transact` calls this; call it only in a retry loop of your own. This transaction stays ended, so tasks or
         threads that still use it get TransactionEnded. Besides a Conflict, an InvalidValue, NotAnInteger,
         UniqueViolation or exception of your own code is retried if the transaction had read outdated values. Raises
-        `error` if it has another cause, if the timeout leaves no time, and always after a commit, including one of
-        unknown outcome. An exception with which a signal handler has interrupted a blocking call is never retried.
+        Conflict if the timeout leaves no time for that. Raises `error` if it has another cause, and always after a
+        commit, including one of unknown outcome. An exception with which a signal handler has interrupted a blocking
+        call is never retried.
         """
         attempt = copy(self)
         attempt._endings = attempt._successor = None
@@ -638,8 +640,12 @@ class Transaction:
         is_final = isinstance(error, AegisError) and not isinstance(error, _CAUSED_BY_VALUES)
         if isinstance(error, Conflict):
             self._conflict = error
-        elif is_final or not await self._is_outdated():
+        elif is_final or (conflict := await self._validate_reads()) is None:
             raise error
+        elif self._deadline is not None and self._deadline <= loop_time():
+            raise conflict from error
+        else:
+            conflict.__cause__, error = error, conflict  # the time may still run out before the retry
         self._tries += 1
         is_reserved = await self._reserve(keys)
         if not is_reserved:
@@ -701,18 +707,27 @@ class Transaction:
         """Return whether the reads may be outdated or show different moments. A single linearizable read does not."""
         return len(self._read) + len(self._ranges.checks) > 1 or self._has_read_ahead
 
-    async def _is_outdated(self) -> bool:
-        """Return whether a key or range that was read has changed since; False if the cluster doesn't answer."""
+    async def _validate_reads(self) -> Conflict | None:
+        """Return the conflict if a read is outdated, even after the deadline. Raises if the cluster can't tell now."""
         if not self._needs_validation():
-            return False
+            return None
         self._written = {}  # a range read that is still running needs the old dict unchanged
         self._ranges.cleared.clear()
-        self._write_commit = None
+        self._write_commit, self._guards = None, Guards()
+        if (deadline := self._deadline) is not None:
+            self._deadline = max(deadline, loop_time() + CONFIRM_SECONDS_MIN)
         try:
             await self._submit()
+        except Conflict as conflict:
+            return conflict
+        except OutcomeUnknown as error:  # of a batch without writes
+            raise Unavailable(f"{READ} could not be validated ({error.why}); nothing was written: try again") from error
         except AegisError as error:
-            return isinstance(error, Conflict)
-        return False
+            if isinstance(error, Retryable | DeadlineExceeded):
+                raise
+        finally:
+            self._deadline = deadline
+        return None
 
     async def __aenter__(self) -> Self:
         self._process = self._process or os.getpid()

@@ -472,3 +472,35 @@ def test_rerun_after_the_timeout_has_time_only_for_the_keys_that_were_unconfirme
     monkeypatch.setattr(ClusterKeyspace, "still_lead", lambda *_: asyncio.sleep(0, False))
     run(main())
     assert [*keys] == []
+
+
+@pytest.mark.parametrize(("changed", "error"), [("a", aegis.Conflict), ("unread", LookupError)])
+def test_exception_after_the_timeout_is_raised_only_if_the_reads_fit_together(changed, error):
+    async def check(db, other):
+        async def work(tx):
+            await tx.get("a")
+            await other.batch().put(changed, "").put("b", "").commit()
+            await tx.get("b")
+            await asyncio.sleep(2)
+            raise LookupError
+
+        with pytest.raises(error):
+            await db.transact(work, timeout=1)
+
+    with_client(check)
+
+
+def test_exception_is_replaced_if_the_cluster_cannot_validate_the_reads():
+    async def main():
+        async def work(tx):
+            await tx.count(prefix="a")
+            await tx.count(prefix="b")
+            cluster.partition(["n1"], ["n2"])
+            raise LookupError
+
+        async with aegis.LocalCluster(3, seed=1) as cluster:
+            await (db := cluster.client()).put("k", "")
+            with pytest.raises(aegis.Unavailable, match="nothing was written"):
+                await db.transact(work, timeout=1)
+
+    run(main())
