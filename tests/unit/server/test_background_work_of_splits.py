@@ -2,8 +2,11 @@
 
 import asyncio
 
+import pytest
+
 import aegis_replication as aegis
 from aegis_replication._client.rpc.leadership import Leadership
+from aegis_replication._core.sharding.shard_machine import ShardState
 from aegis_replication._server.runtime.snapshot_work import SnapshotWork
 from aegis_replication.cluster import Cluster
 from aegis_replication.storage._disk_store.disk_store import DiskStore
@@ -67,6 +70,26 @@ def test_rows_are_copied_only_after_the_last_split(tmp_path, monkeypatch):
     run(main())
 
     assert shard_counts == {4}
+
+
+@pytest.mark.parametrize(("store", "expected"), [("memory", {4}), ("disk", set())])
+def test_shards_are_measured_after_the_last_split_and_only_in_memory(tmp_path, monkeypatch, store, expected):
+    delay_first_snapshots(monkeypatch, {"n1"})
+    measure, shard_counts = ShardState.measure_key_runs, set()
+
+    async def main():
+        def count_and_measure(state):
+            shard_counts.add(len(node.engine.catalog.shards))
+            return measure(state)
+
+        monkeypatch.setattr(ShardState, "measure_key_runs", count_and_measure)
+        async with aegis.LocalCluster(1, directory=tmp_path, store=store, seed=1) as cluster:
+            node = cluster.nodes["n1"]
+            await enable_shards(cluster, 4)
+            return sum(node.replica(shard.id).report().data_bytes for shard in node.engine.catalog.shards)
+
+    assert run(main()) == sum(len(key + value) for key, value in KEYS.items())
+    assert shard_counts == expected
 
 
 def test_client_asks_often_for_the_leader_of_a_shard_that_is_starting(tmp_path, monkeypatch):

@@ -7,10 +7,11 @@ from aegis_replication._core.sharding.shard_machine import ShardState
 from aegis_replication.shard.map import Strategy, split_token
 
 _TURN_KEYS: Final = 1_000
+_BYTES_PER_KEY: Final = 4096  # larger items count as several keys, because the disk store reads their values
 
 
 class Sizing:
-    """One pass over a shard's keys, about a thousand per step. Writes continue, so the results are estimates."""
+    """One pass over a shard's keys, up to a thousand per step. Writes continue, so the results are estimates."""
 
     def __init__(self, state: ShardState, strategy: Strategy, order: int) -> None:
         self._runs, self._strategy = state.measure_key_runs(), strategy
@@ -28,7 +29,7 @@ class Sizing:
         left = _TURN_KEYS
         for key, count, size_bytes in self._runs:
             self._weights[split_token(self._strategy, key)] += size_bytes
-            if (left := left - count) <= 0:
+            if (left := left - max(count, size_bytes // _BYTES_PER_KEY)) <= 0:
                 return
         self.is_done, self.size_bytes, before = True, self._weights.total(), 0
         for token, size_bytes in sorted(self._weights.items()):

@@ -8,12 +8,14 @@ from aegis_replication._core.sharding.preparation import SplitPreparation
 from aegis_replication._core.sharding.reconciliation import has_converged
 from aegis_replication._core.sharding.shard_machine import CountedSplit, Release, ShardState, Split
 from aegis_replication._core.sharding.sizing import Sizing
+from aegis_replication._core.sharding.splits import lacks_shards
 from aegis_replication._core.transactions.lock_waits import STUCK_MS
 from aegis_replication.shard.catalog import Catalog, Placement, SplitOrder
 from aegis_replication.shard.reports import PrepareSplit
 from aegis_replication.state_machine._references import RowTotals
 from aegis_replication.state_machine.commands import NO_SESSION, encode_command
 from aegis_replication.state_machine.message import Message
+from aegis_replication.state_machine.store import ROW_OVERHEAD_BYTES
 
 _REMEASURE_SHARE: Final = 8
 """A shard is measured again only after `split_bytes` divided by this number of bytes have been written."""
@@ -54,6 +56,8 @@ class Splitter:
     def estimate_bytes(self, catalog: Catalog) -> int | None:
         """Return about how many bytes of keys and values an adaptive shard has, and schedule a sizing if one is due."""
         replica, keys, last = self._replica, len(self._state), self._measured
+        if replica.store is not None and catalog.sharding.is_adaptive:  # the disk store keeps a total
+            return replica.store.total_bytes - ROW_OVERHEAD_BYTES * keys
         if last is None or not catalog.sharding.is_adaptive:
             self._is_stale = catalog.sharding.is_adaptive
             return None
@@ -135,7 +139,8 @@ class Splitter:
             size_bytes, number = (sizing.size_bytes, sizing.order) if sizing else (0, 0)
             if order is None:
                 is_due = limit > 0 and self._written_bytes > max(limit - size_bytes, limit // _REMEASURE_SHARE)
-                is_due = is_due or self._is_stale
+                # The splits that reach `shard_count` need no size, and a sizing would lengthen their pauses.
+                is_due = (is_due or self._is_stale) and not lacks_shards(catalog)
             else:
                 is_due = order.at is None and order.number != number
             if not is_due:

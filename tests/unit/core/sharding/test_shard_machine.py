@@ -34,3 +34,16 @@ def test_midpoint_split_is_deterministic_and_preserves_earlier_snapshot(strategy
     assert written.digest() == loaded.digest() == restored(loaded.freeze()).digest()
     assert sorted([*written.inner.store.items(), *new.store.items()]) == items
     assert list(restored(copy).inner.store.items()) == items
+
+
+def test_sizing_reads_few_large_values_in_a_step():
+    state, value = shard_machine().inner, bytes(2**20)
+    for number in range(40):
+        state.handlers[Put](Put(b"%02d" % number, value))
+    sizing, steps = Sizing(state, "range", 0), 0
+
+    while not sizing.is_done:
+        sizing.advance()
+        steps += 1
+
+    assert (steps, sizing.split_token) == (11, b"20")
