@@ -238,6 +238,18 @@ def test_read_only_engine_reports_real_path_of_corrupt_file(path, tmp_path, monk
     assert list(tmp_path.iterdir()) == [Path(path)]
 
 
+def test_starts_without_the_file_current_lose_no_rows(path, tmp_path):
+    lost = Path(path, "CURRENT").rename(tmp_path / "lost")
+
+    for _ in range(2):
+        with closing(RocksEngine(path)) as engine:
+            assert engine.damage is not None
+    lost.replace(Path(path, "CURRENT"))
+
+    with closing(RocksEngine(path)) as engine:
+        assert list(engine.scan(b"", b"9")) == ROWS
+
+
 def test_get_cached_returns_a_value_only_after_it_was_read(path):
     key, value = ROWS[100]
     with closing(RocksEngine(path)) as engine:

@@ -118,6 +118,7 @@ class RocksEngine:
                 self._files.sync_directory(os.path.dirname(self.path))
                 self._files.hold(self.path)
                 self._pinned_path = self._files.pinned_path(self.path)
+                self._require_current_file()
             # Unless the column family is named, rocksdict reopens it with saved options and a cache of its own.
             path = self._links or self._pinned_path
             open_database = partial(rocksdict.Rdict, path, options, {"default": options}, access)
@@ -142,6 +143,13 @@ class RocksEngine:
             if os.name == "posix":  # elsewhere, an open file can't be deleted
                 self._pacer = FilePacer(self._pinned_path, open_files_max)
                 self._pacer.start()
+
+    def _require_current_file(self) -> None:
+        """Raise the damage if table files lack CURRENT. RocksDB would create an empty database, and delete them."""
+        names = self._files.list(self.path)
+        if "CURRENT" not in names and any(name.endswith(".sst") for name in names):
+            self.damage = CorruptRecord(self.path, 0, "intact RocksDB files", "table files without the file CURRENT")
+            raise self.damage
 
     def _tune_options(self) -> None:
         """Apply the options for the largest size since opening.
