@@ -34,7 +34,7 @@ from aegis_replication.state_machine._instances.messages import QueryInstance
 from aegis_replication.state_machine._user.journal import IS_OTHER_THREAD, ReadOnly
 from aegis_replication.state_machine._user.machine import NEEDS_NODE, UserMachine
 from aegis_replication.state_machine.base import REFUSED, Failure
-from aegis_replication.state_machine.commands import Get, GetMany, KeyValue, encode_query
+from aegis_replication.state_machine.commands import REPLY_BYTES_MAX, Get, GetMany, KeyValue, encode_query
 from aegis_replication.transport.base import IN_PROGRAM
 
 READS_PER_PAUSE: Final = 256  # after at most so many local reads, the caller lets other tasks or threads run
@@ -152,7 +152,9 @@ class LocalReads(InstancesClient):
             if (until_ms := replica.readable_until_ms(staleness_ms)) < 0:
                 return None
             is_get = type(query) in (Get, GetMany)
-            if replica.store is not None and (not (is_get and is_on_node_loop) or replica.store.uncached_rows(keys)):
+            if replica.store is not None and (
+                not (is_get and is_on_node_loop) or replica.store.uncached_rows(keys, REPLY_BYTES_MAX)
+            ):
                 return None  # only the node's thread may use a disk store, and it must not wait for the disk
             if is_get:
                 result = NEEDS_NODE if replica.key_services is None else replica.machine.query(encoded)

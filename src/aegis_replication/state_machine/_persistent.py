@@ -24,8 +24,11 @@ class PersistentStore(OrderedStore, Protocol):
     def may_read_disk(self) -> bool:
         """Count a client's get, and return whether `uncached_rows` is worth asking."""
 
-    def uncached_rows(self, keys: Iterable[bytes]) -> list[bytes]:
-        """Return the engine's keys of the rows that `get` would read from the disk for `keys`."""
+    def uncached_rows(self, keys: Iterable[bytes], bytes_max: int) -> list[bytes]:
+        """Return the engine's keys of the rows that `get` would read from the disk for `keys`.
+
+        The caller's read ends after `bytes_max` of values, so keys well beyond that point are ignored.
+        """
 
     @property
     def total_bytes(self) -> int:

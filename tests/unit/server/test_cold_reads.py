@@ -20,6 +20,7 @@ from aegis_replication.state_machine._lookups import Join
 from aegis_replication.state_machine.commands import Count, Get, GetMany, Range, encode_query
 from aegis_replication.storage._disk_store import page_cache
 from aegis_replication.storage._disk_store.disk_store import DiskStore
+from aegis_replication.storage._disk_store.node_state import DiskState
 from tests.support.disk_extra import import_or_skip
 
 
@@ -101,9 +102,29 @@ async def test_damaged_engine_is_not_replaced_while_a_thread_reads_it():
     state.maintain.assert_called_once()
 
 
+@pytest.mark.parametrize(("row_bytes", "loaded"), [(100, 10_000), (2**18, 65), (2**20, 16)])
+async def test_load_ends_after_as_many_bytes_as_a_query_reads(row_bytes, loaded):
+    rows, read = [b"%d" % number for number in range(10_000)], []
+    engine = Mock(damage=None, scan=lambda *span: iter(()))
+    engine.get_all = lambda keys: read.extend(keys) or [bytes(row_bytes)] * len(keys)
+    state = DiskState(engine, Mock(checkpoints=dict), Mock(groups=list), Mock())
+
+    await StoreWork("n1", state, Mock(), Mock(), StoreDelays(), Mock()).load_rows(rows, asyncio.to_thread)
+
+    assert read == rows[:loaded]
+
+
+def test_search_for_cold_rows_ends_once_cached_ones_fill_the_reply():
+    engine = Mock(get_cached=lambda key: (True, None if key.endswith(b"cold") else bytes(100)))
+    store, keys = DiskStore(Mock(engine=engine), 1), [b"a", b"b", b"cold"]
+
+    assert [len(store.uncached_rows(keys, bytes_max)) for bytes_max in (100, 200)] == [0, 1]
+
+
 def serve_cold(*bodies, until_ms=inf, **limits):
     """Serve confirmed queries on a store that has nothing cached. Return the Reads and the effects."""
-    store, machine = Mock(uncached_rows=list, get=lambda key: (b"pada", 1)), Mock(query=lambda body: None)
+    store = Mock(uncached_rows=lambda keys, bytes_max: [*keys], get=lambda key: (b"pada", 1))
+    machine = Mock(query=lambda body: None)
     reads, effects = Reads(Mock(group=1), machine, ReplicaLimits(**limits), store), Effects()
     for number, body in enumerate(bodies):
         reads.resume(Mock(caller=(1, number), body=body, lease_ms=until_ms))

@@ -181,7 +181,7 @@ async def test_disk_store_answers_only_cached_keys_locally(
             version = await db.put("k", value)
             assert await db.get("k") == aegis.KeyValue(b"k", value, version)
         assert await is_local(db, requests)
-        monkeypatch.setattr(db.node.replica().store, "uncached_rows", list)
+        monkeypatch.setattr(db.node.replica().store, "uncached_rows", lambda keys, bytes_max: keys)
         assert not await is_local(db, requests)
 
 

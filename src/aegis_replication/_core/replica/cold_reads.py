@@ -9,9 +9,9 @@ from aegis_replication._core.protocol.replies import Caller
 from aegis_replication._core.replica.effects import Effects, LoadRows
 from aegis_replication._core.transactions.commands import IGNORING_LOCKS
 from aegis_replication.errors import UNDECODABLE, CorruptRecord
-from aegis_replication.state_machine._lookups import GetIfUnchanged, GetWithTerm, Join, record_keys
+from aegis_replication.state_machine._lookups import OMITTED_BYTES_MAX, GetIfUnchanged, GetWithTerm, Join, record_keys
 from aegis_replication.state_machine._persistent import PersistentStore
-from aegis_replication.state_machine.commands import Get, GetMany
+from aegis_replication.state_machine.commands import REPLY_BYTES_MAX, Get, GetMany
 
 _ROWS_PER_LOAD: Final = 16  # the host reads the rows of one request in sequence, and several requests in parallel
 _GET_DECODER: Final = msgspec.msgpack.Decoder(Get | GetMany | GetIfUnchanged | GetWithTerm | Join)
@@ -40,12 +40,13 @@ class ColdReads:
             return False
         store, is_complete = self._store, True
         if not isinstance(query, Join):
-            rows = store.uncached_rows((query.key,) if isinstance(query, Get) else query.keys)
-        elif is_first and query.is_point and (rows := store.uncached_rows((query.entries.start,))):
+            rows = store.uncached_rows((query.key,) if isinstance(query, Get) else query.keys, REPLY_BYTES_MAX)
+        elif is_first and query.is_point and (rows := store.uncached_rows((query.entries.start,), REPLY_BYTES_MAX)):
             is_complete = False
         else:
             try:
-                rows = store.uncached_rows([*record_keys(store, query)])
+                bytes_max = OMITTED_BYTES_MAX if query.checked else REPLY_BYTES_MAX
+                rows = store.uncached_rows([*record_keys(store, query)], bytes_max)
             except CorruptRecord:  # the query itself reports it
                 return False
         if not rows:

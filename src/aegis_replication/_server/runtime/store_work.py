@@ -79,7 +79,7 @@ class StoreWork:
             self._loads += 1
             try:
                 with suppress(Exception):  # whatever it is, the waiting reads must get their answer
-                    await in_thread(self.state.engine.get_all, rows)
+                    await in_thread(self.state.load_rows, rows)
             finally:
                 self._loads -= 1
 

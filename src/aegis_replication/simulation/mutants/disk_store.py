@@ -57,9 +57,9 @@ bugs.add(
 
 
 @bugs.around(DiskStore, "uncached_rows")
-def uncached_row_read_as_absent(uncached_rows: Any, store: DiskStore, keys: Iterable[bytes]) -> list[bytes]:
+def uncached_row_read_as_absent(uncached_rows: Any, store: DiskStore, keys: Iterable[bytes], limit: int) -> list[bytes]:
     """A get takes a row that isn't cached for an absent one, and doesn't wait for the disk."""
-    absent = dict.fromkeys(row.removeprefix(store._prefix) for row in uncached_rows(store, keys))
+    absent = dict.fromkeys(row.removeprefix(store._prefix) for row in uncached_rows(store, keys, limit))
     store._prefetched |= absent
     return []
 

@@ -123,15 +123,22 @@ class DiskStore(PersistentStore):
         """Count a client's get, and return whether `uncached_rows` is worth asking."""
         return self._engine.may_read_disk()
 
-    def uncached_rows(self, keys: Iterable[bytes]) -> list[bytes]:
-        """Return the engine's keys of the rows that `get` would read from the disk for `keys`."""
+    def uncached_rows(self, keys: Iterable[bytes], bytes_max: int) -> list[bytes]:
+        """Return the engine's keys of the rows that `get` would read from the disk for `keys`.
+
+        The caller's read ends after `bytes_max` of values, so keys well beyond that point are ignored.
+        """
         uncached, self._prefetched = [], {}
+        left_bytes = 2 * bytes_max  # a row is somewhat larger than its value
         for key in keys:
+            if left_bytes <= 0:
+                break
             if key in self._buffer:
                 continue
             for prefix in (self._prefix, *map(tables.row_prefix, self._layers.tables)):
                 may_exist, row = self._engine.get_cached(prefix + key)
                 if row is not None:
+                    left_bytes -= len(row)
                     if not self._layers.tables:  # as in `prefetch`
                         self._prefetched[key] = row
                     break

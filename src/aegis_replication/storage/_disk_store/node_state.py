@@ -7,6 +7,7 @@ from typing import Final
 
 from aegis_replication._base.ids import GroupId
 from aegis_replication.errors import CorruptRecord
+from aegis_replication.state_machine._lookups import OMITTED_BYTES_MAX
 from aegis_replication.state_machine._references import decode_reference
 from aegis_replication.storage._disk_store.disk_store import BATCH_BYTES, DiskStore
 from aegis_replication.storage._disk_store.engine import Engine
@@ -18,6 +19,10 @@ from aegis_replication.storage.snapshots import FileSnapshots
 _DELETED_BATCHES_MAX: Final = 128
 _DELETED_BATCHES_IDLE_MAX: Final = 8
 _IDLE_ROUNDS: Final = 20
+
+# How many rows `load_rows` reads at once. The size of a row is unknown until it is read.
+_FIRST_LOAD_ROWS: Final = 16
+_LOAD_ROWS_MAX: Final = 128
 
 
 class DiskState:
@@ -61,6 +66,14 @@ class DiskState:
     def flush(self) -> None:
         """Make the rows of all checkpoints so far durable. May be called in another thread. Raises StorageError."""
         self.engine.flush()
+
+    def load_rows(self, rows: list[bytes]) -> None:
+        """Cache the first of `rows`, up to about as many bytes as a query reads. May be called in another thread."""
+        count, left_bytes = _FIRST_LOAD_ROWS, OMITTED_BYTES_MAX
+        while rows and left_bytes > 0:
+            sizes = [len(row) if row else 1 for row in self.engine.get_all(rows[:count])]
+            rows, left_bytes = rows[count:], left_bytes - sum(sizes)
+            count = min(left_bytes // max(sizes) + 1, _LOAD_ROWS_MAX)
 
     def sendable_snapshots(self, group: GroupId) -> FileSnapshots:
         """Return where the snapshots of `group` are that followers and backups can be sent."""
