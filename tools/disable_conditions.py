@@ -2,6 +2,7 @@
 
     python tools/disable_conditions.py record                # once; takes as long as `make test`
     python tools/disable_conditions.py sample --seed 7 --count 100
+    python tools/disable_conditions.py check _client/batch.py:42 ...
     python tools/disable_conditions.py unreached             # the conditions that were true in no test
 
 Only a test in which a condition is true can notice that it is disabled. `record` finds those tests, also in the
@@ -12,6 +13,7 @@ After a change, `record FILE...` brings the copy up to date, and records only th
 import argparse
 import ast
 import contextlib
+import io
 import os
 import random
 import shutil
@@ -21,8 +23,11 @@ import sys
 import zlib
 from collections import Counter, defaultdict
 from collections.abc import Iterator
+from itertools import zip_longest
 from pathlib import Path
 from typing import NamedTuple
+
+import pytest
 
 ROOT = Path(__file__).resolve().parents[1]
 WORK = ROOT / "build/conditions"
@@ -88,23 +93,12 @@ def instrument(path: Path) -> Iterator[Condition]:
         path.write_text(ast.unparse(tree))
 
 
-def pytest(arguments: list[str], results: Path, *, quiet: bool = False, **variables: str) -> int:
-    """Run pytest in the copy, kill what it leaves running, and return its exit code."""
-    variables |= {"PYTHONPATH": str(COPY / "src"), "PYTHONHASHSEED": "0", "PYTHONDONTWRITEBYTECODE": ""}
-    output = subprocess.DEVNULL if quiet else None
-    process = subprocess.Popen(
-        [sys.executable, "-m", "pytest", "-q", "--tb=no", *arguments],
-        cwd=COPY,
-        env=os.environ | variables | {"CONDITION_RESULTS": str(results)},
-        stdout=output,
-        stderr=output,
-        start_new_session=True,
-    )
-    try:
-        return process.wait()
-    finally:
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(process.pid, signal.SIGKILL)
+def enter_copy() -> None:
+    """Make this process and its children use the instrumented copy."""
+    os.chdir(COPY)
+    sys.path.insert(0, str(COPY / "src"))
+    sys.dont_write_bytecode = False
+    os.environ.update(PYTHONPATH=str(COPY / "src"), PYTHONDONTWRITEBYTECODE="", CONDITION_RESULTS=os.devnull)
 
 
 def rows(path: Path) -> list[list[str]]:
@@ -122,12 +116,12 @@ def record(tests: list[str]) -> None:
     (source / "_switch.py").write_text(SWITCH)
     (COPY / "conftest.py").write_text(HOOKS)
     results = WORK / "results"
-    if tests:
-        results.write_text(
-            "".join("\t".join(row) + "\n" for row in rows(results) if not row[2].startswith(tuple(tests)))
-        )
-    options = ["-m", "not long", "-n", "4", "--dist", "loadgroup"]
-    pytest([*(tests or ["tests"]), *options], results, CONDITION_LOG=str(WORK / "reached"))
+    kept = [row for row in rows(results) if not row[2].startswith(tuple(tests))] if results.exists() else []
+    results.write_text("".join("\t".join(row) + "\n" for row in kept))
+    enter_copy()
+    os.environ.update(CONDITION_RESULTS=str(results), CONDITION_LOG=str(WORK / "reached"))
+    options = ["-q", "--tb=no", "-m", "not long", *(tests or ["tests", "-n", "4", "--dist", "loadgroup"])]
+    subprocess.run([sys.executable, "-m", "pytest", *options], check=False)
 
 
 def recorded() -> dict[Condition, dict[str, float]]:
@@ -151,59 +145,86 @@ def most_promising(condition: Condition, tests: dict[str, float], seconds: float
         function = test.partition("[")[0]
         seen[function] += 1
         rank[test] = (tests[test] + 0.1) * seen[function] / 4 ** sum(word in function for word in words if word)
-    chosen, files = [], set()
+    chosen = []
     for test in sorted(rank, key=rank.__getitem__):
         if seconds > 0:
-            file = test.partition("::")[0]
-            seconds -= tests[test] + (0.02 if file in files else 0.2)
-            files.add(file)
+            seconds -= tests[test] + 0.01
             chosen.append(test)
     return chosen
 
 
-def verdict(condition: Condition, tests: dict[str, float], seconds: float) -> tuple[bool, str]:
-    """Return whether a test notices that `condition` is disabled, and the evidence."""
-    results, left = WORK / f"results-{os.getpid()}", dict(tests)
-    # Most conditions are noticed by the first few tests, and collecting many takes longer than running those.
-    for budget in (2, seconds):
-        if chosen := most_promising(condition, left, budget):
-            timeout = f"--timeout={20 + 5 * max(map(left.pop, chosen)):.0f}"
-            results.write_text("")
-            code = pytest([*chosen, "-x", timeout], results, quiet=True, CONDITION_DISABLED=str(condition.number))
-            failed = [test for outcome, _, test in rows(results) if outcome == "failed"]
-            # A hang, or a failure of real processes, may be due to a busy machine, so check it without the change.
-            is_doubtful = not failed or failed[0].startswith("tests/process")
-            if code and is_doubtful and pytest([*(failed or chosen), "-x", timeout], results, quiet=True):
-                return False, "the tests also fail with the condition"
-            if code:
-                return True, failed[0] if failed else "a test hangs or crashes"
-    return False, f"ran {len(tests) - len(left)} of {len(tests)} tests, such as {most_promising(condition, tests, 0.5)}"
+class Trials:
+    """A pytest plugin that tries each condition in a forked process, so that the tests are collected only once."""
+
+    def __init__(self, conditions: dict[Condition, dict[str, float]], seconds: float) -> None:
+        self._conditions = conditions
+        self._chosen = {each: most_promising(each, tests, seconds) for each, tests in conditions.items()}
+        self.files = sorted({test.partition("::")[0] for tests in self._chosen.values() for test in tests})
+
+    def pytest_runtestloop(self, session: pytest.Session) -> bool:
+        """Print the verdict on each condition, and the total."""
+        items, noticed = {item.nodeid: item for item in session.items}, 0
+        for condition, seconds in self._conditions.items():
+            tests = [items[test] for test in self._chosen[condition] if test in items]
+            verdict = f"MISSED\tby {len(tests)} of {len(seconds)} tests, such as {[each.nodeid for each in tests[:2]]}"
+            while failed := first_failure(tests, condition.number, seconds):
+                if not first_failure([failed], 0, seconds):  # a test that fails either way proves nothing
+                    verdict, noticed = f"noticed\t{failed.nodeid}", noticed + 1
+                    break
+                tests = tests[tests.index(failed) + 1 :]
+            print(condition.place, condition.text, verdict, sep="\t", flush=True)
+        print(f"{noticed} of {len(self._conditions)} noticed")
+        return True
+
+
+def first_failure(tests: list[pytest.Item], disabled: int, seconds: dict[str, float]) -> pytest.Item | None:
+    """Return the first test that fails, hangs or crashes without the condition numbered `disabled`."""
+    passed = WORK / f"passed-{os.getpid()}"
+    passed.write_text("0")
+    if not (child := os.fork()):
+        try:
+            os.setsid()
+            os.environ["CONDITION_DISABLED"] = str(disabled)
+            sys.modules["aegis_replication._switch"].Enabled.disabled = disabled
+            for count, (test, following) in enumerate(zip_longest(tests, tests[1:]), 1):
+                test.add_marker(pytest.mark.timeout(10 + 4 * seconds[test.nodeid]), append=False)
+                test.config.get_terminal_writer()._file = io.StringIO()
+                test.ihook.pytest_runtest_protocol(item=test, nextitem=following)
+                if test.session.testsfailed:
+                    break
+                passed.write_text(str(count))
+        finally:
+            os._exit(0)
+    os.waitpid(child, 0)
+    with contextlib.suppress(ProcessLookupError):
+        os.killpg(child, signal.SIGKILL)  # the nodes of a test that hung
+    return next(iter(tests[int(passed.read_text()) :]), None)
 
 
 def main() -> None:
     """Run the step that the command line names."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("step", choices=("record", "sample", "unreached"))
-    parser.add_argument("tests", nargs="*", help="the test files to record again")
+    parser.add_argument("step", choices=("record", "sample", "check", "unreached"))
+    parser.add_argument("names", nargs="*", help="the test files to record again, or the conditions to check")
     parser.add_argument("--seed", type=int, default=7)
     parser.add_argument("--count", type=int, default=100)
-    parser.add_argument("--seconds", type=float, default=40, help="of tests for one condition, at most")
+    parser.add_argument("--seconds", type=float, default=30, help="of tests for one condition, at most")
     asked = parser.parse_args()
     if asked.step == "record":
-        record(asked.tests)
+        record(asked.names)
     elif not (WORK / "reached").exists():
         parser.error("nothing is recorded yet: run the step `record` first")
     elif asked.step == "unreached":
         print(*(f"{each.place}\t{each.text}" for each, tests in recorded().items() if not tests), sep="\n")
     else:
-        noticed = 0
-        for condition, tests in random.Random(asked.seed).sample(list(recorded().items()), asked.count):
-            is_noticed, evidence = verdict(condition, tests, asked.seconds)
-            noticed += is_noticed
-            print(
-                "noticed" if is_noticed else "MISSED", condition.place, condition.text, evidence, sep="\t", flush=True
-            )
-        print(f"{noticed} of {asked.count} noticed")
+        found = list(recorded().items())
+        if asked.step == "sample":
+            found = random.Random(asked.seed).sample(found, asked.count)
+        else:
+            found = [each for each in found if each[0].place in asked.names]
+        trials = Trials(dict(found), asked.seconds)
+        enter_copy()
+        pytest.main(["-q", "--tb=no", *trials.files], plugins=[trials])
 
 
 if __name__ == "__main__":
