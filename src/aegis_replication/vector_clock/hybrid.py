@@ -33,8 +33,6 @@ class HybridTimestamp(Encodable, msgspec.Struct, frozen=True, gc=False, order=Tr
         if type(self.physical_ms) is not int or type(self.logical) is not int:
             msgspec.structs.force_setattr(self, "physical_ms", physical_ms)
             msgspec.structs.force_setattr(self, "logical", logical)
-        if type(self.node) is not str and (number := as_whole_number(self.node)) is not None:
-            msgspec.structs.force_setattr(self, "node", str(number))
 
     def pack(self) -> int:
         """Return an order-preserving integer of 48 physical and 16 logical bits. The node is omitted."""
@@ -63,8 +61,8 @@ class HybridTimestamp(Encodable, msgspec.Struct, frozen=True, gc=False, order=Tr
     def from_body(cls, body: Any) -> Self:
         """Create a timestamp from the result of `body`."""
         physical_ms, logical, node = body
-        if type(node) is not str:
-            raise InvalidArgument(f"node {node!r}: expected text")
+        if type(node) not in (str, int):  # a number stays one, because "10" would sort before "9"
+            raise InvalidArgument(f"node {node!r}: expected text or a whole number")
         return cls(physical_ms, logical, node)
 
 

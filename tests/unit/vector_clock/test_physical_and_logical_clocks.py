@@ -178,4 +178,8 @@ def test_time_in_the_wrong_unit_is_not_persisted() -> None:
 def test_highest_timestamp_of_a_numbered_node_round_trips() -> None:
     stamp = HybridTimestamp(2**48 - 1, 3, 7)
 
-    assert HybridTimestamp.from_bytes(stamp.to_bytes()) == HybridTimestamp.unpack(stamp.pack(), "7") == stamp
+    assert HybridTimestamp.from_bytes(stamp.to_bytes()) == HybridTimestamp.unpack(stamp.pack(), 7) == stamp
+
+
+def test_numbered_nodes_break_ties_as_numbers() -> None:
+    assert max(HybridTimestamp(1, 0, 9), HybridTimestamp(1, 0, 10)).node == 10
