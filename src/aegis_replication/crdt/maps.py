@@ -1,12 +1,12 @@
 """Last-writer-wins and observed-remove maps."""
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from reprlib import repr as shortened
 from typing import Any, ClassVar, TypeVar
 from weakref import WeakValueDictionary
 
 from aegis_replication.crdt import kernel
-from aegis_replication.crdt.delta import NOTHING, Delta, Round
+from aegis_replication.crdt.delta import NOTHING, Delta
 from aegis_replication.crdt.kernel import KINDS, CausalContext, Changes, Shape, Store, kind_named
 from aegis_replication.crdt.registers import LWWRegister, latest_write, next_stamp
 from aegis_replication.crdt.renaming import Retired
@@ -311,12 +311,6 @@ class ORMap(TimestampedReplica):
         """Restore the strong reference to the field's view."""
         if field in self._weak_views:
             self._views[field] = self._weak_views.pop(field)
-
-    def _emit(self, fragment: Store, gone: Collection[Dot] = (), round: Round | None = None) -> Delta:
-        for field, below in fragment.items():
-            if below:
-                self._retain_view(field)
-        return super()._emit(fragment, gone, round)
 
     def _init_state(self, store: Store, context: CausalContext, stable: CausalContext, settings: Any) -> None:
         super()._init_state(store, context, stable, settings)

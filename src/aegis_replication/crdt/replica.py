@@ -303,17 +303,27 @@ class Replica(Kind):
 
     def _emit(self, fragment: Store, gone: Collection[Dot] = (), round: Round | None = None) -> Delta:
         """Finish an update already applied to the store: update the index, notify watchers and return the delta."""
-        if self._parent is None:
-            delta = Delta(type(self), fragment, None, self._settings, self._stable, self._retired, gone, round)
-        else:  # the map's index must be current before any watcher runs, which may raise or make an update
-            delta = self._parent._emit({self._field: fragment}, gone, round)
-        if self._index is not None:
+        if self._parent is not None or self._index is not None:
+            self._record_update(fragment, gone)  # before any watcher runs, which may raise or make an update
+        view: Replica = self
+        while True:
+            delta = Delta(type(view), fragment, None, view._settings, view._stable, view._retired, gone, round)
+            if view._watchers:
+                view._notify_watchers(Change(view._keys(fragment), delta, is_local=True))
+            if view._parent is None:
+                return delta
+            view, fragment = view._parent, {view._field: fragment}
+
+    def _record_update(self, fragment: Store, gone: Collection[Dot]) -> None:
+        """Keep the views that lead to an update, and update the index, which only the outermost object has."""
+        if self._parent is not None:
+            if fragment:
+                self._parent._retain_view(self._field)
+            self._parent._record_update({self._field: fragment}, gone)
+        elif self._index is not None:
             self._index.update(kernel.locations(type(self), fragment))
             for dot in gone:
                 self._index.pop(dot, None)
-        if self._watchers:
-            self._notify_watchers(Change(self._keys(fragment), delta, is_local=True))
-        return delta
 
     def _replace_dots(self, payload: Any, gone: Sequence[Dot]) -> Delta:
         """Replace the dots `gone` with one new dot in a FUN store."""
@@ -424,6 +434,8 @@ class Replica(Kind):
         """Report the changes that a merge, or a removal from an enclosing map, has made."""
         if self._watchers:
             delta = other.delta() if isinstance(other, Replica) else other
+            if is_local:  # as for the object's own updates, the delta has the object's type
+                delta = Delta(type(self), {}, delta.context, self._settings, self._stable, self._retired)
             self._notify_watchers(Change(self._keys(found), delta, is_local))
 
     def _check_actor(self, their_context: CausalContext) -> None:

@@ -489,16 +489,16 @@ def test_none_in_mv_register_replicates_as_a_value() -> None:
 
 
 def test_nested_watcher_sees_removal_of_its_key_and_later_updates() -> None:
-    entries, mirror = ORMap("a"), ORMap("b")
+    entries, mirror = ORMap("a"), List()
     entries.at("outer", ORMap).at("list", List).subscribe(lambda change: mirror.merge(change.delta))
     entries.at("outer", ORMap).at("list", List).append(1)
 
     entries.remove("outer")
-    assert mirror.value() == {}
+    assert mirror.value() == []
     assert ("ORMap", "outer") in entries._views  # or Python's collector would free the watcher
     entries.at("outer", ORMap).at("list", List).append(2)
 
-    assert mirror.value() == {"outer": {"list": [2]}}
+    assert mirror.value() == [2]
 
 
 def test_subscribing_below_a_removed_key_keeps_the_enclosing_views() -> None:
@@ -543,3 +543,13 @@ def test_removed_inner_map_is_freed() -> None:
     entries.remove("outer")
 
     assert not entries.has_field("outer", ORMap)
+
+
+def test_local_update_reaches_the_innermost_watcher_first_with_a_delta_of_its_type() -> None:
+    entries, kinds = ORMap("a"), []
+    for each in (entries, entries.at("note", Text)):
+        each.subscribe(lambda change: kinds.append(change.delta.kind))
+
+    entries.at("note", Text).append("x")
+
+    assert kinds == [Text, ORMap]
