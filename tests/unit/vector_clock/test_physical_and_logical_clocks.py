@@ -152,7 +152,7 @@ def test_packed_hybrid_timestamps_preserve_order() -> None:
         lambda: HybridLogicalClock("a").now(-1),
         lambda: HybridLogicalClock(""),
         lambda: HybridTimestamp.from_json('[1,2,"a",4]'),
-        lambda: HybridTimestamp.from_json("[1,2,3]"),
+        lambda: HybridTimestamp.from_json("[1,2,3.5]"),
     ],
 )
 def test_values_out_of_range_are_refused(make: object) -> None:
