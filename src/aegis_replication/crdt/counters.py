@@ -145,10 +145,9 @@ class ResettableCounter(_SignedCounter):
         self._round: Round | None = None
 
     def _change(self, plus: int, minus: int) -> Delta:
-        round = self._round
-        if round is None or not round.is_open or round.dot not in self._store:
-            round = self._round = Round(self._mint_dots(), {})
-            self._rounds.append(round)
+        round, epoch = self._round, self._root()._epoch
+        if round is None or not round.can_continue(epoch, self._store):
+            round = self._round = Round(self._mint_dots(), {}, epoch)
         dot = round.dot
         before = self._store.get(dot, (0, 0))
         total = count(before[0] + plus, "total"), count(before[1] + minus, "total")

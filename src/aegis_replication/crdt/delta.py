@@ -26,7 +26,12 @@ class Round(msgspec.Struct, eq=False, gc=False):
 
     dot: Dot
     fragment: Store  # shared by all deltas of the round, so that each contains the whole round when exported
-    is_open: bool = True  # a closed round never reopens
+    epoch: int  # of its replica, when the round began
+    is_open: bool = True  # until one of its deltas is exported
+
+    def can_continue(self, epoch: int, leaf: Store) -> bool:
+        """Return whether the round has been neither exported nor removed from `leaf`."""
+        return self.is_open and self.epoch == epoch and self.dot in leaf
 
 
 class Delta(msgspec.Struct, eq=False, gc=False):

@@ -181,7 +181,7 @@ class ORMap(TimestampedReplica):
             view = kind.__new__(kind)
             view._actor = self._actor
             view._init_state(self._store.setdefault(field, {}), self._context, self._stable, None)
-            view._rounds, view._parent, view._field = self._rounds, self, field
+            view._parent, view._field = self, field
             if isinstance(view, TimestampedReplica):
                 view._clock = self._clock
             self._views[field] = view

@@ -55,7 +55,7 @@ class Replica(Kind):
     """
 
     __slots__ = (
-        "_actor", "_store", "_context", "_stable", "_retired", "_settings", "_parent", "_field", "_index", "_rounds",
+        "_actor", "_store", "_context", "_stable", "_retired", "_settings", "_parent", "_field", "_index", "_epoch",
         "_oldest_read", "_watchers", "__weakref__",
     )  # fmt: skip
 
@@ -85,8 +85,8 @@ class Replica(Kind):
         self._field: Any = None
         # Dot -> its location. Built when the first small delta is merged, then maintained incrementally.
         self._index: dict[Dot, Any] | None = None
-        # Counter rounds that have not been exported. Shared by a map and its nested objects.
-        self._rounds: list[Round] = []
+        # Raised by each export, which ends all counter rounds. Nested objects use that of the outermost map.
+        self._epoch = 0
         self._watchers: list[Callable[[Change], None]] = []
 
     # --- reading
@@ -117,10 +117,8 @@ class Replica(Kind):
         return self._context.copy()
 
     def end_rounds(self) -> None:
-        """Close and free the open counter rounds, so that later updates get new dots. Every export does this."""
-        for each in self._rounds:
-            each.is_open = False
-        self._rounds.clear()
+        """Close the open counter rounds, so that later updates get new dots. Every export does this."""
+        self._root()._epoch += 1
 
     def has_seen(self, context: CausalContext) -> bool:
         """Return whether this replica has seen all of `context`, which guarantees read-your-writes to its client."""

@@ -277,14 +277,17 @@ class Bag(ElementSet):
         self._open_max = 0  # with more, the closed ones are dropped
 
     def _change(self, element: Key, plus: int, minus: int) -> Delta:
-        round = self._open.get(element)
+        round, epoch = self._open.get(element), self._root()._epoch
         leaf = self._store.get(element, NO_DOTS)
-        if round is None or not round.is_open or round.dot not in leaf:
+        if round is None or not round.can_continue(epoch, leaf):
             if len(self._open) > self._open_max:
-                self._open = {key: each for key, each in self._open.items() if each.is_open}
+                self._open = {
+                    key: each
+                    for key, each in self._open.items()
+                    if each.can_continue(epoch, self._store.get(key, NO_DOTS))
+                }
                 self._open_max = 2 * len(self._open)
-            round = self._open[element] = Round(self._mint_dots(), {element: {}})
-            self._rounds.append(round)
+            round = self._open[element] = Round(self._mint_dots(), {element: {}}, epoch)
         before = leaf.get(round.dot, (0, 0))
         total = count(before[0] + plus, "total"), count(before[1] + minus, "total")
         self._store[element] = leaf | {round.dot: total}

@@ -1,6 +1,7 @@
 """Tests that calls which applications repeat execute about as many lines at ten times the size."""
 
 import sys
+import tracemalloc
 from functools import partial
 from random import Random
 
@@ -10,7 +11,7 @@ from aegis_replication._core.objects import reads
 from aegis_replication._core.objects.methods import Call
 from aegis_replication._core.objects.store import ObjectLimits, ObjectStore
 from aegis_replication._core.objects.stored import LARGE_BYTES, Stored
-from aegis_replication.crdt import Bag, GSet, List, ORMap, ORSet, Text
+from aegis_replication.crdt import Bag, GSet, List, ORMap, ORSet, ResettableCounter, Text
 from aegis_replication.vector_clock import VersionVector
 
 
@@ -136,3 +137,26 @@ def test_cost_of_version_vector_does_not_grow_with_its_gaps():
         assert seen.covers(VersionVector.of([dot]))
 
     assert growth(step) < 1.5
+
+
+@pytest.mark.parametrize(
+    ("kind", "step"),
+    [
+        (ResettableCounter, lambda counter, n: (counter.increment(), counter.reset())),
+        (Bag, lambda bag, n: (bag.add(n), bag.discard(n))),
+        (ORMap, lambda map, n: (map.at(n, Bag).add(0), map.remove(n))),
+    ],
+)
+def test_counts_that_were_reset_take_no_memory(kind, step):
+    replica = kind("a")
+
+    tracemalloc.start()
+    try:
+        for number in range(300):
+            step(replica, number)
+        snapshot = tracemalloc.take_snapshot()
+    finally:
+        tracemalloc.stop()
+
+    makers = [tracemalloc.Filter(True, f"*/crdt/{name}.py") for name in ("counters", "sets")]
+    assert len(snapshot.filter_traces(makers).traces) < 300
