@@ -259,7 +259,7 @@ def _print_transfer(file: Path, done: str, count: int, format: Format) -> None:
 async def _compare_copies(target: Target, name: str) -> list[dict[str, Any]]:
     """Return a row for each node's copy of an object. Raises NotFound if no node has one."""
     async with target.connect() as db:
-        await _types_of(db, name, None)  # raises if no node answers
+        kinds = await _types_of(db, name, None)  # raises if no node answers
         nodes = await db.status(timeout=target.request_seconds)
     rows: list[dict[str, Any]] = []
     for status in nodes:
@@ -269,7 +269,7 @@ async def _compare_copies(target: Target, name: str) -> list[dict[str, Any]]:
         except AegisError as error:
             found = [{"error": str(error)}]
         rows += [row | each for each in found or [{}]]
-    if not any(row["type"] for row in rows):
+    if not kinds and not any(row["type"] for row in rows):
         raise _not_found_error(name)
     return rows
 

@@ -5,6 +5,7 @@ import shutil
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -19,6 +20,7 @@ from aegis_replication._core.objects.requests import Export, Leave, Listing, Ope
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.management import SetNodeState
 from aegis_replication._server.node.metrics import node_metrics
+from aegis_replication.cli.crdt import _compare_copies
 from aegis_replication.cli.main import main
 from aegis_replication.crdt import ORSet, PNCounter
 from tests.fuzz.object_samples import CALLS
@@ -173,3 +175,13 @@ async def test_node_detects_its_own_replacement_or_decommissioning(shards):
 
         await until_leaving(cluster.nodes["n3"], "decommissioned" if shards else "replaced")
         assert await db.crdt("visits", PNCounter, node="n1").value() == 1
+
+
+async def test_show_reports_why_an_existing_object_is_unreadable(monkeypatch):
+    monkeypatch.setattr("aegis_replication._core.objects.service.clients._RESULT_BYTES_MAX", 50)
+    async with aegis.LocalCluster(1, timeout=HUNG) as cluster:
+        await cluster.client().crdt("large", "ORSet").add("x" * 100)
+
+        (row,) = await _compare_copies(SimpleNamespace(connect=cluster.client, request_seconds=HUNG), "large")
+
+    assert "the value of object 'large'" in row["error"]
