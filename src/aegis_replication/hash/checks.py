@@ -1,5 +1,6 @@
 """Validation of arguments. Errors state the argument, its value and the valid range."""
 
+import warnings
 from collections.abc import Iterable
 from math import isfinite
 
@@ -26,11 +27,12 @@ def checked_u64(what: str, value: object) -> int:
 
 
 def ordered_names(what: str, names: str | Iterable[str], error: type[AegisError]) -> tuple[str, ...]:
-    """Return one or several names as a tuple. Raises `error` unless their order is the same in every process."""
+    """Return one or several names as a tuple. Warns if their order varies, and raises `error` for other types."""
     if type(names) is tuple:
         return names
     if isinstance(names, set | frozenset) and len(names) > 1:
-        raise error(f"{what} = {names!r} is a set, whose order differs between processes: give a list")
+        message = f"{what} = {names!r} is a set, so each process may place keys differently: give a list"
+        warnings.warn(message, RuntimeWarning, stacklevel=2)
     return (names,) if isinstance(names, str) else tuple(several(what, names, error))
 
 

@@ -10,7 +10,7 @@ from typing import Any, Self
 from aegis_replication.errors import CorruptPlacement
 from aegis_replication.hash.functions import HashFunction
 from aegis_replication.hash.model import Node, Nodes
-from aegis_replication.hash.ring import PointRing
+from aegis_replication.hash.ring import PointRing, point_name
 
 # Each MD5 gives four points.
 _HASHES_PER_NODE = 40.0
@@ -36,12 +36,13 @@ class KetamaRing(PointRing):
     def _points_of(self, nodes: dict[str, Node]) -> Iterator[tuple[int, str, int]]:
         total = sum(node.weight for node in nodes.values())
         for node in nodes.values():
+            name = point_name(node)
             # In libketama the fraction is a C float, and so is what goes into floorf.
             fraction = _float32(node.weight / total)
             hash_count = floor(_float32(fraction * _HASHES_PER_NODE * len(nodes)))
             # libketama leaves out a server lighter than a fortieth of the average; a node here always has a point.
             for index in range(max(1, hash_count)):
-                digest = hashlib.md5(b"%b-%d" % (node.id.encode(), index), usedforsecurity=False).digest()
+                digest = hashlib.md5(b"%b-%d" % (name, index), usedforsecurity=False).digest()
                 for part, point in enumerate(_DIGEST_POINTS_STRUCT.unpack(digest)):
                     yield point, node.id, 4 * index + part
 

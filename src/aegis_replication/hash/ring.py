@@ -1,5 +1,6 @@
 """The ring of virtual nodes (Karger et al. 1997): a key belongs to the first point at or after its position."""
 
+import warnings
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import compress, repeat
@@ -223,9 +224,21 @@ def point_count(node: Node, vnodes: int) -> int:
     return round(count)
 
 
+def point_name(node: Node) -> bytes:
+    """Return the name from which a node's positions are hashed. Warns if `to_bytes` would save another name."""
+    name = f"{node.id}"  # not the value of a (str, Enum) member, but hashing that would move existing keys
+    if name != node.id:
+        message = (
+            f"node id {node.id!r} is placed as {name!r} but saved by its value, so a copy from to_bytes() may place "
+            f"keys differently: use {name!r} as the id, which moves no keys"
+        )
+        warnings.warn(message, RuntimeWarning, stacklevel=2)
+    return name.encode()
+
+
 def point_positions(node: Node, vnodes: int, digest: Callable[[bytes], int]) -> list[int]:
     """Return the positions of a node's virtual nodes, by index."""
-    name = node.id.encode()  # formatting would give an enum member's name instead of its text
+    name = point_name(node)
     return [digest(b"%b:%d" % (name, index)) for index in range(point_count(node, vnodes))]
 
 

@@ -18,7 +18,6 @@ from aegis_replication.errors import (
     InvalidNode,
     InvalidWeight,
     NotSupported,
-    PlacementError,
     UnknownHashFunction,
     UnknownNode,
 )
@@ -494,17 +493,21 @@ def test_ketama_node_at_accepts_only_32_bit_positions() -> None:
 
 
 @pytest.mark.parametrize("algorithm", ["ring", "ketama", "bounded_load"])
-def test_members_of_a_text_enum_are_placed_by_their_values(algorithm: str) -> None:
+def test_members_of_a_text_enum_keep_their_released_positions_with_a_warning(algorithm: str) -> None:
     servers = Enum("servers", {"A": "n1", "B": "n2", "C": "n3"}, type=str)
+    by_name = placement(algorithm, "servers.A", "servers.B", "servers.C")
 
-    assert placement(algorithm, *servers).get_many(KEYS[:50]) == placement(algorithm).get_many(KEYS[:50])
+    with pytest.warns(RuntimeWarning, match=r"use 'servers\.[ABC]' as the id"):
+        owners = placement(algorithm, *servers).get_many(KEYS[:50])
+
+    assert [*map(str, owners)] == by_name.get_many(KEYS[:50])
 
 
-def test_spread_may_be_an_iterator_but_not_a_set() -> None:
+def test_spread_may_be_an_iterator_and_a_set_warns() -> None:
     ring: Any = HashRing(4, nodes=[Node(f"n{index}", labels={"zone": "ab"[index % 2]}) for index in range(6)])
     other = HashRing(4, nodes=ring.nodes[1:])
 
     assert all(ring.get_nodes(key, 2, iter(["zone"])) == ring.get_nodes(key, 2, ["zone"]) for key in KEYS[:50])
     assert ring.diff(other, replicas=2, spread=iter(["zone"])) == ring.diff(other, replicas=2, spread=["zone"])
-    with pytest.raises(PlacementError, match="is a set"):
-        ring.get_nodes("key", 2, {"zone", "host"})
+    with pytest.warns(RuntimeWarning, match="is a set"):
+        assert ring.get_nodes("key", 2, labels := {"zone", "host"}) == ring.get_nodes("key", 2, [*labels])
