@@ -121,6 +121,8 @@ class TimeStrategy(Strategy):
         if high is None or cut.end is None:
             return [PartitionRange(start)]
         bucket = self._prefix(high)
+        if not _TIME_US_MIN <= _time_us(high) <= _TIME_US_MAX:
+            return [PartitionRange(start, bucket + cut.end)]
         first_time = self.bucket_of(high).start
         least_key = encode((first_time,) if high.is_composite else first_time)
         # A scan that ends at a bucket boundary must not include the next bucket.
@@ -151,7 +153,8 @@ def _fixed_bucket_start(length_us: int, offset_us: int, number: int) -> int:
 
 
 def _month_number(time_us: int) -> int:
-    time = time_of(time_us)
+    # In another zone, `datetime.min` or `datetime.max` lies outside the calendar of UTC.
+    time = time_of(min(max(time_us, _TIME_US_MIN), _TIME_US_MAX))
     return (time.year - 1970) * _MONTHS_PER_YEAR + time.month - 1
 
 
@@ -163,7 +166,7 @@ def _month_start(number: int) -> int:
 
 
 def _year_number(time_us: int) -> int:
-    return time_of(time_us).year - 1970
+    return _month_number(time_us) // _MONTHS_PER_YEAR
 
 
 def _year_start(number: int) -> int:

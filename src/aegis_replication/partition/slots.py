@@ -2,11 +2,11 @@
 
 from binascii import crc_hqx
 from collections.abc import Sequence
+from numbers import Integral
 from typing import Any, ClassVar
 
-from aegis_replication.errors import InvalidBoundary, InvalidKey, UnorderableKey
+from aegis_replication.errors import InvalidBoundary, UnorderableKey
 from aegis_replication.hash.checks import checked_count
-from aegis_replication.hash.functions import key_bytes
 from aegis_replication.partition.encoding import KeyValue
 from aegis_replication.partition.key import PartitionKey
 from aegis_replication.partition.ranges import PartitionRange, ranges_cut_at
@@ -84,13 +84,19 @@ def _slot_token(slot: int) -> bytes:
 
 
 def _slot_token_of(value: KeyValue) -> bytes:
-    return _slot_token(slot_of(_slot_key_bytes(value)))
+    if not isinstance(value, str | bytes):
+        raise _no_slot_error(value)
+    return _slot_token(slot_of(value))
 
 
 def _slot_key_bytes(value: Any) -> bytes:
+    if isinstance(value, Integral):  # `bytes` would return that many zeros
+        raise _no_slot_error(value)
     try:
-        return key_bytes(value)
-    except InvalidKey:
-        raise UnorderableKey(
-            f"{value!r} of type {type(value).__name__} has no slot: use Unicode text or bytes"
-        ) from None
+        return value.encode() if isinstance(value, str) else bytes(value)
+    except (TypeError, ValueError):
+        raise _no_slot_error(value) from None
+
+
+def _no_slot_error(value: object) -> UnorderableKey:
+    return UnorderableKey(f"{value!r} of type {type(value).__name__} has no slot: use Unicode text or bytes")

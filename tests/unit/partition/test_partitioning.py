@@ -1,7 +1,8 @@
 """Tests of partitioning strategies, ranges and maps, including bugs of the original crate."""
 
+from array import array
 from collections import Counter
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime, timedelta, timezone
 from itertools import product
 from typing import Any
 
@@ -11,7 +12,6 @@ from aegis_replication.errors import (
     InvalidArgument,
     InvalidBoundary,
     InvalidCount,
-    MissingColumn,
     NoPartition,
     UnorderableKey,
 )
@@ -449,7 +449,7 @@ def test_split_at_a_plain_value_asks_for_a_partition_key() -> None:
         PartitionMap(RangeStrategy()).split(0, 1400)  # type: ignore[arg-type]
 
 
-@pytest.mark.parametrize("key", [123, [1], None, "\udc80"], ids=ascii)
+@pytest.mark.parametrize("key", [123, ["a"], None, "\udc80"], ids=ascii)
 def test_only_text_and_bytes_have_a_slot(key: Any) -> None:
     with pytest.raises(UnorderableKey):
         slot_of(key)
@@ -458,7 +458,23 @@ def test_only_text_and_bytes_have_a_slot(key: Any) -> None:
 @pytest.mark.parametrize(
     "make", [HashStrategy, lambda names: CompositeStrategy(names, "c"), lambda names: CompositeStrategy("c", names)]
 )
-def test_set_of_columns_is_rejected_because_its_order_differs_between_processes(make: Any) -> None:
+def test_set_of_columns_warns_because_its_order_differs_between_processes(make: Any) -> None:
     assert make({"a"}) == make("a")
-    with pytest.raises(MissingColumn, match="is a set"):
-        make({"a", "b"})
+    with pytest.warns(RuntimeWarning, match="is a set"):
+        assert make(names := {"a", "b"}) == make([*names])
+
+
+@pytest.mark.parametrize("key", [array("B", b"abc"), type("Name", (), {"__bytes__": lambda self: b"abc"})()])
+def test_key_that_converts_to_bytes_has_their_slot(key: Any) -> None:
+    assert slot_of(key) == slot_of(b"abc")
+
+
+@pytest.mark.parametrize("unit", ["hour", "day", "week", "month", "year"])
+@pytest.mark.parametrize("hours", [-5, 9])
+def test_scan_over_all_time_works_in_every_zone(unit: Any, hours: int) -> None:
+    strategy, zone = TimeStrategy("time", unit), timezone(timedelta(hours=hours))
+    first, last = datetime.min.replace(tzinfo=zone), datetime.max.replace(tzinfo=zone)
+
+    (found,) = strategy.scan(first, last, high_inclusive=True)
+
+    assert all(found.contains(strategy.token(time)) for time in (first, utc(2024, 1, 1), last))
