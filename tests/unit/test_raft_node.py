@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -12,6 +13,7 @@ import aegis_replication as aegis
 from aegis_replication import RaftConfig, RaftNode, StateMachine, command, query
 from aegis_replication.errors import (
     CommandFailed,
+    ConfigError,
     InvalidArgument,
     InvalidCommand,
     NotLeader,
@@ -20,11 +22,12 @@ from aegis_replication.errors import (
     Unavailable,
     WrongIdentity,
 )
+from aegis_replication.events import LeaderChanged
 from aegis_replication.state_machine.commands import Batch, Condition, Get, GetMany, Increment, Item, Put
 from aegis_replication.state_machine.compat import Command, CommandResult
 from aegis_replication.storage.base import Identity
 from aegis_replication.storage.memory import MemoryStorage
-from tests.support.free_ports import addresses
+from tests.support.free_ports import NOBODY, addresses
 
 
 class Counter(StateMachine):
@@ -328,9 +331,23 @@ async def test_node_is_usable_after_joining_the_cluster_that_its_peers_already_f
         await database.put("key", "value")
 
         async with RaftNode(RaftConfig("b", {"a": first, "b": second}), tmp_path / "b") as node:
+            events = node.events()
             assert await node.wait_leader() == "a"
             with pytest.raises(NotLeader):
                 await node.propose(Put(b"key", b"other"))
+
+        assert "a" in [event.leader async for event in events if isinstance(event, LeaderChanged)]
+
+
+async def test_events_end_if_the_restart_of_a_late_join_fails() -> None:
+    async with RaftNode(RaftConfig(1, [1, 2]), cluster="failed-restart") as node:
+        events = node.events()
+
+        with patch.object(node._member, "start", side_effect=ConfigError("port in use")), pytest.raises(ConfigError):
+            await node._member._restart_to_join(NOBODY)
+
+        async with asyncio.timeout(10):
+            assert [event async for event in events if isinstance(event, LeaderChanged)] == []
 
 
 async def test_failed_read_raises_neither_type_error_nor_outcome_unknown() -> None:

@@ -128,6 +128,8 @@ class EmbeddedNode:
             node = None
             try:
                 node = await build_node(self.config, self.parts, self._opened)
+                if self.is_restarting:
+                    node.notifications.streams = self.node.notifications.streams
                 await self._start(node, joins_later)
             except BaseException:
                 await run_shielded(self._undo_start(node))
@@ -202,13 +204,16 @@ class EmbeddedNode:
 
     async def _restart_to_join(self, address: str) -> Node:
         """Stop the node, and start it as one that waits to be added to the cluster at `address`."""
-        self.is_restarting = True
+        streams = self.node.notifications.streams
+        self.is_restarting = streams.is_kept_open = True
         try:
             await self._lifecycle_lock.finish(self._stop)
             self.config = self.config.with_value("cluster.join", (address,), "cluster.peers")
             return await self.start(joins_later=True)
         finally:
-            self.is_restarting = False
+            self.is_restarting = streams.is_kept_open = False
+            if not self.is_running:
+                streams.close()
 
     async def _undo_start(self, node: Node | None) -> None:
         """Release what a failed or cancelled start has opened."""

@@ -155,6 +155,7 @@ class EventStreams:
     """The event streams of one node, and the last reported leader of each group."""
 
     def __init__(self) -> None:
+        self.is_kept_open = False  # while the node restarts by itself, which its readers shouldn't notice
         self._streams: WeakSet[EventStream] = WeakSet()
         # By group: the term in which this node leads (0 while it doesn't), and the leader that it knows.
         self._leaders: dict[GroupId, tuple[Term, NodeId | None]] = {}
@@ -196,6 +197,8 @@ class EventStreams:
 
     def close(self) -> None:
         """Close all streams, because the node has stopped. A stream that is made later ends at once."""
+        if self.is_kept_open:
+            return
         self._is_closed = True
         for stream in list(self._streams):
             stream.close()
