@@ -144,3 +144,32 @@ def test_messages_round_trip_through_json() -> None:
     message = PrepareResponse("t", "a", False, "no")
 
     assert msgspec.json.decode(msgspec.json.encode(message), type=TwoPhaseMessage) == message
+
+
+@pytest.mark.parametrize("state", [TransactionState.COMMITTING, TransactionState.ABORTING])
+def test_coordinator_decides_only_its_own_transaction(state: TransactionState) -> None:
+    coordinator = TwoPhaseCommit("own", {"a": ["x"]}, state=state)
+    participant = ParticipantHandler("a", pending={"own": ["x"], "other": ["y"]})
+
+    for question in participant.questions():
+        participant.handle_status(coordinator.answer(question))
+
+    assert participant.pending == {"other": ("y",)}
+
+
+def test_coordinator_continues_from_a_state_that_was_stored_as_text() -> None:
+    coordinator = TwoPhaseCommit("t", {"a": []}, state="committing")
+
+    coordinator.take(ParticipantHandler("a").handle_commit(CommitRequest("t")))
+
+    assert coordinator.state is TransactionState.COMMITTED
+    with pytest.raises(InvalidArgument, match="give a TransactionState"):
+        TwoPhaseCommit("t", {"a": []}, state="done")
+
+
+@pytest.mark.parametrize("callback", ["validate", "commit", "abort"])
+def test_participant_refuses_a_callback_that_it_would_never_await(callback: str) -> None:
+    async def work(_: object) -> None: ...
+
+    with pytest.raises(InvalidArgument, match=f"{callback} is async"):
+        ParticipantHandler("a", **{callback: work})

@@ -14,6 +14,7 @@ aborts need not be stored.
 
 from collections.abc import Callable, Iterable, Mapping
 from enum import StrEnum
+from inspect import iscoroutinefunction
 from typing import Any, TypeAlias
 
 import msgspec
@@ -125,8 +126,10 @@ class TwoPhaseCommit:
                 f"transaction {transaction!r} has parts = {parts!r}: list each participant and its keys, such as "
                 '{"orders": ["order/17"]}'
             )
+        if state not in [*TransactionState]:
+            raise InvalidArgument(f"transaction {transaction!r} has state = {state!r}: give a TransactionState")
         self.transaction = transaction
-        self.state = state  # after a crash: COMMITTING if that was stored, else ABORTING
+        self.state = TransactionState(state)  # after a crash: COMMITTING if that was stored, else ABORTING
         self._parts = {name: tuple(several(f"the keys of {name}", keys)) for name, keys in parts.items()}
         self._votes: set[str] = set()
         self._acked: set[str] = set()
@@ -182,8 +185,12 @@ class TwoPhaseCommit:
             self.state = TransactionState.ABORTING
 
     def answer(self, query: StatusQuery) -> StatusResponse:
-        """Return the state for a participant's StatusQuery. For an unknown transaction, reply ABORTED instead."""
-        return StatusResponse(query.transaction, self.state)
+        """Return the state for a participant's StatusQuery; UNKNOWN if the query is about another transaction.
+
+        If a transaction has neither a coordinator nor a persisted decision, reply ABORTED yourself.
+        """
+        is_own = query.transaction == self.transaction
+        return StatusResponse(query.transaction, self.state if is_own else TransactionState.UNKNOWN)
 
 
 class ParticipantHandler:
@@ -205,6 +212,9 @@ class ParticipantHandler:
         pending: Mapping[str, Iterable[str]] = {},
         committed: Iterable[str] = (),
     ) -> None:
+        for role, callback in (("validate", validate), ("commit", commit), ("abort", abort)):
+            if iscoroutinefunction(callback):
+                raise InvalidArgument(f"participant {name!r}: {role} is async, and would never run: give a plain `def`")
         self.name = name
         self._validate, self._commit, self._abort = validate, commit, abort
         # The keys of each transaction that was promised and is not decided. Invariant: no key stands twice.
