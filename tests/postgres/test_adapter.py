@@ -440,3 +440,19 @@ async def test_work_that_an_earlier_release_prepared_with_pg8000_is_not_lost(
         await resource.commit(xid)
     assert sql(stores.servers[1], "DELETE FROM orders RETURNING name") == ["old"]
     assert stores.orders() == []
+
+
+@pytest.mark.parametrize("stores", ["psycopg"], indirect=True)
+def test_recovery_finishes_a_transaction_on_a_connection_without_an_encoding(stores: Stores) -> None:
+    async def disconnect(xid: str) -> None:
+        await resource.release(xid)
+        raise ConnectionError
+
+    resource = stores.resource("a", f"{stores.servers[0]} client_encoding=SQL_ASCII")
+    resource.commit = disconnect
+    with pytest.raises(CommitIncomplete):
+        stores.db.transact(lambda tx: tx.enlist(resource).execute(INSERT, ["order"]).rowcount)
+    del resource.commit
+
+    assert stores.db.recover_resources([resource], grace=0).is_complete
+    assert sql(stores.servers[0], "SELECT name FROM orders") == ["order"]

@@ -219,6 +219,10 @@ class _Postgres(Session):
 class _Psycopg(_Postgres):
     """A connection of psycopg 3, whose rows may be of any type."""
 
+    async def _finish(self, action: str, xid: str, entry: Any) -> None:
+        # With the encoding SQL_ASCII, the driver lists the whole name as bytes, which its own methods reject.
+        await super()._finish(action, xid, entry[1].decode() if isinstance(entry[1], bytes) else entry)
+
     def _invalidation_calls(self) -> list[Callable[[], object]]:
         if pool := getattr(self._driver, "_pool", None):  # close() doesn't return a broken connection to psycopg_pool
             return [self._driver.pgconn.finish, partial(pool.putconn, self._driver), *super()._invalidation_calls()]
