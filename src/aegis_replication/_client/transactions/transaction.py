@@ -127,6 +127,7 @@ class Transaction:
         "_expiring",
         "_get_many",
         "_guards",
+        "_has_outdated_itself",
         "_incremented",
         "_is_bypassed",
         "_is_confined",
@@ -196,6 +197,7 @@ class Transaction:
         self._begun_at: float | None = None  # the time of this attempt's first request
         self._submitted_at: float | None = None
         self._is_bypassed = False  # whether this attempt's own code has written through the client to a key it read
+        self._has_outdated_itself = False  # whether it has done so after its rollback, which is legitimate
 
     @property
     def state(self) -> TransactionState:
@@ -640,7 +642,7 @@ class Transaction:
         is_final = isinstance(error, AegisError) and not isinstance(error, _CAUSED_BY_VALUES)
         if isinstance(error, Conflict):
             self._conflict = error
-        elif is_final or (conflict := await self._validate_reads()) is None:
+        elif is_final or self._has_outdated_itself or (conflict := await self._validate_reads()) is None:
             raise error
         elif self._deadline is not None and self._deadline <= loop_time():
             raise conflict from error
@@ -649,6 +651,7 @@ class Transaction:
         self._tries += 1
         is_reserved = await self._reserve(keys)
         if not is_reserved:
+            self._time_left()  # starts the timeout if the attempt has sent no request
             pause = min(PAUSE_SECONDS * 2.0 ** min(self._tries, 10), PAUSE_SECONDS_MAX) * self._random.random()
             if self._deadline is not None and self._deadline <= asyncio.get_running_loop().time() + pause:
                 raise error
@@ -666,10 +669,13 @@ class Transaction:
 
     def _note_own_write(self, write: Footprint, seconds: float) -> float:
         """Record a write that this attempt's own code sends through the client, and return that write's timeout."""
-        if self._state is not TransactionState.PREPARING:
+        if self._state not in _UNCOMMITTED:
             return seconds
         held = self._reserved
         key = _first_written(write, self._read, [(each.start, each.end) for each in self._ranges.checks])
+        if self._state is TransactionState.ABORTED:
+            self._has_outdated_itself |= key is not None
+            return seconds
         if key is None and _first_written(write, {*held.read, *held.written}, held.scanned + held.cleared) is None:
             return seconds
         if key is not None and not self._is_bypassed:

@@ -504,3 +504,32 @@ def test_exception_is_replaced_if_the_cluster_cannot_validate_the_reads():
                 await db.transact(work, timeout=1)
 
     run(main())
+
+
+@pytest.mark.parametrize("scans", [False, True])
+def test_write_between_a_rollback_and_an_exception_does_not_cause_a_retry(scans):
+    async def check(db, _):
+        async def work(tx):
+            await tx.get("password")
+            await (tx.list(prefix="fail") if scans else tx.get("failures"))
+            await tx.rollback()
+            await db.increment("failures")
+            await asyncio.sleep(0.1)
+            raise LookupError
+
+        with pytest.raises(LookupError):
+            await db.transact(work, timeout=1)
+        assert (await db.get("failures")).value == b"1"
+
+    with_client(check)
+
+
+def test_timeout_ends_the_retries_of_a_function_that_conflicts_before_its_first_request():
+    async def check(db, _):
+        async def work(_):
+            raise aegis.Conflict(b"of a nested transaction")
+
+        with pytest.raises(aegis.Conflict):
+            await asyncio.wait_for(db.transact(work, timeout=1), 2)
+
+    with_client(check)
