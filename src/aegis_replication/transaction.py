@@ -10,7 +10,6 @@ import msgspec
 from aegis_replication._base.ids import DATA_GROUP
 from aegis_replication._client.client import Client
 from aegis_replication._client.transactions.dbapi import DbApiResource
-from aegis_replication._client.transactions.decisions import DECISIONS_PREFIX
 from aegis_replication._client.transactions.recovery import RecoveryReport
 from aegis_replication._client.transactions.resources import Resource
 from aegis_replication._client.transactions.transaction import Transaction
@@ -28,6 +27,7 @@ from aegis_replication._core.transactions.atomic_commit import (
     TwoPhaseCommit,
     TwoPhaseMessage,
 )
+from aegis_replication._core.transactions.decision_keys import DECISIONS_PREFIX
 from aegis_replication.errors import CommitIncomplete, Conflict, InvalidArgument, PrepareRefused, TransactionEnded
 from aegis_replication.state_machine.commands import KeyValue
 

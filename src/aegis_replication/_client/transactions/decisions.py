@@ -15,6 +15,7 @@ from aegis_replication._client.rpc.address_book import ClusterIdentity
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS, ReadOptions
 from aegis_replication._client.spans import scan_pages
 from aegis_replication._client.transactions.resources import Xid
+from aegis_replication._core.transactions.decision_keys import DECISIONS_PREFIX, FENCE
 from aegis_replication.errors import IncompatibleVersion, Unavailable
 from aegis_replication.state_machine.commands import (
     Batch,
@@ -28,9 +29,6 @@ from aegis_replication.state_machine.commands import (
     Range,
     prefix_end,
 )
-
-DECISIONS_PREFIX: Final = "__aegis__/{xa}/"
-"""The prefix of the decision log's keys. The hash tag keeps them in one hash shard, which deletes ranges atomically."""
 
 ABORT_RECORDS_MAX: Final = 100
 """Abort records are removed this many at a time, because each removal makes the running transactions conflict."""
@@ -66,7 +64,7 @@ class DecisionLog:
         self._keys, self._cluster = keys, cluster
         self._epoch = xxhash.xxh3_64_hexdigest(b"%d %b" % (epoch.version, epoch.value))[:12]
         self._same_epoch = Condition(_key(cluster, "epoch"), expect_version=epoch.version)
-        self._fence = Condition(_key(cluster, "fence"), expect_version=0 if fence is None else fence.version)
+        self._fence = Condition(_key(cluster, FENCE), expect_version=0 if fence is None else fence.version)
         self._records = _key(cluster, f"tx/{self._epoch}/")
 
     @classmethod
@@ -76,7 +74,7 @@ class DecisionLog:
         key = _key(cluster, "epoch")
         while (epoch := await keys.read(Get(key))) is None:
             await keys.write(CompareAndSet(key, os.urandom(8).hex().encode(), None, 0))
-        return cls(keys, cluster, epoch, await keys.read(Get(_key(cluster, "fence"))))
+        return cls(keys, cluster, epoch, await keys.read(Get(_key(cluster, FENCE))))
 
     @staticmethod
     async def _cluster_id(keys: LogKeys) -> str:

@@ -8,8 +8,9 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from aegis_replication._client.rpc.interruptions import known_outcome, report_interrupted
-from aegis_replication._client.transactions.decisions import DECISIONS_PREFIX, DecisionLog, LogKeys
+from aegis_replication._client.transactions.decisions import DecisionLog, LogKeys
 from aegis_replication._client.transactions.resources import Receipt, Resource, ResourceCalls, Xid
+from aegis_replication._core.transactions.decision_keys import DECISIONS_PREFIX
 from aegis_replication.errors import (
     AegisError,
     CommitIncomplete,
@@ -95,7 +96,10 @@ class Enlistment:
             raise
         except (Retryable, InvalidArgument, PermissionDenied, DeadlineExceeded) as error:  # nothing was written
             if isinstance(error, Conflict) and error.key.startswith(DECISIONS_PREFIX.encode()):
-                error.add_note("The key is in the decision log: recover_resources() may have aborted this transaction.")
+                error.add_note(
+                    "The key is in the decision log: recover_resources() may have aborted this transaction, or an "
+                    "older transaction has reserved one of its keys."
+                )
             await self.rollback()
             raise
         except (Exception, asyncio.CancelledError):

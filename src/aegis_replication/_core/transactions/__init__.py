@@ -7,7 +7,7 @@ Reading order:
 3. `participant`, `intents`: the state machine of a shard, and its locks and commit records.
 4. `resolution`: how the outcome reaches every participant, also after the client has died.
 5. `lock_waits`, `reservations`: the queues in a leader's memory that provide fairness.
-6. `message_sets`: the commands and queries that clients may send.
+6. `message_sets`, `decision_keys`: what clients may send, and how to recognize a commit with external resources.
 7. `atomic_commit`: an independent, public two-phase commit for a program's own resources.
 
 Invariants:

@@ -2,7 +2,7 @@
 
 Reservations exist only in the memory of a leader. Commits are still validated, so losing one costs at most a retry.
 There is no deadlock, because a request waits only for older reservations, and a command whose transaction may hold
-locks never waits for one.
+locks, in another shard or an external resource, never waits for one.
 """
 
 from collections.abc import Sequence
@@ -18,10 +18,11 @@ from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import Caller, Reply, reply_with
 from aegis_replication._core.transactions.commands import ABORT_AFTER_MS_MAX, Commit, Defer, Prepare, Vote
+from aegis_replication._core.transactions.decision_keys import is_fence
 from aegis_replication._core.transactions.lock_waits import STUCK_MS, WAITERS_MAX, WAITING_BYTES_MAX
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.state_machine.base import SessionCommand
-from aegis_replication.state_machine.commands import Batch, GetMany, Item, Priority, encode_command
+from aegis_replication.state_machine.commands import Batch, Condition, GetMany, Item, Priority, encode_command
 from aegis_replication.state_machine.footprints import LockSet, locks_of
 from aegis_replication.state_machine.message import NO_KEYS, Footprint, StrictArray
 
@@ -147,14 +148,13 @@ class Reservations:
         write = _Write(age, locks_of(command), caller, body)
         if (blocker := self._blocker(write)) is None:
             return False
-        if part is command:
-            self._delay(write, blocker, replies)
-            return True
         key = write.locks.contested_key(blocker.locks)
         if isinstance(command, Prepare):
             replies.append(reply_with(caller, wire.OK, Vote("locked", (key,))))
+        elif (refusal := _refusal_of(command, key)) is not None:
+            self._leader.admit(encode_command(session, sequence, floor, refusal), caller, replies)
         else:
-            self._leader.admit(encode_command(session, sequence, floor, Defer(key)), caller, replies)
+            self._delay(write, blocker, replies)
         return True
 
     def poll(self, now_ms: float, replies: list[Reply]) -> bool:
@@ -244,3 +244,18 @@ class Reservations:
                 each.active_since_ms, each.barrier = now_ms, self._leader.last_admitted
                 self.active[each.age[1]] = each
             older.add(each.locks)
+
+
+def _refusal_of(command: object, key: bytes) -> Defer | Batch | None:
+    """Return what to log in place of a command that must not wait for the reserved `key`; None if it may wait.
+
+    A commit with external resources is replaced by a batch that fails at the position of its condition on `key`, or
+    else on the fence. Its client then rolls the resources back, whose locks the reservation's owner may be waiting for.
+    """
+    if isinstance(command, Commit):
+        return Defer(key)
+    if not isinstance(command, Batch) or not any(is_fence(each.key) for each in command.conditions):
+        return None
+    position = next(at for at, each in enumerate(command.conditions) if each.key == key or is_fence(each.key))
+    impossible = Condition(command.conditions[position].key, expect=b"", expect_version=0)
+    return Batch((), (*command.conditions[:position], impossible))

@@ -508,3 +508,21 @@ def test_each_enlistment_mutant_fails_its_test(mutant: Any, monkeypatch: pytest.
 
     with mutant.applied(), pytest.raises((AssertionError, pytest.fail.Exception)):
         test(**arguments)
+
+
+@pytest.mark.parametrize("reads", [True, False])
+@in_shop
+async def test_commit_that_holds_a_row_lock_does_not_wait_for_a_reservation(shop: Shop, reads: bool) -> None:
+    async def work(tx: Any) -> None:
+        if await tx.increment("stock") == 1:
+            await shop.other.put("stock", "1")
+        else:  # the retry waits for the holder, as if it needed the same row
+            await (holder.increment("stock") if reads else holder.put("stock", "7"))
+            with pytest.raises(Conflict, match="stock" if reads else "reserved"):
+                await holder.commit()
+
+    await shop.fill(holder := shop.other.transaction())
+
+    await shop.db.transact(work)
+
+    assert ((await shop.db.get("stock")).value, await shop.orders()) == (b"2", [])
