@@ -21,6 +21,7 @@ from aegis_replication.errors import (
     OutcomeUnknown,
     PermissionDenied,
     PrepareRefused,
+    Refused,
     Retryable,
     Settled,
     TransactionEnded,
@@ -94,7 +95,7 @@ class Enlistment:
         except NotEverywhere:
             await self._complete(log)
             raise
-        except (Retryable, InvalidArgument, PermissionDenied, DeadlineExceeded) as error:  # nothing was written
+        except (Retryable, InvalidArgument, PermissionDenied, Refused, DeadlineExceeded) as error:  # wrote nothing
             if isinstance(error, Conflict) and error.key.startswith(DECISIONS_PREFIX.encode()):
                 error.add_note(
                     "The key is in the decision log: recover_resources() may have aborted this transaction, or an "

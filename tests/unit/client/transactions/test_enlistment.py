@@ -24,6 +24,7 @@ from aegis_replication.errors import (
     OutcomeUnknown,
     PermissionDenied,
     TransactionEnded,
+    Unauthenticated,
     Unavailable,
 )
 from aegis_replication.state_machine.sessions import SessionMachine
@@ -394,6 +395,20 @@ async def test_cancelled_transaction_leaves_no_resource_prepared(shop: Shop, ste
     await asyncio.sleep(0.2)
 
     assert await shop.orders() == orders
+
+
+@in_shop
+async def test_user_removed_before_the_commit_leaves_no_resource_prepared(shop: Shop) -> None:
+    root = shop.other
+    await root.add_user("root", "admin")
+    shop.db = shop.cluster.client(token=await root.add_user("shop", "write"))
+    shop.b.once["before prepare"] = partial(root.remove_user, "shop")
+
+    with pytest.raises(Unauthenticated):
+        await shop.order()
+
+    shop.db = root
+    assert await shop.orders() == []
 
 
 @in_shop
