@@ -72,6 +72,7 @@ class Authority:
         own = [each for each in trusted if each.public_key() == private.public_key()]
         if not own or not isinstance(private, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey):
             raise ConfigError(f"{key} is not the EC or RSA key of a certificate in {cert}: copy both again")
+        own.sort(key=lambda each: each.not_valid_after_utc, reverse=True)  # it may have been extended with the same key
         self._key, self._subject = private, own[0].subject
         self._key_identifier = _key_identifier(own[0])
         self.own = Issued("ca", "authority", cert, key, own[0].not_valid_after_utc)

@@ -254,9 +254,15 @@ class Credentials:
             if self.tls.cert:
                 with openssl_path(self._cert, "cert") as cert, openssl_path(self._key, "key") as key:
                     context.load_cert_chain(cert, key, password=b"")  # never ask at the terminal
-        except OSError:
+        except OSError as error:
+            if isinstance(error, ssl.SSLError) and (reason := ssl_reason(error)).endswith(("too small", "too weak")):
+                raise ConfigError(
+                    f"TLS cert {self._cert}: is too weak ({reason}): issue it and its chain with SHA-256, and with EC "
+                    "keys or RSA keys of at least 2,048 bits"
+                ) from None
             raise ConfigError(
-                f"TLS key {self._key}: is not the key of {self._cert}, or one of them is damaged: copy both again"
+                f"TLS key {self._key}: is not the key of the first certificate in {self._cert}, or one of them is "
+                "damaged: copy both again, with the certificates of CAs last"
             ) from None
         _load_authorities(context, self._ca, "ca")
         return context

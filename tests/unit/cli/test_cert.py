@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import rsa
 
 from aegis_replication import ConfigError, Tls, load_config
 from aegis_replication.cli import exit_codes
@@ -194,3 +196,37 @@ def test_renewal_that_cannot_keep_the_group_warns_and_leaves_the_key_private(cer
 
     assert renewed.key.stat().st_mode & 0o777 == 0o600
     assert "n1.key: cannot keep its owner" in caplog.text
+
+
+def signed_again(path: Path, ca: Path, until: int, public_key=None) -> bytes:
+    """Return the certificate at `path`, valid until another year, and perhaps for another key."""
+    old = x509.load_pem_x509_certificate(path.read_bytes())
+    validity = (datetime(year, 1, 1, tzinfo=UTC) for year in (2001, until))
+    builder = x509.CertificateBuilder(
+        old.issuer, old.subject, public_key or old.public_key(), 1, *validity, [*old.extensions]
+    )
+    signer = serialization.load_pem_private_key(ca.with_suffix(".key").read_bytes(), None)
+    return builder.sign(signer, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
+
+
+def test_authority_that_was_extended_with_the_same_key_issues_certificates(tmp_path):
+    ca = external(tmp_path / "ca.crt", "CN=root", until=2002)
+    ca.write_bytes(ca.read_bytes() + signed_again(ca, ca, 2100))
+
+    assert Certificates(tmp_path).authority.issue("node", "n1", days=36_500).expires.year == 2100
+
+
+def test_weak_certificate_is_not_reported_as_damaged(certs):
+    cert, weak = Path("certs/n1.crt"), rsa.RSAPublicNumbers(65537, 2**1023 + 1).public_key()
+    cert.write_bytes(signed_again(cert, certs.ca, 2100, weak))
+
+    with pytest.raises(ConfigError, match=r"too weak \(ee key too small\)"):
+        Credentials(Tls(cert))
+
+
+def test_chain_in_the_wrong_order_is_explained(certs):
+    cert = Path("certs/n1.crt")
+    cert.write_bytes(certs.ca.read_bytes() + cert.read_bytes())
+
+    with pytest.raises(ConfigError, match="not the key of the first certificate in"):
+        Credentials(Tls(cert))
