@@ -46,7 +46,8 @@ async def fetch_objects(exchange: Exchange, seconds: float) -> ObjectBackup:
     holders = [each for each in nodes if each.has_object_changes]
     if not holders and not all(each.error for each in nodes):
         return ObjectBackup()
-    failure: Exception = Unavailable(f"{_WHAT}: no node responds. Nothing was written")
+    why = next((f" ({each.error})" for each in nodes if each.error), "")
+    failure: Exception = Unavailable(f"{_WHAT}: no node responds{why}. Nothing was written")
     for holder in sorted(holders, key=lambda each: each.role != "leader"):  # a leader isn't cut off
         try:
             return await _fetch_from(exchange, holder, {each.node for each in holders}, seconds)

@@ -224,7 +224,7 @@ class Router(Sender):
                 is_found = False
                 waiting, self._waiting = self._waiting, []
                 for call in waiting:
-                    self._exchange.fail(call, refusal_error(call, error) if call.session is not None else error)
+                    self._exchange.fail(call, refusal_error(call, error))
             if is_found:
                 self._send_all()
                 return

@@ -129,8 +129,9 @@ class Guard:
             elif objection.is_failure:
                 label = wire.REQUESTS[kind].label if kind in wire.REQUESTS else "an unknown request"
                 why = f"user {rights.user} lacks a role for {label}"
-                seconds = self.failures.note("denied", client.origin.address, why)
-                self._delay_refusal(client, reply_with(caller, objection.status, objection.detail), seconds)
+                self.failures.note("denied", client.origin.address, why)
+                # This delay doesn't grow: a blocking caller would stop waiting, and report an unknown outcome.
+                self._delay_refusal(client, reply_with(caller, objection.status, objection.detail), DELAY_FIRST_SECONDS)
             else:
                 reply_all(self._client_ports, [reply_with(caller, objection.status, objection.detail)])
         return admitted
@@ -196,7 +197,7 @@ class AuthFailures:
         self._delays: dict[str, tuple[float, float]] = {}
 
     def note(self, reason: Reason, address: str, why: str) -> float:
-        """Count and log a failure of the caller at `address`, and return for how many seconds its answer must wait."""
+        """Count and log a failure of the caller at `address`, and return the delay for strangers in seconds."""
         self.counts[reason] += 1
         self._report.log_rate_limited(reason, f"{reason} request from {address}: {why}")
         now = self._clock()

@@ -11,6 +11,8 @@ from typing import Any
 import pytest
 
 import aegis_replication as aegis
+from aegis_replication._client.admin.object_backup import fetch_objects
+from aegis_replication._client.rpc.timeouts import LEADER_TIMEOUT_MIN_SECONDS
 from aegis_replication._client.rpc.tokens import new_token
 from aegis_replication._core.consensus.peer_info import CHECKS_ACCESS
 from aegis_replication._core.protocol import wire
@@ -358,3 +360,49 @@ async def test_connected_client_sees_all_leases_once_it_has_full_access(change: 
             await (root.grant_role("shop", "admin") if change == "promote" else root.remove_all_users())
 
             assert await shop.ttl("k") == pytest.approx(30, abs=1)
+
+
+@story
+async def test_repeated_denials_arrive_before_a_blocking_caller_suspects_the_leader() -> None:
+    """That caller would close its channel, and raise OutcomeUnknown."""
+    async with LocalCluster(1, seed=1) as cluster:
+        root = cluster.client()
+        await root.add_user("root", "admin")
+        shop = cluster.client(token=await root.add_user("shop", "write", prefix="orders/"))
+        await shop.put("orders/1", "tea")
+
+        for _ in range(6):
+            with pytest.raises(PermissionDenied):
+                await shop.put("prices/tea", "0", timeout=LEADER_TIMEOUT_MIN_SECONDS / 2)
+
+
+@story
+async def test_removing_the_own_user_has_an_unknown_outcome_if_the_reply_is_lost(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with LocalCluster(1, seed=1) as cluster:
+        former = cluster.client()
+        await former.add_user("former", "admin")
+        root = cluster.client(token=await former.add_user("root", "admin"))
+        monkeypatch.setattr(cluster.nodes["n1"].client_ports[0], "reply", lambda *_: None)
+        removal = asyncio.create_task(former.remove_user("former"))
+        await asyncio.sleep(0.05)
+
+        await cluster.kill("n1")
+        await cluster.start("n1")
+
+        assert [user.name for user in await root.users()] == ["root"]
+        with pytest.raises(aegis.OutcomeUnknown, match="not authenticated"):
+            await removal
+
+
+@story
+async def test_backup_of_objects_says_that_its_user_was_removed() -> None:
+    async with LocalCluster(1, seed=1) as cluster:
+        root = cluster.client()
+        await root.add_user("root", "admin")
+        former = cluster.client(token=await root.add_user("former", "admin"))
+        await former.remove_user("former")
+
+        with pytest.raises(aegis.Unavailable, match="not authenticated"):
+            await fetch_objects(former._exchange, 5)
