@@ -45,7 +45,7 @@ VERSION = 1  # of the tables and of the pieces of a snapshot: raise it when you 
 BALANCE_MAX = 2**63 - 1  # SQLite's largest integer
 
 _QUERY = msgspec.msgpack.Decoder(Balance)
-_LINE = msgspec.msgpack.Decoder(tuple[str, int])
+_PIECE = msgspec.msgpack.Decoder(int | tuple[str, int])  # the version, or an account
 
 _SCHEMA = """
 create table if not exists accounts (name text primary key, amount integer not null) without rowid;
@@ -125,7 +125,8 @@ class Accounts(DurableCommandMachine):
 
         def pieces() -> Iterator[bytes]:
             try:
-                yield msgspec.msgpack.encode(VERSION)
+                if VERSION > 1:  # a snapshot that names no version has version 1
+                    yield msgspec.msgpack.encode(VERSION)
                 if first is not None:
                     yield msgspec.msgpack.encode(first)
                 for line in lines:
@@ -136,14 +137,12 @@ class Accounts(DurableCommandMachine):
         return pieces()
 
     def restore_at(self, pieces: Iterable[bytes], term: int, index: int, rows: Mapping[bytes, bytes | None]) -> None:
-        pieces = iter(pieces)
-        self._require_known(msgspec.msgpack.decode(next(pieces), type=int), "a snapshot")
         self._db.execute("pragma synchronous = full")
         self._db.execute("begin immediate")
         try:
             self._db.execute("delete from accounts")
             self._db.execute("delete from sessions")
-            self._db.executemany("insert into accounts values (?, ?)", (_LINE.decode(piece) for piece in pieces))
+            self._db.executemany("insert into accounts values (?, ?)", self._accounts_in(pieces))
             self._keep(term, index, rows)
             self._db.execute("commit")
         except BaseException:
@@ -151,6 +150,13 @@ class Accounts(DurableCommandMachine):
             raise
         finally:
             self._db.execute("pragma synchronous = normal")
+
+    def _accounts_in(self, pieces: Iterable[bytes]) -> Iterator[tuple[str, int]]:
+        for piece in map(_PIECE.decode, pieces):
+            if isinstance(piece, int):
+                self._require_known(piece, "a snapshot")
+            else:
+                yield piece
 
     # --- what it does ---
 

@@ -109,7 +109,7 @@ class Machine(Protocol):
 
     def restore(self, pieces: Iterable[bytes]) -> None:
         """Replace the state with the one that `freeze` wrote. A large one is better restored by `restore_in_steps`."""
-        raise NotImplementedError(f"{type(self).__name__} must implement restore to load a Raft snapshot")
+        _require_override(self, pieces, "restore", "restore_at", "restore_in_steps")
 
     def digest(self) -> str:
         """Return a short hexadecimal digest of `comparable_pieces`. Replicas that applied the same entries agree."""
@@ -131,7 +131,7 @@ class DurableMachine(Machine, Protocol):
 
     def restore_at(self, pieces: Iterable[bytes], position: EntryId) -> None:
         """Replace the state like `restore`, and set the position, durably and atomically."""
-        raise NotImplementedError(f"{type(self).__name__} must implement restore_at to load a Raft snapshot")
+        _require_override(self, pieces, "restore_at")
 
     def close(self) -> None:
         """Release the storage. No other method is called afterwards."""
@@ -166,7 +166,7 @@ class CommandMachine(Protocol):
 
     def restore(self, pieces: Iterable[bytes]) -> None:
         """Replace the state with the one that `freeze` wrote. If the method raises, the state must be unchanged."""
-        raise NotImplementedError(f"{type(self).__name__} must implement restore to load a Raft snapshot")
+        _require_override(self, pieces, "restore", "restore_at", "restore_in_steps")
 
 
 SessionRows = Mapping[bytes, bytes | None]
@@ -224,10 +224,20 @@ class DurableCommandMachine(Protocol):
 
         If the method raises or the process crashes, the state must be unchanged.
         """
-        raise NotImplementedError(f"{type(self).__name__} must implement restore_at to load a Raft snapshot")
+        _require_override(self, pieces, "restore_at")
 
     def close(self) -> None:
         """Release the storage."""
+
+
+def _require_override(machine: object, pieces: Iterable[bytes], *names: str) -> None:
+    """Raise NotImplementedError if `pieces` hold a state that would be lost, as `machine` overrides none of `names`.
+
+    An override may call the protocol's method through `super()`, which then leaves `pieces` unread.
+    """
+    methods = [getattr(machine, name) for name in names if hasattr(machine, name)]
+    if all(getattr(method, "__module__", None) == __name__ for method in methods) and any(pieces):
+        raise NotImplementedError(f"{type(machine).__name__} must implement {names[0]} to load a Raft snapshot")
 
 
 # --- what a machine may do beyond its contract ----------------------------------------------------------------------

@@ -88,6 +88,16 @@ def test_sqlite_example_refuses_data_of_newer_code(tmp_path: Path) -> None:
             machine.restore_at(pieces, 1, 1, {})
 
 
+@pytest.mark.parametrize("pieces", [[], [b"\x92\xa3ada\x46", b"\x92\xa3bob\x1e"]])
+def test_sqlite_example_reads_and_writes_its_released_snapshots(tmp_path: Path, pieces: list[bytes]) -> None:
+    with closing(example().Accounts(tmp_path / "a.db")) as machine:
+        machine.open()
+
+        machine.restore_at(pieces, 1, 1, {})
+
+        assert list(machine.freeze()) == pieces
+
+
 def test_sqlite_example_writes_when_it_syncs_a_stored_position(tmp_path: Path) -> None:
     """SQLite flushes only a transaction that writes."""
     with closing(example().Accounts(tmp_path / "a.db")) as machine:
@@ -124,8 +134,16 @@ def test_sqlite_example_refuses_a_balance_that_sqlite_cannot_hold() -> None:
     ],
 )
 def test_subclass_that_cannot_restore_does_not_skip_the_snapshot(contract: type, method: str, position: Any) -> None:
+    def override(self: Any, pieces: Iterator[bytes], *position: Any) -> list[bytes]:
+        getattr(super(type(self), self), method)(pieces, *position)
+        return list(pieces)
+
+    inherited, own = (getattr(type("Mine", (contract,), body)(), method) for body in ({}, {method: override}))
+
     with pytest.raises(NotImplementedError, match=f"Mine must implement {method} "):
-        getattr(type("Mine", (contract,), {})(), method)([], *position)
+        inherited([b"state"], *position)
+    assert inherited([], *position) is None  # a machine without state has nothing to lose
+    assert own(iter([b"state"]), *position) == [b"state"]
 
 
 class ForgetsSessions(KeyValueOnDisk):

@@ -297,12 +297,13 @@ def test_parameter_named_function_can_be_passed_by_keyword() -> None:
 
 
 @pytest.mark.parametrize("value", [deque(), count(), cycle("ab")], ids=type)
-def test_queue_or_counter_without_annotation_is_rejected(value: Any) -> None:
-    with pytest.raises(InvalidArgument, match=r"Jobs\.next is a .* no snapshot would hold"):
-        type("Jobs", (StateMachine,), {"next": value})
+def test_queue_or_counter_without_annotation_only_warns(value: Any, caplog: pytest.LogCaptureFixture) -> None:
+    machine_for(type("Jobs", (attribute_of(int, 0),), {"next": value}))
+
+    assert f"Jobs.next is a {type(value).__name__} that no snapshot would hold" in caplog.text
 
 
-def test_state_of_a_second_base_class_must_be_repeated() -> None:
+def test_state_of_a_second_base_class_warns_unless_it_is_repeated(caplog: pytest.LogCaptureFixture) -> None:
     class Orders(StateMachine):
         placed: list[str]
         total: int = 0
@@ -314,8 +315,8 @@ def test_state_of_a_second_base_class_must_be_repeated() -> None:
     forgetful = type("Shop", bases, {})
     complete = type("Shop", bases, {"__annotations__": {"placed": list[str]}})
 
-    with pytest.raises(InvalidArgument, match=r"Shop\.placed.*repeat the annotation"):
-        machine_for(forgetful)
+    assert caplog.text.count("no snapshot would hold Shop.placed") == 1
+    assert b"placed" not in b"".join(machine_for(forgetful).freeze())
     with pytest.raises(AttributeError, match=r"Shop\.total.*repeat the annotation"):
         _ = forgetful().total
     assert b"placed" in b"".join(machine_for(complete).freeze())

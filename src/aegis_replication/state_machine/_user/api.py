@@ -38,7 +38,7 @@ from aegis_replication._base.interruptions import raise_unless_own
 from aegis_replication.errors import UNDECODABLE, InvalidArgument, InvalidCommand, UnreadableResult
 from aegis_replication.state_machine._user.containers import set_defaults
 from aegis_replication.state_machine._user.fields import keep_fields, unknown_fields
-from aegis_replication.state_machine._user.journal import CallMode, Journal
+from aegis_replication.state_machine._user.journal import LOG, CallMode, Journal
 from aegis_replication.state_machine._user.shapes import ChangedByLoading, Codec, Unsupported, shape_of
 from aegis_replication.state_machine._user.signatures import MarkedMethod, P, ProxyCall, R
 from aegis_replication.state_machine._user.type_forms import form_with_records
@@ -120,6 +120,7 @@ class StateMachine:
                 )
             setattr(cls, name, _Attribute(name, cls.__dict__.get(name, _NO_DEFAULT)))
         cls._aegis_attributes = tuple(dict.fromkeys((*cls._aegis_attributes, *own)))
+        _warn_of_uninherited_state(cls)
 
     def __new__(cls, *args: Any, **kwargs: Any) -> Self:
         machine = super().__new__(cls)
@@ -149,22 +150,28 @@ class StateMachine:
 
 _NO_DEFAULT: Any = object()
 
-_HIDES_STATE = (list, dict, set, bytearray, deque, itertools.count, itertools.cycle, cached_property, type(cache(len)))
+_HIDES_STATE = (list, dict, set, bytearray, cached_property, type(cache(len)))
+_MAY_HIDE_STATE = (deque, itertools.count, itertools.cycle)  # not rejected, because released programs may have them
 
 
 def _require_no_hidden_state(cls: type[StateMachine], state: set[str]) -> None:
     """Raise InvalidArgument for a value on the class that a command could change, as no snapshot would hold it.
 
-    Such values are containers and counters without annotation, and caches.
+    Such values are containers without annotation, and caches. Deques and counters only cause a warning.
     """
     for owner in cls.__mro__:
         constants = [name for name, hint in inspect.get_annotations(owner).items() if _is_class_variable(hint)]
         for name, value in vars(owner).items():
-            if isinstance(value, _HIDES_STATE) and not name.startswith("__") and name not in state.union(constants):
+            if name.startswith("__") or name in state or name in constants:
+                continue
+            problem = f"{owner.__qualname__}.{name} is a {type(value).__name__} that no snapshot would hold"
+            if isinstance(value, _HIDES_STATE):
                 raise InvalidArgument(
-                    f"{owner.__qualname__}.{name} is a {type(value).__name__} that no snapshot would hold: annotate it "
-                    f"in {cls.__qualname__}, as `{name}: <type>`, or as ClassVar if no command changes it"
+                    f"{problem}: annotate it in {cls.__qualname__}, as `{name}: <type>`, or as ClassVar if no command "
+                    "changes it"
                 )
+            if isinstance(value, _MAY_HIDE_STATE):
+                LOG.warning("%s: use an annotated list or int, or annotate it as ClassVar if it isn't state", problem)
 
 
 def _explain_not_inherited(cls: type, name: str) -> str:
@@ -175,14 +182,11 @@ def _explain_not_inherited(cls: type, name: str) -> str:
     )
 
 
-def require_no_untracked_state(machine: StateMachine) -> None:
-    """Raise InvalidArgument if a further base class has given `machine` a value that commands could change unseen."""
-    cls = type(machine)
-    for name in sorted(machine.__dict__.keys() - set(cls._aegis_attributes)):
-        if isinstance(inspect.getattr_static(cls, name, None), _Attribute):
-            hint = resolve_type_hints(cls, cls.__qualname__)[name]
-            if _make_codec(hint, f"{cls.__qualname__}.{name}").shape.mutable:
-                raise InvalidArgument(_explain_not_inherited(cls, name))
+def _warn_of_uninherited_state(cls: type[StateMachine]) -> None:
+    """Log each attribute of a further base class that is no part of the state of `cls`."""
+    declared = {name for base in cls.__bases__ if issubclass(base, StateMachine) for name in base._aegis_attributes}
+    for name in sorted(declared.difference(cls._aegis_attributes)):
+        LOG.warning("%s", _explain_not_inherited(cls, name))
 
 
 def _is_class_variable(hint: Any) -> bool:

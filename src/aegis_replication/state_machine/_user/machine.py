@@ -26,7 +26,6 @@ from aegis_replication.state_machine._user.api import (
     ReplicationState,
     StateMachine,
     method_of,
-    require_no_untracked_state,
     resolve_type_hints,
 )
 from aegis_replication.state_machine._user.containers import find_unpreserved_type, in_order, instead_of
@@ -256,7 +255,6 @@ class UserMachine(MachineBase):
         self.machine = machine
         if REPLICATION_ATTRIBUTE in machine.__dict__:
             raise InvalidArgument(f"this {self.kind} is already replicated: give each node its own instance")
-        require_no_untracked_state(machine)
         self._journal = Journal()
         self._attributes = _build_attribute_handlers(machine, codec)
         for name, attribute in self._attributes.items():
