@@ -1,11 +1,12 @@
 """Tests of MemberPrograms: during a rolling update, the leader logs only commands that all members can read."""
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field, make_dataclass
 from datetime import date
 from enum import Enum
+from itertools import count
 from types import SimpleNamespace
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 import pytest
@@ -275,3 +276,53 @@ def test_own_command_that_is_no_tagged_array_is_logged_unchanged(options: dict[s
     asked = encode_command(NO_SESSION, 0, 0, add())
 
     assert leader.complete(asked) == asked
+
+
+def logged_from_older_client(hint: Any, sent: Any) -> Any:
+    """Return the argument that a leader logs if all members annotate it as `hint`."""
+    leader = MemberPrograms(machine_for(shop(taking(hint))))
+    return msgspec.msgpack.decode(leader.complete(msgspec.msgpack.encode((NO_SESSION, 0, 0, ["receive", sent]))))[3][1]
+
+
+def numbered(factory: Callable[[], Any]) -> Any:
+    """Return the next version of Note."""
+    added = [("id", int, field(default_factory=factory)), ("tags", list[str], field(default_factory=list))]
+    return make_dataclass("Note", [("text", str), *added])
+
+
+def test_leader_logs_omitted_fields_that_have_their_own_factory() -> None:
+    note = Annotated[numbered(lambda: 7), msgspec.Meta(title="note")]
+    sent = {"b": [1, [{"text": "x"}, None]], "a": [2, [{"text": "y", "id": 1}]]}
+
+    found = logged_from_older_client(dict[str, tuple[int, list[note | None]]], sent)
+
+    assert list(found.items()) == [("b", [1, [{"text": "x", "id": 7}, None]]), ("a", sent["a"])]
+
+
+@pytest.mark.parametrize(("tag", "sent"), [(None, []), ("line", ["line"])])
+def test_leader_fills_an_array_up_to_its_last_factory(tag: str | None, sent: list[str]) -> None:
+    fields = [("count", int, 1), ("id", int, msgspec.field(default_factory=lambda: 7)), ("note", str, "")]
+
+    assert logged_from_older_client(msgspec.defstruct("Line", fields, array_like=True, tag=tag), sent) == [*sent, 1, 7]
+
+
+@pytest.mark.parametrize("factory", [object, str])
+def test_factory_of_the_wrong_type_is_not_logged(factory: Any) -> None:
+    assert logged_from_older_client(numbered(factory), {"text": "x"}) == {"text": "x"}
+
+
+@pytest.mark.parametrize("older", [None, shop(taking(Note))])
+def test_factory_is_not_logged_while_a_member_may_lack_its_field(older: Any) -> None:
+    assert logged(shop(taking(numbered(lambda: 7))), older, Note("x")) == ["receive", {"text": "x"}]
+
+
+def holding(hint: Any, value: Any) -> Any:
+    """Return a machine with one more attribute."""
+    return machine_for(type("Shop", (shop(plain),), {"__annotations__": {"held": hint}, "held": value}))
+
+
+@pytest.mark.parametrize(("factory", "warnings"), [(count().__next__, 1), (int, 0)])
+def test_varying_default_of_stored_data_warns(factory: Any, warnings: int, caplog: pytest.LogCaptureFixture) -> None:
+    holding(list[numbered(factory)], []).restore(holding(list[Note], [Note("x")]).freeze())
+
+    assert caplog.text.count("the replicas will diverge") == warnings

@@ -37,7 +37,7 @@ import msgspec
 from aegis_replication._base.interruptions import raise_unless_own
 from aegis_replication.errors import UNDECODABLE, InvalidArgument, InvalidCommand, UnreadableResult
 from aegis_replication.state_machine._user.containers import set_defaults
-from aegis_replication.state_machine._user.fields import keep_fields, unknown_fields
+from aegis_replication.state_machine._user.fields import fill_in_factories, keep_fields, unknown_fields
 from aegis_replication.state_machine._user.journal import LOG, CallMode, Journal
 from aegis_replication.state_machine._user.shapes import ChangedByLoading, Codec, Unsupported, shape_of
 from aegis_replication.state_machine._user.signatures import MarkedMethod, P, ProxyCall, R
@@ -276,6 +276,12 @@ class Method:
         self.has_records = any(form for _, form in self._parameter_forms)
         # The codecs of the parameters that hold classes with __post_init__.
         self._post_init_codecs = {name: Codec(hint) for name, hint, *_ in fields if shape_of(hint).has_post_init}
+        # The type and codec of each parameter that holds fields with their own default factory, by position.
+        self._factory_parameters = {
+            position: (msgspec.inspect.type_info(hint), Codec(hint))
+            for position, (_, hint, *_) in enumerate(fields)
+            if shape_of(hint).has_factories
+        }
         # How many positional arguments a call may have.
         self.positional_count_range = range(sum(len(field) == 2 for field in fields), len(fields) + 1)
         # The types of messages without the last parameters, by how many they have.
@@ -312,6 +318,19 @@ class Method:
                     continue
             found |= unknown_fields(form, argument, name)
         return found
+
+    def fill_in_fields(self, arguments: list[msgspec.Raw]) -> list[msgspec.Raw]:
+        """Return encoded arguments with the omitted fields that each replica would take from a default factory."""
+        filled = arguments.copy()
+        for position, (info, codec) in self._factory_parameters.items():
+            if position >= len(arguments):
+                break
+            given = bytes(arguments[position])
+            with suppress(*_DECODE_ERRORS):  # a default that doesn't match its type is usable, but can't be logged
+                if encode_query(codec.decode(given)) != given:
+                    codec.decode(complete := fill_in_factories(info, given))
+                    filled[position] = msgspec.Raw(complete)
+        return filled
 
     def without_refused_defaults(self, called: msgspec.Struct, refusal: str) -> msgspec.Struct | None:
         """Return a call without the fields that an older node's refusal names, or None unless these have defaults.

@@ -1,6 +1,6 @@
-"""Fields in encoded values that a type doesn't have, because another version of the class wrote them.
+"""Fields in encoded values that are unknown or missing, because another version of the class wrote them.
 
-Decoding ignores such fields, so they would be lost. A path names a field, such as `lines[*].note` or `point[2]`.
+Decoding ignores unknown fields, so they would be lost. A path names a field, such as `lines[*].note` or `point[2]`.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -8,13 +8,14 @@ from itertools import cycle, repeat
 from typing import Any, Final
 
 import msgspec
-from msgspec import Raw
+from msgspec import NODEFAULT, Raw, inspect
 
-from aegis_replication.state_machine._user.type_forms import TypeForm, record_forms_in
+from aegis_replication.state_machine._user.type_forms import TypeForm, form_of, record_forms_in
 
 _PATHS_SHOWN_MAX: Final = 20
 _ARRAY_32, _MAP_32 = b"\xdd", b"\xdf"  # msgpack's headers with a count of four bytes
 _decode_array = msgspec.msgpack.Decoder(list[Raw]).decode
+_encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder().decode
 
 
@@ -79,6 +80,51 @@ def keep_fields(
         if keeps(field, own is not None):
             kept += [*key, keep_fields(own or "", part, field, keeps, checks_forbidden=checks_forbidden)]
     return _join_container(is_map, kept)
+
+
+def has_own_factory(field: inspect.Field) -> bool:
+    """Return whether a field's default comes from a function that may give each replica another value."""
+    return field.default_factory not in (NODEFAULT, list, dict, set, frozenset, tuple, bytearray)
+
+
+def fill_in_factories(info: inspect.Type, data: bytes | Raw) -> bytes:
+    """Return `data`, a valid value of the type `info`, with a value for each missing field that `has_own_factory`."""
+    is_map, parts = _split_container(data := bytes(data))
+    if not (is_map or parts or data == b"\x90"):  # no container, not even an empty array
+        return data
+    types: Iterable[inspect.Type]
+    match info:
+        case inspect.Metadata(type=inner):
+            return fill_in_factories(inner, data)
+        case inspect.UnionType(types=members):
+            member = next((each for each in members if _form_matches(form_of(each), is_map, parts)), None)
+            return data if member is None else fill_in_factories(member, data)
+        case inspect.CollectionType(item_type=item):
+            types = repeat(item)
+        case inspect.TupleType():
+            types = info.item_types
+        case inspect.DictType():
+            types = cycle((info.key_type, info.value_type))
+        case inspect.StructType() | inspect.DataclassType() | inspect.NamedTupleType() | inspect.TypedDictType():
+            return _fill_in_record(info.fields, is_map, parts, has_tag=getattr(info, "tag", None) is not None)
+        case _:
+            return data
+    return _join_container(is_map, list(map(fill_in_factories, types, parts)))
+
+
+def _fill_in_record(fields: Sequence[inspect.Field], is_map: bool, parts: list[Raw], *, has_tag: bool) -> bytes:
+    """Do what `fill_in_factories` does for the parts of one object with these fields."""
+    names = map(_decode, parts[::2]) if is_map else [None] * has_tag + [field.encode_name for field in fields]
+    values: dict[Any, bytes | Raw] = dict(zip(names, parts[1::2] if is_map else parts, strict=False))
+    for position, field in enumerate(fields):
+        if field.encode_name in values:
+            values[field.encode_name] = fill_in_factories(field.type, values[field.encode_name])
+        elif any(map(has_own_factory, [field] if is_map else fields[position:])):  # an array can't have gaps
+            default = field.default if field.default_factory is NODEFAULT else field.default_factory()
+            values[field.encode_name] = strip_unknown_fields(form_of(field.type), _encode(default))
+    if is_map:
+        return _join_container(True, [part for name, value in values.items() for part in (_encode(name), value)])
+    return _join_container(False, list(values.values()))
 
 
 def sort_map_items(data: bytes | Raw) -> bytes:

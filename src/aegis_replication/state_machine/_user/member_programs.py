@@ -8,6 +8,7 @@ The leader also completes commands. Callers leave out parameters that they give 
 leader's defaults for these, so that all replicas use the same. A parameter that some member doesn't know yet stays out,
 and the other members use their own default for it. Likewise, a member may ignore a field of an argument that has its
 default. If no member needs to, the leader marks the command as exact, and a class that lacks one of its fields stops.
+It then also logs the omitted fields that have a default factory, such as `uuid4`.
 
 The description of a key-value machine is followed by those of its classes. Earlier releases ignore that part.
 """
@@ -294,19 +295,21 @@ class MemberPrograms:
         except msgspec.ValidationError:  # a struct without `array_like`, whose fields have no positions to compare
             return command
         asked = self._own_program.commands[msgspec.msgpack.decode(tag)]
-        has_records = (
-            self._user_machine is not None and self._command_types_by_tag[asked.tag] in self._user_machine.with_records
+        method = (
+            self._user_machine.with_records.get(self._command_types_by_tag[asked.tag]) if self._user_machine else None
         )
-        if has_records:
+        if method is not None:
             self._require_known_fields(body)
         elif len(given) == len(asked.parameters) and not self._differing_programs:
             return command
         arguments = self._agree_on_arguments(asked, body, given)
-        is_exact = has_records and all(
+        is_exact = method is not None and all(
             own.form == other.form
             for program in filter(None, self._differing_programs.values())
             for own, other in zip(asked.parameters, program.commands[asked.tag].parameters, strict=False)
         )
+        if method is not None and is_exact and None not in self._differing_programs.values():
+            arguments = method.fill_in_fields(arguments)
         call = [tag, *arguments]
         return _encode((session, sequence, floor, msgspec.Raw(mark_all_fields_required(call)) if is_exact else call))
 

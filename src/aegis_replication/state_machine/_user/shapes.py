@@ -4,7 +4,9 @@ msgspec encodes and decodes all values by their annotation. Types that it would 
 bare `dict`, `Any`, a class that it doesn't know) are refused before anything is stored.
 """
 
+import logging
 from collections.abc import Callable
+from functools import cache
 from operator import or_
 from typing import Annotated, Any, NamedTuple, get_args, get_origin
 
@@ -13,7 +15,7 @@ from msgspec import inspect
 
 from aegis_replication._base.interruptions import raise_unless_own
 from aegis_replication.state_machine._user.containers import in_order, instead_of, set_defaults
-from aegis_replication.state_machine._user.fields import format_field_paths, unknown_fields
+from aegis_replication.state_machine._user.fields import format_field_paths, has_own_factory, unknown_fields
 from aegis_replication.state_machine._user.type_forms import form_with_records
 
 INT64_RANGE = range(-(2**63), 2**63)
@@ -34,6 +36,7 @@ class Shape(NamedTuple):
     has_post_init: bool = False  # whether a user's __post_init__ runs each time that a value is decoded
     has_parts: bool = False  # whether a value can hold others that can be changed in place
     has_defaults: bool = False  # whether values hold dataclasses with optional fields
+    has_factories: bool = False  # whether values hold fields whose default may differ each time
 
     def merged_with(self, other: "Shape") -> "Shape":
         """Return the shape of a type that holds, or is, either of the two."""
@@ -173,7 +176,9 @@ class _ShapeVisitor:
             raise Unsupported(f"uses {cls.__qualname__}, which contains itself: keep such values in a dict by id")
         self._enclosing_classes.append(cls)
         shape = self._visit_all(tuple(field.type for field in fields)).as_container(
-            mutable=not frozen, has_post_init=hasattr(get_origin(cls) or cls, "__post_init__")
+            mutable=not frozen,
+            has_post_init=hasattr(get_origin(cls) or cls, "__post_init__"),
+            has_factories=any(map(has_own_factory, fields)),
         )
         self._enclosing_classes.pop()
         return shape
@@ -204,10 +209,20 @@ def _has_randomized_hash(item: inspect.Type) -> bool:
     return isinstance(item, (inspect.StrType, inspect.BytesType, inspect.DateType))
 
 
+@cache
+def _warn_of_varying_default(type_name: str) -> None:
+    """Log, once for each type, that loading the same stored value twice has given different values."""
+    logging.getLogger("aegis.state_machine").warning(
+        "a stored %s lacks a field whose default_factory gives another value each time, so the replicas will diverge: "
+        "give the field a constant default, and set it in a command",
+        type_name,
+    )
+
+
 class Codec:
     """Encodes and decodes values of one annotated type. Raises TypeError for values that aren't of this type."""
 
-    __slots__ = ("_decode", "_encode", "_exact_scalar_type", "_form", "shape")
+    __slots__ = ("_decode", "_encode", "_exact_scalar_type", "_form", "_type_name", "shape")
 
     def __init__(self, hint: Any, *, beside_set: bool = False) -> None:
         """`beside_set` says that snapshots keep each value together with a set, which sorts the dicts in it too."""
@@ -218,6 +233,7 @@ class Codec:
         # The annotation if it is a builtin type whose values come back from a snapshot as they are, else None.
         self._exact_scalar_type: Any = hint if hint in (int, str, bytes, bool, float) else None
         self._form = form_with_records(hint)
+        self._type_name = str(hint)
 
     def encode(self, value: Any) -> bytes:
         """Return a value as bytes. Equal values give equal bytes.
@@ -250,6 +266,8 @@ class Codec:
             lost = unknown_fields(self._form, data, "$")
             if lost and (lost := lost - unknown_fields(self._form, again, "$")):  # which __post_init__ may add
                 raise TypeError(f"its type has no field {format_field_paths(lost)}")
+            if self.shape.has_factories and self.encode(self.decode_for_state(data)) != again:
+                _warn_of_varying_default(self._type_name)
         return value
 
     def in_order(self, value: Any) -> Any:
