@@ -1,5 +1,6 @@
 """Tests of class validation: a class that can't be replicated is rejected with advice on what to change."""
 
+import typing as t  # noqa: F401 - for an annotation in quotes
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -8,6 +9,7 @@ from itertools import count, cycle
 from typing import Annotated, Any
 
 import pytest
+from msgspec import Meta
 
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.state_machine._user.api import StateMachine, call, command
@@ -83,6 +85,7 @@ def test_unsupported_attribute_type_is_rejected_with_its_name(hint: Any, value: 
         (dict[str, dict[int, list[Place]]], {"a": {1: [Place(1, "")]}}),
         (Place, Place(1, "x")),
         (bool, True),
+        (set[Annotated[str, Meta(title="tag")]], {"a"}),
         (Annotated[dict[str, int], "by name"], {"a": 1}),
         (bytearray, bytearray(b"x")),
     ],
@@ -320,3 +323,15 @@ def test_state_of_a_second_base_class_warns_unless_it_is_repeated(caplog: pytest
     with pytest.raises(AttributeError, match=r"Shop\.total.*repeat the annotation"):
         _ = forgetful().total
     assert b"placed" in b"".join(machine_for(complete).freeze())
+
+
+def test_class_variable_may_be_qualified_by_any_module_name() -> None:
+    assert b"state" not in b"".join(machine_for(attribute_of("t.ClassVar[int]", 1)).freeze())
+
+
+def test_two_commands_with_one_function_name_are_rejected() -> None:
+    one, other = (attribute_of(int, 0) for _ in range(2))
+
+    machine_for(type("Alias", (one,), {"run": vars(one)["go"]}))
+    with pytest.raises(InvalidArgument, match=r"Two\.go and run are both functions named go"):
+        machine_for(type("Two", (one,), {"run": vars(other)["go"]}))

@@ -192,7 +192,7 @@ def _warn_of_uninherited_state(cls: type[StateMachine]) -> None:
 def _is_class_variable(hint: Any) -> bool:
     """Whether an annotation, perhaps as text, is a ClassVar."""
     if isinstance(hint, str):
-        return hint.replace("typing.", "").startswith("ClassVar")
+        return hint.partition("[")[0].rpartition(".")[2].startswith("ClassVar")
     return hint is ClassVar or get_origin(hint) is ClassVar
 
 

@@ -576,10 +576,17 @@ def _make_argument_getter(method: Method) -> Callable[[Any], tuple[Any, ...]]:
 def _marked_methods(cls: type) -> dict[str, Method]:
     """Return the methods of a class that are marked @command or @query, by name."""
     found: dict[str, Method] = {}
+    first_names: dict[tuple[str, str], str] = {}
     for name in dir(cls):
         function = getattr_static(cls, name)
         if callable(function) and hasattr(function, MARK):
-            found[name] = method_of(function)
+            found[name] = method = method_of(function)
+            first = first_names.setdefault((method.kind, method.name), name)
+            if found[first] is not method:
+                raise InvalidArgument(
+                    f"{cls.__qualname__}.{first} and {name} are both functions named {method.name}, and a call names "
+                    "its function: give each its own __name__, or use functools.wraps in their decorator"
+                )
     return found
 
 

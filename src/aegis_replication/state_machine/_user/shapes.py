@@ -190,7 +190,7 @@ def _require_sortable(item: inspect.Type) -> None:
         case inspect.TupleType(item_types=types):
             for each in types:
                 _require_sortable(each)
-        case inspect.VarTupleType(item_type=each):
+        case inspect.VarTupleType(item_type=each) | inspect.Metadata(type=each):
             _require_sortable(each)
         case _ if not isinstance(item, _SORTABLE_TYPES):
             raise Unsupported(
@@ -204,7 +204,7 @@ def _has_randomized_hash(item: inspect.Type) -> bool:
     match item:
         case inspect.TupleType(item_types=types):
             return any(map(_has_randomized_hash, types))
-        case inspect.VarTupleType(item_type=each):
+        case inspect.VarTupleType(item_type=each) | inspect.Metadata(type=each):
             return _has_randomized_hash(each)
     return isinstance(item, (inspect.StrType, inspect.BytesType, inspect.DateType))
 
