@@ -26,7 +26,16 @@ from aegis_replication.errors import (
     Unauthenticated,
     Unavailable,
 )
-from aegis_replication.state_machine.coordination import ANY_OWNER, ChangePage, Changes, Header, LeaseCommand, Leases
+from aegis_replication.state_machine.coordination import (
+    ANY_OWNER,
+    ChangePage,
+    Changes,
+    Grant,
+    Header,
+    LeaseCommand,
+    Leases,
+    Renew,
+)
 from aegis_replication.state_machine.message import Message
 from aegis_replication.state_machine.txn import Txn
 
@@ -120,10 +129,19 @@ class Backend:
             await asyncio.sleep(RETRY_SECONDS)
 
     async def call_as_lease_owner(self, request: LeaseCommand | Leases) -> Any:
-        """Send a request about the user's leases. The first refusal tells a user who is no admin its owner id."""
+        """Send a request about the user's leases. A refusal tells a user who is no admin its owner id.
+
+        The remembered id saves grants and renewals a round trip. It never proves that a lease is missing, because the
+        user may have become an admin.
+        """
         send = self.read if isinstance(request, Leases) else self.write
+        if self._lease_owner_id != ANY_OWNER and isinstance(request, Grant | Renew):
+            with suppress(ForeignSession):
+                result = await send(replace(request, owner=self._lease_owner_id))
+                if isinstance(request, Grant) or all(result):
+                    return result
         try:
-            return await send(replace(request, owner=self._lease_owner_id))
+            return await send(request)
         except ForeignSession as refusal:
             self._lease_owner_id = refusal.prefix
             return await send(replace(request, owner=self._lease_owner_id))

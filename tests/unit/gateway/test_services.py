@@ -16,7 +16,7 @@ from aegis_replication._gateway.schema import Stream, pb
 from aegis_replication.cluster import Cluster
 from aegis_replication.errors import AegisError, Compacted, ConfigError, Refused
 from aegis_replication.state_machine._coordination import queries, txn_plan
-from aegis_replication.state_machine.coordination import LimitHistory
+from aegis_replication.state_machine.coordination import LimitHistory, Renew
 from aegis_replication.state_machine.index_commands import SEALED, is_status_key, state_of
 from tests.support import virtual_time
 from tests.support.etcd_calls import METHODS
@@ -734,3 +734,26 @@ async def test_progress_is_reported_when_the_last_revision_has_no_change(call, m
     now = (await call("Range", **ALL)).header.revision
     assert first < max(each.mod_revision for each in (await call("Range", **ALL)).kvs) < now
     assert (await watcher.ask(progress_request={})).header.revision == now
+
+
+@in_virtual_time
+async def test_access_to_leases_follows_a_promotion_and_a_demotion(call, monkeypatch):
+    root, shop = await call.db.add_user("root", "admin"), await call.db.add_user("shop", "write", prefix="s/")
+    for id, token in enumerate((shop, root, root), 1):
+        await call("LeaseGrant", token, ID=id, TTL=60)
+
+    async def listed_and_renewed():
+        async with call.api._backends.use(shop) as user:
+            ttls = await user.call_as_lease_owner(Renew((1, 2)))
+        return {each.ID for each in (await call("LeaseLeases", shop)).leases}, list(ttls)
+
+    await call.db.grant_role("shop", "admin")
+
+    assert await listed_and_renewed() == ({1, 2, 3}, [60_000, 60_000])
+    assert await call("LeaseRevoke", shop, ID=3) != statuses.LEASE_NOT_FOUND
+    await call("LeaseGrant", shop, ID=4, TTL=60)
+
+    await call.db.revoke_role("shop", "admin")
+
+    assert await listed_and_renewed() == ({1, 4}, [60_000, 0])
+    assert await call("LeaseRevoke", shop, ID=2) == statuses.LEASE_NOT_FOUND
