@@ -17,7 +17,7 @@ BODY_BYTES_MAX: Final = MESSAGE_BYTES_MAX * 3 // 2
 _PUNCTUATION_MAX: Final = 100_000  # the punctuation of one request, which bounds the work of parsing it
 # A run of escapes is one mark.
 _PUNCTUATION_PATTERN: Final = re.compile(rb'(?:\\.[^"\\]*){1,1000}|[{}\[\]",\\]', re.DOTALL)
-_BASE64_PATTERN: Final = re.compile(r"[\w+/\r\n-]*=?=?\s?", re.ASCII)
+_BASE64_PATTERN: Final = re.compile(r"[\w+/-]*=?=?\s?", re.ASCII)
 _BYTES_FIELDS: Final = ("key", "value", "range_end", "rangeEnd", "name")
 
 
@@ -78,7 +78,7 @@ def _normalize_base64(value: Any) -> None:
         for name, each in value.items():
             if name not in _BYTES_FIELDS:
                 _normalize_base64(each)
-            elif isinstance(each, str) and _BASE64_PATTERN.fullmatch(each):
-                value[name] = each.replace("+", "-").replace("/", "_")
+            elif isinstance(each, str) and _BASE64_PATTERN.fullmatch(text := each.replace("\r", "").replace("\n", "")):
+                value[name] = text.replace("+", "-").replace("/", "_")
             elif each is not None:
                 raise ValueError(f"{name} must be encoded in base64")

@@ -124,3 +124,8 @@ def test_json_field_of_any_type_parses_or_raises_invalid_argument():
                     verdicts.add(error.status.code.name)
 
     assert verdicts == {True, "INVALID_ARGUMENT"}
+
+
+@pytest.mark.parametrize("encoded", [rb"Yg==\r\n", rb"Yg=\n=", rb"Y\r\ng==", rb"Yg== "])
+def test_line_breaks_in_base64_are_ignored(encoded):
+    assert parse_request(pb.PutRequest, b'{"key": "%b"}' % encoded).key == b"b"
