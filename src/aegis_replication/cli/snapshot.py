@@ -17,7 +17,6 @@ from aegis_replication._core.consensus.configuration import decode_configuration
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.status import parse_status
 from aegis_replication._core.sharding.catalog_machine import shard_machine
-from aegis_replication._core.transactions.commands import IGNORING_LOCKS
 from aegis_replication._server.offline.backup_contents import CountingStore, count_backup_objects
 from aegis_replication.cli.options import FORMAT, Format, PathOrDash, StoppedDirectory, make_command, subcommand
 from aegis_replication.cli.output import Row, print_record, print_rows, say, shell_quote
@@ -27,9 +26,10 @@ from aegis_replication.cli.target import TARGET, Target
 from aegis_replication.cli.typed_keys import key_value_row
 from aegis_replication.errors import InvalidArgument, Unavailable
 from aegis_replication.log import SnapshotMeta
-from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX, Range, encode_query
+from aegis_replication.state_machine._coordination.items import OVERDUE_EXPIRES_MS, expiry_of
 from aegis_replication.state_machine.key_value import KeyValueMachine
-from aegis_replication.state_machine.sessions import SessionMachine, machine_of
+from aegis_replication.state_machine.memory_store import MemoryStore
+from aegis_replication.state_machine.sessions import machine_of
 from aegis_replication.storage.backup_file import BackupReader, is_backup, refuse_other_format, refuse_stream
 from aegis_replication.storage.files import RealFiles
 from aegis_replication.storage.inspection import Inspection, SnapshotView
@@ -109,6 +109,9 @@ def list_(directory: StoppedDirectory, /, *, format: Format = FORMAT) -> None:
 def dump(path: Path, /, *, format: Format = FORMAT) -> None:
     """Verify a snapshot and print its keys and values. Later log entries are not applied.
 
+    In JSON, a key with a TTL has the field expires_ms. A leased key has its lease's id, and the snapshot's time as
+    expires_ms, so that `aegis import` leaves it out.
+
     Parameters
     ----------
     path
@@ -119,9 +122,8 @@ def dump(path: Path, /, *, format: Format = FORMAT) -> None:
             say(f"aegis: {found.path}: state up to entry {found.meta.index} of term {found.meta.term}")
         if found.group == CATALOG_GROUP:
             raise InvalidArgument(f"{path} is the catalog and holds no keys: give the snapshot of a shard")
-        machine = shard_machine()
-        machine.restore(pieces)
-        print_rows(_scan_rows(machine, format.output), format.output, columns=("key", "version", "value"))
+        shard_machine(store=(store := MemoryStore())).restore(pieces)
+        print_rows(_scan_rows(store, found.meta, format.output), format.output, columns=("key", "version", "value"))
 
 
 @subcommand(app, "aegis snapshot inspect orders.backup", "gzip -dc orders.gz | aegis snapshot inspect -")
@@ -226,9 +228,12 @@ def _summary_fields(
     }
 
 
-def _scan_rows(machine: SessionMachine, output: str) -> Iterator[Row]:
-    start: bytes | None = b""
-    while start is not None:
-        items, start = machine.query(IGNORING_LOCKS + encode_query(Range(start, None, KEYS_PER_REPLY_MAX)))
-        for key, value, version in items:
-            yield key_value_row(key, value, version, output)
+def _scan_rows(store: MemoryStore, meta: SnapshotMeta, output: str) -> Iterator[Row]:
+    """Yield the keys of a snapshot as they are printed, with their expiry."""
+    for key, item in store.items():
+        row, (lease, expires_ms) = key_value_row(key, item[0], item[1], output), expiry_of(item)
+        if lease:
+            row["lease"] = f"{lease:016x}"
+        if lease or expires_ms == OVERDUE_EXPIRES_MS:
+            expires_ms = meta.stamp >> 16
+        yield row | {"expires_ms": expires_ms} if expires_ms else row

@@ -12,6 +12,7 @@ import pytest
 
 from aegis_replication import Client, sync
 from aegis_replication._base.loop_thread import LoopThread
+from aegis_replication._tools.harness.processes import free_ports
 from aegis_replication.cli import leases
 from tests.support import virtual_time
 
@@ -175,3 +176,20 @@ def test_interrupted_start_stops_a_blocking_mirror(served: sync.Client) -> None:
 
     with pytest.raises(sync.Unavailable, match="closed"):
         mirror.changed(timeout=0.01)
+
+
+@pytest.mark.usefixtures("small_segments")
+def test_imported_snapshot_dump_makes_no_key_permanent(aegis: Any, served: sync.Client, tmp_path: Path) -> None:
+    address, file = f"127.0.0.1:{free_ports(1)[0]}", tmp_path / "state.jsonl"
+    with sync.open(tmp_path / "n1", listen=address, timeout=60) as db, db.lease(ttl=600) as lease:
+        db.put("plain", "1")
+        db.put("timed", "2", ttl=600)
+        db.put("leased", "3", lease=lease)
+        assert aegis("snapshot", "take", "--endpoints", address).code == 0
+
+    file.write_text(aegis("snapshot", "dump", str(tmp_path / "n1"), "-o", "jsonl").out)
+
+    assert aegis("import", str(file)).code == 0
+    assert '"leased"' in file.read_text()
+    assert [item.key for item in served.scan()] == [b"plain", b"timed"]
+    assert 0 < (served.ttl("timed") or 0) < 700 < (served.ttl("plain") or 0)
