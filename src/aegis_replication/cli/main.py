@@ -101,7 +101,10 @@ def main(arguments: Sequence[str] | None = None, *, on_handlers_set: Callable[[]
 def _run(words: list[str], debug: bool, on_handlers_set: Callable[[], None]) -> int:
     try:
         on_handlers_set()
-        result = make_app()(words)
+        app = make_app()
+        if words[-1:] == ["--version"] and not app.parse_commands(words[:-1])[2]:  # only a command's name precedes it
+            words = ["--version"]
+        result = app(words)
         sys.stdout.flush()
         return int(result or 0)
     except ModuleNotFoundError as missing:
@@ -130,7 +133,7 @@ def make_app() -> Any:
     from cyclopts import App
 
     from aegis_replication.cli.help_text import HelpText
-    from aegis_replication.cli.options import refuse_fractions
+    from aegis_replication.cli.options import check_numbers
 
     app = App(
         name="aegis",
@@ -139,7 +142,7 @@ def make_app() -> Any:
         help_formatter=HelpText(),
         help_epilogue=EPILOGUE,
         version=__version__,
-        config=refuse_fractions,
+        config=check_numbers,
         result_action="return_value",
         exit_on_error=False,
         print_error=False,

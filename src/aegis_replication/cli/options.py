@@ -11,6 +11,8 @@ from typing import Annotated, Any, Literal, TypeVar, get_args
 
 from cyclopts import App, CoercionError, Group, Parameter
 
+from aegis_replication.cli.output import say
+
 COMMON_OPTIONS_GROUP = Group("Common options", sort_key=90)
 _UNIT_BYTES = {"": 1, "b": 1, "kb": 10**3, "mb": 10**6, "gb": 10**9, "kib": 2**10, "mib": 2**20, "gib": 2**30}
 _Function = TypeVar("_Function", bound=Callable[..., Any])
@@ -51,9 +53,11 @@ def parse_size(text: str) -> int | None:
     return ceil(float(match[1]) * _UNIT_BYTES[match[2]]) if match and match[2] in _UNIT_BYTES else None
 
 
-def refuse_fractions(_app: Any, _commands: tuple[str, ...], arguments: Iterable[Any]) -> None:
-    """Refuse 1.5 where an option or argument is a whole number: cyclopts would round it. Called for every command."""
+def check_numbers(_app: Any, _commands: tuple[str, ...], arguments: Iterable[Any]) -> None:
+    """Refuse 1.5 as a whole number, which cyclopts would round. Warn of null, which jq prints for a missing field."""
     for argument in arguments:
+        if argument.hint in (int | None, float | None) and any(token.value == "null" for token in argument.tokens):
+            say(f"aegis: warning: {argument.name} is null, so its default applies: give a number, or omit it")
         if argument.hint is int or int in get_args(argument.hint):
             for token in argument.tokens:
                 if "." in token.value and not _is_whole_number(token.value):

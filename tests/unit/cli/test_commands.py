@@ -111,7 +111,8 @@ def test_no_arguments_prints_help(aegis):
 
 
 def test_version_prints_package_and_protocol_versions(aegis):
-    assert aegis("--version").out == f"{__version__}\n"
+    for command in ("", "node", "node list", "kv del", "auth user add", "export"):
+        assert aegis(*command.split(), "--version") == (exit_codes.OK, f"{__version__}\n", "")
     assert __version__ in aegis("version").out
     assert aegis("version", "-o", "json").json["protocol_highest"] == 2
 
