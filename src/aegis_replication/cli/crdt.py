@@ -94,7 +94,11 @@ def add(
     """
     value = _parse_value(element, json)
     _update_object(
-        name, "ORSet", lambda kind: ("append" if kind in ("List", "Text") else "add", value), choice, options
+        name,
+        "ORSet",
+        lambda kind: ("append", value) if kind in ("List", "Text") else ("add", _as_element(value)),
+        choice,
+        options,
     )
 
 
@@ -115,7 +119,7 @@ def remove(
     element
         The element or key to remove.
     """
-    _update_object(name, "", lambda _: ("remove", _parse_value(element, json)), choice, options)
+    _update_object(name, "", lambda _: ("remove", _as_element(_parse_value(element, json))), choice, options)
 
 
 @subcommand(app, "aegis crdt set motto hello", "aegis crdt set prices 4 --key tea --json", name="set")
@@ -315,8 +319,9 @@ async def _resolve_type(db: Client, name: str, choice: ObjectOptions, new_type: 
     if choice.type is not None:
         return choice.type
     kinds = await _types_of(db, name, choice.node)
-    if not kinds and not new_type and choice.consistency != "one":
-        with suppress(WrongObjectType):  # any read of that level makes the node catch up
+    if not kinds and choice.consistency != "one":
+        # Any read of that level makes the node catch up. If it fails, an update still reports its own outcome.
+        with suppress(AegisError if new_type else WrongObjectType):
             await db.crdt(name, "EWFlag", node=choice.node).value(consistency=choice.consistency)
         kinds = await _types_of(db, name, choice.node)
     if len(kinds) > 1:
@@ -339,6 +344,11 @@ def _parse_value(text: str, is_json: bool) -> Any:
         return msgspec.json.decode(text) if is_json else text
     except (*UNDECODABLE, UnicodeError) as error:
         raise InvalidArgument(f"{text!r} is not JSON ({error}): give a value such as 7 or '\"tea\"'") from None
+
+
+def _as_element(value: Any) -> Any:
+    """Return a JSON value with its arrays as tuples, which sets and maps can hold."""
+    return tuple(map(_as_element, value)) if isinstance(value, list) else value
 
 
 def _as_text(value: Any) -> str:

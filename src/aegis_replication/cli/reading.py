@@ -71,7 +71,7 @@ def read_lines(
 
 
 def _read_jsonl(lines: Iterator[TextLine], name: str, from_line: int, tell: OnWarning) -> Iterator[Line]:
-    decode = msgspec.json.Decoder().decode
+    decode = msgspec.json.Decoder(float_hook=float).decode  # without the hook, 1e999 is an error
     names: list[str] = []
     places: dict[str, int] = {}
     told: set[str] = set()

@@ -3,11 +3,12 @@
 import io
 import json
 import sys
-from unittest.mock import patch
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
-from aegis_replication.cli import exit_codes
+from aegis_replication.cli import crdt, exit_codes
+from aegis_replication.errors import OutcomeUnknown, WrongObjectType
 
 CONTROLS = "\x1b\x7f\x9b\u202e\r\U000e0001"
 TEXT = f"é{CONTROLS}\n\tz"
@@ -60,6 +61,8 @@ def test_version_option_after_a_command_is_a_usage_error(aegis, served):
         ran = aegis(*command.split(), "--version", "3")
 
         assert (ran.code, ran.out) == (exit_codes.USAGE, ""), command
+    assert aegis("kv", "del", "k", "--version").code == exit_codes.USAGE
+    assert aegis("kv", "get", "--", "--version").code == exit_codes.NOT_FOUND
 
 
 def test_incr_reports_a_key_that_is_not_text(aegis, served):
@@ -68,3 +71,41 @@ def test_incr_reports_a_key_that_is_not_text(aegis, served):
 
 def test_user_add_labels_the_token_id(aegis, served):
     assert "(token id " in aegis("auth", "user", "add", "root", "--role", "admin").err
+
+
+def test_null_in_place_of_a_number_gets_a_warning(aegis, served):
+    assert aegis("kv", "put", "null", "null", "--ttl", "60") == (exit_codes.OK, "", "")
+    assert "--ttl is null" in aegis("kv", "put", "k", "v", "--ttl", "null").err
+    assert "REVISION is null" in aegis("history", "compact", "null").err
+
+
+def test_json_array_stands_for_a_tuple_in_a_set(aegis, served):
+    served.crdt("s", "ORSet").add((1, ("a", 2)))
+
+    aegis("crdt", "add", "s", "[3, 4]", "--json")
+    aegis("crdt", "remove", "s", '[1, ["a", 2]]', "--json")
+
+    assert served.crdt("s", "ORSet").value() == {(3, 4)}
+    assert aegis("crdt", "add", "s", "[" * 600 + "]" * 600, "--json").code == exit_codes.USAGE
+
+
+@pytest.mark.parametrize(
+    ("error", "learned", "kind"),
+    [(WrongObjectType("v"), [("v", "GCounter")], "GCounter"), (OutcomeUnknown("read", "n3 is down"), [], "PNCounter")],
+)
+async def test_update_at_a_lagging_node_asks_the_others_for_the_type(error, learned, kind):
+    read = AsyncMock(side_effect=error)
+    db = Mock(crdts=AsyncMock(side_effect=lambda *_, **__: learned if read.called else []))
+    db.crdt.return_value.value = read
+
+    assert await crdt._resolve_type(db, "v", crdt.ObjectOptions(consistency="all"), "PNCounter") == kind
+
+
+@pytest.mark.parametrize("flags", [(), ("--dry-run",)])
+def test_import_refuses_an_expiry_beyond_the_longest_ttl(aegis, served, tmp_path, flags):
+    (file := tmp_path / "far.csv").write_text("key,value,expires_ms\nk,v,99999999999999\n")
+
+    ran = aegis("import", str(file), *flags)
+
+    assert ran.code == exit_codes.ERROR
+    assert "expires_ms" in ran.err

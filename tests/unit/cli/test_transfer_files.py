@@ -207,6 +207,7 @@ def test_data_in_a_column_without_a_name_is_reported_once():
 
 def test_large_numbers_and_quotation_marks_inside_a_field_are_kept():
     assert pairs_of(b'{"key":"a","value":1413617112501850121}', "jsonl") == [("a", "1413617112501850121")]
+    assert pairs_of(b'{"key":"a","value":[1e999]}', "jsonl") == [("a", "[1e999]")]
     assert pairs_of(b"key\tvalue\na\t'x\nb\t5\"\nc\t007\n", "csv") == [("a", "'x"), ("b", '5"'), ("c", "007")]
 
 

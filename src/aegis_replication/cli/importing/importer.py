@@ -243,6 +243,7 @@ class Importer:
                     break
             elif state == "equal" or (current and self.options.only_missing):
                 break
+            ttl = ttl_of(line)  # checked in a dry run too
             lowest, highest = self._written or (line.key, line.key)
             self._written = min(lowest, line.key), max(highest, line.key)
             if not (is_indexed or self._indexes.search.is_complete):
@@ -258,8 +259,8 @@ class Importer:
             elif self.options.dry_run:
                 pass
             elif not (self.options.only_missing or line.key.startswith(INDEX_ROOT)):  # a copied entry may be stale
-                await self._database.put(line.key, line.value, ttl=ttl_of(line))
-            elif not await self._database.cas(line.key, line.value, expect_version=0, ttl=ttl_of(line)):
+                await self._database.put(line.key, line.value, ttl=ttl)
+            elif not await self._database.cas(line.key, line.value, expect_version=0, ttl=ttl):
                 state = "differing"  # an application has created the key since the read
             if line.expires_ms:
                 await self._keys.note_expiry()

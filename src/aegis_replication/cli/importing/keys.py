@@ -11,9 +11,11 @@ from aegis_replication._client.coordination.lease_requests import is_tracking, s
 from aegis_replication._client.guards import Guards
 from aegis_replication._client.sharding.topology import Topology
 from aegis_replication.cli.reading import Line
+from aegis_replication.errors import InvalidArgument
 from aegis_replication.shard.map import Shard
 from aegis_replication.state_machine.commands import KeyValue, Put, Store
 from aegis_replication.state_machine.coordination import Select, Selection, WholeItem
+from aegis_replication.state_machine.limits import TTL_MS_MAX
 
 State: TypeAlias = Literal["missing", "differing", "equal", "not compared"]
 
@@ -77,7 +79,9 @@ def outlives(current: WholeItem, line: Line) -> bool:
 
 
 def ttl_of(line: Line) -> float | None:
-    """Return the seconds until `line` expires, or None if it is permanent."""
+    """Return the seconds until `line` expires, or None if it is permanent. Raises InvalidArgument."""
+    if line.expires_ms and line.expires_ms > time.time() * 1000 + TTL_MS_MAX:
+        raise InvalidArgument(f"expires_ms of {quoted(line.key)} is over 100 years away: omit it for a permanent key")
     return max(line.expires_ms / 1000 - time.time(), 0.001) if line.expires_ms else None
 
 
