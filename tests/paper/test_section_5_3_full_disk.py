@@ -74,3 +74,18 @@ def test_follower_accepts_entries_again_when_disk_space_returns() -> None:
     said = answers(raft, append(1, (1, 3), (1, 1)))
 
     assert said[-1].matched == 5
+
+
+def test_new_leader_commits_its_no_op_on_full_disks() -> None:
+    """Until then, it can serve no read (§8)."""
+    cluster = Cluster("abc")
+    cluster.elect("a")
+    cluster.put(b"x")
+    for node in "bc":
+        cluster[node].on_room_changed(0)
+
+    cluster.crash("a")
+    cluster.pass_time(5_000)
+
+    (leader,) = (cluster[node] for node in cluster.leaders)
+    assert leader.log.term_at(leader.log.committed) == leader.term

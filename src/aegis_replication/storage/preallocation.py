@@ -22,8 +22,8 @@ _METADATA_RECORD_BYTES_MAX: Final = 512  # the most that a record of the log its
 class Preallocation:
     """The prepared segments after the current one, and the reserve.
 
-    The reserve is a file that becomes a segment when a full disk has no other space. It serves votes, and writes that
-    free space.
+    The reserve is a file that becomes a segment when a full disk has no other space. It serves votes, no-ops, and
+    writes that free space.
     """
 
     def __init__(self, segments: SegmentFiles) -> None:

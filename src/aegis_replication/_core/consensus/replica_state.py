@@ -14,7 +14,7 @@ from aegis_replication._core.consensus.leader_lease import NEVER
 from aegis_replication._core.consensus.output import RoleChanged
 from aegis_replication._core.consensus.peer_info import USES_DISK_STORE, PeerInfo
 from aegis_replication._core.consensus.transition import FOLLOWER
-from aegis_replication.log import NOTHING, Entry, EntryId, HardState, ReplicatedLog
+from aegis_replication.log import NOTHING, Entry, EntryId, HardState, Kind, ReplicatedLog
 
 RECORD_BYTES: Final = 64
 """The maximum storage overhead of an entry beyond its frame."""
@@ -187,14 +187,18 @@ class ReplicaState(PersistentState):
         return self.free_bytes is not None
 
     def reserve_space(self, entries: Sequence[Entry]) -> bool:
-        """Reserve disk space for the `entries` that are not in the log yet. Return False if they don't fit."""
+        """Reserve disk space for the `entries` that are not in the log yet. Return False if they don't fit.
+
+        No-ops use the log's reserve, as votes do: a new leader serves no read until its no-op is committed (§8).
+        """
         if self.free_bytes is None:
             return True
         log = self.log
-        new = [len(entry.frame) + RECORD_BYTES for entry in entries if log.term_at(entry.index) != entry.term]
-        if sum(new) > self.free_bytes:
+        new = [entry for entry in entries if entry.kind != Kind.NO_OP and log.term_at(entry.index) != entry.term]
+        needed_bytes = sum(len(entry.frame) + RECORD_BYTES for entry in new)
+        if needed_bytes > self.free_bytes:
             return False
-        self.free_bytes -= sum(new)
+        self.free_bytes -= needed_bytes
         return True
 
     @property
