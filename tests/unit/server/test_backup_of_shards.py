@@ -1,6 +1,8 @@
 """Tests of sharded backups: they are consistent across shards, and restore to a cluster of any size."""
 
 import asyncio
+import errno
+from contextlib import suppress
 from pathlib import Path
 from random import Random
 
@@ -10,8 +12,9 @@ import aegis_replication as aegis
 from aegis_replication._server.offline.backup_contents import BackupKeys
 from aegis_replication._server.offline.recovering_shards import recover_shards
 from aegis_replication.cluster import Cluster
-from aegis_replication.errors import CorruptRecord, IncompatibleVersion, InvalidArgument, Unavailable
+from aegis_replication.errors import CorruptRecord, DiskFull, IncompatibleVersion, InvalidArgument, Unavailable
 from aegis_replication.storage import backup_file
+from aegis_replication.storage.files import RealFiles
 from tests.support.stored_shards import (  # noqa: F401
     KEYS,
     _quick_disks,
@@ -257,3 +260,38 @@ def test_damaged_backup_or_a_wrong_list_of_nodes_restores_nothing(tmp_path, monk
     run(main())
 
     assert not (tmp_path / "r1").exists()
+
+
+@pytest.mark.parametrize("shards", [None, 1])
+def test_backup_on_full_disks_succeeds_with_shards_and_raises_disk_full_without(tmp_path, monkeypatch, shards):
+    def refuse(*_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    def write_in_place(files, handle, buffers, offset, write=RealFiles.pwritev):
+        grows = files in disks and offset + sum(map(len, buffers)) > files.size(handle)
+        (refuse if grows else write)(files, handle, buffers, offset)
+
+    def note_disk(files, path, hold=RealFiles.hold):
+        disks.append(files)
+        hold(files, path)
+
+    async def main():
+        async with aegis.LocalCluster(3, directory=tmp_path, shards=shards, seed=1, timeout=1) as cluster:
+            await fill(db := cluster.client())
+            await asyncio.sleep(0.5)
+            monkeypatch.setattr(RealFiles, "allocate", refuse)
+            monkeypatch.setattr(RealFiles, "pwritev", write_in_place)
+            with suppress(DiskFull):
+                for _ in range(100):
+                    await db.put("large", bytes(30_000))
+            assert all(node.status()["disk"]["full"] for node in cluster.nodes.values())
+            await db.backup(tmp_path / "backup", timeout=5)
+
+    disks = []
+    monkeypatch.setattr(RealFiles, "hold", note_disk)
+    if shards:
+        run(main())
+        assert dict(importable(tmp_path / "backup")).items() >= KEYS.items()
+    else:
+        with pytest.raises(DiskFull, match="the leader can't write a snapshot"):
+            run(main())

@@ -14,7 +14,7 @@ from aegis_replication._client.admin.file_work import in_thread
 from aegis_replication._client.admin.object_backup import ObjectBackup, fetch_objects
 from aegis_replication._client.base import ClientBase
 from aegis_replication._core.protocol import wire
-from aegis_replication.errors import DeadlineExceeded, InvalidCommand, StorageError
+from aegis_replication.errors import CommandFailed, DeadlineExceeded, DiskFull, InvalidCommand, StorageError
 from aegis_replication.log import EntryId
 from aegis_replication.storage.backup_file import BackupHead, BackupWriter, CorruptBackup, backup_draft
 from aegis_replication.storage.snapshot_writing import writing_snapshot
@@ -163,7 +163,12 @@ class BackupClient(ClientBase):
             raise DeadlineExceeded(_TIMED_OUT)
         call = self._home.router.new_call(wire.BACKUP, what, body, left)
         self._home.router.send(call)
-        return await call.future
+        try:
+            return await call.future
+        except CommandFailed as error:  # the leader avoids the status DISK_FULL, which would be retried for an hour
+            if error.kind == DiskFull.__name__:
+                raise DiskFull(f"{what}: {error.message}") from None
+            raise
 
 
 @asynccontextmanager
