@@ -25,11 +25,11 @@ from aegis_replication.storage.records import (
     segment_of,
     show_position,
 )
-from aegis_replication.storage.recovery import Chain, ChainRecord, decode_record, replay
+from aegis_replication.storage.recovery import ChainRecord, decode_record
 from aegis_replication.storage.segments import SEGMENT_BYTES, SegmentFiles
 from aegis_replication.storage.snapshot_reader import SnapshotReader
 from aegis_replication.storage.snapshots import FileSnapshots
-from aegis_replication.storage.wal_opening import open_chain
+from aegis_replication.storage.wal_opening import FoundLog, find_log, open_chain
 
 
 class RecordView(msgspec.Struct, frozen=True):
@@ -98,14 +98,10 @@ class Inspection:
 
     # --- the log ---
 
-    def _record_chain(self) -> Chain:
-        """Return the log's records, unread."""
-        return open_chain(self._segments, read_only=True)[1]
-
     def records(self) -> Iterator[RecordView]:
         """Yield the log's records in order, up to its end or the first damaged one. `verify` tells these apart."""
         with storage_errors(self.path):
-            for record in self._record_chain():
+            for record in open_chain(self._segments, read_only=True)[1]:
                 yield view(record)
 
     def verify(self) -> list[Finding]:
@@ -114,16 +110,17 @@ class Inspection:
         with storage_errors(self.path):
             of_snapshots, whole = self._verify_snapshots()
             try:
-                self._verify_log(findings, whole)
+                replayed = find_log(self._segments, read_only=True)
+                self._verify_log(replayed, findings, whole)
+                if not of_snapshots:  # a damaged snapshot isn't also missing
+                    self._check_snapshots_exist(replayed, whole)
             except AegisError as error:
                 findings.append(_damage(error, self._segments.path))
         return findings + of_snapshots
 
-    def _verify_log(self, findings: list[Finding], whole: Mapping[GroupId, SnapshotMeta]) -> None:
+    def _verify_log(self, replayed: FoundLog, findings: list[Finding], whole: Mapping[GroupId, SnapshotMeta]) -> None:
         """Check every record, and add to `findings`. `whole` has each group's newest snapshot that isn't damaged."""
-        chain = self._record_chain()
-        replayed = replay(chain, self._segments.path_of)
-        replayed.check_no_gaps(self._segments.path_of)
+        chain = replayed.chain
         lost = {
             (self._segments.path_of(segment_of(position)), offset_of(position)): (group, index)
             for group, records in replayed.groups.items()
@@ -149,6 +146,14 @@ class Inspection:
             path, offset = self._segments.path_of(segment_of(chain.end)), offset_of(chain.end)
             text = f"the log ends here; {len(chain.leftover_headers)} records of unfinished writes follow"
             findings.append(Finding(TORN, path, offset, text))
+
+    def _check_snapshots_exist(self, replayed: FoundLog, newest: Mapping[GroupId, SnapshotMeta]) -> None:
+        """Raise CorruptRecord if a group's log begins after its snapshot in `newest`."""
+        for group, records in sorted(replayed.groups.items()):
+            if records.base.index > (newest[group].index if group in newest else 0):
+                needed = records.snapshot.id if records.snapshot is not None else records.base
+                path = self._snapshots.path_of(group, needed)
+                raise CorruptRecord(path, 0, f"the snapshot that the log of group {group} needs", "no such file")
 
     def _verify_snapshots(self) -> tuple[list[Finding], dict[GroupId, SnapshotMeta]]:
         """Read every snapshot. Returns what is wrong, and each group's newest snapshot that isn't damaged."""
@@ -181,30 +186,28 @@ class Inspection:
     # --- groups ---
 
     def groups(self) -> dict[GroupId, RecoveredGroup]:
-        """Return what a node would start with. Raises CorruptRecord if part of that is damaged."""
+        """Return what a node would start with. Raises CorruptRecord if a part that it needs is damaged."""
         found: dict[GroupId, RecoveredGroup] = {}
         with storage_errors(self.path):
-            replayed = replay(self._record_chain(), self._segments.path_of)
-            replayed.check_no_gaps(self._segments.path_of)
-            freed = replayed.gone - replayed.groups.keys()  # a start deletes what is left of their snapshots
+            replayed = find_log(self._segments, read_only=True)
+            freed = replayed.gone  # a start deletes what is left of their snapshots
             newest = {group: meta for group, meta in self._snapshots.find().items() if group not in freed}
             for group, meta in newest.items():
                 deque(full_pieces(self._snapshots, group, meta.id), maxlen=0)
+            self._check_snapshots_exist(replayed, newest)
             for group, records in sorted(replayed.groups.items()):
-                for index, position in sorted(records.damaged.items()):
-                    path, offset = self._segments.path_of(segment_of(position)), offset_of(position)
-                    raise CorruptRecord(path, offset, f"entry {index} of group {group}, intact", "a damaged payload")
                 found[group] = records.as_group()
                 found[group].snapshot = snapshot = newest.get(group)
-                if records.base.index > (snapshot.index if snapshot is not None else 0):
-                    needed = records.snapshot.id if records.snapshot is not None else records.base
-                    path = self._snapshots.path_of(group, needed)
-                    raise CorruptRecord(path, 0, f"the snapshot that the log of group {group} needs", "no such file")
+                for index, position in sorted(records.damaged.items()):
+                    if snapshot is None or index > snapshot.index:
+                        path, offset = self._segments.path_of(segment_of(position)), offset_of(position)
+                        expected = f"entry {index} of group {group}, intact"
+                        raise CorruptRecord(path, offset, expected, "a damaged payload")
             for group, meta in sorted(newest.items()):  # the node may have stopped before it wrote one to the log
                 held = found.setdefault(group, RecoveredGroup(HardState(), NOTHING, [], meta))
                 at = meta.index - held.base.index  # as in LiveRecords.base_after: a log without that entry is dropped
                 if at > len(held.entries) or (at > 0 and held.entries[at - 1].term != meta.term):
-                    held.base, held.entries = meta.id, []
+                    held.base, held.entries, held.damaged = meta.id, [], ()
                 if held.hard_state.term < meta.term:
                     held.hard_state = HardState(meta.term, None, held.hard_state.origin)
         return found

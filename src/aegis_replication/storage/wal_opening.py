@@ -44,9 +44,9 @@ def open_chain(segments: SegmentFiles, *, read_only: bool = False) -> tuple[list
     return ids, Chain(ids, load, checksum_seed(segments.identity.log_incarnation), segments.path_of)
 
 
-def find_log(segments: SegmentFiles) -> FoundLog:
+def find_log(segments: SegmentFiles, *, read_only: bool = False) -> FoundLog:
     """Read the whole log and change nothing. Raises CorruptRecord for damage that the log alone can't repair."""
-    ids, chain = open_chain(segments)
+    ids, chain = open_chain(segments, read_only=read_only)
     replayed = replay(chain, segments.path_of)
     first = replayed.first_segment
     if ids[0] > first:

@@ -88,6 +88,38 @@ def test_damaged_entry_covered_by_snapshot_is_reported_as_healed() -> None:
     assert found[1].message.endswith("entry 3 of group 1 is damaged: the node fetches it from the other members")
 
 
+def test_groups_are_readable_unless_a_damaged_entry_follows_the_snapshot() -> None:
+    lab = stopped()
+    segment = lab.files._files[lab.segment_path(1)]
+    with Inspection(lab.path, files=lab.files) as inspection:
+        frames = [each for each in inspection.records() if each.type == "frame"]
+        _, covered, needed = (int(each.position.partition(":")[2]) + each.bytes - 9 for each in frames)
+
+        segment[covered] ^= 1
+        assert inspection.groups()[1].damaged == (2,)
+
+        segment[needed] ^= 1
+        with pytest.raises(CorruptRecord, match="entry 3 of group 1"):
+            inspection.groups()
+
+
+def test_verify_reports_a_missing_snapshot() -> None:
+    lab = stopped()
+    lab.files.unlink(snapshot := f"{lab.path}/snapshots/1-3-2.snap")
+
+    assert [(finding.severity, finding.path) for finding in verify(lab)] == [("damage", snapshot)]
+
+
+def test_verify_reports_a_missing_first_segment_that_leaves_no_gap() -> None:
+    lab = stopped()
+    lab.start()
+    lab.storage.retire_segments()
+    lab.storage.close()
+    lab.files.unlink(lab.segment_path(1))
+
+    assert [(finding.severity, finding.path) for finding in verify(lab)] == [("damage", lab.segment_path(1))]
+
+
 def test_verify_reports_every_damaged_file() -> None:
     lab = stopped()
     snapshot = f"{lab.path}/snapshots/1-3-2.snap"
