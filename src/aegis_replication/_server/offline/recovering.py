@@ -9,7 +9,7 @@ That breaks a promise of Raft: writes that only the lost voters had are gone, ac
 """
 
 import os
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from contextlib import closing
 from random import Random
 
@@ -42,6 +42,7 @@ class Survivor(msgspec.Struct, frozen=True):
     snapshot_index: LogIndex
     voted_term: Term  # the latest term that the node has seen
     voters: tuple[NodeId, ...]  # as the node knows them; of both halves of a joint configuration
+    origin: str = ""  # the cluster's id in hexadecimal, which a recovery changes; "" if the node doesn't know it
 
     @property
     def last(self) -> EntryId:
@@ -89,12 +90,28 @@ def read_survivor(directory: str | os.PathLike[str], *, files: Files | None = No
     check_format(configuration.format, f"{path}: its group")
     voters = tuple(sorted({*configuration.voters, *configuration.outgoing}))
     snapshot_index = found.snapshot.index if found.snapshot is not None else 0
-    return Survivor(path, whose.cluster, whose.node, *last_entry(found), snapshot_index, found.hard_state.term, voters)
+    state = found.hard_state
+    origin = f"{state.origin:016x}" if state.origin else ""
+    return Survivor(path, whose.cluster, whose.node, *last_entry(found), snapshot_index, state.term, voters, origin)
 
 
 def best_survivor(survivors: Iterable[Survivor]) -> Survivor:
-    """Return the survivor with the newest log. Entries that only others have were never committed (§5.4.1)."""
+    """Return the survivor with the newest log. Entries that only others have were never committed (§5.4.1).
+
+    Raises ChangeRefused if the logs don't share a history, so that their terms can't be compared.
+    """
+    survivors = list(survivors)
+    check_same_origin({each.origin: each.directory for each in survivors if each.origin}.values())
     return max(survivors, key=lambda each: each.last)
+
+
+def check_same_origin(directories: Collection[str]) -> None:
+    """Given one directory for each cluster id among the survivors, raise ChangeRefused if there are several."""
+    if len(directories) > 1:
+        raise ChangeRefused(
+            f"{' and '.join(directories)} belong to separately bootstrapped clusters, or one predates a recovery: "
+            "give only directories of the same cluster"
+        )
 
 
 def recover_as_sole_voter(

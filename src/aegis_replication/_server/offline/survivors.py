@@ -10,7 +10,7 @@ from aegis_replication._core.consensus.configuration import Configuration
 from aegis_replication._core.sharding.catalog_machine import catalog_machine, catalog_of, shard_machine
 from aegis_replication._core.sharding.shard_machine import shard_state_of
 from aegis_replication._server.offline.merged_copies import MergedCopies
-from aegis_replication._server.offline.recovering import configuration_of, last_entry
+from aegis_replication._server.offline.recovering import check_same_origin, configuration_of, last_entry
 from aegis_replication._server.offline.shard_states import ShardStates
 from aegis_replication.errors import ChangeRefused, InvalidArgument
 from aegis_replication.log import NOTHING, EntryId, Kind, RecoveredGroup, check_format
@@ -159,8 +159,4 @@ def _check_same_cluster(directories: Sequence[Directory]) -> None:
         nodes[node] = each.path
         if (origin := each.groups[CATALOG_GROUP].hard_state.origin) and not each.is_half_recovered:
             origins[origin] = each.path
-    if len(origins) > 1:
-        raise ChangeRefused(
-            f"{' and '.join(origins.values())} belong to separately bootstrapped clusters, or one predates a "
-            "recovery: give only directories of the same cluster"
-        )
+    check_same_origin(origins.values())

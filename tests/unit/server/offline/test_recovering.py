@@ -72,6 +72,13 @@ def test_best_survivor_is_not_the_lagging_node(root):
     assert {each.voters for each in survivors.values()} == {("n1", "n2", "n3")}
 
 
+def test_logs_from_before_and_after_a_recovery_are_not_compared(root):
+    recovered(root / "n1")
+
+    with pytest.raises(ChangeRefused, match="one predates a recovery"):
+        best_survivor(read_survivor(root / name) for name in ("n1", "n2", "n3"))
+
+
 def test_read_survivor_ignores_a_log_superseded_by_a_snapshot(tmp_path) -> None:
     """The node crashed after renaming the snapshot and before noting it in the log, so it starts from the snapshot."""
     before, since = make_configuration(["n1", "n2"]).encode(), make_configuration(["n1", "n4"]).encode()
