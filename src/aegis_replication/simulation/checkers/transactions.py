@@ -6,7 +6,7 @@ strict serializability.
 """
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from copy import deepcopy
 from typing import Any, ClassVar, Self, TypeAlias
 
@@ -302,21 +302,12 @@ class RangeModel(ShardModel):
             return None
         return super().execute(body)
 
-    def _execute_batch(self, operations: Sequence[Any], conditions: Sequence[Any], version: int) -> tuple[Answer, bool]:
-        """Fail a batch if a range differs from what was read. The model compares items, not counts and versions."""
-        for position, each in enumerate(operations, len(conditions)):
-            if isinstance(each, commands.CheckRange) and _items_in_range(self.items, each) != self._seen_by(each):
-                return [False, [], position], False
-            if isinstance(each, commands.MarkRevision) and not self.history_id:
-                return failure_answer(REFUSED), False
-        return super()._execute_batch(operations, conditions, version)
-
     def _execute_operation(self, body: Any, version: int) -> tuple[Answer, bool]:
-        """Return an operation's result and whether it wrote."""
+        """Return an operation's result and whether it wrote. A range check compares items, not counts and versions."""
         if isinstance(body, commands.CheckRange):
-            return [True, 0], False
+            return [_items_in_range(self.items, body) == self._seen_by(body), 0], False
         if isinstance(body, commands.MarkRevision):
-            return [self.history_id, self.revision], False
+            return [self.history_id, self.revision] if self.history_id else failure_answer(REFUSED), False
         return super()._execute_operation(body, version)
 
     def _resolve_transaction(self, transaction: bytes, is_committed: bool) -> bool:
