@@ -50,6 +50,7 @@ class Enlistment:
         self._branches: dict[str, Branch] = {}
         self._lock = asyncio.Lock()
         self._is_open = True
+        self.written: tuple[bytes, ...] = ()  # the keys of the decision log that the commit has tried to write
 
     async def add(self, resource: Resource) -> Any:
         """Begin a branch on `resource` unless it has one, and return the branch's handle."""
@@ -89,9 +90,10 @@ class Enlistment:
         if log is None or not self._branches:  # no `enlist` has succeeded
             await submit(Batch((), ()))
             return
-        receipts = await self._prepare()
+        record = log.commit_record(self._id, await self._prepare())
+        self.written = record.footprint().written
         try:
-            await submit(log.commit_record(self._id, receipts))
+            await submit(record)
         except NotEverywhere:
             await self._complete(log)
             raise

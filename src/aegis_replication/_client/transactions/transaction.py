@@ -685,7 +685,9 @@ class Transaction:
 
     def _keys_to_reserve(self) -> Footprint:
         """Return what this attempt has accessed, together with the earlier attempts unless that is too much."""
-        own: tuple[Collection[Any], ...] = (self._read, self._written, self._ranges.scanned, self._ranges.cleared)
+        # The next commit record has another key, but this one queues the retry behind a scan that covers both.
+        written = (*self._written, *(self._enlistment.written if self._enlistment else ()))
+        own: tuple[Collection[Any], ...] = (self._read, written, self._ranges.scanned, self._ranges.cleared)
         earlier = astuple(self._reserved)
         if sum(map(len, own + earlier)) > OPERATIONS_PER_BATCH_MAX:
             earlier = astuple(NO_KEYS)

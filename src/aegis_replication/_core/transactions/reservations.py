@@ -251,11 +251,14 @@ def _refusal_of(command: object, key: bytes) -> Defer | Batch | None:
 
     A commit with external resources is replaced by a batch that fails at the position of its condition on `key`, or
     else on the fence. Its client then rolls the resources back, whose locks the reservation's owner may be waiting for.
+    The refusal is logged because the command may be a resend, whose session must then return the earlier result.
     """
     if isinstance(command, Commit):
         return Defer(key)
     if not isinstance(command, Batch) or not any(is_fence(each.key) for each in command.conditions):
         return None
-    position = next(at for at, each in enumerate(command.conditions) if each.key == key or is_fence(each.key))
+    # A key that is only read may be a lock or an index's status, whose failure the client doesn't take for a conflict.
+    named = key if key in command.footprint().written else None
+    position = next(at for at, each in enumerate(command.conditions) if each.key == named or is_fence(each.key))
     impossible = Condition(command.conditions[position].key, expect=b"", expect_version=0)
     return Batch((), (*command.conditions[:position], impossible))

@@ -7,12 +7,21 @@ from msgspec.structs import replace
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import Caller, Reply, reply_with
 from aegis_replication._core.replica.replica import Replica
+from aegis_replication._core.transactions import reservations
 from aegis_replication._core.transactions.commands import Commit, Vote
 from aegis_replication._core.transactions.intents import Intent, Intents
 from aegis_replication._core.transactions.participant import Participant
 from aegis_replication._core.transactions.reservations import Reservations
 from aegis_replication.simulation.mutants.mutant import MutantGroup, instead
-from aegis_replication.state_machine.commands import CheckRange, MarkRevision, Priority, Summarize, encode_query
+from aegis_replication.state_machine.commands import (
+    Batch,
+    BatchResult,
+    CheckRange,
+    MarkRevision,
+    Priority,
+    Summarize,
+    encode_query,
+)
 from aegis_replication.state_machine.footprints import LockSet
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.message import NO_KEYS
@@ -81,4 +90,21 @@ def commit_refused_unlogged(
     if not isinstance(checked.body, Commit) or Priority in map(type, checked.body.part.operations):
         return hold_back(table, checked, body, caller, replies)
     replies.append(reply_with(caller, wire.OK, Vote("locked", (b"",))))
+    return True
+
+
+@bugs.around(reservations, "_refusal_of")
+def resource_commit_waits(refusal_of: Any, command: object, key: bytes) -> Any:
+    """A commit waits for a reservation while its external resources hold locks."""
+    return None if isinstance(command, Batch) else refusal_of(command, key)
+
+
+@bugs.around(Reservations, "hold_back")
+def resource_commit_refused_unlogged(
+    hold_back: Any, table: Reservations, checked: Any, body: bytes, caller: Caller, replies: list[Reply]
+) -> Any:
+    """A reservation refuses a resent commit with external resources that was already applied."""
+    if not isinstance(reservations._refusal_of(checked.body, b""), Batch):
+        return hold_back(table, checked, body, caller, replies)
+    replies.append(reply_with(caller, wire.OK, BatchResult(False, (), 0)))
     return True

@@ -13,7 +13,9 @@ import pytest
 from aegis_replication import LocalCluster, Sharding
 from aegis_replication._client.transactions import decisions
 from aegis_replication._client.transactions.resources import Receipt
+from aegis_replication._client.transactions.tickets import Ticket
 from aegis_replication._client.transactions.transaction import COMMIT
+from aegis_replication._core.transactions.commands import Prepare
 from aegis_replication.cluster import Cluster
 from aegis_replication.errors import (
     AegisError,
@@ -27,6 +29,7 @@ from aegis_replication.errors import (
     Unauthenticated,
     Unavailable,
 )
+from aegis_replication.state_machine.message import Footprint
 from aegis_replication.state_machine.sessions import SessionMachine
 from aegis_replication.transaction import DECISIONS_PREFIX, CommitIncomplete, PrepareRefused, RecoveryReport
 from tests.support.fake_resources import FakeResource, fail
@@ -73,6 +76,29 @@ class Shop:
 
     async def records(self) -> list[bytes]:
         return [item.value async for item in self.other.scan(prefix=DECISIONS_PREFIX) if b"/tx/" in item.key]
+
+    async def reserve(self, keys: Footprint) -> None:
+        """Reserve `keys` for half a second, as the retry of another transaction does."""
+        assert await self.other.transaction()._keyspace.reserve(Ticket(), keys, 0, None)
+
+    async def order_with_resend(self, meanwhile: Callable[[], Awaitable[object]]) -> None:
+        """Commit an order, lose the reply, and run `meanwhile` before the client resends the commit."""
+        exchange, send, sent = self.db._exchange, self.db._exchange.send, asyncio.Future[Any]()
+
+        def send_and_ignore_reply(call: Any, link: Any, *route: Any) -> None:
+            send(call, link, *route)
+            if call.name == COMMIT and not isinstance(call.request, Prepare):
+                exchange.send, call.link = send, None
+                sent.set_result((call, link))
+
+        exchange.send = send_and_ignore_reply
+        ordering = asyncio.create_task(self.order())
+        call, link = await sent
+        await asyncio.sleep(0.1)
+        await meanwhile()
+        call.link = link
+        exchange.links.drop(link, "cut")
+        await ordering
 
     def after_commit(self, action: Callable[[], Awaitable[object]], *, is_sent: bool = True) -> None:
         """Run `action` before the client learns the result of its commit."""
@@ -409,6 +435,53 @@ async def test_user_removed_before_the_commit_leaves_no_resource_prepared(shop: 
 
     shop.db = root
     assert await shop.orders() == []
+
+
+@in_shop
+async def test_user_removed_before_a_resend_does_not_roll_back_the_commit(shop: Shop) -> None:
+    await shop.other.add_user("root", "admin")
+    shop.db = shop.cluster.client(token=await shop.other.add_user("shop", "write"))
+
+    with pytest.raises(OutcomeUnknown, match="not authenticated"):
+        await shop.order_with_resend(partial(shop.other.remove_user, "shop"))
+    await shop.recover()
+
+    assert await shop.orders() == ["order"]
+
+
+@in_shop
+async def test_resent_commit_keeps_its_outcome_although_its_key_is_reserved(shop: Shop) -> None:
+    await shop.order_with_resend(partial(shop.reserve, Footprint(written=(b"order",))))
+
+    assert await shop.orders() == ["order"]
+
+
+@in_shop
+async def test_reservation_does_not_make_a_held_lock_seem_lost(shop: Shop) -> None:
+    async with shop.db.lock("stock") as held:
+        await shop.fill(tx := shop.db.transaction().fence(held))
+        await shop.reserve(Footprint(written=(held.key, b"order")))
+
+        with pytest.raises(Conflict):
+            await tx.commit()
+
+    assert await shop.orders() == []
+
+
+@in_shop
+async def test_retry_queues_behind_a_reserved_range_that_covers_the_decision_log(shop: Shop) -> None:
+    attempts = []
+
+    async def work(tx: Any) -> None:
+        attempts.append(tx)
+        await shop.fill(tx)
+        await asyncio.sleep(0.1)
+
+    shop.b.once["after prepare"] = partial(shop.reserve, Footprint(scanned=((b"", b"m"),)))
+
+    await shop.db.transact(work)
+
+    assert (len(attempts), await shop.orders()) == (2, ["order"])
 
 
 @in_shop
