@@ -191,14 +191,19 @@ class RaftNode:
         return self._member.node
 
     @property
+    def _is_running(self) -> bool:
+        """Whether the node runs. It doesn't outlive its event loop, even if it was never stopped."""
+        return self._member.is_running and not self._member.has_loop_ended
+
+    @property
     def is_leader(self) -> bool:
         """Whether this node considers itself the leader."""
-        return self._member.is_running and self.node.is_leader
+        return self._is_running and self.node.is_leader
 
     @property
     def leader(self) -> NodeId | None:
         """The id of the leader known to this node, or None."""
-        return self.node.leader if self._member.is_running else None
+        return self.node.leader if self._is_running else None
 
     @property
     def term(self) -> Term:
@@ -213,7 +218,7 @@ class RaftNode:
         notice_fork()
         try:
             async with asyncio.timeout(seconds_of(timeout)):
-                while self._member.is_running or self._member.is_restarting:
+                while self._is_running or self._member.is_restarting:
                     if self.leader is not None:
                         return self.leader
                     await self._state_changed.wait()
@@ -226,6 +231,8 @@ class RaftNode:
         """Return the error for a call to a node that isn't running in this process."""
         if self._parent_pid:
             return used_after_fork_error(self._parent_pid)
+        if self._member.is_running and self._member.has_loop_ended:
+            return Unavailable(f"the event loop of node {self.id} has ended: start and use it in one asyncio.run()")
         return self._member.failure or Unavailable(f"node {self.id} isn't running: await start() first")
 
     def events(self, *, buffer: int = BUFFERED_EVENTS_DEFAULT) -> EventStream:
@@ -276,7 +283,7 @@ class RaftNode:
             raise InvalidArgument(f"{what}: {error}") from None
         notice_fork()
         connection = self._connection
-        if connection is None or not self._member.is_running:
+        if connection is None or not self._is_running:
             raise self._not_running_error()
         if len(self._pending_calls) >= CALLS_MAX:
             raise Overloaded(f"{CALLS_MAX:,} calls are already pending on node {self.id}: try again later")

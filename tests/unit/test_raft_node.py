@@ -298,6 +298,25 @@ def test_node_restarts_on_another_event_loop() -> None:
     asyncio.run(wait_in_vain())
 
 
+def test_node_whose_event_loop_has_ended_neither_leads_nor_takes_calls() -> None:
+    node = RaftNode(RaftConfig(1, [1]), cluster="ended-loop")
+
+    async def lead() -> None:
+        await node.start()
+        await node.wait_leader()
+
+    asyncio.run(lead())
+
+    try:
+        assert (node.is_leader, node.leader) == (False, None)
+        with pytest.raises(Unavailable, match="event loop"):
+            asyncio.run(node.wait_leader())
+        with pytest.raises(Unavailable, match="event loop"):
+            asyncio.run(node.propose(Put(b"key", b"value")))
+    finally:
+        asyncio.run(node.stop())
+
+
 async def test_single_nodes_of_one_name_that_start_together_keep_their_own_state() -> None:
     nodes = [RaftNode(RaftConfig(1, [1]), state_machine=Counter, cluster="namesakes") for _ in range(2)]
     try:

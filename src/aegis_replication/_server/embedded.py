@@ -118,7 +118,7 @@ class EmbeddedNode:
         """
         async with self._lifecycle_lock.held():
             for other in list(_started_nodes):
-                if other._has_loop_ended:
+                if other.has_loop_ended:
                     other._abandon()
             self.require_own()
             if self.is_running:
@@ -241,7 +241,7 @@ class EmbeddedNode:
         if self.is_inherited:
             notice_fork()
             return
-        if self._late_join is not None and not self._has_loop_ended:
+        if self._late_join is not None and not self.has_loop_ended:
             self._late_join.cancel()
         await self._lifecycle_lock.finish(stop)
 
@@ -259,7 +259,7 @@ class EmbeddedNode:
     async def _drain_and_stop(self, transfers_leadership: bool) -> None:
         """Transfer leadership if possible, finish overdue work, then stop. The caller holds the lifecycle lock."""
         try:
-            if self.is_running and not self._has_loop_ended:
+            if self.is_running and not self.has_loop_ended:
                 self._is_draining = True
                 if transfers_leadership and self.node.has_successors:
                     self.has_kept_leadership = not await self.node.drain()
@@ -270,7 +270,7 @@ class EmbeddedNode:
 
     async def _stop(self) -> None:
         """Stop the node. The caller holds the lifecycle lock."""
-        if self._has_loop_ended:
+        if self.has_loop_ended:
             self._abandon()
         elif self in _started_nodes:
             self._is_started = False
@@ -287,7 +287,7 @@ class EmbeddedNode:
             await port.stop()
 
     @property
-    def _has_loop_ended(self) -> bool:
+    def has_loop_ended(self) -> bool:
         """Whether the event loop of the last start has ended."""
         return self._loop is not None and self._loop.is_closed()
 
