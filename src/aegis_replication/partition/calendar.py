@@ -83,7 +83,7 @@ class TimeStrategy(Strategy):
 
         Raises InvalidBoundary unless the period has 1 to 100,000 buckets.
         """
-        low, high = self._bucket_number_of(microseconds(first)), self._bucket_number_of(microseconds(last))
+        low, high = (self._bucket_number_of(_time_us(PartitionKey(time))) for time in (first, last))
         if not 0 <= high - low < BUCKETS_MAX:
             raise InvalidBoundary(
                 f"the period from {first.isoformat()} to {last.isoformat()} has {high - low + 1:,} buckets: it must "

@@ -192,6 +192,13 @@ def test_invalid_time_unit_is_rejected(unit: Any) -> None:
         TimeStrategy("at", unit)
 
 
+@pytest.mark.parametrize("day", [utc(2026, 1, 1).date(), "2026-01-01"])
+def test_period_must_be_given_as_datetimes(day: Any) -> None:
+    for period in ((day, utc(2026, 2, 1)), (utc(2025, 12, 1), day)):
+        with pytest.raises(UnorderableKey, match="a datetime with a zone"):
+            TimeStrategy().ranges_between(*period)
+
+
 def test_time_partitions_align_with_bucket_boundaries() -> None:
     strategy = TimeStrategy("at", "month")
     parts = PartitionMap(strategy, strategy.ranges_between(utc(2026, 1, 15), utc(2026, 3, 2)))
