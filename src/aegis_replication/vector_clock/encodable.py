@@ -4,7 +4,7 @@ from typing import Any, ClassVar, Self
 
 import msgspec
 
-from aegis_replication.errors import UndecodableBytes
+from aegis_replication.errors import UNDECODABLE, UndecodableBytes
 from aegis_replication.vector_clock.codec import checked, pack, unpack
 from aegis_replication.vector_clock.values import BYTES, JSON, Carrier
 
@@ -33,7 +33,7 @@ class Encodable:
         """Decode the result of `to_json`. Raises UndecodableBytes."""
         try:
             body = msgspec.json.decode(text)
-        except (msgspec.DecodeError, TypeError, RecursionError) as error:
+        except (*UNDECODABLE, UnicodeError) as error:
             raise UndecodableBytes(f"not the JSON of a {cls._KIND}: {error}") from None
         return checked(cls._KIND, body, lambda body: cls._from_body(body, JSON))
 

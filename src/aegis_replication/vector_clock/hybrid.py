@@ -61,8 +61,8 @@ class HybridTimestamp(Encodable, msgspec.Struct, frozen=True, gc=False, order=Tr
     def from_body(cls, body: Any) -> Self:
         """Create a timestamp from the result of `body`."""
         physical_ms, logical, node = body
-        if type(node) not in (str, int):  # a number stays one, because "10" would sort before "9"
-            raise InvalidArgument(f"node {node!r}: expected text or a whole number")
+        if type(node) is not str:  # a number couldn't be compared with the node of a clock's timestamp
+            raise InvalidArgument(f"node {node!r}: expected text")
         return cls(physical_ms, logical, node)
 
 

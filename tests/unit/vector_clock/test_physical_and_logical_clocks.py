@@ -152,7 +152,8 @@ def test_packed_hybrid_timestamps_preserve_order() -> None:
         lambda: HybridLogicalClock("a").now(-1),
         lambda: HybridLogicalClock(""),
         lambda: HybridTimestamp.from_json('[1,2,"a",4]'),
-        lambda: HybridTimestamp.from_json("[1,2,3.5]"),
+        lambda: HybridTimestamp.from_json("[1,2,3]"),
+        lambda: HybridTimestamp.from_json('[1,2,"\udc80"]'),
     ],
 )
 def test_values_out_of_range_are_refused(make: object) -> None:
@@ -175,10 +176,10 @@ def test_time_in_the_wrong_unit_is_not_persisted() -> None:
     assert saved == [1_099]
 
 
-def test_highest_timestamp_of_a_numbered_node_round_trips() -> None:
-    stamp = HybridTimestamp(2**48 - 1, 3, 7)
+def test_highest_timestamp_round_trips() -> None:
+    stamp = HybridTimestamp(2**48 - 1, 3, "7")
 
-    assert HybridTimestamp.from_bytes(stamp.to_bytes()) == HybridTimestamp.unpack(stamp.pack(), 7) == stamp
+    assert HybridTimestamp.from_bytes(stamp.to_bytes()) == HybridTimestamp.unpack(stamp.pack(), "7") == stamp
 
 
 def test_numbered_nodes_break_ties_as_numbers() -> None:
