@@ -261,21 +261,27 @@ def _print_transfer(file: Path, done: str, count: int, format: Format) -> None:
 
 
 async def _compare_copies(target: Target, name: str) -> list[dict[str, Any]]:
-    """Return a row for each node's copy of an object. Raises NotFound if no node has one."""
+    """Return a row for each node's copy of an object. If none is readable, raises a read's error or NotFound."""
     async with target.connect() as db:
-        kinds = await _types_of(db, name, None)  # raises if no node answers
+        await _types_of(db, name, None)  # raises if no node answers
         nodes = await db.status(timeout=target.request_seconds)
     rows: list[dict[str, Any]] = []
+    failures: list[AegisError] = []
     for status in nodes:
         row = {"node": status.node or status.address, "type": None, "digest": None, "value": None, "error": ""}
         try:
             found = [{"error": status.error}] if status.error else await _read_node_copies(target, name, status.node)
         except AegisError as error:
+            failures.append(error)
             found = [{"error": str(error)}]
         rows += [row | each for each in found or [{}]]
-    if not kinds and not any(row["type"] for row in rows):
-        raise _not_found_error(name)
-    return rows
+    if any(row["type"] for row in rows):
+        return rows
+    if failures:
+        raise failures[0]
+    if silent := ", ".join(row["node"] for row in rows if row["error"]):
+        raise exit_codes.NotFound(f"found no object {name!r}, but got no answer from {silent}: see `aegis status`")
+    raise _not_found_error(name)
 
 
 async def _read_node_copies(target: Target, name: str, node: str | None) -> list[dict[str, Any]]:

@@ -21,6 +21,7 @@ from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.management import SetNodeState
 from aegis_replication._server.node.metrics import node_metrics
 from aegis_replication.cli.crdt import _compare_copies
+from aegis_replication.cli.exit_codes import NotFound
 from aegis_replication.cli.main import main
 from aegis_replication.crdt import ORSet, PNCounter
 from tests.fuzz.object_samples import CALLS
@@ -177,11 +178,24 @@ async def test_node_detects_its_own_replacement_or_decommissioning(shards):
         assert await db.crdt("visits", PNCounter, node="n1").value() == 1
 
 
-async def test_show_reports_why_an_existing_object_is_unreadable(monkeypatch):
+async def test_show_fails_with_the_reason_if_no_copy_is_readable(monkeypatch):
     monkeypatch.setattr("aegis_replication._core.objects.service.clients._RESULT_BYTES_MAX", 50)
     async with aegis.LocalCluster(1, timeout=HUNG) as cluster:
         await cluster.client().crdt("large", "ORSet").add("x" * 100)
 
-        (row,) = await _compare_copies(SimpleNamespace(connect=cluster.client, request_seconds=HUNG), "large")
+        with pytest.raises(errors.AegisError, match="the value of object 'large'"):
+            await _compare_copies(SimpleNamespace(connect=cluster.client, request_seconds=HUNG), "large")
 
-    assert "the value of object 'large'" in row["error"]
+
+async def test_show_names_the_nodes_that_did_not_answer():
+    async with aegis.LocalCluster(3, timeout=HUNG) as cluster:
+        target = SimpleNamespace(connect=cluster.client, request_seconds=HUNG)
+        await cluster.client().put("bootstrapped", "yes", consistency="all")
+        await cluster.client().crdt("visits", PNCounter).increment(consistency="all")
+        await cluster.kill("n3")
+
+        rows = await _compare_copies(target, "visits")
+
+        assert [(row["value"], bool(row["error"])) for row in rows] == [(1, False), (1, False), (None, True)]
+        with pytest.raises(NotFound, match="no answer from n3"):
+            await _compare_copies(target, "other")
