@@ -2,7 +2,7 @@
 
 Reservations exist only in the memory of a leader. Commits are still validated, so losing one costs at most a retry.
 There is no deadlock, because a request waits only for older reservations, and a command whose transaction may hold
-locks, in another shard or an external resource, never waits for one.
+locks in another shard never waits for one. Nor does a commit with external resources, unless it has read nothing.
 """
 
 from collections.abc import Sequence
@@ -18,11 +18,19 @@ from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import Caller, Reply, reply_with
 from aegis_replication._core.transactions.commands import ABORT_AFTER_MS_MAX, Commit, Defer, Prepare, Vote
-from aegis_replication._core.transactions.decision_keys import is_fence
+from aegis_replication._core.transactions.decision_keys import DECISIONS_PREFIX, is_fence
 from aegis_replication._core.transactions.lock_waits import STUCK_MS, WAITERS_MAX, WAITING_BYTES_MAX
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.state_machine.base import SessionCommand
-from aegis_replication.state_machine.commands import Batch, Condition, GetMany, Item, Priority, encode_command
+from aegis_replication.state_machine.commands import (
+    Batch,
+    CheckRange,
+    Condition,
+    GetMany,
+    Item,
+    Priority,
+    encode_command,
+)
 from aegis_replication.state_machine.footprints import LockSet, locks_of
 from aegis_replication.state_machine.message import NO_KEYS, Footprint, StrictArray
 
@@ -257,8 +265,16 @@ def _refusal_of(command: object, key: bytes) -> Defer | Batch | None:
         return Defer(key)
     if not isinstance(command, Batch) or not any(is_fence(each.key) for each in command.conditions):
         return None
+    if not _has_read(command):  # its caller expects no Conflict, so it waits until the reservation lapses
+        return None
     # A key that is only read may be a lock or an index's status, whose failure the client doesn't take for a conflict.
     named = key if key in command.footprint().written else None
     position = next(at for at, each in enumerate(command.conditions) if each.key == named or is_fence(each.key))
     impossible = Condition(command.conditions[position].key, expect=b"", expect_version=0)
     return Batch((), (*command.conditions[:position], impossible))
+
+
+def _has_read(commit: Batch) -> bool:
+    """Return whether a commit with external resources depends on anything but the decision log."""
+    checks_key = any(not each.key.startswith(DECISIONS_PREFIX.encode()) for each in commit.conditions)
+    return checks_key or any(isinstance(each, CheckRange) for each in commit.operations)

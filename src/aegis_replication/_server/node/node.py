@@ -604,7 +604,8 @@ class Node:
     @property
     def is_leader(self) -> bool:
         """Whether this node leads its home group, as far as it knows. It is false in a forked child."""
-        return self._phase is Phase.RUNNING and self.replica().raft.is_leader and not is_inherited(self._process)
+        is_running = self._phase is Phase.RUNNING and not self._loop.is_closed()
+        return is_running and self.replica().raft.is_leader and not is_inherited(self._process)
 
     @property
     def leader(self) -> NodeId | None:

@@ -92,7 +92,9 @@ class Shop:
                 sent.set_result((call, link))
 
         exchange.send = send_and_ignore_reply
-        ordering = asyncio.create_task(self.order())
+        await self.fill(tx := self.db.transaction())
+        await tx.get("other")
+        ordering = asyncio.create_task(tx.commit())
         call, link = await sent
         await asyncio.sleep(0.1)
         await meanwhile()
@@ -457,6 +459,15 @@ async def test_resent_commit_keeps_its_outcome_although_its_key_is_reserved(shop
 
 
 @in_shop
+async def test_commit_without_reads_waits_for_a_reservation(shop: Shop) -> None:
+    await shop.reserve(Footprint(written=(b"order",)))
+
+    await shop.order()
+
+    assert await shop.orders() == ["order"]
+
+
+@in_shop
 async def test_reservation_does_not_make_a_held_lock_seem_lost(shop: Shop) -> None:
     async with shop.db.lock("stock") as held:
         await shop.fill(tx := shop.db.transaction().fence(held))
@@ -475,6 +486,7 @@ async def test_retry_queues_behind_a_reserved_range_that_covers_the_decision_log
     async def work(tx: Any) -> None:
         attempts.append(tx)
         await shop.fill(tx)
+        await tx.get("other")
         await asyncio.sleep(0.1)
 
     shop.b.once["after prepare"] = partial(shop.reserve, Footprint(scanned=((b"", b"m"),)))
@@ -605,7 +617,8 @@ async def test_commit_that_holds_a_row_lock_does_not_wait_for_a_reservation(shop
         if await tx.increment("stock") == 1:
             await shop.other.put("stock", "1")
         else:  # the retry waits for the holder, as if it needed the same row
-            await (holder.increment("stock") if reads else holder.put("stock", "7"))
+            await (holder.increment("stock") if reads else holder.count(prefix="other"))
+            await holder.put("stock", "7")
             with pytest.raises(Conflict, match="stock" if reads else "reserved"):
                 await holder.commit()
 
