@@ -308,7 +308,7 @@ def test_node_whose_event_loop_has_ended_neither_leads_nor_takes_calls() -> None
     asyncio.run(lead())
 
     try:
-        assert (node.is_leader, node.leader) == (False, None)
+        assert (node.is_leader, node.leader, node.node.is_leader) == (False, None, False)
         with pytest.raises(Unavailable, match="event loop"):
             asyncio.run(node.wait_leader())
         with pytest.raises(Unavailable, match="event loop"):
