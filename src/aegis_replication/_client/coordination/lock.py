@@ -287,9 +287,7 @@ class Lock:
 
     async def _write_with_lease(self, topology: Topology, batch: Batch, lease: Lease) -> Any:
         """Write `batch`, and return its result. If it needs a grant of `lease`, both usually share one log entry."""
-        key = next((operation.key for operation in batch.operations if isinstance(operation, Store)), None)
-        if key is None:
-            return await self._write(batch)
+        key = next(operation.key for operation in batch.operations if isinstance(operation, Store))
         # Both tasks start in one iteration of the event loop, so their requests leave together and in this order.
         granting, writing = map(topology.exchange.loop.create_task, (lease._grant_for_key(key), self._write(batch)))
         try:
