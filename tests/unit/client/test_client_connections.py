@@ -1,14 +1,17 @@
 """Clients of real nodes: replaced and restored clusters, load balancers, and closing from another event loop."""
 
 import asyncio
+import sys
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 import aegis_replication as aegis
 from aegis_replication import sync
 from aegis_replication._base.loop_thread import background_thread
+from aegis_replication._client import client
 from aegis_replication._client.rpc.local_ports import LocalDialer
 from aegis_replication.cluster import Cluster
 from aegis_replication.errors import Refused, Unavailable
@@ -78,6 +81,18 @@ async def test_call_pinned_to_a_node_rejects_another_node_behind_a_load_balancer
             with pytest.raises(Unavailable):
                 await visits.increment(timeout=0.1)
             assert await db.crdt("visits", "PNCounter").value() == 1
+
+
+@pytest.mark.parametrize("way", ["tcp", "grpc", "tunnel", "gevent"])
+async def test_blocking_caller_gets_its_own_socket_only_over_plain_tcp(way: str, monkeypatch: Any) -> None:
+    monkeypatch.setattr(client, "SocketChannel", Mock())
+    if way == "gevent":
+        monkeypatch.setitem(sys.modules, "gevent.monkey", Mock())
+    dialer = client.TcpDialer(kind="grpc" if way == "grpc" else "tcp")
+
+    channel = await dialer.open_channel(Mock(), Mock(is_relayed=way == "tunnel"), 1)
+
+    assert (channel is not None) == (way == "tcp")
 
 
 @pytest.mark.filterwarnings("error")

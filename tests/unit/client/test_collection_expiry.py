@@ -9,6 +9,7 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication import Index, sync
+from aegis_replication._client.collections import collection
 from aegis_replication._client.collections.expiries import Expiries
 from aegis_replication.state_machine.commands import Swap
 
@@ -63,6 +64,43 @@ async def test_a_transaction_keeps_stored_expiries_and_its_own(db: aegis.Client,
                 assert await sessions.within(tx).cas(key, Session("c"), expect=Session("b"), keep_ttl=True)
 
     assert [await db.ttl(f"s/{key}") for key in ("stored", "own", "leased")] == [ABOUT_AN_HOUR, ABOUT_AN_HOUR, None]
+
+
+async def test_a_key_that_a_transaction_has_deleted_gets_the_given_ttl(db: aegis.Client, sessions: Any) -> None:
+    await sessions.put("ada", Session("a"), ttl=9 * HOUR)
+
+    async with db.transaction() as tx:
+        await sessions.within(tx).delete("ada")
+        await sessions.within(tx).put("ada", Session("b"), ttl=HOUR, keep_ttl=True)
+
+    assert await db.ttl("s/ada") == ABOUT_AN_HOUR
+
+
+async def test_a_cas_that_removes_its_key_refuses_an_expiry(sessions: Any) -> None:
+    version = await sessions.put("ada", Session("a"))
+
+    for expiry in ({"ttl": HOUR}, {"lease": 7}):
+        with pytest.raises(aegis.InvalidArgument, match="new=None removes the key"):
+            await sessions.cas("ada", None, expect_version=version, **expiry)
+
+    assert await sessions.get("ada") == Session("a")
+
+
+async def test_a_write_that_keeps_the_ttl_stops_retrying_at_its_deadline(sessions: Any, monkeypatch: Any) -> None:
+    read = Expiries.read
+
+    async def read_then_fall_behind(*arguments: Any) -> Any:
+        monkeypatch.setattr(Expiries, "read", read)
+        found = await read(*arguments)
+        await sessions.put("ada", Session("other"))
+        monkeypatch.setattr(collection, "loop_time", lambda: math.inf)
+        return found
+
+    monkeypatch.setattr(Expiries, "read", read_then_fall_behind)
+
+    with pytest.raises(aegis.Conflict, match="other writers kept changing"):
+        await sessions.put("ada", Session("own"), keep_ttl=True)
+    assert await sessions.get("ada") == Session("other")
 
 
 async def test_a_ttl_that_changes_during_the_write_is_kept(db: aegis.Client, sessions: Any, monkeypatch: Any) -> None:

@@ -438,6 +438,56 @@ async def test_a_bad_query_is_refused(users: Users, query: dict[str, Any], messa
 
 
 @one_group
+async def test_bad_arguments_are_named_and_change_nothing(users: Any) -> None:
+    await users.put("ada", User("a@x"))
+
+    for call, message in [
+        (lambda: users.find("York"), "give each field once"),
+        (lambda: users.find({"city": "York"}, city="Hull"), "give each field once"),
+        (lambda: users.find({1: "York"}), "name of a field as text"),
+        (lambda: users.build_indexes(progress=True), "give a plain function"),
+        (lambda: users.check_indexes(progress=asyncio.sleep), "give a plain function"),
+        (lambda: users.delete_range(start="a", limit=-1), r"limit = -1: give 0 \(all\)"),
+        (lambda: users.cas("ada", None), "expect"),
+        (lambda: users.cas("ada", None, expect_version=-1), "expect"),
+    ]:
+        with pytest.raises(aegis.InvalidArgument, match=message):
+            await call()
+
+    assert await found(users, city="York") == ["ada"]
+
+
+@one_group
+@pytest.mark.parametrize("scope", ["transaction", "snapshot"])
+async def test_an_unbuilt_index_serves_no_lookup_in_a_scope(db: aegis.Client, scope: str) -> None:
+    users = declare(db, BY_EMAIL)
+
+    async with getattr(db, scope)() as opened:
+        with pytest.raises(aegis.IndexNotReady, match="build_indexes"):
+            await users.within(opened).find(email="a@x")
+
+
+@pytest.mark.parametrize("db", [{"shards": aegis.Sharding("range", replication_factor=1)}], indirect=True)
+async def test_a_miss_is_checked_against_a_status_in_another_shard(db: Any, monkeypatch: Any) -> None:
+    await (users := declare(db, BY_EMAIL)).build_indexes()
+    await users.put("ada", User("a@x"))
+    await aegis.Cluster(db).split(2, at=users._indexes.declared[0].entries)
+    await db.count()  # the client learns of the split
+    assert await users.find_one(email="b@x") is None
+    get = lookups.LookupReads.get
+
+    async def drop_first(*arguments: Any) -> Any:
+        await declare(db).drop_undeclared_indexes()
+        return await get(*arguments)
+
+    monkeypatch.setattr(lookups, "read_joined", AsyncMock(return_value=None))
+    monkeypatch.setattr(lookups.LookupReads, "get", drop_first)
+
+    with pytest.raises(aegis.IndexNotReady):
+        await users.find_one(email="a@x")
+
+
+@one_group
 async def test_collections_with_nested_prefixes_have_separate_indexes(db: aegis.Client, users: Users) -> None:
     archive = db.collection("users/archive/", User, indexes=[BY_EMAIL])
     await archive.build_indexes()
@@ -610,6 +660,17 @@ async def test_long_entries_are_deleted_and_repaired_in_smaller_steps(db: aegis.
     assert await users.delete_range(prefix="1/") == 50
     assert (await users.check_indexes(repair=True)).stale == 100
     assert await entries(db) == []
+
+
+@one_group
+@pytest.mark.parametrize("lost", ["record", "entry"])
+async def test_a_repair_raises_if_even_one_key_is_too_large(db: Any, users: Users, lost: str, monkeypatch: Any) -> None:
+    await users.put("ada", User("a@x"))
+    await db.delete("users/ada" if lost == "record" else (await entries(db))[0])
+    monkeypatch.setattr(db, "transact", AsyncMock(side_effect=aegis.LimitExceeded("too large", 2, 1)))
+
+    with pytest.raises(aegis.LimitExceeded, match="too large"):
+        await users.check_indexes(repair=True)
 
 
 async def test_an_unbuilt_index_takes_no_query_from_an_earlier_one(db: aegis.Client) -> None:

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, make_dataclass
 from datetime import UTC, datetime
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 import attrs
 import msgspec
@@ -18,6 +18,7 @@ from hypothesis import strategies as st
 import aegis_replication as aegis
 from aegis_replication import Index, Interval, LookupWarning, sync
 from aegis_replication._client import indexed_ranges
+from aegis_replication._client.collections.indexes import mistakes
 from aegis_replication._client.collections.indexes.values import encode_value
 
 NOON = datetime(2026, 1, 1, 12, tzinfo=UTC)
@@ -168,6 +169,19 @@ async def test_nested_fields_are_normalized_in_models_and_in_dataclasses(db: aeg
         assert await records.count({"inner.value": "ADA"}) == 1
 
 
+@pytest.mark.parametrize("discriminator", [None, "tag"])
+async def test_a_field_is_normalized_in_a_models_union_of_dataclasses(
+    db: aegis.Client, discriminator: str | None
+) -> None:
+    cat = make_dataclass("Cat", [("name", Lower), ("tag", Literal["cat"], "cat")])
+    dog = make_dataclass("Dog", [("name", Lower), ("tag", Literal["dog"], "dog")])
+    kind = model(Annotated[cat | dog, pydantic.Field(discriminator=discriminator)])
+
+    records = await filled(db, kind, [Index("value.name")], kind(value=dog("rex")))
+
+    assert await records.count({"value.name": "REX"}) == 1
+
+
 async def test_a_stored_value_that_is_not_normalized_is_still_found(db: aegis.Client) -> None:
     kind = pydantic.create_model("Record", value=(Lower, "NONE"))
     await db.put(db.collection("r/", kind, key=int).key(7), "{}")
@@ -265,6 +279,19 @@ async def test_polling_a_datetime_field_rarely_checks_its_kind(db: aegis.Client,
         await records.find_one(value=NOON)
 
     assert len([each for each in reads if "prefix" in each]) == 5
+
+
+async def test_a_client_remembers_a_limited_number_of_indexes(db: Any, monkeypatch: Any) -> None:
+    monkeypatch.setattr(mistakes, "COUNTED_FIELDS_MAX", 2)
+    monkeypatch.setattr(indexed_ranges, "STATUSES_MAX", 2)
+    kind = make_dataclass("Record", [("value", datetime)])
+
+    for tenant in "abc":
+        records = await filled(db, kind, [Index("value")], prefix=f"{tenant}/")
+        assert await records.find_one(value=NOON) is None
+
+    assert len(mistakes._EMPTY_RESULTS[db]) <= 2
+    assert len(db._indexed._statuses) <= 2
 
 
 @pytest.mark.parametrize(

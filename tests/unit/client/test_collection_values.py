@@ -170,6 +170,14 @@ async def test_cas_accepts_a_lossy_expected_value(db: aegis.Client) -> None:
     assert await logins.cas("1", None, expect=await logins.get("1"))
 
 
+async def test_cas_rejects_an_expected_value_of_another_type(db: aegis.Client) -> None:
+    numbers = db.collection("n/", int)
+    await numbers.put("1", 7)
+
+    with pytest.raises(aegis.InvalidValue, match="not a valid int"):
+        await numbers.cas("1", 8, expect="7")
+
+
 def test_unions_that_differ_only_in_order_get_separate_codecs() -> None:
     assert type(loaded(Deposit | Withdrawal, b'{"amount":7}')) is Deposit
     assert type(loaded(Withdrawal | Deposit, b'{"amount":7}')) is Withdrawal

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from decimal import Decimal
 from typing import Annotated, Any, Literal
+from unittest.mock import patch
 from uuid import UUID
 
 import msgspec
@@ -295,6 +296,22 @@ async def test_codec_replaces_json_and_its_errors_name_the_key(db: aegis.Client)
     assert (await db.get("o/1")).value == msgspec.msgpack.encode({"item": "cup", "quantity": 1})
     with pytest.raises(aegis.InvalidValue, match="key 'o/2'"):
         await orders.get("2")
+
+
+async def test_codec_that_returns_text_is_rejected(db: aegis.Client) -> None:
+    with (
+        patch.object(MessagePack, "encode", return_value="tea"),
+        pytest.raises(aegis.InvalidValue, match="returned str instead of bytes"),
+    ):
+        await db.collection("o/", Order, codec=MessagePack()).put("1", Order("tea"))
+
+    assert await db.count() == 0
+
+
+async def test_count_passes_its_read_options_on(db: aegis.Client) -> None:
+    for name in ("max_staleness", "replica", "consistency"):
+        with pytest.raises(aegis.AegisError, match=f"{name}.*-1"):
+            await db.collection("o/", Order).count(**{name: -1})
 
 
 async def test_invalid_collection_arguments_raise_a_descriptive_error(db: aegis.Client) -> None:

@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from aegis_replication import InvalidArgument, NotAnInteger, OutcomeUnknown, Unavailable
+from aegis_replication import InvalidArgument, NotAnInteger, OutcomeUnknown, Unavailable, WriteBatch
 from aegis_replication._client.counters import write_counters
 from aegis_replication.state_machine.commands import Batch, BatchResult, Increment
 from tests.support import engine_clients, virtual_time
@@ -145,6 +145,13 @@ async def test_failed_condition_stops_an_increment_with_a_ttl(aegis_cluster):
     done = await db.batch().require("a", expect_version=0).require("b", expect="1").increment("k", ttl=60).commit()
 
     assert (done.succeeded, done.failed, await db.get("k")) == (False, 1, None)
+
+
+async def test_batch_without_a_client_refuses_an_increment_with_a_ttl(aegis_cluster):
+    batch = WriteBatch(aegis_cluster.client().write_batch).increment("n", ttl=60)
+
+    with pytest.raises(InvalidArgument, match=r"create it with db\.batch"):
+        await batch.commit()
 
 
 async def test_transaction_increments_across_the_whole_range_of_64_bits(aegis_cluster):

@@ -6,7 +6,10 @@ from collections.abc import AsyncIterator
 from contextvars import Context
 from dataclasses import dataclass
 from enum import Enum
+from functools import partial
+from types import SimpleNamespace
 from typing import Any, Literal
+from unittest.mock import patch
 
 import msgspec
 import pytest
@@ -268,6 +271,52 @@ async def test_a_record_that_only_a_newer_class_reads_stays_marked(db: Any, user
     assert (await marks(db)).keys == [b"users/ada"]
 
 
+@one_group
+async def test_data_at_a_key_of_another_type_does_not_stay_marked(db: Any) -> None:
+    await (users := db.collection("users/", User, key=int, indexes=[BY_EMAIL])).build_indexes()
+    await db.put("users/settings", '{"email": true}')
+
+    await users.build_indexes()
+
+    assert await states(db, users) == {SEALED}
+
+
+@one_group
+async def test_a_value_that_a_codec_cannot_read_stays_marked(db: Any) -> None:
+    codec = SimpleNamespace(encode=msgspec.msgpack.encode, decode=partial(msgspec.msgpack.decode, type=User))
+    await (users := db.collection("users/", User, codec=codec, indexes=[BY_EMAIL])).build_indexes()
+    await db.put("users/ada", codec.encode({"email": "a@x", "city": None}))
+
+    await users.build_indexes()
+
+    assert (await marks(db)).keys == [b"users/ada"]
+
+
+@one_group
+async def test_a_check_finds_unindexed_duplicates_in_different_steps(users: Any, old: Any, monkeypatch: Any) -> None:
+    monkeypatch.setattr(maintenance, "STEP_RECORDS", 1)
+    for key in ("ada", "bob"):
+        await old.put(key, User("a@x"))
+
+    report = await users.check_indexes()
+
+    assert [(each.key, each.other_key) for each in report.duplicates] == [("bob", "ada")]
+
+
+@one_group
+async def test_a_build_repeats_a_step_while_the_shards_change(db: Any, monkeypatch: Any) -> None:
+    async def clear_unless_changed(*arguments: Any) -> bool:
+        return refusals.pop() if refusals else await clear(*arguments)
+
+    clear, refusals = Registry.clear, [False] * 5
+    monkeypatch.setattr(Registry, "clear", clear_unless_changed)
+    await db.put("users/ada", '{"email": "a@x"}')
+
+    await (users := db.collection("users/", User, indexes=[BY_EMAIL])).build_indexes()
+
+    assert await states(db, users) == {SEALED}
+
+
 async def test_too_many_marks_raise_until_the_next_build(db: Any, users: Any, old: Any, monkeypatch: Any) -> None:
     monkeypatch.setattr(index_marks, "KEYS_MAX", 4)
     monkeypatch.setattr(marked, "RECORDS_MAX", 20)
@@ -430,6 +479,56 @@ async def test_dropping_an_index_unregisters_it(db: Any, users: Any, old: Any) -
     assert await marks(db, "city:str") is not None
 
 
+async def test_a_late_repair_does_not_rebuild_a_dropped_index(db: Any, users: Any, old: Any, repairs: Any) -> None:
+    await old.put("ada", User("a@x"))
+    await users.find(email="a@x")
+    await old.drop_undeclared_indexes()
+
+    await repairs[0]()
+
+    assert await db.count(prefix="__aegis__/index/") == 0
+
+
+async def test_a_snapshot_serves_no_lookup_once_its_marks_are_dropped(db: Any, users: Any, old: Any) -> None:
+    await old.put("ada", User("a@x"))
+
+    async with db.snapshot() as view:
+        await old.drop_undeclared_indexes()
+
+        with pytest.raises(aegis.IndexNotReady):
+            await users.within(view).find(email="a@x")
+
+
+async def test_dropping_an_index_aborts_a_transaction_that_has_looked_up(db: Any, users: Any, old: Any) -> None:
+    tx = db.transaction()
+    assert await found(users.within(tx), city="York") == []
+    await tx.put("nobody", "in York")
+
+    await old.drop_undeclared_indexes()
+    await old.put("ada", User("a@x"))
+
+    with pytest.raises(aegis.Conflict, match="dropped since this transaction's lookup"):
+        await tx.commit()
+
+
+async def test_a_write_commits_if_its_marked_index_is_dropped_during_the_commit(
+    db: Any, users: Any, old: Any, monkeypatch: Any
+) -> None:
+    async def checks_then_drop(use: Any, tx: Any) -> Any:
+        result = await checks(use, tx)
+        await old.drop_undeclared_indexes()
+        return result
+
+    checks, tx = IndexUse.checks, db.transaction()
+    await old.put("bob", User("b@x"))
+    await users.within(tx).put("ada", User("a@x"))
+    monkeypatch.setattr(IndexUse, "checks", checks_then_drop)
+
+    await tx.commit()
+
+    assert await users.get("ada") == User("a@x")
+
+
 async def test_a_build_starts_over_if_the_keys_of_the_index_were_deleted(db: Any, users: Any) -> None:
     await users.put("ada", User("a@x"))
     await db.delete_range(prefix="__aegis__/index/")  # as an earlier release drops an index
@@ -477,6 +576,28 @@ async def test_an_index_of_entry_format_7_is_registered_after_the_upgrade(
 
     async with aegis.open(tmp_path / "data", **options(8)) as db:
         assert await found(db.collection("users/", User, indexes=[BY_EMAIL]), email=Interval()) == ["ada", "bob", "eve"]
+
+
+@pytest.fixture
+async def unregistered(db: Any, monkeypatch: Any) -> Any:
+    """A collection whose index an earlier release has built, and which lacks the entry of a@x."""
+    monkeypatch.setattr(maintenance, "clean_in_background", cleanup.clean_in_background)
+    monkeypatch.setattr(statuses, "REGISTRATION_WAIT_SECONDS", 60)
+    with patch.object(Registry, "register", side_effect=aegis.errors.InvalidCommand("unknown command")):
+        await (users := db.collection("users/", User, indexes=[BY_EMAIL])).build_indexes()
+    await db.put("users/ada", '{"email": "a@x"}')
+    return users
+
+
+@one_group
+async def test_a_lookup_in_a_transaction_waits_for_the_registration(db: Any, unregistered: Any) -> None:
+    assert await found(unregistered.within(db.transaction()), email="a@x") == ["ada"]
+
+
+@one_group
+async def test_a_write_in_a_transaction_waits_for_the_registration(db: Any, unregistered: Any) -> None:
+    with pytest.raises(aegis.UniqueViolation):
+        await db.transact(lambda tx: unregistered.within(tx).put("eve", User("a@x")))
 
 
 async def test_a_client_keeps_trying_to_register_an_index_until_the_upgrade(

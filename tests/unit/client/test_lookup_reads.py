@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from decimal import Decimal
 from functools import partial
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, patch
 
 import pytest
 
@@ -122,6 +122,18 @@ async def test_a_count_holds_one_reply_of_records_at_a_time(notes: Any, monkeypa
 
     assert await notes.count(owner="ada") == COUNT
     assert max(sizes) <= records.FEW_KEYS
+
+
+@one_group
+async def test_a_count_of_several_pages_reads_each_record_once(notes: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    await fill(notes)
+    monkeypatch.setattr(lookups, "KEYS_PER_REPLY_MAX", 10)
+    monkeypatch.setattr(lookups, "read_joined", AsyncMock(return_value=None))
+
+    with patch.object(lookups._Tally, "add", autospec=True, side_effect=lookups._Tally.add) as add:
+        assert await notes.count(owner="ada") == COUNT
+
+    assert sum(len(call.args[1]) for call in add.call_args_list) == COUNT
 
 
 async def test_a_transaction_validates_the_large_records_that_it_does_not_keep(db: Any, notes: Any) -> None:

@@ -119,6 +119,25 @@ async def test_find_and_duplicate_put_read_no_other_jobs(cluster, db):
         assert ((await queue.find(generated)).value, pages(queries)) == (7, 1)
 
 
+@story()
+async def test_job_that_ends_during_the_search_for_its_id_causes_no_scan(cluster, db):
+    queue, read, running = await fill(db), search.JobSearch.read, []
+
+    async def read_then_ack(*arguments):
+        found = await read(*arguments)
+        if running:
+            await running.pop().ack()
+        return found
+
+    with patch.object(search.JobSearch, "read", read_then_ack), recorded_reads() as queries:
+        running.append(await queue.get())
+        assert await queue.find("job-0") is None
+        running.append(await queue.get())
+        assert await queue.put(1, id="job-1") == "job-1"
+
+    assert pages(queries) == 0
+
+
 @story(layouts=LAYOUTS | RANGES)
 async def test_outdated_hint_admits_no_duplicate_and_is_repaired(cluster, db):
     queue = await fill(db)

@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import AsyncExitStack, suppress
+from unittest.mock import patch
 
 import pytest
 
@@ -129,6 +130,72 @@ async def test_extend_keeps_a_claim_without_a_block(cluster, db):
         await job.extend()
     with pytest.raises(aegis.InvalidArgument, match="visibility = "):
         await job.extend(0)
+
+
+@story()
+async def test_block_keeps_a_claim_that_extend_has_shortened(cluster, db):
+    queue = db.queue("q", int, visibility=100)
+    await queue.put(1)
+
+    async with await queue.get() as job:
+        await job.extend(1)
+        taken_over = await queue.get(timeout=3)
+
+    assert taken_over is None
+
+
+@story()
+async def test_extend_raises_unavailable_if_the_client_closes(cluster, db):
+    queue = db.queue("q", int)
+    await queue.put(1)
+    job = await queue.get()
+    with patch.object(db, "_write", lambda *_, **__: asyncio.Event().wait()):
+        extension = asyncio.create_task(job.extend())
+        await asyncio.sleep(1)
+
+    await db.close()
+
+    await asyncio.wait([extension])
+    assert not extension.cancelled()
+    with pytest.raises(aegis.Unavailable, match="closed during its extension"):
+        extension.result()
+
+
+@story()
+async def test_job_that_get_cannot_extend_after_a_stall_keeps_its_attempt(cluster, db):
+    queue = db.queue("q", int, visibility=4)
+    await queue.put(1)
+    claimer = queue._settings.claimer
+    get = claimer.get
+
+    async def get_and_stall(seconds):
+        claimer.get = get
+        delivery = await get(seconds)
+        await asyncio.sleep(3)
+        return delivery
+
+    claimer.get = get_and_stall
+
+    with patch.object(aegis.Job, "_extend", side_effect=aegis.Unavailable("no leader")) as extend:
+        job = await queue.get()
+
+    assert (extend.call_count, job.attempt) == (1, 1)
+
+
+@story()
+async def test_get_ends_at_its_timeout_among_undecodable_jobs(cluster, db):
+    queue, write = db.queue("q", int, attempts=1), db._write
+    for text in "abcdef":
+        await db.queue("q", str).put(text)
+
+    async def write_slowly(*arguments, **options):
+        await asyncio.sleep(0.4)
+        return await write(*arguments, **options)
+
+    with patch.object(db, "_write", write_slowly):
+        assert await queue.get(timeout=1) is None
+
+    assert len(await letters(queue)) == 3
 
 
 @story(layouts={"small values": {"value_bytes": 1024}})
@@ -457,6 +524,48 @@ async def test_claim_is_extended_until_the_transaction_around_the_block_has_comm
         async with await queue.get():
             pass
         assert await queue.get(timeout=5) is None
+
+    assert await db.count() == 0
+
+
+@story()
+async def test_commit_around_an_earlier_block_does_not_end_a_running_one(cluster, db):
+    queue = db.queue("q", int)
+    await queue.put(1)
+    job = await queue.get()
+
+    async with AsyncExitStack() as later_block:
+        async with db.transaction():
+            async with job:
+                pass
+            await later_block.enter_async_context(job)
+        keys_in_block = await db.count()
+
+    assert (keys_in_block, await db.count()) == (1, 0)
+
+
+@story()
+async def test_job_cannot_be_entered_inside_its_own_block(cluster, db):
+    queue = db.queue("q", int, attempts=1)
+    await queue.put(1)
+
+    async with await queue.get() as job, job:
+        pass
+
+    [letter] = await letters(queue)
+    assert "already in a with block" in letter.error
+
+
+@story()
+async def test_transaction_ends_a_job_only_once(cluster, db):
+    queue = db.queue("q", int)
+    await queue.put(1)
+    job = await queue.get()
+
+    async with db.transaction() as tx:
+        await queue.within(tx).ack(job)
+        with pytest.raises(aegis.InvalidArgument, match="end a job only once"):
+            await queue.within(tx).retry(job)
 
     assert await db.count() == 0
 

@@ -383,6 +383,20 @@ async def test_cancelled_get_withdraws_its_waiting_claim(cluster, db):
     assert [each.version for each in await db.list(prefix="queues/")] == [version + 1]
 
 
+@story(3)
+async def test_close_waits_only_a_second_for_an_unanswered_claim(cluster, db):
+    await (queue := db.queue("q", int)).put(1)
+    isolate(cluster)
+    worker = asyncio.ensure_future(anext(queue, None))
+    await asyncio.sleep(0.05)
+    began = now()
+
+    await db.close()
+
+    assert now() - began < 1.5
+    assert await worker is None
+
+
 @story()
 async def test_cancelled_block_returns_its_job_to_the_front_and_close_ends_the_iteration(cluster, db):
     queue, seen = db.queue("q", int), []

@@ -104,6 +104,19 @@ def test_exit_stack_releases_its_own_slot_in_a_thread_that_holds_another(db: syn
         assert (theirs.is_valid, ours.is_valid) == (False, True)
 
 
+def test_thread_that_closes_anothers_exit_stack_keeps_its_explicit_slot(db: sync.Client) -> None:
+    semaphore, stack = db.semaphore("pool", 2, ttl=600), ExitStack()
+    ours = stack.enter_context(semaphore)
+
+    with ThreadPoolExecutor(1) as thread:
+        theirs = thread.submit(semaphore.__enter__).result()
+        thread.submit(stack.close).result()
+        with semaphore:
+            pass
+
+        assert (ours.is_valid, theirs.is_valid) == (False, True)
+
+
 def test_exit_without_enter_does_not_release_another_threads_lock(db: sync.Client) -> None:
     lock = db.lock("job")
 

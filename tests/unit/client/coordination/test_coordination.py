@@ -1,8 +1,11 @@
 """Tests of watches, leases and locks during failovers, splits and cancellation, in virtual time."""
 
 import asyncio
+from collections import Counter
 from collections.abc import Awaitable, Callable
+from functools import partial
 from math import inf
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
@@ -10,8 +13,9 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication import Client, Cluster, LocalCluster
+from aegis_replication._client.coordination import lease_requests
 from aegis_replication._core.coordination.client.recipes import Recipe
-from aegis_replication.state_machine.coordination import LimitHistory
+from aegis_replication.state_machine.coordination import LimitHistory, Select
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
 
@@ -105,6 +109,33 @@ async def test_ttls_are_set_read_and_extended(cluster: LocalCluster, db: Client)
     assert [await db.ttl(key) for key in "abc"] == pytest.approx([1e6, 1e5, 1e5], rel=0.1)
     assert await db.touch("a", None)
     assert (await db.ttl("a"), await db.ttl("x"), await db.touch("x", 1)) == (inf, None, 0)
+
+
+@story(shards=3)
+async def test_scan_for_an_export_yields_the_pages_of_all_shards_in_order(cluster: LocalCluster, db: Client) -> None:
+    keys = [b"%02d" % number for number in range(20)]
+    await asyncio.gather(*[db.put(key, "", ttl=3600) for key in keys])
+
+    with patch.object(lease_requests, "Select", partial(Select, limit=2)):
+        scan = lease_requests.scan_unleased(await db._topology("export"), None, db.scan(), Counter())
+
+        assert [item.key async for item, _ in scan] == keys
+
+
+@story()
+async def test_wait_for_overdue_keys_ends_one_timeout_after_the_last_progress(
+    cluster: LocalCluster, db: Client
+) -> None:
+    topology, now = await db._topology("open", 1), asyncio.get_running_loop().time
+    stalls_at = now() + 3
+
+    async def report(*arguments: Any) -> Any:
+        return SimpleNamespace(next_expiry_ms=1, header=SimpleNamespace(now_ms=2, revision=min(now(), stalls_at)))
+
+    with patch.object(type(topology), "ask", report):
+        await lease_requests.wait_expired(topology)
+
+    assert now() == pytest.approx(stalls_at + 1, abs=0.1)
 
 
 @story(3)
@@ -270,6 +301,69 @@ async def test_closing_a_client_ends_its_leadership_and_watches(cluster: LocalCl
     assert await anext(leaders) is None
     with pytest.raises(aegis.Unavailable, match="closed"):
         await waiting
+
+
+@story()
+async def test_closing_a_watch_ends_its_iteration_at_once(cluster: LocalCluster, db: Client) -> None:
+    for seconds in (0, 1):  # during the start, and during a poll
+        changes = db.watch("a")
+        waiting = asyncio.ensure_future(anext(changes, "ended"))
+        await asyncio.sleep(seconds)
+
+        await changes.close()
+
+        assert await asyncio.wait_for(waiting, 0.5) == "ended"
+
+
+@story()
+async def test_mirror_raises_once_its_user_is_removed(cluster: LocalCluster, db: Client) -> None:
+    admin = cluster.client(token=await db.add_user("root", "admin"))
+    await admin.put("cfg/a", "1", ttl=3600)
+
+    async with cluster.client(token=await admin.add_user("app", "read")).mirror("cfg/") as config:
+        await admin.remove_user("app")
+
+        with pytest.raises(aegis.errors.Unauthenticated):
+            await config.changed()
+        with pytest.raises(aegis.errors.Unauthenticated):
+            config.get("cfg/a")
+        assert not config.is_current
+
+
+@story()
+async def test_lease_mirror_and_watch_are_unusable_before_their_block(cluster: LocalCluster, db: Client) -> None:
+    for use in (lambda: db.put("a", "", lease=db.lease()), lambda: len(db.mirror("a")), lambda: db.watch("a").cursor):
+        with pytest.raises(aegis.InvalidArgument, match="has not started: enter its block first"):
+            await use()
+
+
+@story()
+async def test_lease_mirror_and_watch_refuse_a_second_block(cluster: LocalCluster, db: Client) -> None:
+    for name, manager in {"lease": db.lease(), "mirror": db.mirror("a"), "watch": db.watch("a")}.items():
+        async with manager:
+            pass
+
+        with pytest.raises(aegis.InvalidArgument, match=rf"call {name}\(\) again"):
+            await manager.__aenter__()
+
+
+@story()
+async def test_bad_arguments_of_watches_locks_and_guards_are_named(cluster: LocalCluster, db: Client) -> None:
+    async with db.watch("a") as changes:
+        cursor = changes.cursor
+
+    for call, message in [
+        (lambda: db.watch("a", prefix="b"), "key= can't be combined"),
+        (lambda: db.watch(start="a", end="a"), "is empty: give an end"),
+        (lambda: db.watch(prefix="a", start="b"), "is empty within the prefix"),
+        (lambda: db.watch(since=cursor, initial=True), "give initial or since"),
+        (lambda: db.lock("a", timeout=-1), "0 to try once"),
+        (lambda: db.lock("a", timeout="1"), "0 to try once"),
+        (lambda: db.batch().put("a", "", ttl=1, lease=7), "both a ttl and a lease"),
+        (lambda: db.batch().fence(db.lock("a")), "give a held lock"),
+    ]:
+        with pytest.raises(aegis.InvalidArgument, match=message):
+            call()
 
 
 @story()

@@ -1,6 +1,7 @@
 """Tests of locks and leases with interrupted writes, changed keys and outages, in virtual time."""
 
 import asyncio
+import os
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -114,6 +115,82 @@ async def test_holder_loses_the_lock_when_its_key_changes(cluster: LocalCluster,
                     await asyncio.sleep(1.5)
             assert other.is_valid
             assert not held.is_valid
+
+
+@story()
+async def test_lease_loss_does_not_swallow_a_cancellation_at_the_end_of_its_block(
+    cluster: LocalCluster, db: Client
+) -> None:
+    async def work() -> None:
+        async with db.lease() as lease:
+            lease._lose("test")
+            task.cancel()
+
+    task = asyncio.create_task(work())
+    await asyncio.wait([task])
+
+    assert task.cancelled()
+
+
+@story()
+async def test_leaving_the_block_of_an_inherited_lease_does_not_revoke_it(cluster: LocalCluster, db: Client) -> None:
+    async with db.lease() as lease:
+        await db.put("a", "", lease=lease)
+
+        with patch.object(lease, "_process", os.getpid() + 1):
+            await lease.__aexit__(None, None, None)
+
+        assert lease.is_valid
+        assert await db.get("a")
+
+
+@story()
+async def test_second_entry_of_a_lock_raises_and_keeps_it_held(cluster: LocalCluster, db: Client) -> None:
+    async with (job := db.lock("job")) as held:
+        with pytest.raises(aegis.InvalidArgument, match="not reentrant"):
+            await enter(job)
+
+        assert held.is_valid
+
+
+@story()
+async def test_single_try_whose_reply_is_lost_raises_unavailable_and_frees_the_lock(
+    cluster: LocalCluster, db: Client
+) -> None:
+    write = db._write
+
+    async def lose_reply(*arguments: Any, **options: Any) -> None:
+        await write(*arguments, **options)
+        raise aegis.OutcomeUnknown("batch", "no reply")
+
+    with patch.object(db, "_write", lose_reply), pytest.raises(aegis.Unavailable, match=r"not acquired \(no reply\)"):
+        await enter(db.lock("job", timeout=0))
+
+    assert await db.count() == 0
+
+
+@story()
+async def test_lock_does_not_retry_a_write_that_the_cluster_rejects(cluster: LocalCluster, db: Client) -> None:
+    with (
+        patch.object(db, "_write", side_effect=aegis.errors.InvalidCommand("unknown command")) as write,
+        pytest.raises(aegis.errors.InvalidCommand),
+    ):
+        await enter(db.lock("job"))
+
+    assert write.call_count == 1
+
+
+@story()
+async def test_lock_and_observer_do_not_wait_for_a_cluster_that_was_never_reached(
+    cluster: LocalCluster, db: Client
+) -> None:
+    newcomer = cluster.client(timeout=1)
+    await cluster.kill("n1")
+
+    with pytest.raises(aegis.Unavailable):
+        await enter(newcomer.lock("job"))
+    with pytest.raises(aegis.Unavailable):
+        await anext(newcomer.election("job").observe())
 
 
 @story(3)

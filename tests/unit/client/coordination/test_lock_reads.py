@@ -6,7 +6,7 @@ from unittest.mock import patch
 import pytest
 
 import aegis_replication as aegis
-from aegis_replication._client.coordination import lock
+from aegis_replication._client.coordination import lock, lock_reads
 from aegis_replication._client.sharding.topology import Topology
 from aegis_replication._core.protocol import wire
 from aegis_replication.cluster import Cluster
@@ -87,6 +87,20 @@ def test_older_leader_admits_waiters_in_order(error, monkeypatch):
         monkeypatch.setattr(wire, "SELECTS_LOCKS", 1 << 60)
 
     with_client(admits_in_order)
+
+
+def test_waiters_of_a_semaphore_share_their_reads_from_an_older_leader(monkeypatch):
+    async def check(db):
+        async with db.semaphore("a", 2), db.semaphore("a", 2):
+            with patch.object(lock_reads, "read_pages", side_effect=lock_reads.read_pages) as read:
+                waiters = asyncio.gather(*[enter(db.semaphore("a", 2)) for _ in range(10)])
+                await asyncio.sleep(1)
+        await waiters
+        assert 0 < read.call_count < 10
+
+    monkeypatch.setattr(wire, "SELECTS_LOCKS", 1 << 60)
+
+    with_client(check)
 
 
 def test_lock_is_acquired_if_its_queue_splits_after_the_first_read():

@@ -274,6 +274,35 @@ def test_waits_beyond_the_limit_are_rejected_as_overloaded():
     assert lab.answer_to("a", wait)[0] == wire.OK
 
 
+@story()
+async def test_calls_beyond_the_clients_limit_are_rejected_as_overloaded(lab, db):
+    counter = db.crdt("visits", PNCounter)
+
+    with patch("aegis_replication._client.objects.calls.CALLS_MAX", 2):
+        results = await asyncio.gather(*[counter.increment() for _ in range(3)], return_exceptions=True)
+
+        assert isinstance(results[2], errors.Overloaded)
+        assert await counter.value() == 2
+
+
+@story()
+async def test_refusal_by_all_nodes_is_not_reported_as_missing_nodes(lab, db):
+    with patch.object(lab, "dial", side_effect=errors.Refused("another cluster")):
+        with pytest.raises(errors.Refused, match="another cluster"):
+            await db.crdt("visits", PNCounter).value(consistency="quorum")
+        with pytest.raises(errors.Refused, match="another cluster"):
+            await db.crdt("visits", PNCounter, node="elsewhere").value()
+
+
+@story()
+async def test_unknown_method_and_bad_limit_are_named(lab, db):
+    with pytest.raises(AttributeError, match=r"PNCounter has no method 'add': call .*increment"):
+        await db.crdt("visits", PNCounter).add(1)
+    for limit in (0, -1, 1.5, True):
+        with pytest.raises(errors.InvalidArgument, match=f"limit = {limit}"):
+            await db.crdts(limit=limit)
+
+
 def test_non_member_node_rejects_updates():
     lab = Lab(1)
 
