@@ -57,7 +57,9 @@ class UsersClient(MembersClient):
         digests = () if token is False else (rules.digest_of(rules.token_bytes(secret)),)
         change = rules.AddUser(name, rules.Account(() if role is None else (Role(role, text_key(prefix)),), digests))
         rules.check_change(change)
-        former, is_first = self._login.token, not await self._ask_access(None, deadline)
+        former, users = self._login.token, await self._ask_access(None, deadline)
+        # Of concurrent calls, only the first one that adds an admin may switch the token.
+        is_first = not users and rules.CLUSTER_ADMIN in change.account.roles and self._login.token == former
         try:
             if is_first:
                 self._log_in(secret)  # now, or the change could not be sent again after a lost answer

@@ -204,6 +204,17 @@ async def test_first_add_user_returns_token_despite_leader_crash() -> None:
         assert [user.name for user in await cluster.client(token=await adding).users()] == ["root"]
 
 
+@pytest.mark.parametrize("roles", [("admin", "read", "admin"), ("read", "admin")])
+@story
+async def test_client_that_adds_its_first_users_concurrently_becomes_the_first_admin(roles: tuple[Any, ...]) -> None:
+    async with LocalCluster(1, seed=1) as cluster:
+        db, first = cluster.client(token=STRANGER), roles.index("admin")
+
+        await asyncio.gather(*(db.add_user(str(n), role) for n, role in enumerate(roles)), return_exceptions=True)
+
+        assert [int(user.name) for user in await db.users()] == [*range(first, len(roles))]
+
+
 class Tally(aegis.StateMachine):
     total: int = 0
 
