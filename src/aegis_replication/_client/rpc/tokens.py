@@ -2,6 +2,7 @@
 
 import os
 import secrets
+import stat
 from collections.abc import Sequence
 from typing import Final
 
@@ -9,7 +10,7 @@ from aegis_replication._client.rpc.links import Link
 from aegis_replication._core.auth.rules import token_bytes
 from aegis_replication._core.consensus.peer_info import CHECKS_ACCESS
 from aegis_replication._core.protocol import wire
-from aegis_replication.errors import ConfigError, Refused
+from aegis_replication.errors import ConfigError, InvalidArgument, Refused
 from aegis_replication.transport.addresses import is_loopback, parse_address
 from aegis_replication.transport.client_connection import ClientConnection
 from aegis_replication.transport.credential_files import check_private, decode_text
@@ -39,6 +40,11 @@ def read_token(path: str, setting: str) -> str:
     except OSError as error:
         raise ConfigError(f"{setting}: cannot be read ({error.strerror}): give a file that contains a token") from None
     check_private(mode, setting)
+    if stat.S_ISFIFO(mode) and not content:
+        raise InvalidArgument(
+            f"{setting}: is an empty pipe: check the command that writes it. A node reads its token files more than "
+            "once, so it needs regular files"
+        )
     return token_bytes(decode_text(content), f"the content of {setting}").decode()
 
 

@@ -1,5 +1,6 @@
 """Tests of access rules: their encoding and changes, client tokens, and delays after failed logins."""
 
+import os
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -95,6 +96,17 @@ def test_token_file_readable_by_others_is_rejected(tmp_path: Path) -> None:
 
     with pytest.raises(AegisError, match="chmod 600"):
         find_token(str(file))
+
+
+def test_token_pipe_that_is_read_again_is_reported_as_an_empty_pipe() -> None:
+    token, (reading, writing) = new_token(), os.pipe()
+    os.write(writing, token.encode())
+    os.close(writing)
+
+    with open(reading, "rb"):
+        assert find_token(f"/dev/fd/{reading}") == token
+        with pytest.raises(AegisError, match="is an empty pipe"):
+            find_token(f"/dev/fd/{reading}")
 
 
 def sent_to(address: str, login: Login, features: int = wire.FEATURES) -> bool:
