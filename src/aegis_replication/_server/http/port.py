@@ -295,8 +295,6 @@ class HttpConnection:
             async with asyncio.timeout_at(until):
                 data = await self._reader.read(_READ_BYTES)
             self._h11.receive_data(data)
-            if not data and not self._has_partial_request:
-                return None
 
     def _read_head(self, event: h11.Request) -> Request:
         """Return the request whose head h11 has parsed."""
