@@ -207,6 +207,15 @@ async def _wait_for_replay(database: Database, failed: asyncio.Future[NodeFailed
             return
 
 
+def _raise_descriptor_limit() -> None:
+    """Allow enough open files for all clients. The starter's limit is meant for one process's connections."""
+    with contextlib.suppress(ValueError, OSError):
+        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        if 0 <= soft < _DESCRIPTORS_WANTED:
+            wanted = _DESCRIPTORS_WANTED if hard == resource.RLIM_INFINITY else min(hard, _DESCRIPTORS_WANTED)
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+
+
 def main() -> None:
     """Run the node that the environment describes."""
     os.setsid()  # the end of the program's terminal isn't the end of the other programs
@@ -214,11 +223,7 @@ def main() -> None:
         os.set_inheritable(descriptor, False)
         close_file_on_fork(descriptor)
     order = msgspec.convert(json.loads(os.environ[ORDER_VARIABLE]), Order)
-    with contextlib.suppress(ValueError, OSError):  # the starter's limit is meant for one process's connections
-        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-        if 0 <= soft < _DESCRIPTORS_WANTED:
-            wanted = _DESCRIPTORS_WANTED if hard == resource.RLIM_INFINITY else min(hard, _DESCRIPTORS_WANTED)
-            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+    _raise_descriptor_limit()
     handler = RotatingFileHandler(SharedFiles(order.root).log, maxBytes=_LOG_BYTES, backupCount=1)
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s", handlers=[handler])
     logging.captureWarnings(True)

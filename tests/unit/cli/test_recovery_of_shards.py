@@ -2,6 +2,7 @@
 
 import asyncio
 import shutil
+from contextlib import closing
 from itertools import count
 from unittest.mock import patch
 
@@ -10,12 +11,13 @@ import pytest
 from aegis_replication import LocalCluster, Sharding
 from aegis_replication._client.transactions.resolution import TransactionResolver
 from aegis_replication._core.replica.replica import Replica
+from aegis_replication._server.assembly import open_storage
 from aegis_replication._server.offline import recovering_shards
 from aegis_replication._server.runtime.snapshot_work import SnapshotWork
 from aegis_replication.cli import exit_codes
 from aegis_replication.cluster import Cluster
 from aegis_replication.crdt import PNCounter
-from aegis_replication.errors import ConfigError, DiskFailed
+from aegis_replication.errors import ChangeRefused, ConfigError, DiskFailed, InvalidArgument
 from tests.support.stored_shards import KEYS, _quick_disks, at_rest, contents, fill, started, unnoted_splits  # noqa: F401
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
@@ -192,6 +194,43 @@ def test_recovery_that_is_needless_or_mistaken_changes_nothing(aegis, tmp_path):
     assert "numbers of shards" in recover(aegis, "n1", "--abandon", "two").err
     assert "add --yes" in aegis("cluster", "recover", "n1", "--unsafe").err
     assert files_in(tmp_path) == before
+
+
+@pytest.mark.parametrize(
+    ("cluster", "is_sharded", "error", "text"),
+    [
+        ("other", True, InvalidArgument, "different clusters: local, other"),
+        ("local", False, InvalidArgument, "n2 belongs to a cluster without shards"),
+        ("local", True, ChangeRefused, "n2 was never a member"),
+    ],
+)
+def test_directory_that_is_no_survivor_is_refused(tmp_path, cluster, is_sharded, error, text):
+    run(store(tmp_path, nodes=1, shards=1, factor=1))
+    with closing(open_storage("n2", cluster, "n2", joins=True, is_sharded=is_sharded)) as storage:
+        storage.recover()
+
+    with pytest.raises(error, match=text):
+        recovering_shards.plan_recovery(["n1", "n2"])
+
+
+def test_recovery_is_refused_if_the_cluster_never_created_its_shards(aegis, tmp_path):
+    async def start_without_an_election():
+        async with started(tmp_path, "n1", "n2", shards=1):
+            await asyncio.sleep(0.5)
+
+    with deaf(("n1", 0), ("n2", 0)):
+        run(start_without_an_election())
+
+    assert "none of these nodes has a record of any shard" in recover(aegis, "n1").err
+
+
+def test_node_does_not_start_after_an_interrupted_recovery(aegis, tmp_path):
+    run(store(tmp_path, nodes=2, shards=1, factor=2))
+    with patch.object(recovering_shards, "save_snapshot", side_effect=DiskFailed("the power is gone")):
+        recover(aegis, "n1")
+
+    with pytest.raises(ConfigError, match="recovery of node n1 was interrupted"):
+        run(read_and_write(tmp_path, "n1", "n2"))
 
 
 def test_lone_survivor_settles_transactions_takes_new_nodes_and_refuses_old_ones(aegis, tmp_path, monkeypatch):

@@ -62,6 +62,16 @@ def test_cluster_rates_sum_over_nodes_with_different_clocks():
     assert points == [None] * (SLOT_COUNT - 10) + [ActivityPoint(100.0, 200.0, 2.5, 24.7, [])] * 10
 
 
+def test_slot_without_writes_has_no_latency():
+    node, cluster = NodeActivity(), ClusterActivity()
+    node.sample(1000, 0, [])
+    node.sample(1002, 10, [])
+
+    cluster.add("n1", node.report(1003), 1003)
+
+    assert cluster.points(["n1"], 1003)[-1] == ActivityPoint(0.0, 5.0, None, None, [])
+
+
 def test_earlier_samples_are_marked_missing_for_restarted_but_not_new_nodes():
     cluster = ClusterActivity()
     cluster.add("n1", report_of(1000, 1020), 1021)

@@ -2,6 +2,7 @@
 
 import asyncio
 import socket
+import sys
 from pathlib import Path
 
 import pytest
@@ -125,6 +126,38 @@ async def test_warnings_about_the_configuration_are_logged(caplog):
 
     async with aegis.open("memory", config=config):
         assert "no effect: replication.replication_factor" in caplog.text
+
+
+def test_raft_node_refuses_a_configuration_with_shards():
+    config = aegis.load_config(flags={"sharding.shard_count": 2}, environment={})
+
+    with pytest.raises(ConfigError, match="a RaftNode runs a single Raft group"):
+        aegis.RaftNode(config, "memory")
+
+
+@pytest.mark.parametrize(
+    ("module", "error", "text"),
+    [
+        ("h11", ConfigError, "is not installed"),
+        ("aegis_replication._server.http.answer", ModuleNotFoundError, "answer"),
+    ],
+)
+async def test_only_a_missing_package_of_the_extra_http_is_blamed_on_it(module, error, text, monkeypatch):
+    pytest.importorskip("aegis_replication._server.http.port", reason="the extra http is not installed")
+    monkeypatch.delitem(sys.modules, "aegis_replication._server.http.port")
+    monkeypatch.setitem(sys.modules, module, None)
+
+    with pytest.raises(error, match=text):
+        await aegis.open(http="127.0.0.1:0").start()
+
+
+async def test_unstarted_database_has_no_node_to_observe():
+    db = aegis.open()
+
+    with pytest.raises(ConfigError, match="n1 has not been started"):
+        db.events()
+    with pytest.raises(aegis.AegisError, match="start"):
+        await db.wait_failed()
 
 
 def test_tls_without_a_certificate_is_refused():

@@ -12,7 +12,14 @@ import aegis_replication as aegis
 from aegis_replication._server.offline.backup_contents import BackupKeys
 from aegis_replication._server.offline.recovering_shards import recover_shards
 from aegis_replication.cluster import Cluster
-from aegis_replication.errors import CorruptRecord, DiskFull, IncompatibleVersion, InvalidArgument, Unavailable
+from aegis_replication.errors import (
+    CorruptRecord,
+    DiskFull,
+    IncompatibleVersion,
+    InvalidArgument,
+    StorageError,
+    Unavailable,
+)
 from aegis_replication.storage import backup_file
 from aegis_replication.storage.files import RealFiles
 from tests.support.stored_shards import (  # noqa: F401
@@ -226,6 +233,16 @@ def test_users_survive_a_restore_and_a_recovery(tmp_path, caplog):
         run(main())
 
     assert "state=done: begin a backup" in caplog.text
+
+
+def test_backup_that_lacks_a_shard_of_its_catalog_restores_nothing(tmp_path, monkeypatch):
+    run(take_backup(tmp_path / "b", nodes=1, shards=2))
+    monkeypatch.setattr(backup_file.BackupReader, "shards", [2])
+
+    with pytest.raises(StorageError, match="disagree about shard 3"):
+        run(restore(tmp_path / "b", tmp_path, "n1"))
+
+    assert not (tmp_path / "n1").exists()
 
 
 def test_golden_backup_is_restored(tmp_path):

@@ -12,6 +12,7 @@ import pytest
 import aegis_replication as aegis
 from aegis_replication._core.consensus.leader import Leader
 from aegis_replication._core.protocol.management import EnableShards, decode_plan
+from aegis_replication._core.replica.replica import Replica
 from aegis_replication._server.offline.recovering import recover_as_sole_voter
 from aegis_replication._server.offline.recovering_shards import recover_shards
 from aegis_replication.crdt import PNCounter
@@ -276,6 +277,54 @@ def test_node_created_without_shards_can_be_added_after_the_change():
 
             await db.add_node(late.id, "n2.invalid:1")
 
+            await assert_sharded(cluster)
+
+    run(main())
+
+
+def test_node_converts_only_after_it_has_loaded_its_state(monkeypatch):
+    async def main():
+        async with aegis.LocalCluster(3, seed=1) as cluster:
+            db, slow = await filled(cluster), await follower_of(cluster)
+            with monkeypatch.context() as patch:
+                patch.setattr(Replica, "loading", property(lambda each: "loading, 1 %" if each.node == slow else ""))
+                await enable(db)
+                await asyncio.sleep(0.5)
+
+                assert [name for name, node in cluster.nodes.items() if not node.engine.is_sharded] == [slow]
+            await assert_sharded(cluster)
+
+    run(main())
+
+
+def test_conversion_waits_quietly_while_the_disk_store_takes_no_writes(tmp_path, monkeypatch, caplog):
+    async def main():
+        async with aegis.LocalCluster(1, directory=tmp_path, store="disk", seed=1) as cluster:
+            db = await filled(cluster)
+            with monkeypatch.context() as patch:
+                patch.setattr(DiskStore, "write_buffer", lambda store: False)
+                await enable(db)
+                await asyncio.sleep(0.1)
+
+                assert not cluster.nodes["n1"].engine.is_sharded
+            await assert_sharded(cluster)
+
+    run(main())
+    assert [record.getMessage() for record in caplog.records if record.levelno > logging.INFO] == []
+
+
+def test_node_that_fails_as_its_conversion_ends_opens_its_shards_only_at_the_next_start():
+    async def main():
+        async with aegis.LocalCluster(3, seed=1) as cluster:
+            db, node = await filled(cluster), cluster.nodes[await follower_of(cluster)]
+            mark_sharded = node.storage.mark_sharded
+            node.storage.mark_sharded = lambda: (mark_sharded(), node.abort(MemoryError("no memory")))
+
+            await enable(db)
+            await node.wait_failed()
+
+            assert not node.engine.is_sharded
+            await cluster.start(node.id)
             await assert_sharded(cluster)
 
     run(main())

@@ -6,6 +6,7 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication._server import joining
+from aegis_replication.errors import WrongIdentity
 from tests.support.free_ports import NOBODY, addresses
 
 
@@ -77,6 +78,37 @@ async def test_cluster_within_one_process_refuses_a_remote_node(nodes):
             await aegis.open(**second).start()
 
         assert [row.node for row in (await db.members()).members] == ["a", "b"]
+
+
+async def test_node_with_a_state_machine_cannot_join_a_sharded_cluster(nodes):
+    first, second = nodes
+    async with aegis.open(**first | {"path": None}, shards=1):
+        with pytest.raises(aegis.ConfigError, match="the cluster 'aegis' has shards: join it with open"):
+            await aegis.open(**second, state_machine=Tally).start()
+
+    assert not second["path"].exists()
+
+
+@pytest.mark.usefixtures("small_segments")
+async def test_directory_of_a_separate_cluster_cannot_join(nodes):
+    _, second = nodes
+    async with aegis.open(second["path"], node_id="n2", timeout=60) as db:
+        await db.put("own", "data")
+
+    with pytest.raises(WrongIdentity, match="belongs to a separate cluster"):
+        await aegis.open(**second).start()
+
+
+async def test_start_raises_the_failure_of_a_node_that_is_joining(nodes, monkeypatch):
+    async def fail(node, database, *, is_learner):
+        assert node.failure is None, "a failed node asks to join"
+        node.abort(MemoryError("no memory"))
+
+    monkeypatch.setattr(joining, "_ask_to_join", fail)
+    first, second = (each | {"path": None} for each in nodes)
+    async with aegis.open(**first):
+        with pytest.raises(aegis.NodeFailed, match="no memory"):
+            await aegis.open(**second).start()
 
 
 def test_peer_listen_is_refused_for_peers_in_this_process():

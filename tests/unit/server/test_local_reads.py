@@ -12,6 +12,7 @@ from math import inf
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -204,6 +205,15 @@ async def test_member_reads_locally_only_what_needs_no_other_node(
         assert not await is_local(leader, requests)
 
 
+async def test_busy_member_stops_checking_for_local_reads_that_need_other_nodes(three: list[aegis.Database]) -> None:
+    leader = three[0]
+
+    with mock.patch.object(leader, "_may_be_local", wraps=leader._may_be_local) as check:
+        assert all(await asyncio.gather(*(leader.get("k") for _ in range(10))))
+
+    assert check.call_count == 1
+
+
 async def test_get_waits_for_a_prepared_lock(requests: list[int]) -> None:
     async with aegis.open(shards=1, **FAST) as db:
         await db.put("k", "v")
@@ -394,6 +404,22 @@ def test_turn_waits_for_a_query_on_another_thread(pair: Any, monkeypatch: pytest
     assert (turns[0] != turns[1]) == is_mutant
 
 
+def test_query_does_not_begin_on_a_thread_that_a_turn_has_overtaken(pair: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    query, overtaken, begun = local_reads._query_from_other_thread, [], []
+
+    def query_after_a_turn(*arguments: Any) -> Any:
+        overtaken.append(pair.set(1))
+        return query(*arguments)
+
+    monkeypatch.setattr(local_reads, "_query_from_other_thread", query_after_a_turn)
+    HOOKS[:] = [begun.append]
+    while not overtaken:
+        result = pair.around_hook()
+    HOOKS.clear()
+
+    assert (result, begun) == ((1, 1), [])
+
+
 def test_signal_handler_can_write_and_query_during_a_query(pair: Any) -> None:
     inner = []
     assert query_with_hook(pair, lambda _: (pair.set(7), inner.append(pair.both()))) == (7, 7)
@@ -411,7 +437,7 @@ def test_failing_query_of_a_signal_handler_during_a_query_does_not_stop_the_node
     assert failed
 
 
-@pytest.mark.parametrize("kind", [TimeoutError, SystemExit])
+@pytest.mark.parametrize("kind", [TimeoutError, SystemExit, ValueError])
 def test_exception_of_a_signal_handler_is_not_taken_for_that_of_the_query(pair: Any, kind: type[BaseException]) -> None:
     def handle(*_: object) -> None:
         raise kind

@@ -61,6 +61,14 @@ def test_open_refuses_to_share_memory() -> None:
         aegis.open(shared=True)
 
 
+async def test_closed_shared_database_does_not_start(tmp_path: Path) -> None:
+    db = aegis.open(tmp_path, shared=True)
+    await db.close()
+
+    with pytest.raises(ConfigError, match="is closed"):
+        await db.start()
+
+
 async def test_shared_database_offers_no_access_to_its_node(tmp_path: Path) -> None:
     db = aegis.open(tmp_path, shared=True)
 

@@ -1,8 +1,13 @@
 """Tests of how the needs of the processes that share a directory are combined."""
 
+import sys
 from itertools import permutations, product
+from pathlib import Path
 
-from aegis_replication._server.sharing.wishes import ClassPlace, Code, Wishes
+import pytest
+
+from aegis_replication._server.sharing.wishes import ClassPlace, Code, Wishes, own_code
+from aegis_replication.errors import ConfigError
 
 
 def process(opened: int, *classes: str, release: str = "/v1", **settings: int) -> Wishes:
@@ -39,6 +44,22 @@ def test_classes_conflict_unless_one_process_has_all() -> None:
     assert "Cart, but the others have Till" in process(2, "Cart").conflict_with(process(1, "Till"))
     assert not process(2, "Cart").conflict_with(process(1, "Cart", "Till"))
     assert not process(2, "Cart", "Till").conflict_with(process(1, "Cart"))
+
+
+def test_server_that_embeds_python_prefers_the_interpreter_of_its_environment(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("executable", "prefix", "base_prefix"):
+        monkeypatch.setattr(sys, name, str(tmp_path / name))
+    with pytest.raises(ConfigError, match="/prefix/bin has no python"):
+        own_code()
+
+    for prefix in (sys.base_prefix, sys.prefix):
+        python = Path(prefix, f"bin/python3.{sys.version_info.minor}")
+        python.parent.mkdir(parents=True)
+        python.touch(0o700)
+
+        assert own_code().python == str(python)
 
 
 def test_one_replacement_satisfies_any_two_processes() -> None:

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+import aegis_replication as aegis
 from aegis_replication import StateMachine, command, sync
 from aegis_replication.errors import ConfigError, DirectoryInUse, InvalidArgument, NodeFailed, Unavailable
 
@@ -128,6 +129,19 @@ def test_unstarted_database_starts_in_one_forked_worker_after_another(tmp_path: 
 
     assert ran.stdout.split()[::2] == ["1", "2", "3", "refused"], ran.stderr
     assert len(set(ran.stdout.split()[1::2])) == 4  # the workers' job ids differ
+
+
+async def test_cancelled_first_start_is_not_taken_for_a_close() -> None:
+    db = aegis.open()
+    starting = asyncio.create_task(db._start_on_demand())
+    await asyncio.sleep(0)
+
+    starting.cancel()
+
+    with pytest.raises(asyncio.CancelledError):
+        await starting
+    async with db:
+        assert await db.get("key") is None
 
 
 def test_close_ends_a_first_call_whose_start_waits(monkeypatch: pytest.MonkeyPatch) -> None:

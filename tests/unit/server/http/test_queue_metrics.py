@@ -7,6 +7,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from aegis_replication import Cluster, LocalCluster
+from aegis_replication._core.replica.replica import Replica
 from aegis_replication._server.http.answer import Request
 from aegis_replication._server.http.metrics import node_metrics_page
 from aegis_replication._server.node import queue_survey
@@ -98,6 +99,18 @@ def test_a_user_sees_only_the_names_of_queues_that_it_may_read():
         found = await scrape(cluster, token)
 
         assert {labels: figures["waiting_jobs"] for labels, figures in found.items()} == {MAIL: 1, OTHERS: 2}
+
+    story(test)
+
+
+def test_scrape_gives_up_on_a_replica_that_stays_unreadable(monkeypatch):
+    async def test(cluster, db):
+        await db.queue("mail", str).put("")
+        monkeypatch.setattr(Replica, "readable_until_ms", lambda *_: -1)
+
+        found = await asyncio.wait_for(scrape(cluster), 5)
+
+        assert (found.keys(), found[OTHERS]["partial"]) == ({OTHERS}, 1)
 
     story(test)
 

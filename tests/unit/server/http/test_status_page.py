@@ -14,7 +14,9 @@ from aegis_replication._core.protocol.management import NodeRow, ShardOverview, 
 from aegis_replication._core.protocol.status import parse_status
 from aegis_replication._server.http.answer import Request, json_response
 from aegis_replication._server.http.port import HttpPort
+from aegis_replication._server.http.status_page import monitor as monitor_module
 from aegis_replication._server.http.status_page.document import document
+from aegis_replication._server.http.status_page.links import NodeLinks
 from aegis_replication._server.http.status_page.monitor import (
     IDLE_TIMEOUT_SECONDS,
     SHARDS_MAX,
@@ -22,8 +24,9 @@ from aegis_replication._server.http.status_page.monitor import (
     ClusterMonitor,
     page_state,
 )
+from aegis_replication._server.observability.activity import Report, Sample
 from aegis_replication._server.observability.diagnosis import Diagnosis
-from aegis_replication.errors import Unavailable
+from aegis_replication.errors import InvalidArgument, Unavailable
 from aegis_replication.shard.catalog import Sharding
 from tests.support import virtual_time
 
@@ -129,6 +132,56 @@ def test_viewer_token_is_forwarded_only_if_the_node_lacks_credentials(needs_toke
 
     assert (("n2", wire.LOGIN, b"secret") in cluster.requests) == needs_token
     assert "secret" not in json.dumps(state) + repr(Request(token=b"secret"))
+
+
+@pytest.mark.parametrize(
+    ("status", "error", "text"),
+    [
+        (wire.INVALID, InvalidArgument, "why"),
+        (wire.DROPPED, Unavailable, "is busy"),
+        (None, Unavailable, "was lost: why"),
+    ],
+)
+def test_refused_or_lost_request_to_a_peer_raises_the_reason(status, error, text):
+    async def dial(address, *, timeout, on_replies, on_lost):
+        def send(packet):
+            if status is not None:
+                on_replies([wire.encode_reply(1, status, msgspec.msgpack.encode("why"))[wire.LENGTH.size :]])
+            on_lost("why")
+
+        return SimpleNamespace(send=send, close=lambda: None)
+
+    with pytest.raises(error, match=text):
+        virtual_time.run(NodeLinks(SimpleNamespace(dial=dial)).ask("n2", wire.STATUS, b"", b""))
+
+
+def test_charts_sum_the_activity_of_the_nodes_that_report_it(monkeypatch):
+    monkeypatch.setattr(monitor_module, "time", SimpleNamespace(time=lambda: 1001))
+    cluster, activity = FakeCluster(), msgspec.to_builtins(Report(500, [Sample(499, 3.0, 5.0, [])], 0))
+    cluster.status = lambda node: FakeCluster.status(cluster, node) | ({} if node == "n3" else {"activity": activity})
+
+    point = state_of(cluster)["activity"][-1]
+
+    assert (point["writes_per_second"], point["requests_per_second"], point["missing"]) == (6, 10, ["n3"])
+
+
+def test_leader_of_the_catalog_shows_the_shards_without_calling_itself():
+    def status(node):
+        group = {"role": "leader" if node == "n1" else "follower", "term": 1, "leader": "n1", "voters": NODES}
+        return FakeCluster.status(cluster, node) | {"groups": {"0": group}}
+
+    cluster, shards = FakeCluster(), (ShardRow(2, NODES, NODES, "n1", 1, 1),)
+    cluster.status = status
+    cluster.shard_overview = lambda: ShardOverview(1, Sharding(), shards, (), (), (), (), 0.0, 0, 0, ())
+
+    assert (state_of(cluster)["shards"]["count"], cluster.dials) == (1, ["n2", "n3"])
+
+
+def test_starting_node_says_so_instead_of_showing_a_state():
+    cluster = FakeCluster()
+    cluster.has_started = False
+
+    assert state_of(cluster) == {"error": "n1 is still starting"}
 
 
 def test_failed_node_reports_its_failure_instead_of_its_last_state():

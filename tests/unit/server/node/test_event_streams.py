@@ -36,6 +36,17 @@ async def test_subscriber_gets_all_later_events_in_order() -> None:
     assert [event async for event in streams.subscribe(10)] == []
 
 
+async def test_closed_stream_keeps_its_buffered_events_and_gets_no_more() -> None:
+    streams = EventStreams()
+    stream = streams.subscribe(10)
+    streams.tell([FULL])
+
+    stream.close()
+    streams.tell([FREED])
+
+    assert [event async for event in stream] == [FULL]
+
+
 async def test_slow_subscriber_gets_events_missed_in_place_of_the_oldest_events() -> None:
     streams = EventStreams()
     slow = streams.subscribe(3)

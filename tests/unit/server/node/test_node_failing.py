@@ -12,6 +12,8 @@ from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication._core.engine.turn import Turn
 from aegis_replication._core.protocol.wire import Hello
 from aegis_replication._server.node import Node, NodeOptions
+from aegis_replication._server.node.metrics import node_metrics
+from aegis_replication._server.observability.metrics import MetricSample
 from aegis_replication.log import LogWrite
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
@@ -20,10 +22,8 @@ from aegis_replication.storage.memory import MemoryStorage
 from aegis_replication.transport.memory import MemoryNetwork
 
 
-async def started_node() -> tuple[Node, MemoryStorage]:
-    """A single voter that has begun its first turn."""
-    storage = MemoryStorage(Identity("tests", "n1", 1))
-    node = Node(
+def new_node(storage: MemoryStorage) -> Node:
+    return Node(
         NodeOptions(config=RaftConfig("n1"), cluster="tests"),
         storage=storage,
         peers=MemoryNetwork().transport(Hello("peer", 1, 1, cluster="tests", node="n1"), []),
@@ -31,6 +31,12 @@ async def started_node() -> tuple[Node, MemoryStorage]:
         machines={DATA_GROUP: SessionMachine(KeyValueMachine())},
         random=Random(1),
     )
+
+
+async def started_node() -> tuple[Node, MemoryStorage]:
+    """A single voter that has begun its first turn."""
+    storage = MemoryStorage(Identity("tests", "n1", 1))
+    node = new_node(storage)
     await node.start()
     return node, storage
 
@@ -77,6 +83,35 @@ async def test_broken_invariant_in_a_disk_callback_fails_the_node(
         error = await node.wait_failed()
 
     assert str(error) == "an invariant of ours"
+
+
+async def test_start_raises_a_failure_during_the_load_of_the_state(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Node, "_is_loading", True)
+    monkeypatch.setattr(Turn, "execute_effects", broken)
+
+    with pytest.raises(AssertionError, match="an invariant of ours"):
+        await asyncio.wait_for(started_node(), 60)
+
+
+async def test_unstarted_node_has_metrics_and_nothing_to_drain() -> None:
+    node = new_node(MemoryStorage(Identity("tests", "n1", 1)))
+
+    assert MetricSample("aegis_node_ready", False) in [*node_metrics(node)]
+    assert await node.drain()
+
+
+async def test_undecodable_packets_are_logged_sparingly_and_do_not_fail_the_node(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    node, _ = await started_node()
+
+    for _ in range(1001):
+        node.on_peer_packet("n2", 255, b"")
+    await node.stop()
+
+    counts = [line.rpartition("(")[2] for line in caplog.messages if "peer=n2: dropped a packet" in line]
+    assert counts == [f"{count} so far)" for count in (*range(1, 10), 1000)]
+    assert node.failure is None
 
 
 async def test_error_while_writing_a_wal_mark_fails_the_node(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -34,6 +34,16 @@ def test_lines_are_written_in_order() -> None:
     assert read_lines(reading, "end") == [*(f"line {number}" for number in range(1000)), "end"]
 
 
+def test_error_line_is_printed_on_a_system_without_poll(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(writing, "select", object())
+
+    writing.print_stderr("failed")
+
+    assert capsys.readouterr().err == "failed\n"
+
+
 def test_blocked_pipe_drops_lines_and_reports_their_count(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -12,7 +12,14 @@ from aegis_replication._server.local import open as open_database
 from aegis_replication._server.offline import recovering
 from aegis_replication._server.offline.restoring import restore
 from aegis_replication._server.runtime import backup_work
-from aegis_replication.errors import CorruptRecord, DirectoryInUse, IncompatibleVersion, StorageError, WrongIdentity
+from aegis_replication.errors import (
+    CorruptRecord,
+    DirectoryInUse,
+    IncompatibleVersion,
+    InvalidArgument,
+    StorageError,
+    WrongIdentity,
+)
 from aegis_replication.log import FORMAT_HIGHEST
 from aegis_replication.storage.backup_file import BackupReader, BackupWriter
 from aegis_replication.storage.inspection import Inspection
@@ -201,6 +208,11 @@ def test_restore_under_the_old_cluster_name_requires_same_cluster(made, tmp_path
     restored = restore_backup(made, tmp_path / "m1", cluster="local", same_cluster=True)
 
     assert restored.cluster == "local"
+
+
+def test_restore_rejects_an_empty_cluster_name(made, tmp_path):
+    with pytest.raises(InvalidArgument, match="give the new cluster a name"):
+        restore_backup(made, tmp_path / "m1", cluster="")
 
 
 @pytest.mark.parametrize("share", [0.0, 0.02, 0.3, 0.7, 0.999])

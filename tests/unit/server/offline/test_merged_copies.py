@@ -2,6 +2,7 @@
 
 from itertools import product
 
+import msgspec
 import pytest
 
 from aegis_replication._core.sharding.catalog_machine import shard_machine
@@ -10,7 +11,10 @@ from aegis_replication._server.offline.merged_copies import MergedCopies
 from aegis_replication._server.offline.shard_states import ShardStates
 from aegis_replication.shard.catalog import Catalog, Placement, Sharding
 from aegis_replication.shard.map import Shard
+from aegis_replication.state_machine._instances.messages import CallInstance, DeleteInstance
+from aegis_replication.state_machine.base import finish
 from aegis_replication.state_machine.commands import Put
+from aegis_replication.state_machine.coordination import Track
 from tests.support.merged_shards import apply, stages, take_over
 
 BEFORE = Catalog(
@@ -61,6 +65,28 @@ def test_a_merge_is_completed_if_any_copy_has_committed_it_and_is_otherwise_undo
     else:
         assert (heirs, keys_of(states)) == ({}, {2: [b"a"], 3: [b"z"]})
         assert [(each.merges, each.staged) for each in states.values()] == [(MergeProgress(), [])] * 2
+
+
+def test_history_can_be_compacted_if_both_copies_of_a_merge_have_changed_one_key():
+    copies = {shard: holding(b"a", Track(shard), *[Put(b"z", b"")] * count) for shard, count in ((2, 3), (3, 1))}
+    state = MergedCopies(AFTER, lambda shard: copies[shard]).replay(2).inner
+
+    finish(state.tracked.history.compact(state.revision))
+
+    assert (state.tracked.history.count, [*state.store.keys()]) == (0, [b"a", b"z"])
+
+
+def test_instances_of_a_donor_that_the_catalog_lacks_are_deleted_from_the_receiver():
+    receiver = holding(b"a")
+    take_over(receiver, holding(b"z", Freeze()), donor_id=4)
+    receiver.inner.instances.defers_commands = True  # as in a recovery, which has no classes
+    calls = [CallInstance("Tally", key, msgspec.msgpack.encode(["add"])) for key in (b"a", b"z")]
+    apply(receiver, *calls)
+
+    state = MergedCopies(BEFORE, {2: receiver, 3: holding(b"z")}.get).replay(2).inner
+
+    deferred = [command for _, command in state.instances.tables["Tally"].deferred_commands]
+    assert deferred == [*calls, DeleteInstance("Tally", b"z")]
 
 
 def test_keys_of_a_donor_that_the_catalog_lacks_are_not_held_twice():

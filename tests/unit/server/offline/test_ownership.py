@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from aegis_replication import LocalCluster
-from aegis_replication._server.offline.ownership import keeping_owner
+from aegis_replication._server.offline.ownership import keeping_node_owner, keeping_owner
 from aegis_replication._server.offline.quarantine import quarantine
 from aegis_replication._server.offline.recovering import recover_as_sole_voter
 from aegis_replication._server.offline.recovering_shards import recover_shards
@@ -68,6 +68,17 @@ def test_recovery_of_shards_keeps_the_owner(tmp_path):
     recover_shards([directory], now_ms=1, random=Random(1))
 
     assert not_owned(directory) == []
+
+
+@pytest.mark.parametrize(("creator", "left"), [(OWNER, []), ((0, 0), ["identity", "new"])], ids=["user", "root"])
+def test_node_that_root_runs_hands_over_its_files_only_if_a_user_created_it(tmp_path, creator, left):
+    (give_away(tmp_path) / "identity").touch()
+    os.chown(tmp_path / "identity", *creator)
+
+    with keeping_node_owner(str(tmp_path)):
+        (tmp_path / "new").touch()
+
+    assert not_owned(tmp_path) == left
 
 
 def test_failed_tool_hands_over_its_files_and_those_of_a_killed_one_but_no_others(tmp_path):

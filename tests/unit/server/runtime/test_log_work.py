@@ -109,6 +109,20 @@ async def test_maintenance_resumes_when_a_background_flush_ends(monkeypatch: pyt
     assert len(steps) == 1
 
 
+@pytest.mark.parametrize("error", [None, DiskFailed("the helper has ended")])
+async def test_flush_that_ends_after_the_close_is_not_reported(
+    error: DiskFailed | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disk, reported = SlowDisk(monkeypatch), list[Any]()
+    work = log_work(reported, reported)
+    work.write([LogWrite(1, 1)])
+
+    work.close()
+    disk.end_flush(error)
+
+    assert reported == []
+
+
 async def test_failed_flush_is_reported_once_as_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     disk, flushed, failed = SlowDisk(monkeypatch), list[Any](), list[BaseException]()
     work = log_work(flushed, failed)

@@ -9,6 +9,7 @@ from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -192,6 +193,32 @@ async def test_snapshots_are_saved_one_at_a_time_unless_urgent(urgent: int) -> N
 
     assert saved == {SnapshotSaved}
     assert pulled == [2, *([5, 5, 2] if urgent == 5 else [urgent, 2, urgent]), 3, 3, 4, 4]
+
+
+async def test_unexpected_error_of_a_task_is_logged(caplog: pytest.LogCaptureFixture) -> None:
+    work, storage, _ = started_work()
+    storage.snapshots.receiver.receive = Mock(side_effect=KeyError("a bug"))
+
+    work.begin(StoreChunk(DATA_GROUP, "n2", META, 0, 1000, b""))
+    await asyncio.wait([*work._tasks])
+    await work.stop()
+
+    assert work.has_lost_work
+    assert caplog.messages == ["work on a snapshot failed"]
+    assert "KeyError: 'a bug'" in caplog.text
+
+
+async def test_repeated_reason_for_rejecting_chunks_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
+    work, storage, answers = started_work()
+    storage.snapshots.receiver.receive = Mock(side_effect=map(DiskFailed, ["first", "first", "second"]))
+
+    for _ in range(3):
+        work.begin(StoreChunk(DATA_GROUP, "n2", META, 0, 1000, b""))
+    await asyncio.wait([*work._tasks])
+    await work.stop()
+
+    assert caplog.messages == [f"node=n1 group=1: n2's snapshot was rejected: {why}" for why in ("first", "second")]
+    assert answers.empty()
 
 
 async def test_dropping_a_group_cancels_only_its_own_snapshot_work(monkeypatch: pytest.MonkeyPatch) -> None:

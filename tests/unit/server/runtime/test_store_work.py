@@ -1,0 +1,52 @@
+"""The maintenance of a disk store: unread exports expire, and a damaged engine is replaced."""
+
+import asyncio
+from unittest.mock import Mock
+
+from aegis_replication._server.runtime.store_work import StoreDelays, StoreWork
+from tests.support.virtual_time import run
+
+
+def started_work(damage=None):
+    """Return the running work on a fake store, its task, and a mock of the call that wakes the replicas."""
+
+    async def in_thread(call, *arguments):
+        return call(*arguments)
+
+    state, wake = Mock(needs_attention=False, has_layers=False, engine=Mock(damage=damage, path="state")), Mock()
+    work = StoreWork("n1", state, in_thread, wake, StoreDelays(export=1.0), asyncio.get_running_loop().time)
+    return work, asyncio.create_task(work.run(print)), wake
+
+
+def test_export_is_deleted_once_nobody_reads_it():
+    async def main():
+        work, running, _ = started_work()
+        exports = work.state.exports
+        for _ in range(2):
+            work.keep_export(2)
+            await asyncio.sleep(0.7)
+        exports.remove.assert_not_called()
+
+        await asyncio.sleep(0.7)
+
+        exports.retire_newest.assert_called_once_with(2)
+        exports.remove.assert_called_once_with(exports.retire_newest.return_value)
+        assert not running.done()
+
+    run(main())
+
+
+def test_replacement_of_a_damaged_engine_is_logged_and_wakes_the_replicas(caplog):
+    async def main():
+        work, running, wake = started_work(Mock(what="a bad block"))
+        await asyncio.sleep(0.2)
+        wake.assert_not_called()
+
+        work.state.maintain = lambda **_: setattr(work.state.engine, "damage", None)
+        await asyncio.sleep(0.2)
+
+        wake.assert_called_once()
+        assert not running.done()
+
+    run(main())
+    assert caplog.messages == ["node=n1: a bad block. Moved it to state.damaged; fetching the state from peers"]

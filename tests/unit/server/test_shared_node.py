@@ -1,0 +1,86 @@
+"""The node of a shared directory, run in this process: what it opens, refuses and reports to its starter."""
+
+import asyncio
+import resource
+from unittest.mock import Mock
+
+import pytest
+
+import aegis_replication as aegis
+from aegis_replication._server import shared_node
+from aegis_replication._server.shared_node import SharedNode
+from aegis_replication._server.sharing.launch import Order
+from aegis_replication._server.sharing.wishes import ClassPlace, Code, Wishes, wishes_of
+from aegis_replication.storage.sharing import Answer, SharedFiles
+from tests.support.stored_shards import _quick_disks  # noqa: F401
+
+
+class Tally(aegis.StateMachine):
+    total: int = 0
+
+    @aegis.command
+    def add(self) -> None:
+        self.total += 1
+
+
+@pytest.fixture(autouse=True)
+def _never_serves(monkeypatch):
+    """Fail before a node would close and write the descriptors that it expects from its starter."""
+    monkeypatch.setattr(asyncio, "start_unix_server", Mock(side_effect=AssertionError("the node serves")))
+
+
+def test_node_gets_the_sharding_of_its_starter(tmp_path):
+    sharding = aegis.Sharding("range", replication_factor=1)
+    wishes = wishes_of({"node.data": tmp_path, "sharding": sharding}, {}, (), None)
+
+    node = SharedNode(Order(str(tmp_path), wishes))
+
+    assert node._database._member.config.shard_settings().sharding == sharding
+
+
+def test_only_a_required_class_must_be_importable(tmp_path, caplog):
+    wishes = Wishes(code=Code(classes={"Till": ClassPlace("removed_shop:Till", "")}))
+
+    with pytest.raises(aegis.ConfigError, match="can't import a class"):
+        SharedNode(Order(str(tmp_path), wishes, required=("Till",)))
+    SharedNode(Order(str(tmp_path), wishes))
+
+    assert "it runs without that class" in caplog.text
+
+
+async def test_directory_of_a_cluster_is_not_shared(tmp_path):
+    async with aegis.LocalCluster(2, directory=tmp_path) as cluster:
+        await cluster.client().put("key", "value")
+    (tmp_path / "n1/shared").mkdir()
+
+    with pytest.raises(aegis.ConfigError, match="member of a cluster with n2, but shared=True"):
+        await SharedNode(Order(str(tmp_path / "n1"), Wishes())).run()
+
+
+@pytest.mark.parametrize("running", [None, Answer(is_stopping=True)], ids=["first", "takeover"])
+async def test_node_that_cannot_replay_its_log_never_serves_but_reports_a_takeover(running, tmp_path, monkeypatch):
+    async with aegis.open(tmp_path, machines=[Tally], timeout=60) as db:
+        await db.machine(Tally).add()
+    (tmp_path / "shared").mkdir()
+    monkeypatch.setattr(SharedFiles, "stop", lambda *_: running)
+    monkeypatch.setattr(shared_node, "report_takeover", report_takeover := Mock())
+    monkeypatch.setattr(shared_node, "time", Mock(monotonic=float, time_ns=int))
+
+    with pytest.raises(aegis.NodeFailed, match="Tally"):
+        await SharedNode(Order(str(tmp_path), Wishes())).run()
+
+    assert report_takeover.called == (running is not None)
+
+
+@pytest.mark.parametrize(
+    ("soft", "hard", "raised"),
+    [(256, resource.RLIM_INFINITY, 10_240), (256, 4096, 4096), (20_000, 30_000, 20_000), (resource.RLIM_INFINITY,) * 3],
+)
+def test_node_raises_a_low_limit_of_open_files(soft, hard, raised, monkeypatch):
+    limits = {resource.RLIMIT_NOFILE: (soft, hard)}
+    monkeypatch.setattr(resource, "getrlimit", limits.get)
+    monkeypatch.setattr(resource, "setrlimit", limits.__setitem__)
+
+    shared_node._raise_descriptor_limit()
+
+    assert limits == {resource.RLIMIT_NOFILE: (raised, hard)}

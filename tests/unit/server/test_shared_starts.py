@@ -1,0 +1,170 @@
+"""When a client starts the node of a shared directory, and what it makes of a failed start. No real node runs."""
+
+import asyncio
+import json
+import shlex
+import sys
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
+
+import msgspec
+import pytest
+
+import aegis_replication as aegis
+from aegis_replication._server.sharing import dialer
+from aegis_replication._server.sharing.dialer import SharedDialer
+from aegis_replication._server.sharing.launch import ORDER_VARIABLE, REPORT_DESCRIPTOR
+from aegis_replication._server.sharing.wishes import ClassPlace, Code, Wishes
+from aegis_replication.errors import ConfigError, DirectoryInUse, NodeFailed, StorageError, Unavailable
+from aegis_replication.storage.sharing import Answer, SharedFiles
+
+
+def process(opened, *classes):
+    places = {name: ClassPlace(f"shop:{name}", "/") for name in classes}
+    return Wishes(code=Code(classes=places, opened_ns=opened), opened_ns=opened)
+
+
+def answer_of(wishes, **state):
+    return Answer(wishes=msgspec.to_builtins(wishes), **state)
+
+
+class FakeNodes:
+    """The running node gives `answer`. A start raises `error`, or else replaces that node."""
+
+    def __init__(self):
+        self.answer, self.error, self.has_taken_over = None, None, False
+        self.orders, self.now = [], 0.0
+
+    def launch(self, files, order, start_lock):
+        self.orders.append(order)
+        return self
+
+    async def wait_ready(self):
+        if self.error is not None:
+            raise self.error
+        self.answer = answer_of(self.orders[-1].wishes)
+
+
+@pytest.fixture
+def nodes(monkeypatch):
+    fake = FakeNodes()
+    monkeypatch.setattr(SharedFiles, "ask", lambda files, request: fake.answer)
+    monkeypatch.setattr(dialer, "Launch", fake.launch)
+    monkeypatch.setattr(dialer, "time", SimpleNamespace(monotonic=lambda: fake.now))
+    return fake
+
+
+async def test_stalled_node_is_not_replaced(nodes, tmp_path):
+    nodes.answer = Answer(is_stalled=True)
+
+    with pytest.raises(Unavailable, match="paused or overloaded"):
+        await SharedDialer(tmp_path, process(1, "Till")).ensure_node()
+
+    assert not nodes.orders
+
+
+@pytest.mark.parametrize(("own", "started"), [((), {"Till"}), (("Cart",), {"Cart"})])
+async def test_successor_of_a_stopping_node_keeps_its_classes_unless_they_conflict(nodes, tmp_path, own, started):
+    nodes.answer = answer_of(process(1, "Till"), is_stopping=True)
+
+    await SharedDialer(tmp_path, process(2, *own)).ensure_node()
+
+    assert [order.wishes.code.classes.keys() for order in nodes.orders] == [started]
+
+
+async def test_directory_that_has_vanished_is_not_created_again(nodes, tmp_path):
+    client, nodes.answer = SharedDialer(tmp_path / "data", process(1)), answer_of(process(1))
+    await client.ensure_node()
+    nodes.answer = None
+
+    with pytest.raises(StorageError, match="holds no database"):
+        await client.ensure_node()
+
+    assert not (tmp_path / "data").exists()
+
+
+@pytest.mark.parametrize(("has_taken_over", "pause"), [(False, 1), (True, 60)])
+async def test_failed_start_is_repeated_only_after_a_pause(nodes, tmp_path, has_taken_over, pause):
+    nodes.answer, nodes.error, nodes.has_taken_over = answer_of(process(1)), ConfigError("broken"), has_taken_over
+    client, starts = SharedDialer(tmp_path, process(2, "Till")), []
+
+    for now in (0, pause - 0.1, pause):
+        nodes.now = now
+        with pytest.raises(ConfigError, match="broken"):
+            await client.ensure_node()
+        starts.append(len(nodes.orders))
+
+    assert starts == [1, 1, 2]
+
+
+async def test_older_process_does_without_a_class_that_a_rollback_has_removed(nodes, tmp_path):
+    async def import_classes():
+        if nodes.orders[-1].required:
+            raise ConfigError("the node can't import Cart")
+        await FakeNodes.wait_ready(nodes)
+
+    nodes.answer, nodes.wait_ready = answer_of(process(2, "Till")), import_classes
+
+    await SharedDialer(tmp_path, process(1, "Till", "Cart")).ensure_node()
+
+    assert [order.required for order in nodes.orders] == [("Till", "Cart"), ()]
+
+
+async def test_close_fails_a_call_that_waits_for_the_start(nodes, tmp_path):
+    client, nodes.wait_ready = SharedDialer(tmp_path, process(1)), asyncio.Event().wait
+    waiting = asyncio.create_task(client.ensure_node())
+    await asyncio.sleep(0)
+
+    await client.leave()
+
+    with pytest.raises(Unavailable, match="is closed"):
+        await waiting
+
+
+async def test_process_of_the_node_may_not_use_its_own_directory(nodes, tmp_path, monkeypatch):
+    monkeypatch.setenv(ORDER_VARIABLE, json.dumps({"root": str(tmp_path)}))
+
+    with pytest.raises(ConfigError, match="move the classes to a module of their own"):
+        await SharedDialer(tmp_path, process(1)).ensure_node()
+    await SharedDialer(tmp_path / "other", process(1)).ensure_node()
+
+    assert [order.root for order in nodes.orders] == [str(tmp_path / "other")]
+
+
+@pytest.mark.parametrize("last", ["no answer in time", "the node has ended"])
+async def test_call_that_times_out_names_the_failed_start_once(nodes, tmp_path, monkeypatch, last):
+    monkeypatch.setattr(aegis.Client, "_route", AsyncMock(side_effect=Unavailable(last)))
+    db, nodes.error = aegis.open(tmp_path, shared=True), Unavailable("the node has ended")
+
+    with pytest.raises(Unavailable, match=last) as raised:
+        await db.start()
+    await db.close()
+
+    assert str(raised.value).count("the node has ended") == 1
+
+
+async def test_callers_get_no_sockets_of_their_own_under_gevent(tmp_path, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setitem(sys.modules, "gevent.monkey", None)
+
+        assert await SharedDialer(tmp_path, process(1)).open_channel(Mock(), Mock(), 1) is None
+
+
+@pytest.mark.parametrize(
+    ("report", "error", "text"),
+    [
+        ("", Unavailable, "has ended while it started: see .*node.log"),
+        ('+["Config', Unavailable, "has ended while it started"),
+        ('+["ConfigError", "why"]\n', ConfigError, "^why$"),
+        ('["DirectoryInUse", "why"]\n', DirectoryInUse, "^why$"),
+        ('["CorruptRecord", "why"]\n', StorageError, "^why$"),
+        ('["KeyError", "why"]\n', NodeFailed, "^why$"),
+    ],
+)
+async def test_start_raises_the_error_that_the_process_reports(tmp_path, report, error, text):
+    python = tmp_path / "python"  # it removes itself, so a second start raises another error
+    python.write_text(f'#!/bin/sh\nrm "$0"\nprintf %s {shlex.quote(report)} >&{REPORT_DESCRIPTOR}\n')
+    python.chmod(0o700)
+
+    with pytest.raises(error, match=text):
+        await SharedDialer(tmp_path / "data", Wishes(code=Code(str(python)))).ensure_node()
