@@ -38,6 +38,7 @@ from aegis_replication.config.remembered import directory_of, stored_identity, w
 from aegis_replication.config.settings import ARGUMENT, NodeConfig
 from aegis_replication.errors import ConfigError, StorageError
 from aegis_replication.state_machine._user.api import StateMachine
+from aegis_replication.state_machine._user.initial_values import digest_state_types
 from aegis_replication.state_machine._user.instance_classes import check_classes, classes_of, with_classes
 from aegis_replication.state_machine._user.machine import machine_for
 from aegis_replication.state_machine._user.member_programs import describe_commands
@@ -486,4 +487,5 @@ def _make_peer_info(config: NodeConfig, storage: Storage, machine: Machine, *, a
         is_sharded=storage.identity.is_sharded,
         sharding=initial_sharding.describe() if initial_sharding else "",
         settings=config.explicit_settings(),
+        state_types=digest_state_types(machine) if classes else 0,
     )

@@ -13,8 +13,9 @@ import pytest
 import aegis_replication as aegis
 from aegis_replication._core.consensus.messages import StateDigest
 from aegis_replication._core.replica import comparison
+from aegis_replication.cluster import Cluster
 from aegis_replication.errors import AegisError, CommandFailed, InvalidCommand, UnreadableResult
-from tests.support.stored_shards import _quick_disks  # noqa: F401
+from tests.support.stored_shards import _quick_disks, at_rest  # noqa: F401
 from tests.support.variants import long
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
@@ -180,6 +181,29 @@ def test_new_attribute_is_not_reported_as_a_difference(tmp_path, mode):
         async with cluster_of(tmp_path, mode, [old, new, new]) as nodes:
             await nodes[0].machine(old).advance()
             assert await differing(nodes[0]) == set()
+
+    run(main())
+
+
+def test_merge_is_declined_until_all_nodes_have_a_new_attribute(tmp_path):
+    old = user()
+    new = type("User", (old,), {"__annotations__": {"limit": int}, "limit": 10})
+
+    async def main():
+        async with cluster_of(tmp_path, "shards", [new, new, old]) as nodes:
+            db = nodes[0]
+            await asyncio.gather(*[db.instance(old, key).advance() for key in "abcdefgh"])
+            await Cluster(db).split(2)  # the initial number of shards is the minimum
+            await at_rest(db)
+            with pytest.raises(AegisError, match="different versions of a class"):
+                await Cluster(db).merge(3)
+
+            await nodes[2].close()
+            nodes[2] = await aegis.open(tmp_path / "n3", node_id="n3", peers=NODES, **options("shards", new)).start()
+            await at_rest(db)
+            await Cluster(db).merge(3)
+
+            assert [(await db.instance(new, key).state())[0] for key in "abcdefgh"] == [1] * 8
 
     run(main())
 

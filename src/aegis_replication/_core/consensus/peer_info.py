@@ -46,6 +46,7 @@ class PeerInfo(msgspec.Struct, frozen=True, gc=False):
     sharding: str = ""  # the settings with which it would bootstrap shards, see Sharding.describe; "": none
     settings: ClusterSettings | None = None  # those that it was explicitly started with
     sharded_at: EntryId | None = None  # of a sharded node: the committed entry that ended its cluster's only group
+    state_types: int = 0  # a digest of the names and types of its classes' attributes; 0: not told
 
 
 class Cause(Enum):

@@ -245,6 +245,7 @@ class Hello(msgspec.Struct, frozen=True):
     sharding: str = ""
     settings: ClusterSettings | None = None  # to peers: the explicit ones; to clients: those in effect
     sharded_at: EntryId | None = None
+    state_types: int = 0
 
 
 _ENCODER = msgspec.msgpack.Encoder()

@@ -34,6 +34,11 @@ def initial_values(machine: Machine) -> InitialValues:
     return digests
 
 
+def digest_state_types(machine: Machine) -> int:
+    """Return a digest of the names and types of the attributes of all classes that `machine` runs."""
+    return crc32(msgspec.msgpack.encode([(name, form) for name, (form, _) in initial_values(machine).items()]))
+
+
 def _user_machines(machine: Machine) -> list[UserMachine]:
     """Return the machines of the users' classes within `machine`."""
     inner = wrapped_by(machine)
