@@ -1,5 +1,6 @@
 """Tests of MemberPrograms: during a rolling update, the leader logs only commands that all members can read."""
 
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field, make_dataclass
 from datetime import date
@@ -12,7 +13,9 @@ import msgspec
 import pytest
 
 from aegis_replication.errors import InvalidCommand
+from aegis_replication.state_machine._user import api
 from aegis_replication.state_machine._user.api import StateMachine, call, command
+from aegis_replication.state_machine._user.fields import fill_in_factories
 from aegis_replication.state_machine._user.machine import machine_for
 from aegis_replication.state_machine._user.member_programs import MemberPrograms, describe_commands, state_format
 from aegis_replication.state_machine.commands import NO_SESSION, Put, encode_command
@@ -309,6 +312,31 @@ def test_leader_fills_an_array_up_to_its_last_factory(tag: str | None, sent: lis
 @pytest.mark.parametrize("factory", [object, str])
 def test_factory_of_the_wrong_type_is_not_logged(factory: Any) -> None:
     assert logged_from_older_client(numbered(factory), {"text": "x"}) == {"text": "x"}
+
+
+def test_factory_whose_copy_fails_in_post_init_is_not_logged() -> None:
+    @dataclass
+    class Tally:
+        votes: dict[str, int] = field(default_factory=Counter)
+
+        def __post_init__(self) -> None:
+            assert self.votes["yes"] >= 0
+
+    assert logged_from_older_client(Tally, {}) == {}
+
+
+@pytest.mark.parametrize("length", [6, 10])  # at 6, only the longer headers exceed the limit
+def test_factories_do_not_grow_a_call_beyond_an_entry(length: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(api, "_FILLED_BYTES_MAX", 40)
+    line: Any = make_dataclass("Line", [("id", int, field(default_factory=int))])
+
+    assert logged_from_older_client(list[line], [{}] * length) == [{}] * length
+
+
+def test_list_without_objects_is_not_rewritten_for_factories() -> None:
+    numbers = msgspec.msgpack.encode([1, 2])
+
+    assert fill_in_factories(msgspec.inspect.type_info(list[int]), numbers) == numbers
 
 
 @pytest.mark.parametrize("older", [None, shop(taking(Note))])

@@ -34,7 +34,7 @@ from typing import Any, ClassVar, Concatenate, Self, cast, get_origin, get_type_
 
 import msgspec
 
-from aegis_replication._base.interruptions import raise_unless_own
+from aegis_replication._base.interruptions import raise_unless_own, raise_unless_repeated
 from aegis_replication.errors import UNDECODABLE, InvalidArgument, InvalidCommand, UnreadableResult
 from aegis_replication.state_machine._user.containers import set_defaults
 from aegis_replication.state_machine._user.fields import fill_in_factories, keep_fields, unknown_fields
@@ -43,9 +43,13 @@ from aegis_replication.state_machine._user.shapes import ChangedByLoading, Codec
 from aegis_replication.state_machine._user.signatures import MarkedMethod, P, ProxyCall, R
 from aegis_replication.state_machine._user.type_forms import form_with_records
 from aegis_replication.state_machine.commands import encode_query
+from aegis_replication.state_machine.limits import VALUE_BYTES_HIGHEST
 
 _DECODE_ERRORS = (*UNDECODABLE, UnicodeEncodeError, TypeError, OverflowError)
 """The errors that encoding and decoding raise for arguments of the wrong type."""
+
+_FILLED_BYTES_MAX = VALUE_BYTES_HIGHEST
+"""How large default factories may make a call: as large as the largest value, which always fits into an entry."""
 
 _elements_of = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
@@ -320,16 +324,20 @@ class Method:
         return found
 
     def fill_in_fields(self, arguments: list[msgspec.Raw]) -> list[msgspec.Raw]:
-        """Return encoded arguments with the omitted fields that each replica would take from a default factory."""
+        """Return encoded arguments with the omitted fields that each replica would take from a default factory.
+
+        An argument stays as it is if the result would be unreadable, or too large for an entry.
+        """
         filled = arguments.copy()
         for position, (info, codec) in self._factory_parameters.items():
             if position >= len(arguments):
                 break
             given = bytes(arguments[position])
-            with suppress(*_DECODE_ERRORS):  # a default that doesn't match its type is usable, but can't be logged
-                if encode_query(codec.decode(given)) != given:
-                    codec.decode(complete := fill_in_factories(info, given))
-                    filled[position] = msgspec.Raw(complete)
+            bytes_max = _FILLED_BYTES_MAX - sum(map(len, filled)) + len(given)
+            try:
+                filled[position] = msgspec.Raw(_fill_in_argument(info, codec, given, bytes_max))
+            except Exception as error:  # a default may be usable, although its type or __post_init__ rejects its copy
+                raise_unless_repeated(error, _fill_in_argument, info, codec, given, bytes_max)
         return filled
 
     def without_refused_defaults(self, called: msgspec.Struct, refusal: str) -> msgspec.Struct | None:
@@ -419,6 +427,15 @@ def resolve_type_hints(annotated: Any, where: str) -> dict[str, Any]:
         return get_type_hints(annotated, include_extras=True)
     except NameError as error:
         raise InvalidArgument(f"{where}: {error}; define the types it uses at the top of its module") from None
+
+
+def _fill_in_argument(info: msgspec.inspect.Type, codec: Codec, given: bytes, bytes_max: int) -> bytes:
+    """Return `given` with its factories' values, if that fits into `bytes_max`. Raises the errors of its type."""
+    again = encode_query(codec.decode(given))
+    if again == given or len(again) > bytes_max:
+        return given
+    codec.decode(complete := fill_in_factories(info, given))
+    return complete if len(complete) <= bytes_max else given
 
 
 def _make_message_type(name: str, fields: list[Any]) -> type[msgspec.Struct]:

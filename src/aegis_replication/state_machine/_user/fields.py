@@ -99,6 +99,8 @@ def fill_in_factories(info: inspect.Type, data: bytes | Raw) -> bytes:
         case inspect.UnionType(types=members):
             member = next((each for each in members if _form_matches(form_of(each), is_map, parts)), None)
             return data if member is None else fill_in_factories(member, data)
+        case inspect.CollectionType() | inspect.DictType() if not record_forms_in(form_of(info)):
+            return data
         case inspect.CollectionType(item_type=item):
             types = repeat(item)
         case inspect.TupleType():
