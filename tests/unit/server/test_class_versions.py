@@ -175,7 +175,8 @@ def test_node_with_another_initial_value_is_reported(tmp_path, mode, caplog):
 @in_each_mode
 def test_new_attribute_is_not_reported_as_a_difference(tmp_path, mode):
     old = user()
-    new = type("User", (old,), {"__annotations__": {"limit": int}, "limit": 10})
+    added = {"limit": 10, "friends": {"ada": old.Profile(), "bob": old.Profile()}}
+    new = type("User", (old,), {"__annotations__": {"limit": int, "friends": dict[str, old.Profile]}, **added})
 
     async def main():
         async with cluster_of(tmp_path, mode, [old, new, new]) as nodes:

@@ -236,7 +236,7 @@ class _DictAttribute:
         return self._encode_parts(value.freeze(), with_defaults and self.has_defaults)
 
     def _encode_parts(self, frozen: FrozenItems, with_defaults: bool) -> Iterator[bytes]:
-        """Yield frozen items in parts of about PIECE_BYTES."""
+        """Yield frozen items in parts of about PIECE_BYTES, or singly `with_defaults`, which is slow."""
         before, encoded = frozen.before, list[bytes]()
         size = 0
         for pair in zip(frozen.keys, frozen.values, strict=True):
@@ -247,7 +247,7 @@ class _DictAttribute:
             if with_defaults:
                 encoded[-1] = self._pair_codec.with_defaults(encoded[-1])
             size += len(encoded[-1])
-            if size >= PIECE_BYTES:
+            if with_defaults or size >= PIECE_BYTES:
                 yield join_commands(encoded)
                 encoded, size = [], 0
         if encoded:
@@ -264,6 +264,8 @@ class _DictAttribute:
 
 class UserMachine(MachineBase):
     """The CommandMachine that runs the commands and queries of a user's StateMachine."""
+
+    _compares_with_defaults = True  # whether a comparison has to fill them in
 
     def __init__(self, machine: StateMachine, codec: type[Codec] = Codec) -> None:
         self.kind = type(machine).__name__
@@ -292,8 +294,10 @@ class UserMachine(MachineBase):
         }
         # Whether the state holds dataclasses with optional fields.
         self.has_defaults = any(each.has_defaults for each in self._attributes.values())
-        self._comparable_initial_parts = {
-            name: list(parts) for name, parts in self._freeze_attributes(with_defaults=True)
+        self._comparable_initial_parts = self.initial_parts | {
+            name: list(each.freeze(machine.__dict__[name], with_defaults=True))
+            for name, each in self._attributes.items()
+            if each.has_defaults and self._compares_with_defaults
         }
         handlers: dict[type, Callable[[Any], Any]] = {}
         self._queries: dict[type, Callable[[Any], Any]] = {}
@@ -486,7 +490,7 @@ class UserMachine(MachineBase):
         have loaded an object from an earlier class's snapshot, while another has created it from the log.
         """
         head = _Head(self.kind, FORMAT_VERSION, self.machine.clock_ms, self.machine.index, ())
-        frozen = self._freeze_attributes(with_defaults=True)
+        frozen = self._freeze_attributes(with_defaults=self._compares_with_defaults)
         return _snapshot_pieces(head, [(name, self._unless_begun(name, parts)) for name, parts in frozen])
 
     def _unless_begun(self, name: str, parts: Iterator[bytes]) -> Iterator[bytes]:
