@@ -461,7 +461,7 @@ class Replica:
             reads.on_output(output, effects)
         if self.full and reads.ready and not self.raft.is_leader:
             what = f"node {self.node} lacks the newest entries: {self.full}. Use another node"
-            callers = reads.drop_beyond(self.raft.log.last_index)
+            callers = reads.drop_beyond(self.raft.log.durable)  # later entries may be waiting for space
             effects.replies.extend(reply_with(caller, wire.OVERLOADED, what) for caller in callers)
         if reads.unfinished:
             reads.advance_unfinished(effects)

@@ -564,6 +564,20 @@ def test_large_list_queries_are_spread_over_loop_iterations(cluster: Engines) ->
     assert {cluster.answer(request)[0] for request in lists} == {wire.OK}
 
 
+def test_follower_refuses_reads_while_a_no_op_waits_for_disk_space(cluster: Engines) -> None:
+    """On a copy-on-write file system, even a write to the reserve can wait until space is freed."""
+    full, *_ = (name for name in cluster.names if name != cluster.leader)
+    cluster.tell(full, DiskSpaceChanged(0, "its disk is full"))
+    cluster.held[full] = []
+    cluster.replica(cluster.leader).raft.propose(Kind.NO_OP, b"")
+    cluster.pass_time(200)
+
+    read = cluster.ask(full, wire.encode_read(0, commands.encode_query(commands.Get(b"k"))), kind=wire.READ)
+    cluster.pass_time(200)
+
+    assert cluster.answer(read)[0] == wire.OVERLOADED
+
+
 def test_follower_with_full_disk_serves_only_stale_reads(cluster: Engines) -> None:
     leader = cluster.leader
     full, *_ = (name for name in cluster.names if name != leader)
