@@ -1,9 +1,9 @@
 """Raft §5.3 on a full disk: a follower's replies to entries that it can't store."""
 
-from aegis_replication._core.consensus.messages import AppendReply
-from aegis_replication.log import EntryId
+from aegis_replication._core.consensus.messages import AppendEntries, AppendReply
+from aegis_replication.log import EntryId, Kind
 from tests.support.raft_cluster import Cluster
-from tests.support.raft_replicas import append, only, replica, settle, told
+from tests.support.raft_replicas import append, entry, only, replica, settle, told
 
 
 def follower(free_bytes: int | None):
@@ -89,3 +89,23 @@ def test_new_leader_commits_its_no_op_on_full_disks() -> None:
 
     (leader,) = (cluster[node] for node in cluster.leaders)
     assert leader.log.term_at(leader.log.committed) == leader.term
+
+
+def test_command_that_arrives_with_a_no_op_does_not_use_the_reserve() -> None:
+    raft = follower(0)
+
+    answers(raft, AppendEntries(1, EntryId(1, 3), 0, 0, (entry(1, 4, kind=Kind.NO_OP, count=0), entry(1, 5, b"x"))))
+
+    assert raft.log.term_at(5) is None
+
+
+def test_follower_with_full_disk_acknowledges_a_no_op_only_once_it_is_durable() -> None:
+    """The reserve may be used up, and guarantees nothing on a copy-on-write file system."""
+    raft = follower(0)
+
+    raft.step("b", AppendEntries(1, EntryId(1, 3), 0, 2, (entry(1, 4, kind=Kind.NO_OP, count=0),)))
+    waiting = raft.take_output()
+    raft.on_persisted(waiting.write.number)
+
+    assert waiting.messages == [("b", AppendReply(1, 2, 3))]
+    assert answers(raft) == [AppendReply(1, 2, 4)]

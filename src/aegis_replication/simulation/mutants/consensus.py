@@ -1,6 +1,6 @@
 """Mutants of Raft's rules (Raft Figure 2, §5.2 to §5.4, §7; thesis §6.4)."""
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -22,7 +22,7 @@ from aegis_replication._core.replica.events import ChunkStored
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.replica.restoring import load_snapshot
 from aegis_replication._core.replica.snapshot_flow import SnapshotFlow
-from aegis_replication.log import Entry, EntryId, ReplicatedLog, SnapshotMeta
+from aegis_replication.log import Entry, EntryId, Kind, ReplicatedLog, SnapshotMeta
 from aegis_replication.simulation.mutants.mutant import MutantGroup, around, instead, replaced
 
 bugs = MutantGroup()
@@ -214,6 +214,18 @@ def read_before_no_op(before_output: Any, leader: Leader) -> None:
     first_own, leader.heartbeat_rounds.first_own = leader.first_own, 0
     before_output(leader)
     leader.heartbeat_rounds.first_own = first_own
+
+
+@bugs.around(replica_state.ReplicaState, "reserve_space")
+def no_op_needs_room(reserve_space: Any, state: replica_state.ReplicaState, entries: Sequence[Entry]) -> Any:
+    """A follower without disk space refuses no-ops, so a new leader serves no reads."""
+    return state.free_bytes != 0 and reserve_space(state, entries)
+
+
+@bugs.around(replica_state.ReplicaState, "reserve_space")
+def commands_use_reserve(reserve_space: Any, state: replica_state.ReplicaState, entries: Sequence[Entry]) -> Any:
+    """Commands that arrive with a no-op use up the disk space that is reserved for votes."""
+    return any(entry.kind == Kind.NO_OP for entry in entries) or reserve_space(state, entries)
 
 
 @bugs.instead(HeartbeatRounds, "read")
