@@ -2,7 +2,7 @@
 
 import os
 import socket
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import asynccontextmanager
 
 from aegis_replication._client.client import Client
@@ -12,7 +12,7 @@ from aegis_replication.cli.job_processes import run_job
 from aegis_replication.cli.job_supervisor import Supervisor
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.options import Flag, make_command
-from aegis_replication.cli.output import print_bytes, print_json, text_or_base64
+from aegis_replication.cli.output import print_bytes, print_json, say, text_or_base64
 from aegis_replication.cli.target import CLIENT_OPTIONS, TARGET, ClientOptions, Target
 from aegis_replication.errors import InvalidArgument
 
@@ -111,3 +111,31 @@ def elect(
                 await held.lost.wait()
 
     options.call(main)
+
+
+def check_program_arguments(words: Sequence[str]) -> None:
+    """Warn if the parser will take an argument away from COMMAND. `words` are those after `aegis lock`.
+
+    Raises InvalidArgument for a help flag, with which the program wouldn't run, and yet the exit code would be 0.
+    """
+    options = {name: each for each in app.assemble_argument_collection() for name in each.names if name[0] == "-"}
+    command = _undelimited_command(words, [name for name, each in options.items() if each.hint is not bool])
+    exposed = command[: command.index("--") + 1] if "--" in command else command
+    cure = "use `aegis lock NAME [OPTIONS] -- COMMAND`"
+    if flags := [word for word in exposed if word in app.help_flags]:
+        raise InvalidArgument(f"{flags[0]} could be meant for aegis or for {command[0]!r}, so nothing was run: {cure}")
+    if taken := [name for word in exposed if (name := word.partition("=")[0]) in (*options, "--debug", "--")]:
+        say(f"aegis: warning: aegis takes {', '.join(taken)} for itself, and not for {command[0]!r}: {cure}")
+
+
+def _undelimited_command(words: Sequence[str], options_with_value: Collection[str]) -> list[str]:
+    """Return `words` from the program's name on, or [] if there is none before --."""
+    rest, has_name = iter(words), False
+    while (word := next(rest, "--")) != "--":
+        if word in options_with_value:
+            next(rest, None)
+        elif not word.startswith("-"):
+            if has_name:
+                return [word, *rest]
+            has_name = True
+    return []

@@ -81,14 +81,15 @@ def main(arguments: Sequence[str] | None = None, *, on_handlers_set: Callable[[]
 
     `on_handlers_set` is called as soon as signals are handled.
     """
-    words = list(sys.argv[1:] if arguments is None else arguments)
+    given = sys.argv[1:] if arguments is None else arguments
+    words = list(given)
     if arguments is None:
         _tune_garbage_collector()
     debug = _pop_debug_flag(words)
     _end_on_signals(is_node=words[:2] == ["node", "start"])
     _configure_output_streams()
     process = os.getpid()
-    code = _run(words, debug, on_handlers_set)
+    code = _run(words, given, debug, on_handlers_set)
     if os.getpid() != process:  # a process that `aegis lock` forked must not return to the caller
         os._exit(code)
     try:
@@ -98,12 +99,17 @@ def main(arguments: Sequence[str] | None = None, *, on_handlers_set: Callable[[]
     return code
 
 
-def _run(words: list[str], debug: bool, on_handlers_set: Callable[[], None]) -> int:
+def _run(words: list[str], given: Sequence[str], debug: bool, on_handlers_set: Callable[[], None]) -> int:
+    """Run the command in `words`, which are the `given` arguments without --debug."""
     try:
         on_handlers_set()
         app = make_app()
         if words[-1:] == ["--version"] and not app.parse_commands(words[:-1])[2]:  # only a command's name precedes it
             words = ["--version"]
+        if words[:1] == ["lock"]:
+            from aegis_replication.cli.locks import check_program_arguments
+
+            check_program_arguments(given[given.index("lock") + 1 :])
         result = app(words)
         sys.stdout.flush()
         return int(result or 0)

@@ -63,6 +63,8 @@ def _unknown_option(error: Any, *, takes_text: bool) -> str:
     if name in options:
         return f"{name} comes after --, which ends the options: put it before"
     text = f"unknown option {name}"
+    if tuple(error.command_chain or ()) == ("lock",):
+        text += " (if it belongs to COMMAND, put -- before COMMAND)"
     positional = "FILE" if name == "--config" and "config" in error.command_chain else name.lstrip("-").upper()
     if positional in options:
         return f"{text}: give {positional} as an argument, without {name}"

@@ -43,6 +43,56 @@ def test_lock_uses_shell_exit_codes_for_missing_and_killed_commands(
     assert killed.out == "--help --debug -- \n"
 
 
+@pytest.fixture
+def jobs(monkeypatch):
+    """The commands that `aegis lock` would run. It neither forks nor connects."""
+    commands = []
+    monkeypatch.setattr("aegis_replication.cli.locks.run_job", lambda command, _: commands.append(" ".join(command)))
+    return commands
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "lock job df -h",
+        "lock job df --help",
+        "lock job cat -v file",
+        "--debug lock --wait 0 job --ttl=5 psql -h db",
+        "lock --insecure job --ignore-daemons du -h -- file",
+    ],
+)
+def test_lock_fails_if_an_option_keeps_its_program_from_running(aegis, jobs, line):
+    ran = aegis(*line.split())
+
+    assert (ran.code, ran.out, jobs) == (2, "", [])
+    assert "-- COMMAND" in ran.err or "put -- before COMMAND" in ran.err
+
+
+@pytest.mark.parametrize("line", ["-h", "job --wait 0 --help", "job -h df", "job -h -- df"])
+def test_lock_prints_help_for_a_flag_before_its_program(aegis, jobs, line):
+    ran = aegis("lock", *line.split())
+
+    assert (ran.code, ran.err, jobs) == (0, "", [])
+    assert "Examples:" in ran.out
+
+
+@pytest.mark.parametrize(
+    ("line", "command", "taken"),
+    [
+        ("job rsync --timeout=9 a b", "rsync a b", "--timeout"),
+        ("job make --debug --wait 0", "make", "--debug, --wait"),
+        ("job rm -- -h", "rm -h", "--"),
+        ("job --wait 0 --debug head -1 NAME", "head -1 NAME", ""),
+        ("job -- df -h --wait -- --debug", "df -h --wait -- --debug", ""),
+    ],
+)
+def test_lock_warns_of_the_arguments_that_it_takes_from_its_program(aegis, jobs, line, command, taken):
+    ran = aegis("lock", *line.split())
+
+    assert (ran.code, jobs) == (0, [command])
+    assert f"takes {taken} for itself" in ran.err if taken else ran.err == ""
+
+
 def test_export_keeps_ttls_and_omits_leased_keys(aegis: Any, served: sync.Client, tmp_path: Path) -> None:
     lease, file = aegis("lease", "grant", "--ttl", "9999").out.strip(), str(tmp_path / "all.jsonl")
     assert aegis("kv", "put", "leased", "1", "--lease", lease).code == 0
