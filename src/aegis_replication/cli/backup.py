@@ -71,6 +71,8 @@ def backup(
     within
         The timeout for copying the backup from the cluster, in seconds.
     """
+    if not within > 0:
+        raise InvalidArgument(f"--within {within:g} is not a time in seconds: give a number above 0")
     is_piped = str(file) == "-"
     if keep is not None and (keep < 1 or is_piped or not file.is_dir()):
         raise InvalidArgument(f"{file} --keep {keep}: give an existing directory, and keep at least 1 backup")

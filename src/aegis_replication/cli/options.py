@@ -56,11 +56,12 @@ def parse_size(text: str) -> int | None:
 def check_numbers(_app: Any, _commands: tuple[str, ...], arguments: Iterable[Any]) -> None:
     """Refuse 1.5 as a whole number, which cyclopts would round. Warn of null, which jq prints for a missing field."""
     for argument in arguments:
-        if argument.hint in (int | None, float | None) and any(token.value == "null" for token in argument.tokens):
-            say(f"aegis: warning: {argument.name} is null, so its default applies: give a number, or omit it")
+        nulls = [token.value for token in argument.tokens if token.value.lower() in ("null", "none")]
+        if nulls and argument.hint in (int | None, float | None):
+            say(f"aegis: warning: {argument.name} is {nulls[0]}, so its default applies: give a number, or omit it")
         if argument.hint is int or int in get_args(argument.hint):
             for token in argument.tokens:
-                if "." in token.value and not _is_whole_number(token.value):
+                if re.search(r"\.|\d[eE]-", token.value) and not _is_whole_number(token.value):
                     raise CoercionError(f"{token.value} is not a whole number", argument=argument, token=token)
 
 

@@ -77,6 +77,16 @@ def test_null_in_place_of_a_number_gets_a_warning(aegis, served):
     assert aegis("kv", "put", "null", "null", "--ttl", "60") == (exit_codes.OK, "", "")
     assert "--ttl is null" in aegis("kv", "put", "k", "v", "--ttl", "null").err
     assert "REVISION is null" in aegis("history", "compact", "null").err
+    assert "--ttl is None" in aegis("kv", "put", "k", "v", "--ttl", "None").err
+
+
+def test_fraction_with_an_exponent_is_not_rounded(aegis, served):
+    assert "1e-05 is not a whole number" in aegis("kv", "incr", "k", "--by", "1e-05").err
+    assert aegis("kv", "incr", "k", "--by", "20e-1").out == "2\n"
+
+
+def test_backup_names_the_option_of_a_bad_time_limit(aegis, served, tmp_path):
+    assert "--within 0 is not" in aegis("backup", str(tmp_path / "backup"), "--within", "0").err
 
 
 def test_json_array_stands_for_a_tuple_in_a_set(aegis, served):
