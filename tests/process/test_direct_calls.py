@@ -77,6 +77,17 @@ def after_next_send(monkeypatch: pytest.MonkeyPatch, action: Callable[[], Any]) 
     monkeypatch.setattr(SocketChannel, "_reply", lose)
 
 
+def test_short_program_opens_no_second_connection(url, monkeypatch):
+    monkeypatch.setattr(direct, "CALLS_BEFORE_CHANNEL", 8)
+
+    with sync.connect(url, timeout=HUNG_SECONDS) as db:
+        for _ in range(7):
+            db.get("n")
+
+        assert not any(link.channels for link in db._inner._exchange.links.all())
+        assert warm_up(db).channels
+
+
 @pytest.mark.parametrize("has_mutant", [False, True])
 def test_write_whose_reply_is_lost_is_applied_once(db, monkeypatch, has_mutant):
     def resume_under_a_new_sequence(writer, command, body, session, timeout, name):

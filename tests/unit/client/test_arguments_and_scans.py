@@ -103,6 +103,11 @@ def test_connect_takes_a_list_or_the_environment_variable(monkeypatch: pytest.Mo
     assert joined_addresses(("grpc://n1:1", "n2:1")) == "grpc://n1:1,n2:1"
 
 
+def test_error_for_mixed_schemes_quotes_the_addresses_as_given() -> None:
+    with pytest.raises(aegis.InvalidArgument, match=r"\['grpc://a', 'aegis://b'\] have different schemes"):
+        joined_addresses(["grpc://a", "aegis://b"])
+
+
 @pytest.mark.parametrize(
     ("addresses", "message"),
     [(None, "set AEGIS_ENDPOINTS"), ([], "0 nodes"), ([1], "give text"), (["grpc://a", "aegis://b"], "schemes")],

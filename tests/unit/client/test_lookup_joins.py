@@ -199,6 +199,23 @@ def test_a_page_needs_no_snapshot_while_keys_outside_it_change(monkeypatch):
     with_users(check, shards=2)
 
 
+def test_a_page_reads_the_status_in_the_shard_of_its_entries(monkeypatch):
+    async def check(db, users):
+        async def note(layout, queries, *arguments):
+            asked.update(queries)
+            return await read_each(layout, queries, *arguments)
+
+        asked, read_each, last_status = set(), Layout.read_each, users._indexes.declared[1].status_keys[-1]
+        await aegis.Cluster(db).split((await db.shard_map()).shards[0].id, at=last_status)
+        await found(users)
+        monkeypatch.setattr(Layout, "read_each", note)
+
+        assert [await found(users) for _ in range(5)] == [[0, 1, 2, 3, 4]] * 5
+        assert len(asked) == 1
+
+    with_users(check, aegis.Sharding(strategy="range", replication_factor=1))
+
+
 def test_a_repeated_count_fetches_only_the_changed_records(monkeypatch):
     async def check(db, users):
         async def note(reply):

@@ -198,6 +198,16 @@ async def test_a_record_that_moves_behind_stale_entries_is_found(db: Any, notes:
 
 
 @one_group
+async def test_a_failed_cas_reads_without_a_commit(notes: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    version = await notes.put(1, Note("old"))
+    monkeypatch.setattr(aegis.Transaction, "_submit", submit := AsyncMock())
+
+    swap = await notes.cas(1, Note("new"), expect_version=version + 1)
+
+    assert (swap.succeeded, swap.version, submit.call_count) == (False, version, 0)
+
+
+@one_group
 async def test_a_record_that_moves_to_its_stale_entry_is_counted_once(db: Any, notes: Any, monkeypatch: Any) -> None:
     await notes.put(0, Note("a", rank=2))
     await db.delete(notes.key(0))

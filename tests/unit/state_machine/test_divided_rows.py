@@ -7,7 +7,7 @@ import pytest
 
 from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication._core.sharding.shard_machine import Split
-from aegis_replication.state_machine import _divided_rows
+from aegis_replication.state_machine import _divided_rows, key_value
 from aegis_replication.state_machine.base import finish
 from aegis_replication.state_machine.commands import Put, Store
 from aegis_replication.state_machine.coordination import Track
@@ -102,6 +102,21 @@ def test_division_completes_although_keys_are_appended_faster_than_they_are_read
         store.divided.advance()
 
     assert store.divided.is_complete
+
+
+def test_new_shard_indexes_the_expiry_of_divided_rows_in_steps(monkeypatch):
+    def steps_to_restore(count):
+        parent, split = shard_machine().inner, SPLITS[0]
+        parent.handlers[Track](Track(1, 100, 10_000))
+        for number in range(count):
+            parent.handlers[Store](Store(b"9%d" % number, b"", 0, 5))
+        parent.store.divide(split.cut())
+        finish(parent.handlers[Split](split))
+        return len([*shard_machine().restore_in_steps(parent.split_off.first_snapshot())])
+
+    monkeypatch.setattr(key_value, "STEP_KEYS", 5)
+
+    assert steps_to_restore(21) == steps_to_restore(1) + 4
 
 
 @pytest.mark.parametrize("split", SPLITS)

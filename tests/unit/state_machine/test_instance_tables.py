@@ -8,12 +8,13 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication._core.sharding.shard_machine import Split
-from aegis_replication.errors import IncompatibleVersion, InvalidCommand
+from aegis_replication.errors import IncompatibleVersion, InvalidCommand, ProtocolError
 from aegis_replication.shard.map import token_of
 from aegis_replication.simulation.instances import Wallet
 from aegis_replication.simulation.store_engine import SimulatedEngine
+from aegis_replication.state_machine._instances import snapshots
 from aegis_replication.state_machine._instances.messages import CallInstance, DeleteInstance
-from aegis_replication.state_machine._instances.table import ResidencyLimits
+from aegis_replication.state_machine._instances.table import InstanceTable, ResidencyLimits
 from aegis_replication.state_machine._user import member_programs
 from aegis_replication.state_machine._user.instance_classes import ClassRunner
 from aegis_replication.state_machine._user.member_programs import MemberPrograms, describe_commands
@@ -120,6 +121,30 @@ def test_commands_replayed_without_the_class_run_at_next_restore():
     assert heirs[0].machine.digest() == heirs[1].machine.digest()
 
 
+def test_restore_runs_deferred_commands_in_steps(monkeypatch):
+    monkeypatch.setattr(snapshots, "STEP_KEYS", 3)
+    offline, restored = Lab(), Lab(Account)
+    offline.instances.defers_commands = True
+    for _ in range(10):
+        offline.call(b"k", Account.deposit)
+
+    with patch.object(InstanceTable, "apply", autospec=True, side_effect=InstanceTable.apply) as apply:
+        applied = {apply.call_count for _ in restored.machine.restore_in_steps(offline.freeze())}
+
+    assert applied - {0, 10} == {3, 6, 9}
+    assert restored.query(b"k", Account.total) == 10
+
+
+def test_restore_rejects_more_instances_than_the_snapshot_declares():
+    one, two = Lab(Account), Lab(Account)
+    for lab, key in ((one, b"first"), (two, b"first"), (two, b"second")):
+        lab.call(key, Account.deposit)
+    pieces = [other if b"second" in other else own for own, other in zip(one.freeze(), two.freeze(), strict=True)]
+
+    with pytest.raises(ProtocolError, match="1 instances of Account has 2"):
+        Lab(Account, pieces=pieces)
+
+
 @pytest.mark.parametrize("strategy", ["hash", "range"])
 @pytest.mark.parametrize("absorbs", [False, True])
 def test_disk_rows_revert_to_checkpoint_after_split_and_crash(strategy, absorbs):
@@ -201,6 +226,13 @@ def logged(own, other, command):
     programs = MemberPrograms(Lab(own).machine)
     programs.record_member_program("n2", describe_commands(Lab(other).machine))
     return programs.fill_in_instance_defaults(encode_command(b"", 0, 0, command), command, "n1")
+
+
+@pytest.mark.parametrize("command", [message(CallInstance, b"k", Account.deposit), DeleteInstance("Account", b"k")])
+@pytest.mark.parametrize(("own", "other", "node"), [(Account, Notes, "n2"), (Notes, Account, "n1")])
+def test_command_is_not_logged_while_a_member_lacks_its_class(own, other, node, command):
+    with pytest.raises(InvalidCommand, match=f"{node} has no class Account: start every node with"):
+        logged(own, other, command)
 
 
 def test_leader_fills_defaults_and_rejects_calls_unknown_to_a_member():

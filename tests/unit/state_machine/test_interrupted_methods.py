@@ -4,7 +4,9 @@ import asyncio
 import dataclasses
 import itertools
 import random
+import sys
 import uuid
+from bisect import bisect_left
 
 import msgspec
 import pytest
@@ -143,6 +145,57 @@ def test_exception_at_any_line_of_a_query_reaches_the_program_and_is_never_the_a
             assert list(machine.freeze()) == state
 
     run(main())
+
+
+@pytest.mark.parametrize("interrupted_run", [0, 1])
+def test_failing_query_returns_its_own_error_whichever_run_is_interrupted(interrupted_run):
+    runs, signal, reported = itertools.count(), TimeoutError("signal"), []
+
+    class Failing(Jobs):
+        @aegis.query
+        def look(self) -> None:
+            raise signal if next(runs) == interrupted_run else ValueError("own")
+
+    async def main():
+        asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(context["exception"]))
+        machine = machine_for(Failing)
+        return machine.query(bytes(encoded(machine, "look")))
+
+    assert run(main()).detail == ["ValueError", "own"]
+    assert reported == [signal]
+
+
+def test_deeply_recursive_command_fails_with_its_own_error_on_a_deep_stack():
+    def below(calls, function):
+        return below(calls - 1, function) if calls else function()
+
+    class Deep(Jobs):
+        @aegis.command
+        def descend(self, calls: int) -> None:
+            below(calls, lambda: self.reject(["own"]))
+
+    machine = machine_for(Deep)
+    entry = entry_of(machine, ("descend", sys.getrecursionlimit() - 100))
+
+    [result] = run(on_loop(below, 200, lambda: machine.apply(entry)))
+
+    assert result.detail == ["ValueError", "own"]
+
+
+def test_command_that_nests_just_too_deeply_is_invalid_and_no_interruption():
+    machine, depths = machine_for(Jobs), range(2**20)
+
+    def is_invalid(depth):
+        job = {"cost": 1, "unknown": msgspec.Raw(b"\x91" * depth + b"\1")}
+        try:
+            machine.check(msgspec.msgpack.encode((b"", 0, 0, ["finish", job])))
+        except aegis.InvalidCommand:
+            return True
+        return False
+
+    lowest_invalid = run(on_loop(lambda: bisect_left(depths, True, key=is_invalid)))
+
+    assert 100 < lowest_invalid < len(depths)
 
 
 def test_exception_while_a_command_is_checked_does_not_make_it_invalid():

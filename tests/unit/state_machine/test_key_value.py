@@ -15,6 +15,7 @@ from aegis_replication.errors import (
     WrongIdentity,
 )
 from aegis_replication.state_machine import key_value
+from aegis_replication.state_machine._references import Layers, Reference
 from aegis_replication.state_machine.base import INVALID, NOT_AN_INTEGER, Failure
 from aegis_replication.state_machine.commands import (
     REPLY_BYTES_MAX,
@@ -438,6 +439,15 @@ def test_snapshot_ignores_later_writes(machine: KeyValueMachine) -> None:
         do(machine, DeleteRange(b"", None, 100), Put(b"zz", b""), Put(b"00999", b"changed"))
 
     assert pulled == expected
+
+
+@pytest.mark.parametrize(("keys", "rest"), [(1, []), (0, [b"\x90"])], ids=["other count", "further piece"])
+def test_restore_rejects_checkpoint_that_disagrees_with_its_reference(keys: int, rest: list[bytes]) -> None:
+    machine = KeyValueMachine()
+    reference = Reference(table=0, batches=0, layers=Layers(), keys=keys, size_bytes=0, piece_bytes=1)
+
+    with pytest.raises(ProtocolError, match=r"key count \(0\) or layout"):
+        machine.restore([*machine.freeze(), reference.encode(), *rest])
 
 
 @pytest.mark.parametrize(

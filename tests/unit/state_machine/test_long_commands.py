@@ -78,6 +78,17 @@ def test_batch_steps_report_most_operations_as_work(size: int) -> None:
     assert size / 2 < sum(steps) <= size
 
 
+def test_batch_pauses_after_each_large_value_that_it_deletes() -> None:
+    machine, keys = KeyValueMachine(), (b"a", b"b", b"c")
+    for key in keys:
+        machine.handlers[Put](Put(key, bytes(25 * 4096)))
+    payload = join_commands([encode_command(NO_SESSION, 0, 0, Batch(tuple(map(Delete, keys))))])
+
+    steps = apply_in_steps(SessionMachine(machine), make_entry(1, 1, 1, Kind.COMMANDS, payload, count=1))
+
+    assert [(work, len(machine)) for work in steps][:3] == [(25, 2), (25, 1), (25, 0)]
+
+
 def test_mass_session_expiry_is_split_into_steps() -> None:
     machine = SessionMachine(KeyValueMachine(), idle_ms=1)
     names = [b"%016d" % number for number in range(3000)]

@@ -160,6 +160,23 @@ def test_outdated_leader_names_itself_in_upgrade_error() -> None:
     )
 
 
+def test_command_that_no_member_knows_is_not_blamed_on_a_version() -> None:
+    leader = MemberPrograms(machine_for(shop(plain)))
+    leader.record_member_program("n2", describe_commands(machine_for(shop(with_default))))
+
+    assert leader.explain_unknown_command(encode_command(NO_SESSION, 0, 0, ["sell"]), "n1") == ""
+
+
+def test_new_member_of_a_tagged_union_is_not_logged_while_a_node_lacks_it() -> None:
+    cash: Any = msgspec.defstruct("Cash", [], tag=True)
+    card: Any = msgspec.defstruct("Card", [], tag=True)
+    newer, older = shop(taking(cash | card)), shop(taking(cash))
+
+    assert logged(newer, older, cash()) == ["receive", {"type": "Cash"}]
+    with pytest.raises(InvalidCommand, match="can't take this value as `what`"):
+        logged(newer, older, card())
+
+
 def test_key_value_command_unknown_to_a_member_is_rejected() -> None:
     """A later release may have more key-value commands than this one."""
     leader = MemberPrograms(machine_for())

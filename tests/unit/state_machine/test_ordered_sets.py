@@ -1,6 +1,7 @@
 """A set in a replicated class has the same order on every replica, under every PYTHONHASHSEED."""
 
 import copy
+import operator
 import os
 import subprocess
 import sys
@@ -189,6 +190,15 @@ def test_ordered_keys_act_like_dict_keys_with_deterministic_set_operations() -> 
     assert [*(OrderedKeys(names) - {"a"})] == [*({"d", "c", "b"} & OrderedKeys(names))] == ["b", "c"]
     assert [*(OrderedKeys(names) ^ OrderedKeys({"a": 1, "d": 1}))] == ["b", "c", "d"]
     assert [*(OrderedKeys(numbers) | {500})] == [*(numbers.keys() | {500})]
+
+
+@pytest.mark.parametrize("kind", [OrderedSet, OrderedFrozenSet])
+@pytest.mark.parametrize("combine", [operator.and_, operator.or_, operator.sub, operator.xor])
+def test_set_combined_with_the_keys_of_a_plain_dict_stays_ordered(kind: Any, combine: Any) -> None:
+    result = combine(kind(NAMES[:7]), dict.fromkeys(NAMES[3:]).keys())
+
+    assert type(result) is kind
+    assert [*result] == sorted(combine({*NAMES[:7]}, {*NAMES[3:]}))
 
 
 def test_resizing_set_during_iteration_raises_runtime_error() -> None:

@@ -17,7 +17,8 @@ from aegis_replication.errors import InvalidArgument, ProtocolError
 from aegis_replication.log import FORMAT_INTERLEAVING, Kind, make_entry
 from aegis_replication.state_machine import commands as kv
 from aegis_replication.state_machine import coordination as co
-from aegis_replication.state_machine._coordination import arrivals
+from aegis_replication.state_machine._coordination import arrivals, queries
+from aegis_replication.state_machine._coordination.state import NOT_TRACKED
 from aegis_replication.state_machine._coordination.txn_plan import answer_txn
 from aegis_replication.state_machine.base import BEHIND, COMPACTED, INVALID, LEASE_NOT_FOUND, REFUSED, Failure
 from aegis_replication.state_machine.txn import Read, Txn
@@ -221,6 +222,41 @@ def test_leases_enforce_ownership_and_count_limit(monkeypatch):
     assert group.do(co.Revoke(1)) is True
 
 
+@pytest.mark.parametrize(("owner", "stays"), [(b"ada", False), (b"bob", True)])
+def test_only_its_owners_revoke_removes_the_mark_of_an_annulled_lease(owner, stays):
+    group = Group()
+    assert group.do(co.Grant(5, 1000, b"ada"), co.Annul(5, b"ada"), format=FORMAT_INTERLEAVING) is True
+
+    assert group.do(co.Revoke(5, owner)) is False
+
+    assert bool(group.machine.inner.tracked.leases.get_mark(5)) is stays
+
+
+@pytest.mark.parametrize("limit", ["KEYS_PER_REPLY_MAX", "REPLY_BYTES_MAX"])
+def test_keys_of_a_lease_come_in_pages(limit, monkeypatch):
+    monkeypatch.setattr(queries, limit, 2)
+    group = Group()
+    group.do(co.Grant(5, 1000), *[kv.Store(key, b"", 5) for key in (b"a", b"b", b"c")])
+
+    assert group.ask(co.LeaseKeys(5)) == kv.KeyPage((b"a", b"b"), b"c")
+    assert group.ask(co.LeaseKeys(5, start=b"c")) == kv.KeyPage((b"c",), None)
+
+
+def test_untracked_group_has_no_leases():
+    group = Group(shard_machine().freeze())
+
+    page = group.ask(co.Leases())
+
+    assert (page.leases, page.cursor, group.ask(co.LeaseKeys(5)).keys) == ([], None, ())
+
+
+@pytest.mark.parametrize(
+    "query", [co.AsOf(77, 1, kv.Range()), co.Select(), co.SelectLock(b"a"), co.Changes(b"", None, 1)]
+)
+def test_untracked_group_refuses_queries_that_need_a_history(query):
+    assert Group(shard_machine().freeze()).ask(query) == NOT_TRACKED
+
+
 def test_tick_expires_a_bounded_number_of_keys():
     group = Group()
     group.do(kv.batch(kv.Store(b"%d" % number, b"", ttl_ms=1) for number in range(1200)))
@@ -301,6 +337,16 @@ def test_history_is_trimmed_at_revision_boundaries(trim):
     assert (group.ask(co.Select(at=4)).status, group.do(co.Compact(4)).status) == (BEHIND, INVALID)
 
 
+def test_history_is_shortened_in_steps(monkeypatch):
+    monkeypatch.setattr("aegis_replication.state_machine._coordination.history.STEP_KEYS", 3)
+    group = Group()
+    group.do(*[kv.Put(b"a", b"")] * 10)
+    history = group.machine.inner.tracked.history
+
+    assert [history.count for _ in history.shorten(2, 10**6)] == [9, 6, 3]
+    assert history.count == 2
+
+
 def test_page_of_changes_can_end_inside_a_revision():
     group = Group()
     group.do(kv.batch(kv.Put(key, bytes(600_000)) for key in (b"a", b"b", b"c")))
@@ -356,6 +402,27 @@ def test_snapshot_ignores_later_writes_and_restore_rejects_truncation():
             group.machine.restore(pieces[:count])
 
     assert (list(lazy), group.machine.digest()) == (pieces, digest)
+
+
+@pytest.mark.parametrize(
+    ("position", "change", "message"),
+    [
+        pytest.param(-2, lambda rows: rows[::-1], "out of order", id="reversed changes"),
+        pytest.param(-2, lambda rows: rows[:1] * 2, "out of order", id="repeated change"),
+        pytest.param(-2, lambda rows: [*rows, [9, *rows[0][1:]]], "more than its", id="extra change"),
+        pytest.param(-3, lambda rows: [*rows, [9, *rows[0][1:]]], "more than its", id="extra lease"),
+    ],
+)
+def test_restore_rejects_inconsistent_history_or_leases_and_keeps_the_state(position, change, message):
+    group = Group()
+    group.do(co.Grant(5, 1000), kv.Put(b"a", b""), kv.Put(b"b", b""))
+    pieces, digest = list(group.machine.freeze()), group.machine.digest()
+    pieces[position] = encode(change(msgspec.msgpack.decode(pieces[position])))
+
+    with pytest.raises(ProtocolError, match=message):
+        group.machine.restore(pieces)
+
+    assert group.machine.digest() == digest
 
 
 @pytest.mark.parametrize(

@@ -67,6 +67,14 @@ def test_heavy_writes_to_other_keys_preserve_history_of_a_range(flood):
     assert shard.changes(b"", None, at + 1) == shard.ask(co.Select(at=at)) == COMPACTED
 
 
+def test_no_row_is_kept_of_a_revision_that_is_too_large_to_keep():
+    shard = Shard()
+
+    shard.do(kv.Put(b"a", b""), puts(b"b%d", range(510)))
+
+    assert [row[2] for row in shard.history.trimmed.rows] == [b"a"]
+
+
 def test_watch_on_unchanged_key_survives_trimming_of_adjacent_keys():
     shard, spans = Shard(), [(b"user/%d/name" % number, b"user/%d/name\0" % number) for number in range(0, 6_000, 500)]
     for span in spans:

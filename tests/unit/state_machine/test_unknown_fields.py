@@ -15,8 +15,10 @@ from aegis_replication.log import Kind, make_entry
 from aegis_replication.state_machine._instances.messages import CallInstance
 from aegis_replication.state_machine._instances.table import ResidencyLimits
 from aegis_replication.state_machine._user.api import call
+from aegis_replication.state_machine._user.fields import strip_unknown_fields
 from aegis_replication.state_machine._user.machine import machine_for
 from aegis_replication.state_machine._user.member_programs import MemberPrograms, describe_commands
+from aegis_replication.state_machine._user.type_forms import form_of
 from aegis_replication.state_machine.base import INVALID
 from aegis_replication.state_machine.commands import NO_SESSION, encode_command, encode_query, join_commands
 from tests.support.instance_lab import Lab
@@ -163,6 +165,12 @@ def test_a_split_by_an_older_class_keeps_an_unknown_field():
     assert Lab(new, pieces=moved).query(b"k", new.holds, value) is True
     with pytest.raises(IncompatibleVersion, match="has no field"):
         Lab(old, pieces=moved).call(b"k", old.touch)
+
+
+def test_value_of_another_shape_is_left_for_its_decoder_to_reject():
+    form, data = form_of(msgspec.inspect.type_info(RECORDS["dataclass"](OLD))), msgspec.msgpack.encode([1, 2])
+
+    assert strip_unknown_fields(form, data) == data
 
 
 def test_unknown_field_in_dict_key_is_detected():

@@ -94,6 +94,33 @@ def test_clock_ms_comes_from_the_log_entry(node: Node) -> None:
     assert node.restarted().user.clock_ms == 123_456
 
 
+@pytest.mark.parametrize("name", ["clock_ms", "index"])
+def test_command_cannot_set_the_clock_or_the_index(node: Node, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(WAYS, "set", lambda store: setattr(store, name, 99))
+
+    result = node(Store.run, "set", at_ms=5)
+
+    assert f"Store.{name} is set from the log and is read-only" in result.detail[1]
+    assert (node.user.clock_ms, node.user.index) == (5, node.index)
+
+
+def test_state_attributes_can_be_inspected_on_the_class() -> None:
+    assert Store.stock is vars(Store)["stock"]
+
+
+def test_augmented_assignment_does_not_copy_a_dict(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    def update(store: Store) -> None:
+        store.stock |= {"a": 1}
+
+    monkeypatch.setitem(WAYS, "|=", update)
+    stock = node.user.stock
+
+    node(Store.run, "|=")
+
+    assert node.user.stock is stock
+    assert node.restarted().ask(Store.count, "a") == 1
+
+
 def test_a_machine_can_be_used_as_a_plain_object() -> None:
     store = Store()
     store.clock_ms = 5

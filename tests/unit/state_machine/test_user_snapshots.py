@@ -201,6 +201,13 @@ def test_restore_rejects_invalid_snapshot_and_keeps_state(
     assert list(node.machine.freeze()) == pieces
 
 
+def test_restore_checks_the_class_name_in_the_state_as_well_as_in_the_sessions(node: Node) -> None:
+    sessions, head, *rest = node.machine.freeze()
+
+    with pytest.raises(WrongIdentity, match="a snapshot of Other can't be restored into Store"):
+        node.machine.restore([sessions, head.replace(b"Store", b"Other"), *rest])
+
+
 def test_key_value_machine_rejects_snapshot_of_user_class(node: Node) -> None:
     with pytest.raises(WrongIdentity, match="Store"):
         SessionMachine(KeyValueMachine()).restore(list(node.machine.freeze()))

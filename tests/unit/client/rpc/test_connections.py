@@ -184,6 +184,24 @@ def test_hanging_connection_attempt_does_not_block_its_address() -> None:
     run(story())
 
 
+def test_client_has_one_timer_for_all_deadlines_and_none_after_closing() -> None:
+    async def main() -> None:
+        loop: Any = asyncio.get_running_loop()
+        db = FakeCluster().client()
+
+        def timers() -> int:
+            return sum(each._callback == db._exchange._on_timer for each in loop._scheduled)
+
+        for timeout in (10, 0.02, 0.01):
+            await db.get("k", timeout=timeout)
+        assert timers() == 1
+
+        await db.close()
+        assert timers() == 0
+
+    run(main())
+
+
 @both_kinds
 @pytest.mark.parametrize("is_cancelled", [False, True])
 @pytest.mark.parametrize("is_used", [False, True])

@@ -88,6 +88,21 @@ async def test_direct_write_does_not_wait_for_its_own_transactions_reservation(c
 
 
 @story
+async def test_direct_write_of_another_key_keeps_the_transactions_reservation(cluster, db):
+    async def work(tx):
+        await tx.increment("k")
+        await db.increment("unread")
+        rivals.append(asyncio.create_task(other.increment("k")))
+        await asyncio.wait(rivals, timeout=0.02)
+
+    other, rivals = cluster.client(), []
+    await other.put("k", "0")
+    await db.transact(work)
+
+    assert await asyncio.gather(*rivals) == [1, 3]
+
+
+@story
 async def test_own_write_warning_raised_as_error_ends_the_first_attempt(cluster, db):
     async def work(tx):
         await tx.get_many(["k", "other"])

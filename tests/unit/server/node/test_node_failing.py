@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from aegis_replication._base.clock import now_seconds
 from aegis_replication._base.ids import DATA_GROUP
 from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication._core.engine.turn import Turn
@@ -22,9 +23,9 @@ from aegis_replication.storage.memory import MemoryStorage
 from aegis_replication.transport.memory import MemoryNetwork
 
 
-def new_node(storage: MemoryStorage) -> Node:
+def new_node(storage: MemoryStorage, **options: Any) -> Node:
     return Node(
-        NodeOptions(config=RaftConfig("n1"), cluster="tests"),
+        NodeOptions(config=RaftConfig("n1"), cluster="tests", **options),
         storage=storage,
         peers=MemoryNetwork().transport(Hello("peer", 1, 1, cluster="tests", node="n1"), []),
         client_ports=[],
@@ -165,6 +166,26 @@ async def test_cancelled_stop_still_closes_the_storage(monkeypatch: pytest.Monke
         await node.stop()
 
     assert closed == [1]
+
+
+@pytest.mark.parametrize(("turn_ms", "skipped"), [(1, 0), (3, 4)])
+async def test_only_a_long_turn_leaves_loop_iterations_to_the_transport(
+    turn_ms: int, skipped: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = new_node(MemoryStorage(Identity("tests", "n1", 1)), transport_iterations=4)
+    await node.start()
+    scheduler, seconds = node._driver.scheduler, now_seconds()
+    scheduler.iterations_to_skip, turns = 0, []
+
+    with monkeypatch.context() as patch:
+        patch.setattr(f"{Node.__module__}.now_seconds", lambda: seconds)
+        patch.setattr(f"{Node.__module__}.now_ms", lambda: seconds * 1000 + turn_ms)
+        for _ in range(6):
+            scheduler.run()
+            turns.append(node.turns)
+    await node.stop()
+
+    assert turns.count(turns[0]) == 1 + skipped
 
 
 async def test_timers_during_long_work_do_not_multiply_scheduled_turns(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from aegis_replication._core.replica.events import DiskSpaceChanged
 from aegis_replication._server.runtime import log_work as log_work_module
 from aegis_replication._server.runtime.log_work import LogWork
 from aegis_replication.errors import DiskFailed
@@ -49,7 +50,7 @@ def log_work(
         quiet_ms=0.0,
         on_flushed=flushed.append,
         on_failed=failed.append,
-        on_capacity=lambda event: None,
+        on_capacity=options.pop("on_capacity", lambda event: None),
         **options,
     )
 
@@ -132,6 +133,31 @@ async def test_failed_flush_is_reported_once_as_an_error(monkeypatch: pytest.Mon
 
     assert flushed == []
     assert [type(error) for error in failed] == [DiskFailed]
+
+
+async def test_write_that_finds_the_disk_full_reports_it_at_once() -> None:
+    lab, changes = Lab(), list[Any]()
+    lab.start()
+    work = log_work([], [], lab.storage, on_capacity=changes.append)
+    lab.disk.full = True
+
+    assert not work.write([lab.append(1, 200, size=1000)])
+
+    assert changes == [DiskSpaceChanged(lab.storage.room_bytes, lab.storage.stats().full)]
+    work.close()
+
+
+async def test_mark_that_finds_the_disk_full_reports_it_and_watches_for_space(monkeypatch: pytest.MonkeyPatch) -> None:
+    changes = list[Any]()
+    work = log_work([], [], on_capacity=changes.append)
+
+    with monkeypatch.context() as full:
+        full.setattr(Backlog, "write_mark", lambda backlog, durable: False)
+        full.setattr(MemoryStorage, "room_bytes", 0)
+        work.mark_when_quiet()
+    await asyncio.sleep(0)
+
+    assert changes == [DiskSpaceChanged(0, ""), DiskSpaceChanged(None, "")]
 
 
 async def test_wait_for_disk_space_does_not_count_as_flush_latency(

@@ -139,6 +139,27 @@ async def test_only_the_event_loop_thread_changes_snapshot_tables() -> None:
     assert storage.snapshots._files.list(snapshots.path) == ["1-3-50.snap"]
 
 
+async def test_arriving_snapshot_is_flushed_whenever_its_unflushed_bytes_reach_the_limit() -> None:
+    leader, storage = (MemoryStorage(Identity("tests", name, 1)) for name in ("n1", "n2"))
+    writer = leader.snapshots.create(DATA_GROUP, META)
+    writer.write(bytes(1000))
+    size = writer.finish()
+    loop, answers, unflushed = asyncio.get_running_loop(), asyncio.Queue[Any](), []
+    work = SnapshotWork(
+        "n2", storage, loop, answer=answers.put_nowait, observer=Notifications("n2"), unflushed_bytes_max=400
+    )
+
+    async with asyncio.timeout(60):
+        for offset in range(0, 800, 200):
+            data, _ = leader.snapshots.read(DATA_GROUP, META.id, offset, 200)
+            work.begin(StoreChunk(DATA_GROUP, "n1", META, offset, size, data))
+            await answers.get()
+            unflushed.append(storage.snapshots.receiver.unflushed_bytes(DATA_GROUP))
+    await work.stop()
+
+    assert unflushed == [200, 0, 200, 0]
+
+
 @pytest.mark.parametrize("number", [errno.EIO, errno.EMFILE], ids=["unreadable", "no file may be opened"])
 async def test_read_error_on_a_received_snapshot_raises_disk_failed(
     number: int, monkeypatch: pytest.MonkeyPatch
