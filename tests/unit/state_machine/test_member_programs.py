@@ -371,28 +371,3 @@ def test_varying_default_of_stored_data_warns(factory: Any, warnings: int, caplo
     holding(list[numbered(factory)], []).restore(holding(list[Note], [Note("x")]).freeze())
 
     assert caplog.text.count("the replicas will diverge") == warnings
-
-
-def test_comparison_fills_in_defaults_one_item_at_a_time() -> None:
-    loaded: list[object] = []
-    note: Any = make_dataclass(
-        "Note", [("text", str, "")], namespace={"__post_init__": lambda self: loaded.append(self)}
-    )
-    machine = holding(dict[int, note], {})
-    machine.restore(holding(dict[int, note], dict.fromkeys(range(3), note())).freeze())
-    loaded.clear()
-
-    assert {len(loaded) for _ in machine.comparable_pieces()} == {0, 1, 2, 3}
-
-
-@pytest.mark.parametrize("is_dict", [False, True])
-def test_object_from_an_older_snapshot_compares_equal_to_a_new_one(is_dict: bool) -> None:
-    def with_note(cls: Any, *fields: str) -> Any:
-        return holding(dict[str, cls], {"a": cls(*fields)}) if is_dict else holding(cls, cls(*fields))
-
-    loaded, created, other = (with_note(SignedNote, "") for _ in range(3))
-    loaded.restore(with_note(Note, "x").freeze())
-    created.restore(with_note(SignedNote, "x").freeze())
-    other.restore(with_note(SignedNote, "x", "ada").freeze())
-
-    assert loaded.digest() == created.digest() != other.digest()

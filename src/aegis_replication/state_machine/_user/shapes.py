@@ -270,10 +270,6 @@ class Codec:
                 _warn_of_varying_default(self._type_name)
         return value
 
-    def with_defaults(self, data: bytes) -> bytes:
-        """Return what `encode` wrote, with the fields that it omits from dataclasses loaded from an older version."""
-        return self.encode(set_defaults(self.decode(data))) if self.shape.has_defaults else data
-
     def in_order(self, value: Any) -> Any:
         """Return `value` with the same order on all replicas for its sets, as `decode_for_state` does."""
         return in_order(value) if self.shape.has_text_set else value
