@@ -331,6 +331,14 @@ def test_factory_of_the_wrong_type_is_not_logged(factory: Any) -> None:
     assert logged_from_older_client(numbered(factory), {"text": "x"}) == {"text": "x"}
 
 
+@pytest.mark.parametrize("divisors", [[0, 1, 1, 1], [1, 0, 1, 1, 1], [1, 0, 0, 0]])
+async def test_call_is_refused_if_its_factory_raises_after_the_check(divisors: list[int]) -> None:
+    remaining = iter(divisors)
+
+    with pytest.raises(InvalidCommand, match="building its arguments raised ZeroDivisionError"):
+        logged_from_older_client(numbered(lambda: 1 // next(remaining)), {"text": "x"})
+
+
 def test_factory_whose_copy_fails_in_post_init_is_not_logged() -> None:
     @dataclass
     class Tally:
@@ -364,6 +372,21 @@ def test_factory_is_not_logged_while_a_member_may_lack_its_field(older: Any) -> 
 def holding(hint: Any, value: Any) -> Any:
     """Return a machine with one more attribute."""
     return machine_for(type("Shop", (shop(plain),), {"__annotations__": {"held": hint}, "held": value}))
+
+
+@pytest.mark.parametrize("is_dict", [False, True])
+def test_comparison_rebuilds_no_objects(is_dict: bool) -> None:
+    """Rebuilding those of a long list would block the node for longer than an election timeout."""
+    built: list[object] = []
+    note: Any = make_dataclass(
+        "Note", [("text", str, "")], namespace={"__post_init__": lambda self: built.append(self)}
+    )
+    machine = holding(dict[int, list[note]], {1: [note()]}) if is_dict else holding(list[note], [note()])
+    built.clear()
+
+    list(machine.comparable_pieces())
+
+    assert built == []
 
 
 @pytest.mark.parametrize(("factory", "warnings"), [(count().__next__, 1), (int, 0)])

@@ -338,6 +338,7 @@ class Method:
                 filled[position] = msgspec.Raw(_fill_in_argument(info, codec, given, bytes_max))
             except Exception as error:  # a default may be usable, although its type or __post_init__ rejects its copy
                 raise_unless_repeated(error, _fill_in_argument, info, codec, given, bytes_max)
+                codec.decode(given)  # raises if the factory itself fails, which would stop the replicas
         return filled
 
     def without_refused_defaults(self, called: msgspec.Struct, refusal: str) -> msgspec.Struct | None:

@@ -22,6 +22,7 @@ from zlib import crc32
 import msgspec
 
 from aegis_replication._base.ids import NodeId
+from aegis_replication._base.interruptions import report_to_program
 from aegis_replication.errors import UNDECODABLE, InvalidCommand
 from aegis_replication.state_machine._instances.messages import CallInstance, InstanceCommand
 from aegis_replication.state_machine._instances.state import explain_missing
@@ -298,18 +299,26 @@ class MemberPrograms:
         method = (
             self._user_machine.with_records.get(self._command_types_by_tag[asked.tag]) if self._user_machine else None
         )
-        if method is not None:
-            self._require_known_fields(body)
-        elif len(given) == len(asked.parameters) and not self._differing_programs:
-            return command
-        arguments = self._agree_on_arguments(asked, body, given)
-        is_exact = method is not None and all(
-            own.form == other.form
-            for program in filter(None, self._differing_programs.values())
-            for own, other in zip(asked.parameters, program.commands[asked.tag].parameters, strict=False)
-        )
-        if method is not None and is_exact and None not in self._differing_programs.values():
-            arguments = method.fill_in_fields(arguments)
+        try:
+            if method is not None:
+                self._require_known_fields(body)
+            elif len(given) == len(asked.parameters) and not self._differing_programs:
+                return command
+            arguments = self._agree_on_arguments(asked, body, given)
+            is_exact = method is not None and all(
+                own.form == other.form
+                for program in filter(None, self._differing_programs.values())
+                for own, other in zip(asked.parameters, program.commands[asked.tag].parameters, strict=False)
+            )
+            if method is not None and is_exact and None not in self._differing_programs.values():
+                arguments = method.fill_in_fields(arguments)
+        except InvalidCommand:
+            raise
+        except Exception as error:  # a default factory or __post_init__ may raise now, although it didn't in the check
+            report_to_program(error, f"a call of {self.kind}.{asked.name} was refused")  # it may be a signal handler's
+            raise InvalidCommand(
+                f"{self.kind}.{asked.name}: building its arguments raised {error!r}. Nothing was done"
+            ) from None
         call = [tag, *arguments]
         return _encode((session, sequence, floor, msgspec.Raw(mark_all_fields_required(call)) if is_exact else call))
 
