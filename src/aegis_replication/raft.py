@@ -3,7 +3,7 @@
 import asyncio
 import itertools
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from reprlib import repr as shortened
 from types import TracebackType
 from typing import Any, Final, Self
@@ -126,6 +126,7 @@ class RaftNode:
         else:
             self._member = embed(config_from_raft(config, arguments), parts, is_shared=True)
             self.config = config
+        self._loop: asyncio.AbstractEventLoop | None = None  # of the last start
         self._connection: ClientConnection | None = None
         self._pending_calls: dict[int, asyncio.Future[tuple[int, bytes]]] = {}
         self._request_numbers = itertools.count(1)
@@ -147,6 +148,7 @@ class RaftNode:
 
     async def _connect(self, node: Node) -> None:
         """Observe and connect to a node that has just started."""
+        self._loop = asyncio.get_running_loop()
         node.observe(lambda change: self._wake_waiters())
         self._wake_waiters()
         port = next(each for each in node.client_ports if isinstance(each, MemoryClientPort))
@@ -282,8 +284,24 @@ class RaftNode:
         except (TypeError, ValueError, OverflowError) as error:
             raise InvalidArgument(f"{what}: {error}") from None
         notice_fork()
-        connection = self._connection
-        if connection is None or not self._is_running:
+        if self._loop is None or not self._is_running:
+            raise self._not_running_error()
+        try:
+            async with asyncio.timeout(seconds):
+                exchange = self._exchange(kind, body)
+                is_own_loop = asyncio.get_running_loop() is self._loop
+                status, answer = await (exchange if is_own_loop else _exchange_on(self._loop, exchange))
+        except TimeoutError:
+            if kind == wire.COMMAND:
+                raise OutcomeUnknown(what, f"no majority had confirmed it after {seconds:g} s") from None
+            raise DeadlineExceeded(f"{what}: no majority had confirmed the leader after {seconds:g} s") from None
+        if status == wire.OK:
+            return answer
+        raise final_error(status, answer) or _retryable_error(kind, status, answer, what)
+
+    async def _exchange(self, kind: int, body: bytes) -> tuple[int, bytes]:
+        """Send a request, and return the status and body of its reply. Runs on the node's event loop."""
+        if self._connection is None:
             raise self._not_running_error()
         if len(self._pending_calls) >= CALLS_MAX:
             raise Overloaded(f"{CALLS_MAX:,} calls are already pending on node {self.id}: try again later")
@@ -291,18 +309,10 @@ class RaftNode:
         future: asyncio.Future[tuple[int, bytes]] = asyncio.get_running_loop().create_future()
         self._pending_calls[number] = future
         try:
-            connection.send(wire.encode_request(kind, DATA_GROUP, number, body))
-            async with asyncio.timeout(seconds):
-                status, answer = await future
-        except TimeoutError:
-            if kind == wire.COMMAND:
-                raise OutcomeUnknown(what, f"no majority had confirmed it after {seconds:g} s") from None
-            raise DeadlineExceeded(f"{what}: no majority had confirmed the leader after {seconds:g} s") from None
+            self._connection.send(wire.encode_request(kind, DATA_GROUP, number, body))
+            return await future
         finally:
             self._pending_calls.pop(number, None)
-        if status == wire.OK:
-            return answer
-        raise final_error(status, answer) or _retryable_error(kind, status, answer, what)
 
     def _on_replies(self, packets: Sequence[bytes]) -> None:
         """Match replies to the calls that wait."""
@@ -319,6 +329,20 @@ class RaftNode:
         for future in self._pending_calls.values():
             if not future.done():
                 future.set_result((wire.UNKNOWN, stopped))
+
+
+async def _exchange_on(
+    loop: asyncio.AbstractEventLoop, exchange: Coroutine[Any, Any, tuple[int, bytes]]
+) -> tuple[int, bytes]:
+    """Run `exchange` on another thread's loop. If that loop cancels it as it ends, the outcome is unknown."""
+    reply = asyncio.wrap_future(asyncio.run_coroutine_threadsafe(exchange, loop))
+    try:
+        await asyncio.wait([reply])
+    finally:
+        reply.cancel()
+    if reply.cancelled():
+        return wire.UNKNOWN, msgspec.msgpack.encode("the node's event loop has ended")
+    return reply.result()
 
 
 def _prepare_request(

@@ -298,6 +298,21 @@ def test_node_restarts_on_another_event_loop() -> None:
     asyncio.run(wait_in_vain())
 
 
+async def test_calls_from_another_threads_loop_run_on_the_nodes_loop() -> None:
+    asyncio.get_running_loop().set_debug(True)  # it then raises if another thread uses it
+
+    async with RaftNode(RaftConfig(1, [1]), state_machine=Counter, cluster="other-loop") as node:
+        await node.wait_leader()
+
+        assert await asyncio.to_thread(asyncio.run, node.propose(Counter.add, 2), debug=True) == 2
+        assert await asyncio.to_thread(asyncio.run, node.read(Counter.current), debug=True) == 2
+        with (
+            patch.object(node, "_exchange", side_effect=asyncio.CancelledError),
+            pytest.raises(OutcomeUnknown, match="event loop has ended"),
+        ):
+            await asyncio.to_thread(asyncio.run, node.propose(Counter.add, 2))
+
+
 def test_node_whose_event_loop_has_ended_neither_leads_nor_takes_calls() -> None:
     node = RaftNode(RaftConfig(1, [1]), cluster="ended-loop")
 
