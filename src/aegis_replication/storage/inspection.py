@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from aegis_replication._base.ids import GroupId, LogIndex, Term
+from aegis_replication._base.ids import DATA_GROUP, GroupId, LogIndex, Term
 from aegis_replication.errors import AegisError, CorruptRecord, WrongIdentity
 from aegis_replication.log import NOTHING, Entry, HardState, Kind, RecoveredGroup, SnapshotMeta, read_frame_header
 from aegis_replication.storage._disk_store.opening import full_pieces
@@ -190,10 +190,7 @@ class Inspection:
         found: dict[GroupId, RecoveredGroup] = {}
         with storage_errors(self.path):
             replayed = find_log(self._segments, read_only=True)
-            freed = replayed.gone  # a start deletes what is left of their snapshots
-            newest = {group: meta for group, meta in self._snapshots.find().items() if group not in freed}
-            for group, meta in newest.items():
-                deque(full_pieces(self._snapshots, group, meta.id), maxlen=0)
+            newest = self._needed_snapshots(replayed)
             self._check_snapshots_exist(replayed, newest)
             for group, records in sorted(replayed.groups.items()):
                 found[group] = records.as_group()
@@ -212,7 +209,33 @@ class Inspection:
                     held.hard_state = HardState(meta.term, None, held.hard_state.origin)
         return found
 
+    def _needed_snapshots(self, replayed: FoundLog) -> dict[GroupId, SnapshotMeta]:
+        """Return each group's newest snapshot, verified. Without shards, a complete log replaces a damaged one."""
+
+        def verified(found: Mapping[GroupId, SnapshotMeta]) -> dict[GroupId, SnapshotMeta]:
+            """Read and return the snapshots, apart from those of freed groups, which a start deletes."""
+            needed = {group: meta for group, meta in found.items() if group not in replayed.gone}
+            for group, meta in needed.items():
+                deque(full_pieces(self._snapshots, group, meta.id), maxlen=0)
+            return needed
+
+        try:
+            return verified(self._snapshots.find())
+        except CorruptRecord as error:
+            log = None if self.identity.is_sharded else replayed.groups.get(DATA_GROUP)
+            # A snapshot that the log doesn't name may be a leader's, and supersede the log.
+            spare = log.snapshot if log is not None and log.base.index == 0 else None
+            if spare is None or error.path != self._snapshots.path_of(DATA_GROUP, spare.id):
+                raise
+        logs = {group: (records.base.index, records.highest) for group, records in replayed.groups.items()}
+        return verified(self._snapshots.find_newest_intact(logs, replayed.gone))
+
     # --- snapshots ---
+
+    def has_snapshot(self, group: GroupId) -> bool:
+        """Return whether `group` has a snapshot, intact or not."""
+        with storage_errors(self.path):
+            return self._snapshots.has_complete(group)
 
     def snapshots(self) -> list[SnapshotView]:
         """Return the newest snapshot of each group. Raises CorruptRecord if the head of one is damaged."""

@@ -166,9 +166,13 @@ class FileSnapshots:
         """Return the groups that have a file here, complete or not."""
         return sorted({group for group, *_ in self._list_files()})
 
+    def has_complete(self, group: GroupId) -> bool:
+        """Return whether `group` has a complete snapshot, judging by the names of the files."""
+        return group in self._list_snapshots()
+
     def has_durable(self, group: GroupId) -> bool:
         """Return whether `group` has a complete snapshot. If so, its name is made durable first."""
-        if is_there := group in self._list_snapshots():
+        if is_there := self.has_complete(group):
             self._files.sync_directory(self.path)
         return is_there
 

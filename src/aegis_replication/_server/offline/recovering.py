@@ -82,7 +82,7 @@ def read_survivor(directory: str | os.PathLike[str], *, files: Files | None = No
             raise ChangeRefused(
                 f"{path} belongs to a sharded cluster: don't mix directories of sharded and unsharded clusters"
             )
-        if any(each.group in (CATALOG_GROUP, FIRST_SHARD) for each in inspection.snapshots()):
+        if inspection.has_snapshot(CATALOG_GROUP) or inspection.has_snapshot(FIRST_SHARD):
             raise ChangeRefused(f"{path} was being converted to shards: start its node once, stop it, and repeat this")
         found = inspection.groups().get(DATA_GROUP)
     if found is None or not (configuration := configuration_of(found)).members:

@@ -11,7 +11,7 @@ from aegis_replication._server.local import LocalCluster
 from aegis_replication._server.local import open as open_database
 from aegis_replication._server.offline import recovering
 from aegis_replication._server.offline.recovering import best_survivor, read_survivor, recover_as_sole_voter
-from aegis_replication.errors import ChangeRefused, DirectoryInUse, IncompatibleVersion
+from aegis_replication.errors import ChangeRefused, CorruptRecord, DirectoryInUse, IncompatibleVersion
 from aegis_replication.log import (
     FORMAT_HIGHEST,
     EntryId,
@@ -95,6 +95,33 @@ def test_read_survivor_ignores_a_log_superseded_by_a_snapshot(tmp_path) -> None:
     survivor = read_survivor(tmp_path / "n1")
 
     assert (survivor.last, survivor.voters) == (EntryId(2, 50), ("n1", "n4"))
+
+
+@pytest.mark.parametrize("damaged_byte", [0, 500], ids=["head", "piece"])
+@pytest.mark.parametrize("log", ["complete", "shortened", "superseded"])
+def test_only_a_complete_log_replaces_a_damaged_snapshot(tmp_path, log, damaged_byte) -> None:
+    members = make_configuration(["n1", "n2"]).encode()
+    storage = DirectoryStorage.open(tmp_path, Identity("c", "n1", 7))
+    storage.recover()
+    entries = (make_entry(1, 1, 1, Kind.CONFIGURATION, members), make_entry(1, 1, 2, Kind.NO_OP, b""))
+    storage.write([LogWrite(1, 1, HardState(2), entries)], durable=True)
+    meta = SnapshotMeta(2 if log == "superseded" else 1, 2, 2, members, 1)
+    save = storage.snapshots.create(1, meta)
+    save.write(bytes(1000))
+    save.finish()
+    if log != "superseded":
+        storage.write([LogWrite(1, 2, snapshot=meta, forget_below=2 if log == "shortened" else 1)], durable=True)
+    storage.close()
+    with Path(storage.snapshots.path_of(1, meta.id)).open("r+b") as file:
+        file.seek(damaged_byte)
+        file.write(b"?")
+
+    if log == "complete":
+        assert recovered(tmp_path).last_index == 2
+        assert read_survivor(tmp_path).voters == ("n1",)
+    else:
+        with pytest.raises(CorruptRecord):
+            recovered(tmp_path)
 
 
 def test_recovered_survivor_runs_alone_with_its_data(root):
