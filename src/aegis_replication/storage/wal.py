@@ -153,9 +153,10 @@ class Wal:
     def resume_after_chain(self, chain: Chain, segments: Sequence[int]) -> None:
         """Have the next record follow the last one of `chain`. `segments` are the ids of all segments, ascending."""
         current = segment_of(chain.end)
+        # This may fail, so it comes first: `close` expects a current segment once there are `segment_ids`.
+        self._enter_segment(self.segments.open(current), offset_of(chain.end))
         self.segment_ids = deque(segment for segment in segments if segment <= current)
         self.preallocation.ready = deque(segment for segment in segments if segment > current)
-        self._enter_segment(self.segments.open(current), offset_of(chain.end))
         self._last_checksum, self._last_type = chain.previous or 0, chain.last_type
         self.flushed_position = chain.end
 
