@@ -82,7 +82,14 @@ def open_state(snapshots: FileSnapshots, store: StoreKind, files: Files) -> Disk
     if is_on_disk:
         expand_checkpoints(snapshots, partial(full_pieces, snapshots))
         for name in (EXPORTS_NAME, STORE_NAME):
-            files.remove_tree(_path_in_data_directory(snapshots, name))
+            path = _path_in_data_directory(snapshots, name)
+            if name == STORE_NAME and os.path.islink(path):  # its target may hold other files too
+                log.warning(
+                    "%s: removing this link: you can delete the store's files in %s", path, os.path.realpath(path)
+                )
+                files.unlink(path)
+            else:
+                files.remove_tree(path)
         log.info("%s: converted to the memory store", os.path.dirname(snapshots.path))
     return None
 
