@@ -1,25 +1,31 @@
 """Tests of `open`: in memory, durable, on its own thread, and as one of several voters."""
 
 import asyncio
+import errno
 import os
 import threading
 import time
 import urllib.request
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 import aegis_replication as aegis
+from aegis_replication._core.replica.intake import COMMAND_BYTES_MAX
 from aegis_replication._server.local import Database
 from aegis_replication.errors import (
     ConfigError,
     DirectoryInUse,
     InvalidArgument,
+    LimitExceeded,
     StorageError,
     Unavailable,
     WrongIdentity,
 )
+from aegis_replication.storage.directory import DirectoryStorage
+from aegis_replication.storage.segments import SEGMENT_BYTES, SegmentFiles
 from tests.support import steady_time
 from tests.support.free_ports import addresses
 
@@ -242,6 +248,47 @@ async def test_close_ends_the_nodes_thread(tmp_path: Path) -> None:
         assert "aegis-n1" in {thread.name for thread in threading.enumerate()}
 
     assert "aegis-n1" not in {thread.name for thread in threading.enumerate()}
+
+
+async def test_command_is_refused_unless_it_fits_a_log_segment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    class Scale(aegis.StateMachine):
+        @aegis.command
+        def weigh(self, load: bytes) -> int:
+            return len(load)
+
+    monkeypatch.setitem(DirectoryStorage.open.__kwdefaults__, "segment_bytes", SEGMENT_BYTES)
+    (config := tmp_path / "aegis.toml").write_text("limits.value_bytes = 8388608")
+
+    async with aegis.open(tmp_path / "data", state_machine=Scale, config=config) as db:
+        with pytest.raises(LimitExceeded) as refusal:
+            await db.machine(Scale).weigh(bytes(COMMAND_BYTES_MAX))
+        largest = COMMAND_BYTES_MAX - (refusal.value.size - refusal.value.limit)
+
+        assert await db.machine(Scale).weigh(bytes(largest), timeout=60) == largest
+
+
+async def test_start_that_cannot_open_its_log_says_why_and_releases_the_directory(tmp_path: Path) -> None:
+    with (
+        patch.object(SegmentFiles, "open", side_effect=OSError(errno.ENOENT, "removed meanwhile")),
+        pytest.raises(StorageError, match="removed meanwhile"),
+    ):
+        await aegis.open(tmp_path).start()
+
+    async with aegis.open(tmp_path) as again:
+        assert await again.increment("n") == 1
+
+
+async def test_conversion_to_memory_lasts_if_the_store_is_a_link(tmp_path: Path) -> None:
+    data = tmp_path / "data"
+    async with aegis.open(data, store="disk") as db:
+        await db.increment("n")
+    (data / "store").symlink_to((data / "store").rename(tmp_path / "volume"))
+
+    async with aegis.open(data, store="memory") as db:
+        await db.increment("n")
+
+    async with aegis.open(data) as db:
+        assert (db.node.storage.stats().store, await db.increment("n")) == ("memory", 3)
 
 
 @pytest.mark.parametrize("turns", [1, 3, 10, 100])

@@ -23,6 +23,7 @@ from aegis_replication._core.replica.commands import Commands
 from aegis_replication._core.replica.comparison import DISK_STEP_COST, DigestRateLimiter, StateComparison
 from aegis_replication._core.replica.effects import ConfigurationChanged, Effects, RoleChanged
 from aegis_replication._core.replica.events import Requested, SnapshotSaved
+from aegis_replication._core.replica.intake import COMMAND_BYTES_MAX
 from aegis_replication._core.replica.key_services import KeyServices
 from aegis_replication._core.replica.lifting import lift_revision
 from aegis_replication._core.replica.reads import Reads
@@ -32,7 +33,14 @@ from aegis_replication._core.replica.snapshot_flow import SnapshotFlow
 from aegis_replication._core.replica.snapshot_sending import SnapshotRateLimiter, SnapshotSending
 from aegis_replication._core.replica.snapshots import Snapshots
 from aegis_replication._core.replica.spec import GroupSpec
-from aegis_replication.errors import ChangePending, ChangeRefused, CorruptRecord, InvalidArgument, InvalidCommand
+from aegis_replication.errors import (
+    ChangePending,
+    ChangeRefused,
+    CorruptRecord,
+    InvalidArgument,
+    InvalidCommand,
+    LimitExceeded,
+)
 from aegis_replication.log import NOTHING
 from aegis_replication.state_machine._user.member_programs import MIXED_PYTHON_WARNING, MemberPrograms, minor_version
 from aegis_replication.state_machine.commands import encode_query
@@ -238,6 +246,8 @@ class Replica:
         add = self.intake.add_reserved if is_urgent else self.intake.add
         if self.full:
             replies.append(self._disk_full_reply(caller))
+        elif len(body) > COMMAND_BYTES_MAX:
+            replies.append(reply_invalid(caller, LimitExceeded("a command", len(body), COMMAND_BYTES_MAX)))
         elif reason := add(body, caller, self.commands.applied):
             replies.append(reply_with(caller, wire.OVERLOADED, reason))
 
