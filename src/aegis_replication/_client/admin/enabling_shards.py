@@ -43,9 +43,10 @@ async def enable_shards(client: MembersClient, request: EnableShards, deadline: 
         )
     if request.is_dry_run and not plan.was_sharded:
         return ShardOverview(0, plan.sharding, (), (), (), (), (), 0.0, 0, 0, tuple(_notes(plan)))
+    query = Describe()
     while True:
         try:
-            return decode_overview(await client._request(wire.MANAGE, request, encode_management(Describe()), deadline))
+            return decode_overview(await client._request(wire.MANAGE, query, encode_management(query), deadline))
         except (InvalidCommand, Retryable, DeadlineExceeded) as error:  # InvalidCommand: the node hasn't converted yet
             if seconds_until(deadline) <= RETRY_SECONDS:
                 raise DeadlineExceeded(
