@@ -68,6 +68,16 @@ class Balancer(LocalDialer):
         return await super().dial(self.backend if address == "front" else address, **options)
 
 
+async def test_oversized_request_to_a_node_on_another_thread_fails_alone() -> None:
+    async with aegis.open(own_thread=True, timeout=60) as db:
+        value = bytes(800_000)
+
+        with pytest.raises(aegis.LimitExceeded):
+            await db.batch().put("a", value).put("b", value).put("c", value).commit()
+
+        assert await db.put("k", "v") == 1
+
+
 async def test_call_pinned_to_a_node_rejects_another_node_behind_a_load_balancer() -> None:
     async with aegis.LocalCluster(3) as cluster:
         balancer = Balancer(cluster._local_ports)

@@ -9,6 +9,7 @@ from random import Random
 import pytest
 
 import aegis_replication as aegis
+from aegis_replication._client.admin.shard_backup import ShardBackup
 from aegis_replication._server.offline.backup_contents import BackupKeys
 from aegis_replication._server.offline.recovering_shards import recover_shards
 from aegis_replication.cluster import Cluster
@@ -20,6 +21,7 @@ from aegis_replication.errors import (
     StorageError,
     Unavailable,
 )
+from aegis_replication.shard.backups import PAUSE_MS, Chunk, Read, Resume
 from aegis_replication.storage import backup_file
 from aegis_replication.storage.files import RealFiles
 from tests.support.stored_shards import (  # noqa: F401
@@ -196,6 +198,81 @@ def test_backup_restarts_when_a_node_dies_during_the_copy(tmp_path):
     run(main())
 
     assert sum(map(len, machines_in(tmp_path / "b"))) == len(KEYS)
+
+
+def delay_requests(monkeypatch, kind, seconds):
+    async def ask_late(backup, address, request, result, ask=ShardBackup._ask):
+        await asyncio.sleep(seconds if isinstance(request, kind) else 0)
+        return await ask(backup, address, request, result)
+
+    monkeypatch.setattr(ShardBackup, "_ask", ask_late)
+
+
+def test_backup_over_a_slow_link_asks_for_a_longer_pause(tmp_path, monkeypatch):
+    async def main():
+        async with aegis.LocalCluster(1, shards=1, seed=1) as cluster:
+            await (db := cluster.client()).put("k", "v")
+            taking = asyncio.create_task(db.backup(tmp_path / "b"))
+            while not taking.done():
+                await db.put("k", "v")
+                await asyncio.sleep(0.1)
+            await taking
+
+    delay_requests(monkeypatch, Resume, 1.5 * PAUSE_MS / 1000)
+
+    run(main())
+
+    assert importable(tmp_path / "b") == [(b"k", b"v")]
+
+
+def test_nodes_keep_their_parts_while_a_slow_backup_copies_those_of_others(tmp_path, monkeypatch):
+    async def main():
+        async with aegis.LocalCluster(2, shards=aegis.Sharding(shard_count=2, replication_factor=1), seed=1) as cluster:
+            await fill(db := cluster.client())
+            await db.backup(tmp_path / "b", timeout=20)
+
+    monkeypatch.setattr("aegis_replication._core.sharding.backups.KEPT_MS", 300)
+    monkeypatch.setattr("aegis_replication._client.admin.shard_backup._KEEPALIVE_SECONDS", 0.05)
+    delay_requests(monkeypatch, Read, 0.2)
+
+    run(main())
+
+    assert dict(importable(tmp_path / "b")) == KEYS
+
+
+@pytest.mark.parametrize("damage", [[Chunk(b"x", 0)], [Chunk(b"x", None), Chunk(b"", None)]], ids=["changed", "cut"])
+def test_backup_restarts_as_soon_as_a_piece_is_damaged(tmp_path, monkeypatch, damage):
+    async def ask_with_damage(backup, address, request, result, ask=ShardBackup._ask):
+        if isinstance(request, Read):
+            offsets.append(request.offset)
+            if len(offsets) <= len(damage):
+                return damage[len(offsets) - 1]
+        return await ask(backup, address, request, result)
+
+    offsets = []
+    monkeypatch.setattr(ShardBackup, "_ask", ask_with_damage)
+
+    run(take_backup(tmp_path / "b", nodes=1, shards=1))
+
+    assert offsets[len(damage)] == 0
+    assert dict(importable(tmp_path / "b")) == KEYS
+
+
+@pytest.mark.parametrize("shards", [None, 1])
+def test_backup_whose_time_ends_between_two_chunks_leaves_no_file(tmp_path, shards):
+    def stall(done, total):
+        asyncio.get_running_loop().now += 2
+
+    async def main():
+        async with aegis.LocalCluster(1, shards=shards, seed=1) as cluster:
+            for key in "ab":
+                await cluster.client().put(key, Random(1).randbytes(600_000))
+            await cluster.client().backup(tmp_path / "b", on_progress=stall, timeout=1)
+
+    with pytest.raises(aegis.DeadlineExceeded, match="the backup timed out: give a longer timeout"):
+        run(main())
+
+    assert not [*tmp_path.iterdir()]
 
 
 def test_backup_fails_and_names_the_unavailable_shard(tmp_path):

@@ -15,6 +15,7 @@ from aegis_replication import Client, LocalCluster
 from aegis_replication._client.coordination import lock
 from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.polls import Polls
+from tests.support.fake_nodes import FakeCluster
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
 
@@ -65,6 +66,19 @@ async def test_write_interrupted_by_lease_loss_can_be_settled(cluster: LocalClus
     assert isinstance(caught.value, aegis.OutcomeUnknown)
     settled = await caught.value.settle()
     assert int((await db.get("paid")).value) == bool(settled) == (settled.result or 0)
+
+
+@story()
+async def test_lease_loss_does_not_report_an_unsent_write_as_unknown(cluster: LocalCluster, db: Client) -> None:
+    leaderless = FakeCluster()
+    leaderless.lead(None)
+
+    with pytest.raises(aegis.LeaseLost) as caught:  # noqa: PT012
+        async with leaderless.client() as other, db.lock("job", ttl=2):
+            await cluster.kill("n1")
+            await other.increment("paid")
+
+    assert not isinstance(caught.value, aegis.OutcomeUnknown)
 
 
 @story(3)

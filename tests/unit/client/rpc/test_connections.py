@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from aegis_replication._client.client import Client
 from aegis_replication._client.rpc.tokens import Login, new_token
 from aegis_replication._core.protocol import wire
-from aegis_replication.errors import DeadlineExceeded, OutcomeUnknown, Refused, Unavailable
+from aegis_replication.errors import DeadlineExceeded, OutcomeUnknown, Refused, Unauthenticated, Unavailable
 from aegis_replication.transport.client_connection import OnLost, OnReplies
 from tests.support.fake_nodes import Connection, FakeCluster
 from tests.support.fake_shards import FakeShards
@@ -106,6 +106,66 @@ def test_node_of_an_earlier_version_is_accepted_by_its_cluster_name() -> None:
             network.restart("abc", origin=0, features=0)
 
             assert await db.put("k", "w") == 2
+
+    run(story())
+
+
+@pytest.mark.parametrize(("kind", "other"), [(FakeCluster, "with"), (FakeShards, "without")])
+def test_node_of_an_earlier_version_is_refused_if_only_one_cluster_has_shards(kind: type, other: str) -> None:
+    async def story() -> None:
+        network = Network(kind())
+        async with Client(network, "abc", timeout=2) as db:
+            await db.put("k", "v")
+
+            network.restart("abc", origin=0, features=0, is_sharded=other == "with")
+
+            with pytest.raises(Refused, match=f"a cluster {other} shards"):
+                await db.get("k")
+
+    run(story())
+
+
+def test_connection_that_ends_right_after_its_handshake_is_not_reported_as_silence() -> None:
+    class Closing(FakeCluster):
+        async def dial(self, address: str, **options: Any) -> Connection:
+            connection = await super().dial(address, **options)
+            asyncio.get_running_loop().call_soon(connection.lose, "reset")
+            return connection
+
+    async def story() -> None:
+        async with Closing("a").client(timeout=1) as db:
+            with pytest.raises(Unavailable, match="a closed the connection"):
+                await db.get("k")
+
+    run(story())
+
+
+@pytest.mark.parametrize(
+    ("change", "error", "text"),
+    [
+        ({}, Unauthenticated, "not authenticated at a"),
+        ({"features": wire.REPORTS_ORIGIN}, Unavailable, "a opens no tunnels"),
+        ({"origin": 0}, Unavailable, "a opens no tunnels"),
+    ],
+    ids=["user removed", "downgraded", "new directory"],
+)
+def test_error_says_why_a_former_relay_is_unusable(change: dict[str, Any], error: Any, text: str) -> None:
+    class Relaying(Network):
+        async def dial_through(self, *arguments: Any) -> None:
+            pytest.fail("the relay has opened no tunnel")
+
+    async def story() -> None:
+        network = Relaying(cluster := FakeCluster("a"))
+        network.hellos["a"] = {"features": wire.FEATURES | wire.REPORTS_ORIGIN}
+        async with Client(network, "a") as db:
+            await db.get("k")
+            db._exchange.addresses.add({"b": "b"})
+
+            network.hellos["a"] |= change
+            cluster.before = lambda connection, request: (wire.UNAUTHENTICATED, "unknown token")
+
+            with pytest.raises(error, match=text):
+                await db._exchange.links.get("b", 10)
 
     run(story())
 

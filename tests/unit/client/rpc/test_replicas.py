@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from aegis_replication._base.options import ReadReplica
 from aegis_replication._client.client import Client
-from aegis_replication._client.rpc import exchange
+from aegis_replication._client.rpc import exchange, polls
 from aegis_replication._client.rpc.replicas import ANSWER_SECONDS
 from aegis_replication._core.consensus.cluster_settings import ClusterSettings
 from aegis_replication._core.protocol import wire
@@ -252,6 +252,22 @@ def test_replica_read_beyond_the_call_limit_raises_overloaded(monkeypatch: pytes
             await db.get("k", replica="any")
         waiting.cancel()
 
+    run(story())
+
+
+def test_poll_beyond_the_capacity_of_all_connections_raises_overloaded(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def story() -> None:
+        cluster = FakeCluster("a")
+        cluster.before = lambda connection, request: (wire.OK, None)
+        async with client_of(cluster) as db:
+            calls = [db._polls.poll(db._unsharded, Changes(b"a", b"b", 1), 1) for _ in range(5)]
+
+            results = await asyncio.gather(*calls, return_exceptions=True)
+
+            assert [type(each) for each in results] == [*[bytes] * 4, Overloaded]
+
+    monkeypatch.setattr(polls, "POLLS_PER_CONNECTION", 2)
+    monkeypatch.setattr(polls, "CONNECTIONS_MAX", 2)
     run(story())
 
 

@@ -3,25 +3,33 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from msgspec.structs import replace
 
 from aegis_replication._client.client import Client
+from aegis_replication._client.rpc.timeouts import PAUSE_MAX_SECONDS
+from aegis_replication._client.transactions.tickets import Ticket
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.management import Describe, Rebalance
+from aegis_replication._core.transactions.commands import UnsettledPart, Vote, format_id, transaction_id
+from aegis_replication._core.transactions.coordinator import Coordinator
 from aegis_replication.errors import (
+    Conflict,
     DeadlineExceeded,
     InvalidArgument,
+    InvalidCommand,
     NotEverywhere,
     OutcomeUnknown,
     Refused,
     Unavailable,
 )
 from aegis_replication.shard.map import ShardMap
+from aegis_replication.state_machine.commands import SESSION_BYTES, Batch, CheckRange, DeleteRange, Get
 from aegis_replication.transaction import Read, TransactionCoordinator, Write
 from tests.support.fake_nodes import FakeCluster
-from tests.support.fake_shards import FakeShards
+from tests.support.fake_shards import FakeShards, ShardNode
 from tests.support.virtual_time import run
 
 KEYS = [b"key/%03d" % n for n in range(100)]
@@ -138,6 +146,49 @@ async def test_client_falls_back_to_a_node_learned_from_a_hint(cluster: FakeShar
         cluster.nodes[name].crash()
 
     assert await db.put(cluster.key_in(3), "1") == 1
+
+
+@story
+async def test_search_follows_a_hint_to_a_leader_that_the_routes_omit(cluster: FakeShards, db: Client) -> None:
+    await db.get(cluster.key_in(3))
+    cluster.nodes["d"] = ShardNode(cluster, "d")
+    cluster.holders[2] += ("d",)
+    cluster.groups[2].lead("d")
+
+    with patch.object(db._routes, "refresh"):
+        assert await db.put(cluster.key_in(2), "v") == 1
+
+
+@story
+async def test_timeout_says_why_the_nodes_declined_to_name_a_leader(cluster: FakeShards, db: Client) -> None:
+    await db.get(cluster.key_in(3))
+
+    with (
+        patch.object(ShardNode, "_answer", return_value=(wire.OVERLOADED, "too busy")),
+        pytest.raises(Unavailable, match="too busy"),
+    ):
+        await db.get(cluster.key_in(2), timeout=1)
+
+
+@story
+async def test_client_remembers_the_replicas_of_a_limited_number_of_shards(cluster: FakeShards, db: Client) -> None:
+    with patch("aegis_replication._client.rpc.replicas.SHARDS_MAX", 2):
+        assert await db.count(replica="any") == 0
+
+    assert len(db._replicas._chosen) <= 5
+
+
+@story
+async def test_direct_call_needs_a_single_key_and_a_current_layout(cluster: FakeShards, db: Client) -> None:
+    await db.get(key := cluster.key_in(2))
+    router = db._key_router
+    assert router.known_group(Get(key)) is router.groups[2]
+    assert router.known_group(DeleteRange(b"a", b"z")) is None
+
+    cluster.move(2, "bcd")
+    await db._routes.fetch("routes", 1)
+
+    assert router.known_group(Get(key)) is None
 
 
 @story
@@ -266,6 +317,75 @@ async def test_partial_delete_range_raises_outcome_unknown(cluster: FakeShards, 
         await db.delete_range(prefix="key/", timeout=1.0)
     with pytest.raises(Unavailable):  # nothing is left in the other shards, so this one has no effect
         await db.delete_range(prefix="key/", timeout=1.0)
+
+
+@story
+async def test_check_of_an_absent_shard_conflicts_only_if_it_may_have_merged(cluster: FakeShards, db: Client) -> None:
+    newest = cluster.map[2].generation
+
+    for generation, error in ((newest - 1, Conflict), (newest, InvalidCommand)):
+        with pytest.raises(error, match="shard 99"):
+            await db._write(Batch((CheckRange(99, generation, b"a", b"b", 0, 0),)), None, None)
+
+
+def refuse_prepares(group: FakeCluster, vote: Vote) -> None:
+    """Answer all commands with `vote`, except those that open a session."""
+    apply = group.apply
+    group.apply = lambda request: (wire.OK, vote) if group.commands()[-1][1] else apply(request)
+
+
+@story
+async def test_batch_that_cannot_queue_for_a_reserved_key_polls_until_its_timeout(
+    cluster: FakeShards, db: Client
+) -> None:
+    refuse_prepares(cluster.groups[2], Vote("locked", (cluster.key_in(2),)))
+    refusals = [False] * round(1 / PAUSE_MAX_SECONDS)
+
+    with (
+        patch.object(Ticket, "acquire", side_effect=refusals),
+        pytest.raises(Unavailable, match=r"wrote nothing; .* has reserved"),
+    ):
+        await db.batch().put(cluster.key_in(2), "").put(cluster.key_in(3), "").commit(timeout=1)
+
+
+@story
+async def test_batch_that_meets_a_lock_is_not_repeated_after_its_timeout(cluster: FakeShards, db: Client) -> None:
+    def count_late(*arguments: Any, on_vote: Any = Coordinator.on_vote) -> None:
+        asyncio.get_running_loop().now += 0.6
+        on_vote(*arguments)
+
+    refuse_prepares(cluster.groups[2], Vote("locked"))
+
+    with (
+        patch.object(Coordinator, "on_vote", count_late),
+        pytest.raises(Unavailable, match="waiting for other transactions"),
+    ):
+        async with asyncio.timeout(5):
+            await db.batch().put(cluster.key_in(2), "").put(cluster.key_in(3), "").commit(timeout=1)
+
+    assert len(cluster.groups[2].writes()) == 2
+
+
+@story
+async def test_transaction_is_not_reported_as_resolved_while_a_shard_is_silent(cluster: FakeShards, db: Client) -> None:
+    transaction = format_id(transaction_id(3, bytes(SESSION_BYTES), 1))
+    for group in cluster.groups.values():
+        group.after = lambda *_: (wire.OK, [])
+    assert await db.resolve_transaction(transaction) is None
+
+    cluster.groups[2].lead(None)
+
+    with pytest.raises(Unavailable, match="shard 2"):
+        await db.resolve_transaction(transaction, timeout=1)
+
+
+@story
+async def test_transaction_is_not_resolved_while_its_primary_shard_is_unknown(cluster: FakeShards, db: Client) -> None:
+    transaction = transaction_id(99, bytes(SESSION_BYTES), 1)
+    cluster.groups[2].after = lambda *_: (wire.OK, [UnsettledPart(transaction, 0, locks=1)])
+
+    with pytest.raises(Unavailable, match="shard 99 is new"):
+        await db.resolve_transaction(format_id(transaction))
 
 
 @story

@@ -6,6 +6,7 @@ import threading
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -160,6 +161,24 @@ def test_entries_of_other_transaction_managers_are_ignored(db: Any) -> None:
 
     assert db.recover_resources([resource], grace=0) == RecoveryReport()
     assert server.rows == ["order"]
+
+
+async def test_xid_that_the_driver_lists_under_its_postgresql_name_is_recovered() -> None:
+    server = Server()
+    server.others = [(0, f"{FORMAT_ID}_{parts}", "") for parts in ("YQ==_Yg==", "Y_Y", "/w==_/w==")]
+
+    assert await DbApiResource("b", partial(Connection, server)).recover() == ["a:b"]
+
+
+async def test_release_closes_the_connection_and_leaves_the_work_prepared() -> None:
+    resource = DbApiResource("a", partial(Connection, Server()))
+    connection = await resource.begin("order:a")
+    connection.close = Mock()
+    await resource.prepare("order:a")
+
+    await resource.release("order:a")
+
+    assert (connection.close.call_count, await resource.recover()) == (1, ["order:a"])
 
 
 @pytest.mark.parametrize("name", ["a", 64 * "a"])

@@ -161,6 +161,29 @@ async def test_fault_before_the_decision_rolls_back_everything(shop: Shop, step:
 
 
 @in_shop
+async def test_timeout_error_of_a_resource_reaches_the_caller_unchanged(shop: Shop) -> None:
+    shop.b.once["before prepare"] = partial(fail, TimeoutError("lock wait"))
+
+    with pytest.raises(TimeoutError, match="lock wait"):
+        await shop.order()
+
+    assert await shop.orders() == []
+
+
+@in_shop
+async def test_transaction_commits_its_keys_after_its_only_enlist_was_denied(shop: Shop) -> None:
+    await shop.db.add_user("root", "admin")
+    clerk = shop.cluster.client(token=await shop.db.add_user("clerk", "write", prefix="order"))
+
+    async with clerk.transaction() as tx:
+        with pytest.raises(PermissionDenied):
+            await tx.enlist(shop.a)
+        await tx.put("order", "")
+
+    assert await clerk.get("order")
+
+
+@in_shop
 async def test_prepare_returning_false_rolls_back_everything(shop: Shop) -> None:
     shop.b.prepare = lambda xid: False
 

@@ -220,6 +220,15 @@ async def test_snapshot_opens_and_reads_across_splits(cluster, db):
         assert await pairs(view) == [(b"a", b"1"), (b"n", b"1"), (b"y", b"1")]
 
 
+async def test_open_snapshot_cannot_be_entered_again(aegis_cluster):
+    async with aegis_cluster.client().snapshot() as view:
+        with pytest.raises(InvalidArgument, match="already open"):
+            async with view:
+                pass
+
+        assert await view.count() == 0
+
+
 async def test_snapshot_rejects_reads_out_of_range_after_compaction_or_after_close(aegis_cluster):
     db = aegis_cluster.client()
     async with db.snapshot(prefix="k") as view:

@@ -8,11 +8,13 @@ from pathlib import Path
 from random import Random
 from types import FunctionType
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
 import aegis_replication as aegis
 from aegis_replication import sync
+from aegis_replication._client.sharding.keyspace import ClusterKeyspace
 from aegis_replication._client.transactions.transaction import Transaction
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.transactions.atomic_commit import TransactionState
@@ -29,6 +31,7 @@ from aegis_replication.errors import (
 )
 from aegis_replication.simulation.mutants.mutant import around
 from tests.support.fake_nodes import FakeCluster
+from tests.support.fake_resources import FakeResource
 from tests.support.virtual_time import run
 
 
@@ -359,6 +362,60 @@ def test_transact_raises_conflict_when_retries_reach_the_timeout() -> None:
         await other.close()
 
     run(main())
+
+
+def test_timeout_of_a_retry_names_the_conflict_before_it() -> None:
+    async def work(tx: Transaction) -> None:
+        if conflicts:
+            raise conflicts.pop()
+        await tx.put("k", "v")
+        await asyncio.sleep(2)
+
+    conflicts = [Conflict(b"stock")]
+
+    with pytest.raises(DeadlineExceeded, match="attempt 2, after a conflict on key b'stock'"):
+        run(FakeCluster().client().transact(work, timeout=1))
+
+
+def test_retries_reserve_the_keys_of_earlier_attempts_up_to_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def reserve(keyspace: Any, ticket: Any, keys: Any, *_: Any) -> bool:
+        reserved.append(b"".join(keys.read))
+        return False
+
+    async def work(tx: Transaction) -> None:
+        if key := next(unread, None):
+            await tx.get(key)
+            raise Conflict(key)
+
+    unread, reserved = iter([b"a", b"b", b"c"]), list[bytes]()
+    monkeypatch.setattr(ClusterKeyspace, "reserve", reserve)
+    monkeypatch.setattr("aegis_replication._client.transactions.transaction.OPERATIONS_PER_BATCH_MAX", 2)
+
+    run(FakeCluster().client().transact(work))
+
+    assert reserved == [b"a", b"ab", b"c"]
+
+
+async def test_function_may_write_through_a_client_on_another_event_loop(aegis_cluster: LocalCluster) -> None:
+    async def write_elsewhere() -> int:
+        async with FakeCluster().client() as other:
+            return await other.increment("k")
+
+    async def work(tx: Transaction) -> int:
+        await tx.get("k")
+        return await asyncio.to_thread(run, write_elsewhere())
+
+    await (db := aegis_cluster.client()).get("k")  # a client's first read is always confirmed
+
+    assert await db.transact(work) == 1
+
+
+@pytest.mark.parametrize("call", [Transaction.count, Transaction.list, lambda tx: tx.enlist(FakeResource("a"))])
+async def test_transaction_without_a_client_has_no_ranges_or_resources(call: Any) -> None:
+    tx = Transaction(AsyncMock(), AsyncMock(), timeout=None, random=Random(1))
+
+    with pytest.raises(InvalidArgument, match="this transaction has no client"):
+        await call(tx)
 
 
 def test_transaction_that_has_timed_out_sends_no_commit() -> None:

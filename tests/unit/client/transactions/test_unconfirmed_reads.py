@@ -236,6 +236,18 @@ def test_write_through_another_client_does_not_rerun_a_function_that_reads_one_k
     with_client(check)
 
 
+def test_transact_reads_more_values_than_one_reply_holds():
+    async def check(db, _):
+        for key in "abc":
+            await db.put(key, bytes(600_000))
+
+        found = await db.transact(lambda tx: tx.get_many([*"abc"]))
+
+        assert [item.key for item in found] == [b"a", b"b", b"c"]
+
+    with_client(check)
+
+
 @pytest.mark.parametrize("reads_first", [False, True])
 def test_function_whose_job_has_failed_is_not_run_again(reads_first):
     async def check(db, other):

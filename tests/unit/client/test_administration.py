@@ -1,0 +1,90 @@
+"""What administrative calls report when they can't finish, against scripted nodes."""
+
+import asyncio
+from itertools import chain, repeat
+
+import pytest
+from msgspec.structs import replace
+
+from aegis_replication import Sharding
+from aegis_replication._client.admin.object_backup import ObjectBackup, fetch_objects
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.admin import MemberList, MemberRow
+from aegis_replication._core.protocol.management import EnableShards, ShardingPlan
+from aegis_replication.errors import DeadlineExceeded, InvalidArgument, InvalidCommand, PermissionDenied, UnknownMember
+from tests.support.fake_nodes import FakeCluster
+from tests.support.virtual_time import run
+
+JOINING = MemberRow("d", "joining", False, 5, 7, False, 1.0, None, 1, "d:1", "d:2", "")
+
+
+def members(*rows):
+    return wire.OK, MemberList(1, "a", 1, 1, False, "", rows)
+
+
+def answered(call, *answers):
+    """Run `call(db)` against a leader that gives `answers` in turn, and then repeats the last one."""
+
+    async def main():
+        cluster, script = FakeCluster("a"), chain(answers, repeat(answers[-1]))
+        cluster.before = lambda connection, request: next(script)
+        async with cluster.client(timeout=1) as db, asyncio.timeout(2):
+            await call(db)
+
+    run(main())
+
+
+@pytest.mark.parametrize(
+    ("later", "error", "text"),
+    [
+        (members(), UnknownMember, "d was removed in the meantime"),
+        (members(replace(JOINING, match_index=9)), DeadlineExceeded, "still catching up: it has 9 entries and lacks 7"),
+        (members(replace(JOINING, silent_ms=None)), DeadlineExceeded, "a has never reached it at d:1"),
+        (None, DeadlineExceeded, "still catching up: it has 5 entries"),
+        ((wire.DENIED, ("no admin", b"")), PermissionDenied, "no admin"),
+    ],
+    ids=["removed", "slow", "unreached", "silent leader", "role revoked"],
+)
+def test_add_node_says_why_the_node_has_not_become_a_voter(later, error, text):
+    with pytest.raises(error, match=text):
+        answered(lambda db: db.add_node("d", "d:1"), members(JOINING), members(JOINING), later)
+
+
+@pytest.mark.parametrize("on", ["off", 1, None])
+def test_set_lease_takes_only_a_bool(on):
+    with pytest.raises(InvalidArgument, match="give True or False"):
+        answered(lambda db: db.set_lease(on), members())
+
+
+def test_prefix_of_a_new_user_needs_a_role():
+    with pytest.raises(InvalidArgument, match="a prefix without a role"):
+        answered(lambda db: db.add_user("shop", prefix="orders/"), None)
+
+
+@pytest.mark.parametrize("later", [None, (wire.INVALID, "no shards")])
+def test_timeout_after_enabling_shards_says_that_they_are_enabled(later):
+    plan = ShardingPlan(Sharding(shard_count=2), ("a",))
+
+    with pytest.raises(DeadlineExceeded, match="shards are enabled, but the catalog doesn't answer yet"):
+        answered(lambda db: db.manage(EnableShards(plan.sharding)), (wire.OK, plan), later)
+
+
+def test_rejected_backup_is_not_repeated_as_a_backup_of_shards(tmp_path):
+    with pytest.raises(InvalidCommand, match="no backups here"):
+        answered(lambda db: db.backup(tmp_path / "b"), members(), (wire.INVALID, "no backups here"), None)
+
+    assert not [*tmp_path.iterdir()]
+
+
+def test_backup_waits_longer_for_statuses_if_all_nodes_are_slow():
+    def answer_late(connection, request):
+        asyncio.get_running_loop().call_later(3 if request.kind == wire.STATUS else 0, answer, connection, request)
+
+    async def main():
+        async with cluster.client() as db:
+            return await fetch_objects(db._exchange, 10)
+
+    cluster = FakeCluster("a")
+    answer, cluster.nodes["a"].on_request = cluster.nodes["a"].on_request, answer_late
+
+    assert run(main()) == ObjectBackup()
