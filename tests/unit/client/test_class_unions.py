@@ -1,12 +1,13 @@
 """Tests of unions of classes as the type of a collection or queue: which are refused, and that the advice works."""
 
 from dataclasses import dataclass, make_dataclass
-from typing import Annotated, Any, Literal, TypedDict
+from typing import Annotated, Any, Literal, NamedTuple, TypedDict
 
 import attrs
 import msgspec
 import pydantic
 import pytest
+from typing_extensions import TypeAliasType
 
 from aegis_replication._client.collections.codecs import json_codec
 from aegis_replication._client.collections.field_errors import FieldError
@@ -50,9 +51,10 @@ STORED = json_codec(Mail).encode(Mail("ada"))
 def test_union_of_untagged_classes_is_refused_with_the_types_that_work(maker: str, has_literals: bool) -> None:
     old = MAKERS[maker]("Old", {"to": str} | ({"kind": Literal["old"]} if has_literals else {}))
     new = MAKERS[maker]("New", {"to": list[str]} | ({"kind": Literal["new"]} if has_literals else {}))
+    alias = TypeAliasType("alias", old)
     outer = make_dataclass("Outer", [("mail", old | new)])
 
-    for kind in (old | new, old | new | None, list[old | new], Annotated[old, "note"] | new, outer):
+    for kind in (old | new, old | new | None, list[old | new], Annotated[old, "note"] | new, alias | new, outer):
         with pytest.raises(InvalidArgument, match=r"between Old and New\): use one class.*pydantic.*tag=True"):
             json_codec(kind)
 
@@ -69,6 +71,12 @@ def test_union_of_models_needs_a_model_around_it() -> None:
 
     outer = pydantic.create_model("Outer", mail=(MailModel | UrgentModel, ...))
     assert json_codec(outer).decode(b'{"mail":%s}' % STORED) == outer(mail=MailModel(to="ada"))
+
+
+@pytest.mark.parametrize("other", [Literal["none"], NamedTuple("Pair", [("to", str)])])
+def test_member_that_is_no_json_object_is_not_named_as_ambiguous(other: Any) -> None:
+    with pytest.raises(InvalidArgument, match=r"between Mail and MailStruct\)"):
+        json_codec(Mail | MailStruct | other)
 
 
 def test_other_unsupported_type_gets_no_advice_on_unions() -> None:

@@ -105,6 +105,17 @@ async def test_blocking_caller_gets_its_own_socket_only_over_plain_tcp(way: str,
     assert (channel is not None) == (way == "tcp")
 
 
+async def test_client_is_closed_on_its_own_loop_while_that_runs(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with aegis.LocalCluster(1, timeout=60) as cluster:
+        await (db := cluster.client()).put("k", "v")
+        close, loops = db._exchange.close, []
+        monkeypatch.setattr(db._exchange, "close", lambda: (loops.append(asyncio.get_running_loop()), close()))
+
+        await asyncio.to_thread(asyncio.run, db.close())
+
+        assert loops == [asyncio.get_running_loop()]
+
+
 @pytest.mark.filterwarnings("error")
 @pytest.mark.parametrize("first_loop", ["closed", "stopped", "running"])
 def test_another_event_loop_can_close_a_client(first_loop: str) -> None:

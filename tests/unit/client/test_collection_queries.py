@@ -219,6 +219,9 @@ async def test_a_bound_that_the_field_would_normalize_causes_a_warning(db: aegis
     assert await records.count(value=Interval.prefix("new@")) == 0
     with warns_here("bounds of an Interval are compared as given"):
         assert await records.count(value=Interval.prefix("New")) == 0
+    records = await filled(db, kind, [Index("value")])
+    with warns_here("bounds of an Interval are compared as given"):
+        assert [*await records.find(value=Interval.prefix("New"))] == []
 
 
 # --- warnings ---

@@ -290,6 +290,16 @@ def test_each_aliased_field_returns_its_own_value(value: Any) -> None:
     assert loaded(outer, stored(outer, outer(value))) == outer(value)
 
 
+@pytest.mark.parametrize("is_deferred", [False, True])
+def test_aliases_are_found_in_a_union_and_in_a_deferred_model(is_deferred: bool) -> None:
+    class Order(BaseModel, defer_build=is_deferred):
+        buyer: Customer | int
+
+    order = loaded(Order, b'{"buyer":{"id":"own","external_id":"external"}}')
+
+    assert order.buyer == Customer(_id="own", id="external")
+
+
 @pytest.mark.parametrize(
     ("data", "value"),
     [

@@ -46,6 +46,17 @@ async def test_dropped_client_is_closed_with_its_last_handle(api: Any, shards: i
     assert len(caught) == len(HANDLES)
 
 
+@pytest.mark.filterwarnings("error")
+async def test_finalizer_spares_an_embedded_database_and_any_client_at_exit() -> None:
+    async with aegis.open(listen="127.0.0.1:0") as node, aegis.connect(node.node.client_ports[1].address) as db:
+        await db.increment("count")
+
+        node.__del__()
+        db.__del__(is_finalizing=lambda: True)
+
+        assert [await db.increment("count"), await node.increment("count")] == [2, 3]
+
+
 def test_finalizers_may_run_on_the_thread_of_the_event_loop() -> None:
     db = sync.open().start()
     db.batch().put("a", "1").put("b", "2").commit()

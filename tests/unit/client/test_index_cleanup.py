@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from functools import partial, wraps
 from itertools import count
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -191,6 +192,46 @@ async def test_close_gives_up_on_a_sweep_that_does_not_end(monkeypatch: Any) -> 
         await users_of(db := cluster.client()).put("ada", User("ada@x"), ttl=100)
 
         assert await seconds_to_close(db) == pytest.approx(cleanup.CLOSE_SECONDS, abs=0.1)
+
+
+@in_virtual_time
+async def test_a_close_that_is_cancelled_during_a_sweep_closes_at_once(monkeypatch: Any) -> None:
+    monkeypatch.setattr(cleanup, "_sweep_while_due", lambda *_: asyncio.Event().wait())
+    async with cluster_of(shards=2) as cluster:
+        await users_of(db := cluster.client()).put("ada", User("ada@x"), ttl=100)
+
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(db.close(), cleanup.CLOSE_SECONDS / 2)
+
+        with pytest.raises(aegis.Unavailable, match="closed"):
+            await db.get("any")
+
+
+@in_virtual_time
+async def test_only_a_share_of_the_writes_starts_a_sweep(monkeypatch: Any) -> None:
+    monkeypatch.setattr(cleanup, "WRITES_PER_STEP", 4)
+    monkeypatch.setattr(cleanup, "_sweep_while_due", sweep := AsyncMock())
+    async with cluster_of(shards=2, seed=1) as cluster:
+        (db := cluster.client())._random.seed(1)
+
+        for number in range(40):
+            await users_of(db).put(str(number), User(str(number)), ttl=100)
+            await cleaned(db)
+
+        assert 0 < sweep.call_count < 20
+
+
+@in_virtual_time
+async def test_a_denied_sweep_is_not_repeated(monkeypatch: Any) -> None:
+    monkeypatch.setattr(cleanup, "find_orphans", find := AsyncMock(side_effect=aegis.PermissionDenied("no role")))
+    async with cluster_of(shards=2) as cluster:
+        await users_of(db := cluster.client()).put("bob", User("bob@x"))
+
+        for name in ("ada", "eve"):
+            await users_of(db).put(name, User(name), ttl=100)
+            await asyncio.sleep(1)
+
+        assert find.call_count == 1
 
 
 @in_virtual_time

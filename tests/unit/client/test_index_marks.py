@@ -17,7 +17,9 @@ import pytest
 import aegis_replication as aegis
 from aegis_replication import Index, Interval, sync
 from aegis_replication._client.collections.indexes import cleanup, maintenance, marked, statuses
+from aegis_replication._client.collections.indexes.builds import Build
 from aegis_replication._client.collections.indexes.registry import Registry
+from aegis_replication._client.collections.indexes.repairs import Repair
 from aegis_replication._client.collections.indexes.uses import IndexUse
 from aegis_replication.state_machine import index_marks
 from aegis_replication.state_machine.index_commands import MARKED, SEALED, state_of
@@ -511,6 +513,17 @@ async def test_dropping_an_index_aborts_a_transaction_that_has_looked_up(db: Any
         await tx.commit()
 
 
+@one_group
+async def test_a_commit_conflicts_if_the_marks_that_it_must_check_were_dropped(db: Any, users: Any, old: Any) -> None:
+    await old.put("bob", User("b@x"))
+    await users.within(tx := db.transaction()).put("eve", User("a@x"))
+
+    await old.drop_undeclared_indexes()
+
+    with pytest.raises(aegis.Conflict, match="dropped during this transaction"):
+        await tx.commit()
+
+
 async def test_a_write_commits_if_its_marked_index_is_dropped_during_the_commit(
     db: Any, users: Any, old: Any, monkeypatch: Any
 ) -> None:
@@ -536,6 +549,49 @@ async def test_a_build_starts_over_if_the_keys_of_the_index_were_deleted(db: Any
     await users.build_indexes()
 
     assert await found(users, email="a@x") == ["ada"]
+
+
+@one_group
+async def test_a_build_starts_over_if_its_index_is_dropped_at_the_end(db: Any, old: Any, monkeypatch: Any) -> None:
+    async def drop_first(build: Build) -> bool:
+        monkeypatch.setattr(Build, "_finish", finish)
+        await old.drop_undeclared_indexes()
+        return await finish(build)
+
+    finish = Build._finish
+    monkeypatch.setattr(Build, "_finish", drop_first)
+    await old.put("ada", User("a@x"))
+
+    await (users := db.collection("users/", User, indexes=[BY_EMAIL])).build_indexes()
+
+    assert await found(users, email="a@x") == ["ada"]
+
+
+@one_group
+async def test_a_build_unseals_copied_status_keys_while_marks_remain(db: Any, users: Any, old: Any) -> None:
+    await users.put("ada", User("a@x"))
+    copied = [item async for item in db.scan()]
+    await old.put("bob", User("a@x"))
+    for item in copied:
+        await db.put(item.key, item.value)
+
+    await users.build_indexes()
+
+    assert await found(users, email="a@x") == ["ada", "bob"]
+
+
+@one_group
+async def test_a_build_makes_no_second_pass_over_duplicates(db: Any, old: Any) -> None:
+    for key in ("ada", "bob"):
+        await old.put(key, User("a@x"))
+
+    with (
+        patch.object(Repair, "visit_marked", autospec=True, side_effect=Repair.visit_marked) as passes,
+        pytest.raises(aegis.UniqueViolation),
+    ):
+        await db.collection("users/", User, indexes=[BY_EMAIL]).build_indexes()
+
+    assert passes.call_count == 1
 
 
 async def test_a_build_registers_an_index_whose_keys_were_copied(db: Any, users: Any) -> None:
@@ -587,6 +643,16 @@ async def unregistered(db: Any, monkeypatch: Any) -> Any:
         await (users := db.collection("users/", User, indexes=[BY_EMAIL])).build_indexes()
     await db.put("users/ada", '{"email": "a@x"}')
     return users
+
+
+@one_group
+async def test_a_built_index_is_left_alone_while_it_cannot_be_registered(db: Any, unregistered: Any) -> None:
+    before = [item async for item in db.scan()]
+
+    with patch.object(Registry, "register", side_effect=aegis.errors.InvalidCommand("unknown command")):
+        await unregistered.build_indexes()
+
+    assert [item async for item in db.scan()] == before
 
 
 @one_group

@@ -2,6 +2,7 @@
 
 import asyncio
 from dataclasses import dataclass
+from unittest.mock import patch
 
 import pytest
 from msgspec.structs import replace
@@ -172,6 +173,25 @@ MUTANTS = {
     bypassed_counts: (joins, "_join", lambda *arguments: _join(*arguments[:3])),
     move_between_replies: (joins, "_join", _join_with_one_revision),
 }
+
+
+def test_a_count_stays_on_the_short_path_after_one_concurrent_write(monkeypatch):
+    monkeypatch.delattr(LookupReads, "list")
+    monkeypatch.delattr(LookupReads, "snapshot")
+
+    move_between_replies(monkeypatch)
+
+
+def test_a_missing_unique_entry_is_read_with_the_status_of_its_own_shard():
+    async def check(db, users):
+        with patch.object(db, "_get_many", wraps=db._get_many) as reads:
+            for number in range(10):
+                assert await users.find_one(email=f"nobody{number}") is None
+
+        shard_of = db._key_router.layout.id_of
+        assert {len({*map(shard_of, each.args[0])}) for each in reads.call_args_list} == {1}
+
+    with_users(check, shards=3)
 
 
 @pytest.mark.parametrize("case", MUTANTS)

@@ -56,6 +56,22 @@ async def test_block_does_not_start_for_a_job_that_was_taken_over_or_has_ended(c
 
 
 @story()
+async def test_block_acknowledges_a_job_whose_earlier_transaction_was_rolled_back(cluster, db):
+    queue = db.queue("q", int, visibility=1, attempts=1)
+    await queue.put(1)
+    job = await queue.get()
+    with suppress(LookupError):
+        async with db.transaction() as tx:
+            await queue.within(tx).ack(job)
+            raise LookupError
+
+    async with job:
+        pass
+
+    assert (await queue.get(timeout=5), await letters(queue)) == (None, [])
+
+
+@story()
 async def test_block_renews_a_lapsed_claim_that_nobody_has_taken(cluster, db):
     queue = db.queue("q", int, visibility=1)
     await queue.put(1)

@@ -179,6 +179,25 @@ def test_backup_waits_for_a_split_not_yet_in_the_catalog(tmp_path, strategy):
     run(main())
 
 
+def test_backup_restarts_after_a_copy_that_outlasted_the_clients_timeout(tmp_path, monkeypatch):
+    async def fail_late(*arguments):
+        monkeypatch.setattr(ShardBackup, "_copy", copy)
+        await asyncio.sleep(6)
+        raise Unavailable("the node is gone")
+
+    async def main():
+        async with aegis.LocalCluster(1, shards=2, seed=1, timeout=5.0) as cluster:
+            await fill(db := cluster.client())
+            await db.backup(tmp_path / "b")
+
+    copy = ShardBackup._copy
+    monkeypatch.setattr(ShardBackup, "_copy", fail_late)
+
+    run(main())
+
+    assert sum(map(len, machines_in(tmp_path / "b"))) == len(KEYS)
+
+
 def test_backup_restarts_when_a_node_dies_during_the_copy(tmp_path):
     async def main():
         async with aegis.LocalCluster(3, shards=4, seed=1, timeout=30.0) as cluster:

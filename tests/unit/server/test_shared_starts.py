@@ -11,6 +11,7 @@ import msgspec
 import pytest
 
 import aegis_replication as aegis
+from aegis_replication._server.shared_node import SharedNode
 from aegis_replication._server.sharing import dialer
 from aegis_replication._server.sharing.dialer import SharedDialer
 from aegis_replication._server.sharing.launch import ORDER_VARIABLE, REPORT_DESCRIPTOR
@@ -52,6 +53,17 @@ def nodes(monkeypatch):
     monkeypatch.setattr(dialer, "Launch", fake.launch)
     monkeypatch.setattr(dialer, "time", SimpleNamespace(monotonic=lambda: fake.now))
     return fake
+
+
+async def test_node_reads_the_end_of_the_last_connection_before_it_decides_to_stay():
+    node = SimpleNamespace(_port=SimpleNamespace(open_connections=1), _stop=asyncio.Event())
+    reader, writer = asyncio.StreamReader(), Mock()
+    reader.feed_data(b"stop-if-unused\n")
+    asyncio.get_running_loop().call_soon(setattr, node._port, "open_connections", 0)
+
+    await SharedNode._answer(node, reader, writer)
+
+    assert json.loads(writer.write.call_args.args[0])["is_stopping"]
 
 
 async def test_stalled_node_is_not_replaced(nodes, tmp_path):

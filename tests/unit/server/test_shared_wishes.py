@@ -46,6 +46,13 @@ def test_classes_conflict_unless_one_process_has_all() -> None:
     assert not process(2, "Cart", "Till").conflict_with(process(1, "Cart"))
 
 
+@pytest.mark.parametrize("python", ["/opt/app/python3", "/opt/app/Python", "/opt/app/pypy3"])
+def test_node_runs_on_the_interpreter_of_the_program(python: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "executable", python)
+
+    assert own_code().python == python
+
+
 def test_server_that_embeds_python_prefers_the_interpreter_of_its_environment(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -17,6 +17,7 @@ from aegis_replication.state_machine.commands import (
     Increment,
     Put,
     encode_command,
+    encode_open,
     join_commands,
 )
 from aegis_replication.state_machine.key_value import KeyValueMachine
@@ -68,12 +69,13 @@ def test_stepwise_apply_matches_apply_in_one_step(seed: int, monkeypatch: pytest
     assert paused > 50, f"seed {seed}: nothing took several steps"
 
 
-@pytest.mark.parametrize("size", [999, 1000, 1999, 2000])
-def test_batch_steps_report_most_operations_as_work(size: int) -> None:
+@pytest.mark.parametrize("size", [10, 999, 1000, 1999, 2000])
+@pytest.mark.parametrize("session", [NO_SESSION, b"s" * 16], ids=["no session", "session"])
+def test_batch_steps_report_most_operations_as_work(size: int, session: bytes) -> None:
     batch = Batch(tuple(Put(b"%d" % number, b"") for number in range(size)))
-    payload = join_commands([encode_command(NO_SESSION, 0, 0, batch)])
+    payload = join_commands([encode_open(b"s" * 16), encode_command(session, 1, 1, batch)])
 
-    steps = apply_in_steps(SessionMachine(KeyValueMachine()), make_entry(1, 1, 1, Kind.COMMANDS, payload, count=1))
+    steps = apply_in_steps(SessionMachine(KeyValueMachine()), make_entry(1, 1, 1, Kind.COMMANDS, payload, count=2))
 
     assert size / 2 < sum(steps) <= size
 

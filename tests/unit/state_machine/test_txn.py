@@ -6,6 +6,7 @@ from random import Random
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from aegis_replication._core.auth.permissions import Permissions
 from aegis_replication._core.auth.rights import Rights
@@ -193,6 +194,15 @@ def test_a_txn_beyond_a_limit_writes_nothing(limit, value, last, monkeypatch):
     result = group.do(Txn((*(Write(0, b"%d" % each, b"") for each in range(9)), last)))
 
     assert (result.error, result.header.revision, group.ask(Select()).items) == ("too_large", 1, [])
+
+
+def test_values_do_not_count_toward_the_size_of_a_read_of_keys(monkeypatch):
+    group = Group()
+    group.do(Txn((Write(0, b"a", bytes(1_000)),)))
+    monkeypatch.setattr(txn_plan, "RESULT_BYTES_MAX", 300)
+
+    assert group.do(Txn((EVERYTHING,))).error == "too_large"
+    assert group.do(Txn((replace(EVERYTHING, returns="keys"),))).outcomes[0].count == 1
 
 
 def test_read_only_txn_rejects_writes_and_has_lower_scan_limit(monkeypatch):

@@ -99,6 +99,14 @@ async def test_compaction_ends_a_watch_but_not_a_mirror(cluster: LocalCluster, d
         assert mirror["d"] == b"d"
 
 
+@story()
+async def test_a_mirror_has_stopped_when_its_block_ends(cluster: LocalCluster, db: Client) -> None:
+    async with db.mirror("") as mirror:
+        assert mirror.is_current
+
+    assert not mirror.is_current
+
+
 @story(shards=2)
 async def test_ttls_are_set_read_and_extended(cluster: LocalCluster, db: Client) -> None:
     await db.put("a", "1", ttl=1e5)

@@ -173,6 +173,21 @@ async def test_read_pending_on_lagging_node_is_dropped_after_user_removal(
 
 
 @story
+async def test_client_keeps_its_token_if_the_first_user_is_refused() -> None:
+    async with LocalCluster(seed=1) as cluster:
+        db, away = cluster.client(token=(token := new_token())), follower_of(cluster)
+        await cluster.stop(away)
+        with pytest.raises(ChangeRefused):
+            await db.add_user("root", "admin")
+        await cluster.start(away)
+        await asyncio.sleep(1)
+
+        await cluster.client().add_user("root", "admin", token=token)
+
+        assert await db.increment("count") == 1
+
+
+@story
 async def test_adding_first_user_fails_while_a_member_is_down_or_outdated(monkeypatch: pytest.MonkeyPatch) -> None:
     async with LocalCluster(seed=1) as cluster:
         db, away = cluster.client(), follower_of(cluster)

@@ -4,8 +4,10 @@ import asyncio
 import shutil
 import subprocess
 import sys
+from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import msgspec
 import pytest
@@ -13,6 +15,7 @@ import pytest
 import aegis_replication as aegis
 from aegis_replication import crdt, errors, sync
 from aegis_replication._base.ids import OWN_GROUP
+from aegis_replication._client.objects import transfers
 from aegis_replication._core.auth.permissions import Permissions
 from aegis_replication._core.auth.rights import Rights
 from aegis_replication._core.auth.rules import Role
@@ -42,6 +45,9 @@ async def test_object_log_does_not_affect_node_status_or_leadership():
         assert not node.is_leader
         assert [*node.status()["groups"]] == ["1"]
         assert not any(str(OWN_GROUP) in figure.labels for figure in node_metrics(node))
+        figures = {figure.name: figure.value for figure in node_metrics(node)}
+        assert figures["aegis_objects"] == 1
+        assert figures["aegis_object_changes"] > 0
         assert await node.drain(timeout=HUNG)
 
 
@@ -145,6 +151,21 @@ async def until_leaving(node, why):
     async with asyncio.timeout(HUNG):
         while why not in node.engine.departure():  # noqa: ASYNC110
             await asyncio.sleep(0.01)
+
+
+@pytest.mark.parametrize("is_dry_run", [False, True])
+async def test_decommissioning_first_hands_over_the_crdt_changes(is_dry_run):
+    async with aegis.LocalCluster(4, shards=1, timeout=HUNG) as cluster:
+        db = cluster.client()
+        await db.crdt("visits", PNCounter, node="n3").increment()
+
+        with (
+            patch.object(transfers, "hand_over_objects", side_effect=errors.ChangeRefused("no peer has them")),
+            nullcontext() if is_dry_run else pytest.raises(errors.ChangeRefused, match="no peer has them"),
+        ):
+            await db.manage(SetNodeState("n3", "leaving", is_dry_run=is_dry_run))
+
+        assert not cluster.nodes["n3"].engine.departure()
 
 
 async def test_node_removed_while_down_rejects_updates_but_allows_export(tmp_path):

@@ -6,6 +6,7 @@ from random import Random
 
 import pytest
 
+from aegis_replication._client.admin import backup as client_backup
 from aegis_replication._core.consensus.configuration import decode_configuration
 from aegis_replication._server.local import LocalCluster
 from aegis_replication._server.local import open as open_database
@@ -131,6 +132,17 @@ def test_backup_includes_writes_acknowledged_after_the_last_snapshot(tmp_path):
         with BackupReader(str(tmp_path / f"{round_}.backup")) as backup:
             assert f"round {round_}".encode() in b"".join(backup.pieces()), f"backup {round_}"
     restore_backup(tmp_path / "4.backup", tmp_path / "m1", cluster="again")
+
+
+async def test_backup_does_not_take_dropped_snapshots_for_damage(tmp_path, monkeypatch):
+    decode, dropped = client_backup._decode_chunk, [(0, b"", "", "n1")] * 2
+    monkeypatch.setattr(client_backup, "_decode_chunk", lambda reply: dropped.pop() if dropped else decode(reply))
+
+    async with LocalCluster(1) as cluster:
+        head = await cluster.client(timeout=60.0).backup(tmp_path / "made.backup")
+
+    assert not dropped
+    assert 0 < head.snapshot_bytes < (tmp_path / "made.backup").stat().st_size
 
 
 def test_backup_restarts_when_the_leader_dies(tmp_path, monkeypatch):
