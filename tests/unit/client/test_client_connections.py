@@ -93,6 +93,16 @@ async def test_call_pinned_to_a_node_rejects_another_node_behind_a_load_balancer
             assert await db.crdt("visits", "PNCounter").value() == 1
 
 
+async def test_call_pinned_to_a_node_stops_asking_once_it_knows_the_address(monkeypatch: Any) -> None:
+    async with aegis.LocalCluster(1) as cluster:
+        balancer = Balancer(cluster._local_ports)
+        monkeypatch.setattr(balancer, "dial", dial := Mock(wraps=balancer.dial))
+        async with aegis.Client(balancer, ["front", "spare"], timeout=60) as db:
+            assert await db.crdt("visits", "PNCounter", node="n1").value() == 0
+
+    assert {call.args[0] for call in dial.call_args_list} == {"front"}
+
+
 @pytest.mark.parametrize("way", ["tcp", "grpc", "tunnel", "gevent"])
 async def test_blocking_caller_gets_its_own_socket_only_over_plain_tcp(way: str, monkeypatch: Any) -> None:
     monkeypatch.setattr(client, "SocketChannel", Mock())

@@ -14,7 +14,7 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication import Index, Interval, sync
-from aegis_replication._client.collections.indexes import cleanup, lookups, maintenance, writes
+from aegis_replication._client.collections.indexes import cleanup, lookups, maintenance, statuses, writes
 from aegis_replication._client.rpc.groups import Group
 from aegis_replication._client.rpc.interruptions import InterruptedWrites
 from aegis_replication._client.sharding.layouts import Layout
@@ -207,6 +207,15 @@ async def test_a_partial_delete_range_is_not_reported_as_committed(db: Any, user
         await users.delete_range(all_keys=True, consistency="all")
 
     assert await users.count() == 2
+
+
+@one_group
+async def test_a_delete_range_whose_first_step_is_refused_has_a_known_outcome(users: Users, monkeypatch: Any) -> None:
+    await fill(users, 3)
+    monkeypatch.setattr(aegis.Transaction, "_submit", AsyncMock(side_effect=aegis.PermissionDenied("read only")))
+
+    with pytest.raises(aegis.PermissionDenied):
+        await users.delete_range(all_keys=True)
 
 
 @one_group
@@ -524,6 +533,16 @@ async def test_calls_need_a_fixed_number_of_requests(users: Users, size: int, mo
     assert await requests(users.find_one(email="nobody")) == ["Join"]
     assert await requests(users.find(city="York", limit=20)) == ["Join"]
     assert await requests(users.count(city="York")) == ["Join"]
+    assert await requests(users.delete("ada")) == ["Get", "Batch"]
+    assert await requests(users.put("000", User("b@x"))) == ["Get", "Batch"]
+
+
+@shards
+async def test_a_write_checks_the_status_in_a_shard_that_it_uses_anyway(db: Any, users: Users) -> None:
+    indexes, shard_of = users._indexes, db._key_router.layout.id_of
+
+    for key in map(users.key, "abcdefghijklmnop"):
+        assert shard_of(statuses.status_key_beside(indexes, indexes.declared[0], [key])) == shard_of(key)
 
 
 # --- expiry ---

@@ -169,6 +169,22 @@ async def test_nested_fields_are_normalized_in_models_and_in_dataclasses(db: aeg
         assert await records.count({"inner.value": "ADA"}) == 1
 
 
+async def test_a_model_normalizes_the_fields_of_a_dataclass_that_it_uses_twice(db: aegis.Client) -> None:
+    place, config = make_dataclass("Place", [("city", str)]), pydantic.ConfigDict(str_to_lower=True)
+    kind = pydantic.create_model("Trip", origin=(place, ...), goal=(place, ...), __config__=config)
+    trips = await filled(db, kind, [Index("goal.city")], kind(origin={"city": "Bath"}, goal={"city": "York"}))
+
+    assert await trips.count({"goal.city": "YORK"}) == 1
+
+
+async def test_a_value_that_its_validator_would_change_again_is_found_as_it_is_held(db: aegis.Client) -> None:
+    expand, shorten = pydantic.AfterValidator(lambda path: f"/{path}"), pydantic.PlainSerializer(lambda path: path[1:])
+    kind = model(Annotated[str, expand, shorten])
+    records = await filled(db, kind, [Index("value")], kind(value="home"))
+
+    assert (await records.count(value="/home"), await records.count(value="home")) == (1, 0)
+
+
 @pytest.mark.parametrize("discriminator", [None, "tag"])
 async def test_a_field_is_normalized_in_a_models_union_of_dataclasses(
     db: aegis.Client, discriminator: str | None
@@ -319,6 +335,15 @@ async def test_an_indexed_field_that_is_taken_as_an_argument_causes_a_warning(
     assert await lookup({"city": "York"}, **{name: value})
     assert await lookup({"city": "York", name: 7})
     assert not await lookup({"city": "York", name: 8})
+
+
+@pytest.mark.parametrize("scope", ["snapshot", "transaction"])
+async def test_a_view_warns_about_an_indexed_field_that_is_taken_as_an_argument(db: aegis.Client, scope: str) -> None:
+    records = await filled(db, make_dataclass("Record", [("city", str), ("limit", int)]), [Index("city", "limit")])
+
+    async with getattr(db, scope)() as source:
+        with warns_here("takes limit= as its own argument"):
+            await records.within(source).find(city="York", limit=7)
 
 
 @pytest.mark.parametrize("field", ["number", "start"], ids=["plain", "named like an argument"])

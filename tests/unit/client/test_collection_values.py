@@ -250,6 +250,22 @@ def test_value_that_round_trips_to_equal_contents_is_accepted(kind: Any, value: 
     assert sorted(stored(kind, loaded(kind, data))) == sorted(data)  # the order of a set varies
 
 
+def test_another_class_with_equal_fields_is_refused() -> None:
+    deposit, withdrawal = (make_dataclass(name, [("amount", int)]) for name in ("Deposit", "Withdrawal"))
+
+    with pytest.raises(aegis.InvalidValue, match="Withdrawal"):
+        stored(list[deposit], [withdrawal(1)])
+
+
+async def test_cas_compares_the_contents_of_a_class_without_equality(db: aegis.Client) -> None:
+    kind = make_dataclass("Plain", [("number", int)], eq=False)
+    records = db.collection("r/", kind)
+    await records.put("a", kind(1))
+
+    assert not await records.cas("a", kind(3), expect=kind(2))
+    assert await records.cas("a", kind(3), expect=kind(1))
+
+
 def test_round_trip_check_skips_field_comparison_for_simple_values(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(RoundTrip, "_compare")
 
@@ -354,6 +370,8 @@ class Period:
         (Shelf, b'{"boxes":[]}', b'{"boxes":[],"next":{"boxes":[{"item":0}]}}', "next.boxes[0].item"),
         (list[Counts], b"[{}]", b'[{"count":0}]', "[0].count"),
         (Size | int, b"0", b"[0]", "width"),
+        (list[NewType("Tally", Counts)], b"[{}]", b'[{"count":0}]', "[0].count"),
+        (around(NewType("Parcel", Crate)), b'{"item":{"item":1}}', b'{"item":{"item":0,"label":""}}', "item.item"),
         (Crate, b'{"item":1}', b'{"item":0,"label":""}', "item"),
         (Crate, b'{"item":1}', b'{"item":1,"label":"large"}', "label"),
         (around(Line), b'{"item":{"code":""}}', b'{"item":{"code":"","quantity":0}}', "item.quantity"),

@@ -306,6 +306,28 @@ async def test_a_check_finds_unindexed_duplicates_in_different_steps(users: Any,
 
 
 @one_group
+async def test_a_check_of_intact_indexes_needs_no_transaction(db: Any, users: Any) -> None:
+    await users.put("ada", User("a@x"))
+
+    with patch.object(db, "transact", wraps=db.transact) as transact:
+        assert await users.check_indexes()
+
+    transact.assert_not_called()
+
+
+@one_group
+async def test_a_build_reports_its_progress_through_the_marked_records(users: Any, old: Any, monkeypatch: Any) -> None:
+    monkeypatch.setattr(maintenance, "STEP_RECORDS", 2)
+    steps: list[aegis.IndexProgress] = []
+    for key in "abc":
+        await old.put(key, User(f"{key}@x"))
+
+    await users.build_indexes(progress=steps.append)
+
+    assert [(each.done, each.total) for each in steps] == [(2, 3), (3, 3)] * 2
+
+
+@one_group
 async def test_a_build_repeats_a_step_while_the_shards_change(db: Any, monkeypatch: Any) -> None:
     async def clear_unless_changed(*arguments: Any) -> bool:
         return refusals.pop() if refusals else await clear(*arguments)
@@ -335,6 +357,24 @@ async def test_too_many_marks_raise_until_the_next_build(db: Any, users: Any, ol
 
     assert await users.count(city="York") == 21
     assert await states(db, users) == {SEALED}
+
+
+@one_group
+async def test_a_build_scans_again_if_too_many_marks_follow_its_last_step(db: Any, old: Any, monkeypatch: Any) -> None:
+    async def clear_and_bypass(*arguments: Any) -> bool:
+        is_cleared = await clear(*arguments)
+        while pending:
+            await old.put(pending.pop(), User(None))
+        return is_cleared
+
+    clear, pending = Registry.clear, [*"bcdef"]
+    await old.put("a", User(None))
+    monkeypatch.setattr(index_marks, "KEYS_MAX", 2)
+    monkeypatch.setattr(Registry, "clear", clear_and_bypass)
+
+    await (users := db.collection("users/", User, indexes=[BY_CITY])).build_indexes()
+
+    assert await found(users, city="York") == [*"abcdef"]
 
 
 @one_group
@@ -658,6 +698,12 @@ async def test_a_built_index_is_left_alone_while_it_cannot_be_registered(db: Any
 @one_group
 async def test_a_lookup_in_a_transaction_waits_for_the_registration(db: Any, unregistered: Any) -> None:
     assert await found(unregistered.within(db.transaction()), email="a@x") == ["ada"]
+
+
+@one_group
+async def test_a_plain_write_waits_for_the_registration(unregistered: Any) -> None:
+    with pytest.raises(aegis.UniqueViolation):
+        await unregistered.put("eve", User("a@x"))
 
 
 @one_group

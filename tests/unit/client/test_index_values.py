@@ -5,7 +5,7 @@ from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal, FloatOperation, localcontext
 from enum import Enum
 from math import inf
-from typing import Annotated, Any, Literal, NewType, NotRequired, TypedDict
+from typing import Annotated, Any, Literal, NewType, NotRequired, TypedDict, TypeVar
 from uuid import UUID
 
 import pydantic
@@ -77,6 +77,19 @@ async def test_lookups_follow_the_order_and_equality_of_python(
         assert [each.key for each in await records.find(value=Interval(low))] == [2, 1]
         assert [each.key for each in await records.find(value=Interval(end=equal_to_high))] == [2]
         assert [each.key for each in await records.find(value=equal_to_high)] == [1]
+
+
+def test_infinities_sort_outside_all_numbers_and_nan_sorts_last() -> None:
+    encoded = [encode_value(Decimal(text)) for text in ("-inf", "-1e400", "0", "1e400", "inf", "nan")]
+
+    assert encoded == sorted({*encoded})
+
+
+async def test_a_field_whose_annotation_is_no_class_cannot_be_indexed() -> None:
+    record = make_dataclass("Record", [("value", TypeVar("T"))])
+    async with aegis.open() as db:
+        with pytest.raises(aegis.InvalidArgument, match="can't be indexed"):
+            db.collection("r/", record, indexes=[Index("value")])
 
 
 async def test_dotted_fields_and_defaults_are_indexed_as_readers_get_them() -> None:

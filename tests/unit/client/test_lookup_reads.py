@@ -150,6 +150,15 @@ async def test_a_transaction_validates_the_large_records_that_it_does_not_keep(d
 
 
 @one_group
+async def test_a_transaction_skips_a_stale_entry_among_many_records(db: Any, notes: Any) -> None:
+    await fill(notes)
+    await db.delete(notes.key(COUNT - 1))
+
+    async with db.transaction() as tx:
+        assert await notes.within(tx).count(owner="ada") == COUNT - 1
+
+
+@one_group
 async def test_a_snapshot_of_only_the_index_serves_no_lookup(db: Any, notes: Any) -> None:
     await fill(notes)
 

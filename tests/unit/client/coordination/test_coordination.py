@@ -107,6 +107,27 @@ async def test_a_mirror_has_stopped_when_its_block_ends(cluster: LocalCluster, d
     assert not mirror.is_current
 
 
+@story()
+async def test_watch_from_a_compacted_cursor_raises_before_its_block(cluster: LocalCluster, db: Client) -> None:
+    topology = await db._topology("limit")
+    async with db.watch() as changes:
+        await topology.each(lambda shard: topology.write(shard, LimitHistory(1)))
+    for key in "abcd":
+        await db.put(key, key)
+
+    with pytest.raises(aegis.Compacted):
+        async with db.watch(since=changes.cursor):
+            pass
+
+
+@story()
+async def test_mirror_reports_a_change_only_once(cluster: LocalCluster, db: Client) -> None:
+    async with db.mirror("") as mirror:
+        await db.put("a", "")
+
+        assert [await mirror.changed(timeout=0.2) for _ in range(2)] == [True, False]
+
+
 @story(shards=2)
 async def test_ttls_are_set_read_and_extended(cluster: LocalCluster, db: Client) -> None:
     await db.put("a", "1", ttl=1e5)
@@ -162,6 +183,14 @@ async def test_lock_survives_a_failover_but_raises_lease_lost_in_an_outage(clust
         with pytest.raises(aegis.LeaseLost):
             await db.batch().fence(first).put("k", "2").commit()
     assert (await db.get("k")).value == b"1"
+
+
+@story(3)
+async def test_lease_without_keys_is_lost_in_an_outage_of_its_only_group(cluster: LocalCluster, db: Client) -> None:
+    with pytest.raises(aegis.LeaseLost, match="no renewal"):  # noqa: PT012
+        async with db.lease(ttl=2):
+            cluster.partition(["n1"], ["n2"])
+            await asyncio.sleep(3)
 
 
 @story(shards=2)

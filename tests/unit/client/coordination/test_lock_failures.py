@@ -12,7 +12,7 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication import Client, LocalCluster
-from aegis_replication._client.coordination import lock
+from aegis_replication._client.coordination import lock, renewal
 from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.polls import Polls
 from tests.support.fake_nodes import FakeCluster
@@ -144,6 +144,31 @@ async def test_lease_loss_does_not_swallow_a_cancellation_at_the_end_of_its_bloc
     await asyncio.wait([task])
 
     assert task.cancelled()
+
+
+@story()
+async def test_lock_lost_at_the_end_of_its_block_raises_lease_lost(cluster: LocalCluster, db: Client) -> None:
+    job = db.lock("job")
+    with pytest.raises(aegis.LeaseLost):
+        async with job:
+            next(iter(job._holders.values())).lease._lose("test")
+
+
+@story()
+async def test_block_that_stalls_the_loop_beyond_its_ttl_raises_lease_lost(cluster: LocalCluster, db: Client) -> None:
+    with pytest.raises(aegis.LeaseLost, match="no renewal"):
+        async with db.lock("job", ttl=2):
+            asyncio.get_running_loop().now += 3
+
+
+@story()
+async def test_lease_is_renewed_three_times_per_ttl(cluster: LocalCluster, db: Client) -> None:
+    with patch.object(renewal, "_renew", wraps=renewal._renew) as renew:
+        async with db.lease(ttl=3) as lease:
+            await db.put("a", "", lease=lease)
+            await asyncio.sleep(3.3)
+
+    assert renew.call_count == 3
 
 
 @story()

@@ -188,6 +188,29 @@ def test_long_queue_keeps_its_order_across_a_split_a_merge_and_departures(cut):
     with_client(check, shards=aegis.Sharding("range", 1, replication_factor=1))
 
 
+def test_lock_that_is_handed_over_after_a_merge_is_still_renewed_after_a_split():
+    async def hold(db):
+        async with db.lock("a", ttl=4) as held:  # the first renewal comes after the split
+            await Cluster(db).split(2, at=held.key + b"0")
+            await db.count()  # the client learns of the split
+            await asyncio.sleep(6)
+            return await db.get(held.key)
+
+    async def check(db):
+        async with db.lock("a") as first:
+            await Cluster(db).split(2, at=first.key + b"0")
+            ahead = asyncio.gather(enter(db.lock("a")), enter(db.lock("a")))  # only a former waiter hands over
+            await asyncio.sleep(0.5)
+            waiter = asyncio.create_task(hold(db))
+            await asyncio.sleep(0.5)
+            await Cluster(db).merge(3, into=2)
+            await db.count()  # the client learns of the merge
+        await ahead
+        assert await waiter
+
+    with_client(check, shards=aegis.Sharding("range", 1, replication_factor=1))
+
+
 def test_waiter_whose_lease_ends_queues_again_while_the_lock_is_still_held():
     async def check(db):
         async with db.lock("a"):

@@ -115,6 +115,20 @@ async def test_update_raises_outcome_unknown_without_retry_if_its_node_dies(lab,
     assert await counter.value() == 4
 
 
+@story()
+async def test_update_is_not_resent_again_once_its_session_has_expired(lab, db):
+    counter, packets = db.crdt(*COUNTER_ID), []
+    await counter.increment()
+    task = await unanswered(lab, counter.increment())
+    lab.restart("a")
+    lab.drops = lambda source, target, packet: source.startswith("#") and packets.append(packet)
+
+    with pytest.raises(errors.OutcomeUnknown):
+        await task
+
+    assert sum(b"increment" in each for each in packets) == 1
+
+
 @story(sessions=1, queued_bytes=100_000)
 async def test_updates_beyond_the_session_limits_are_all_applied(lab, db):
     counter = db.crdt(*COUNTER_ID)
@@ -252,6 +266,16 @@ async def test_client_avoids_nodes_with_an_older_release_or_a_full_disk(lab, db)
     lab.hosts["b"].process.queue_event(DiskSpaceChanged(None))
 
     assert await db.crdt(*COUNTER_ID, node="b").value() == 1
+
+
+@story()
+async def test_call_fails_at_once_if_all_its_nodes_have_an_older_release(lab, db):
+    for node in "abc":
+        lab.downgrade(node)
+
+    for node in ("a", None):
+        with pytest.raises(errors.IncompatibleVersion):
+            await asyncio.wait_for(db.crdt(*COUNTER_ID, node=node).increment(timeout=60), 1)
 
 
 @story(nodes=1)

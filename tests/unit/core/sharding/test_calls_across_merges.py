@@ -338,6 +338,16 @@ async def test_watch_gets_only_the_undelivered_changes_of_both_sides(cluster, db
         assert by_key(seen + await drain(changes)) == {key: [0, 1, 2] for key in KEYS}
 
 
+@story
+async def test_open_watch_continues_in_the_history_of_the_merged_shard(cluster, db):
+    async with db.watch() as changes:
+        await fill(db)
+        merge(cluster, cluster.right, cluster.left)
+        await fill(db, "1")
+
+        assert by_key(await drain(changes)) == {key: [0, 1] for key in KEYS}
+
+
 @pytest.mark.long
 @story
 async def test_watch_and_its_cursors_miss_and_repeat_nothing(cluster, db):
