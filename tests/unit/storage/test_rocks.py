@@ -297,3 +297,17 @@ def test_short_runs_leave_a_bounded_number_of_files_in_level_0(tmp_path, base_ro
 def test_new_store_compacts_at_once(tmp_path):
     with closing(RocksEngine(str(tmp_path / "store"))) as engine:
         assert "disable_auto_compactions=false" in saved_options(engine.path)
+
+
+def test_starts_with_an_empty_file_current_lose_no_rows(path):
+    current = Path(path, "CURRENT")
+    contents = current.read_bytes()
+    current.write_bytes(b"")
+
+    for _ in range(2):
+        with closing(RocksEngine(path)) as engine:
+            assert engine.damage is not None
+    current.write_bytes(contents)
+
+    with closing(RocksEngine(path)) as engine:
+        assert list(engine.scan(b"", b"9")) == ROWS
