@@ -1,5 +1,7 @@
 """Checks a leader's intake: it stays within its memory limits, and its timestamps advance despite clock jumps."""
 
+import msgspec
+
 from aegis_replication._base.ids import LogIndex, NodeId, Term
 from aegis_replication._core.consensus.messages import InstallSnapshot, Message
 from aegis_replication._core.replica.replica import Replica
@@ -7,7 +9,9 @@ from aegis_replication._core.replica.snapshot_sending import WINDOW_CHUNKS
 from aegis_replication._core.replica.stamps import LEAP_MS, SLEW_RATE
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.log import Kind
+from aegis_replication.state_machine.coordination import Renew, Tick, Track
 
+_URGENT_TAGS = [each.__struct_config__.tag for each in (Renew, Tick, Track)]
 _FRAMING_ALLOWANCE_BYTES = 1024  # allowance for the framing of uncommitted commands
 _SMALL_LEAPS = 5
 """How many small clock jumps, which timestamps follow at once, may occur between two entries."""
@@ -17,7 +21,8 @@ class BackpressureChecker:
     """Bounds each leader's backlog by the configured limit, or by its backlog at election if that is larger.
 
     No-ops, configurations and framing are exempt, because they are never refused. So is a single oversized command when
-    nothing else is in flight, which could otherwise never be accepted.
+    nothing else is in flight, which could otherwise never be accepted, and so are the commands that keep leases alive,
+    for which the intake has a reserve.
     """
 
     def __init__(self) -> None:
@@ -40,7 +45,7 @@ class BackpressureChecker:
         taken, commands = (
             (0, 0) if log.uncommitted_bytes + replica.intake.size_bytes <= most else _uncommitted_backlog(replica)
         )
-        if taken > most and commands > 1:
+        if taken > most and commands > 1 and taken - _urgent_bytes(replica) > most:
             raise InvariantBroken(
                 "a leader's backlog stays within its limits",
                 f"{node} has taken {taken:,} bytes of commands that no majority has, the limit is {most:,}",
@@ -60,6 +65,23 @@ def _uncommitted_backlog(replica: Replica) -> tuple[int, int]:
     tail = log.slice(log.committed + 1, log.last_index + 1)
     size_bytes = sum(len(entry.payload) for entry in tail if entry.kind == Kind.COMMANDS) + replica.intake.size_bytes
     return size_bytes, sum(entry.count for entry in tail) + len(replica.intake.commands)
+
+
+def _urgent_bytes(replica: Replica) -> int:
+    """Return the size of the uncommitted commands that may use the intake's reserve."""
+    log, commands = replica.raft.log, list(replica.intake.commands)
+    for entry in log.slice(log.committed + 1, log.last_index + 1):
+        if entry.kind == Kind.COMMANDS:
+            commands += map(bytes, msgspec.msgpack.decode(entry.payload, type=list[msgspec.Raw]))
+    return sum(map(len, filter(_is_urgent, commands)))
+
+
+def _is_urgent(command: bytes) -> bool:
+    """Return whether an encoded command may use the intake's reserve."""
+    match msgspec.msgpack.decode(command):
+        case [_session, _sequence, _floor, [tag, *_]]:
+            return tag in _URGENT_TAGS
+    return False
 
 
 def check_chunk_window(node: NodeId, target: NodeId, message: Message, replica: Replica, chunk_bytes: int) -> None:
