@@ -50,6 +50,8 @@ def take(*, within: float = 600.0, target: Target = TARGET) -> None:
     within
         The timeout for all snapshots, in seconds.
     """
+    if not within >= 0:
+        raise InvalidArgument(f"--within {within:g} is not a time in seconds: give 0 or more")
 
     async def ask_all(db: Client) -> None:
         members = {row.node for row in (await db.members()).members}

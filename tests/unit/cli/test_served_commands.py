@@ -87,6 +87,7 @@ def test_fraction_with_an_exponent_is_not_rounded(aegis, served):
 
 def test_backup_names_the_option_of_a_bad_time_limit(aegis, served, tmp_path):
     assert "--within 0 is not" in aegis("backup", str(tmp_path / "backup"), "--within", "0").err
+    assert "--within -1 is not" in aegis("snapshot", "take", "--within=-1").err
 
 
 def test_json_array_stands_for_a_tuple_in_a_set(aegis, served):
