@@ -252,6 +252,19 @@ async def test_clear_removes_jobs_and_ids_but_no_dead_letters_or_other_queues(cl
     assert (await queue.stats(), await db.count(), await queue.clear()) == (QueueStats(0, 0, 1, None), 2, 0)
 
 
+@story()
+async def test_page_of_one_state_is_filled_despite_jobs_in_other_states(cluster, db):
+    queue = db.queue("q", int)
+    for value, delay in enumerate([0, 0, 0, 60, 70]):
+        await queue.put(value, delay=delay)
+    await queue.get()
+
+    for state, values in [("waiting", [1, 2]), ("delayed", [3, 4])]:
+        with patch.object(inspection, "PAGE_JOBS", 4):
+            page = await queue.list_jobs(state=state, limit=2)
+        assert ([each.value for each in page], page.cursor) == (values, None)
+
+
 @story(layouts=LAYOUTS | RANGES)
 async def test_jobs_are_listed_by_state_and_in_pages(cluster, db):
     queue = await fill(db)

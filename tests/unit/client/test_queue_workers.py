@@ -232,6 +232,117 @@ async def test_job_at_the_size_limit_is_extended_returned_and_retried(cluster, d
 
 
 @story()
+async def test_exception_group_stops_the_worker_only_if_a_member_does(cluster, db):
+    queue = db.queue("q", int, backoff=0)
+    await queue.put(1)
+
+    async with await queue.get():
+        raise BaseExceptionGroup("stray", [asyncio.CancelledError(), OSError()])
+    with pytest.raises(BaseExceptionGroup, match="stop"):
+        async with await queue.get():
+            raise BaseExceptionGroup("stop", [KeyboardInterrupt(), OSError()])
+
+    assert (await queue.get(timeout=0)).attempt == 2
+
+
+@story()
+async def test_cancellation_requested_just_before_a_block_stops_the_worker(cluster, db):
+    queue = db.queue("q", int, attempts=1)
+    await queue.put(1)
+
+    async def work():
+        job = await queue.get()
+        asyncio.current_task().cancel()
+        async with job:
+            await asyncio.sleep(1)
+
+    await asyncio.wait([worker := asyncio.create_task(work())])
+
+    assert worker.cancelled()
+    assert await letters(queue) == []
+
+
+@story()
+async def test_finished_block_does_not_keep_its_task(cluster, db):
+    queue = db.queue("q", int)
+    await queue.put(1)
+
+    async with await queue.get():
+        assert asyncio.current_task() in job_module._BLOCKS
+
+    assert asyncio.current_task() not in job_module._BLOCKS
+
+
+@story()
+async def test_cancellation_between_a_block_and_its_commit_returns_the_job(cluster, db):
+    queue = db.queue("q", int)
+    await queue.put(1)
+    has_left = asyncio.Event()
+
+    async def work():
+        async with db.transaction() as tx:
+            async with await queue.get():
+                await tx.put("done", "1")
+            has_left.set()
+            await asyncio.sleep(1_000)
+
+    worker = asyncio.create_task(work())
+    await has_left.wait()
+    await cancel(worker)
+
+    assert (await queue.get(timeout=0)).attempt == 1
+
+
+@story()
+async def test_error_between_a_block_and_its_commit_is_logged_and_lets_the_claim_lapse(cluster, db):
+    queue = db.queue("q", int, visibility=1)
+    await queue.put(1)
+
+    with suppress(KeyError):
+        async with db.transaction() as tx:
+            async with await queue.get():
+                await tx.put("done", "1")
+            raise KeyError(17)
+
+    assert logged("stays claimed, because its transaction has raised KeyError: 17") == 1
+    assert await queue.get(timeout=0) is None
+    assert (await queue.get(timeout=5)).attempt == 2
+
+
+@story()
+async def test_failed_transaction_logs_nothing_about_a_job_that_was_acknowledged_without_it(cluster, db):
+    queue = db.queue("q", int)
+    await queue.put(1)
+    await queue.put(2)
+
+    with suppress(KeyError):
+        async with db.transaction():
+            async with await queue.get() as job:
+                pass
+            await job.ack()
+            raise KeyError(17)
+    async with db.transaction() as tx, await queue.get() as job:
+        await job.ack()
+        await tx.rollback()
+
+    assert LOG == []
+    assert await db.count() == 0
+
+
+@story()
+async def test_ended_job_refuses_a_block_at_once_during_an_outage(cluster, db):
+    queue = db.queue("q", int)
+    await queue.put(1)
+    await (job := await queue.get()).ack()
+
+    with (
+        patch.object(type(job), "_read_clock", side_effect=aegis.Unavailable("no leader")),
+        pytest.raises(ClaimLost, match="already acknowledged"),
+    ):
+        await job.__aenter__()
+
+
+@story()
 async def test_stray_cancelled_error_fails_the_attempt_and_not_the_worker(cluster, db):
     queue = db.queue("q", int, attempts=2, backoff=0)
     await queue.put(1, id="a")

@@ -279,6 +279,29 @@ async def test_job_near_the_size_limit_becomes_a_dead_letter_without_its_error(c
     assert [each async for each in queue.dead_letters()] == [DeadLetter("a", "x" * 990, 1, "")]
 
 
+@story()
+async def test_put_rejects_an_id_that_is_not_text(cluster, db):
+    for id in (17, b"a", object(), "\ud800"):
+        with pytest.raises(aegis.InvalidArgument):
+            await db.queue("q", int).put(1, id=id)
+
+
+@story()
+async def test_retry_dead_limits_its_concurrent_writes(cluster, db):
+    queue = db.queue("q", int, attempts=1)
+    for value in range(5):
+        await queue.put(value)
+        await (await queue.get()).retry()
+
+    with (
+        patch("aegis_replication._client.queues.queue._REVIVALS_MAX", 2),
+        patch.object(queue, "_revive", wraps=queue._revive) as revive,
+    ):
+        assert await queue.retry_dead() == 5
+
+    assert max(len(call.args[0]) for call in revive.call_args_list) == 2
+
+
 @story(layouts=LAYOUTS)
 async def test_dead_letters_are_counted_retried_and_purged_without_their_type(cluster, db):
     queue, untyped = db.queue("q", Mail, attempts=1), db.queue("q", object)

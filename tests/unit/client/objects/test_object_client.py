@@ -279,6 +279,13 @@ async def test_call_fails_at_once_if_all_its_nodes_have_an_older_release(lab, db
 
 
 @story(nodes=1)
+async def test_listing_rejects_a_prefix_that_is_not_text(lab, db):
+    for prefix in (None, 17, b"n", "\ud800"):
+        with pytest.raises(errors.InvalidArgument, match="give text"):
+            await db.crdts(prefix)
+
+
+@story(nodes=1)
 async def test_objects_are_listed_page_by_page(lab, db):
     names = [f"n{number:03}" for number in range(510)]
 
