@@ -120,6 +120,54 @@ async def test_find_and_duplicate_put_read_no_other_jobs(cluster, db):
 
 
 @story()
+async def test_duplicate_put_leaves_a_correct_hint_alone(cluster, db):
+    queue = await fill(db, 1)
+    before = await db.get(IDS + b"job-0")
+
+    assert await queue.put(1, id="job-0") is None
+    assert (await db.get(IDS + b"job-0")).version == before.version
+
+
+@story()
+async def test_find_of_a_dead_letter_with_a_generated_id_reads_no_jobs(cluster, db):
+    queue = db.queue("q", int)
+    id = await queue.put(1)
+    await (await queue.get()).bury("no")
+
+    with recorded_reads() as queries:
+        assert ((await queue.find(id)).state, pages(queries)) == ("dead", 0)
+
+
+@story()
+async def test_hint_that_is_too_long_for_a_key_is_ignored(cluster, db):
+    queue = await fill(db, 1)
+    await db.put(IDS + b"job-0", bytes(70_000))
+
+    assert (await queue.find("job-0")).value == 0
+
+
+@story()
+async def test_search_without_a_hint_reads_a_short_queue_once(cluster, db):
+    queue = await fill(db, 1)
+
+    for id, has_job in (("job-0", True), ("ended", False)):
+        await db.put(IDS + id.encode(), b"")
+        with recorded_reads() as queries, patch.object(search, "Snapshot", wraps=search.Snapshot) as snapshot:
+            assert (await queue.find(id) is not None, pages(queries)) == (has_job, 1)
+            assert (await queue.put(1, id=id) is None, pages(queries)) == (has_job, 2)
+        snapshot.assert_not_called()  # it would turn on the change history
+
+
+@story()
+async def test_duplicate_put_in_a_transaction_reads_no_other_jobs(cluster, db):
+    queue = await fill(db)
+
+    with recorded_reads() as queries:
+        assert await db.transact(lambda tx: queue.within(tx).put(0, id="job-4")) is None
+    assert pages(queries) == 0
+
+
+@story()
 async def test_job_that_ends_during_the_search_for_its_id_causes_no_scan(cluster, db):
     queue, read, running = await fill(db), search.JobSearch.read, []
 
