@@ -97,6 +97,41 @@ def test_calls_avoid_an_address_reused_by_another_cluster(origin: int) -> None:
     run(story())
 
 
+def test_outage_is_not_blamed_on_another_cluster_that_has_left() -> None:
+    async def story() -> None:
+        network = Network(cluster := FakeCluster("a"))
+        async with Client(network, "a") as db:
+            await db.put("k", "v")
+            origin = cluster.nodes["a"].connections[0].hello.origin
+            network.restart("a", origin=2)
+            with pytest.raises(Refused):
+                await db.get("k")
+            network.restart("a", origin=origin)
+            assert await db.get("k")
+
+            cluster.nodes["a"].crash()
+
+            with pytest.raises(Unavailable):
+                await db.get("k")
+
+    run(story())
+
+
+def test_read_cancelled_during_the_handshake_is_never_sent() -> None:
+    async def story() -> None:
+        network = Network(cluster := FakeCluster("a"), round_trip=0.1)
+        async with Client(network, "a") as db:
+            await db.put("k", "v")
+            network.restart("a")
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(db.get("cancelled"), 0.2)
+
+            assert await db.get("k")
+            assert not any(b"cancelled" in request.body for _, request in cluster.requests)
+
+    run(story())
+
+
 def test_node_of_an_earlier_version_is_accepted_by_its_cluster_name() -> None:
     async def story() -> None:
         network = Network(FakeCluster())

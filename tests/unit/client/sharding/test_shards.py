@@ -408,6 +408,15 @@ async def test_batches_and_transactions_work_within_one_shard(cluster: FakeShard
 
 
 @story
+async def test_unanswered_dry_run_has_no_unknown_outcome(cluster: FakeShards, db: Client) -> None:
+    cluster.lead("b")
+    cluster.before = lambda connection, request: None
+
+    with pytest.raises(DeadlineExceeded):
+        await db.manage(Rebalance(is_dry_run=True), timeout=0.5)
+
+
+@story
 async def test_manage_retries_while_another_change_is_pending(cluster: FakeShards, db: Client) -> None:
     cluster.lead("b")
     answers = [(wire.CHANGE_REFUSED, ("ChangePending", "busy")), None, None]
