@@ -191,6 +191,14 @@ def test_frozen_node_does_not_delay_initial_leader_discovery() -> None:
     run(story())
 
 
+def test_first_reply_sets_the_leader_timeout_to_three_times_its_latency() -> None:
+    leader_timeout = LeaderTimeout()
+
+    leader_timeout.add(0.25)
+
+    assert leader_timeout.seconds == 0.75  # RFC 6298, 2.2
+
+
 def test_leader_timeout_adapts_to_reply_latency_within_bounds() -> None:
     leader_timeout = LeaderTimeout()
     waits = [leader_timeout.seconds]

@@ -2,14 +2,16 @@
 
 import asyncio
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
+from aegis_replication._client.rpc.writer import outcome_of
 from aegis_replication._client.transactions import commits
 from aegis_replication._client.transactions.resolution import FORGET_SECONDS_MAX
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.transactions import lock_waits
-from aegis_replication._core.transactions.commands import Commit, Decide, Prepare, Resolve, transaction_id
+from aegis_replication._core.transactions.commands import Commit, Decide, Prepare, Resolve, Vote, transaction_id
 from aegis_replication._server.node.probes import lock_status
 from aegis_replication.errors import (
     Conflict,
@@ -214,6 +216,15 @@ async def test_settle_reports_commit_after_its_record_is_dropped(cluster, db):
     settled = await raised.value.settle()
 
     assert (settled.is_applied, settled.result.results) == (True, (1, 1))
+
+
+@pytest.mark.parametrize("verdict", ["committed", "changed", "locked", "abandoned"])
+def test_executed_commit_is_settled_as_applied_only_if_it_committed(verdict):
+    commit = Commit(**dict.fromkeys(Commit.__struct_fields__))  # only its type matters
+
+    settled = outcome_of(commit, msgspec.msgpack.encode(Vote(verdict)))
+
+    assert (settled.is_applied, settled.result) == (verdict == "committed", Vote(verdict))
 
 
 @story
