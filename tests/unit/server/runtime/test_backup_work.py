@@ -4,11 +4,37 @@ import asyncio
 from unittest.mock import Mock
 
 from aegis_replication._core.protocol import wire
-from aegis_replication._server.runtime.backup_work import IDLE_TIMEOUT_SECONDS, BackupWork
+from aegis_replication._server.runtime.backup_work import HOLDS_MAX, IDLE_TIMEOUT_SECONDS, BackupWork
 from aegis_replication.log import EntryId
 from aegis_replication.storage.base import Identity
 from aegis_replication.storage.memory import MemoryStorage
 from tests.support.virtual_time import run
+
+
+def read_snapshots(loop, indexes):
+    """Read a chunk of the snapshot at each index. Return the `BackupWork` and the files by index."""
+    files = {index: Mock(size=1, read=lambda offset, size: b"x") for index in indexes}
+    snapshots = Mock(hold=lambda group, snapshot: files[snapshot.index])
+    work = BackupWork(MemoryStorage(Identity("tests", "n1", 1)), loop, lambda group: snapshots, clock=lambda: 0.0)
+    for index in indexes:
+        work.answer(1, 1, wire.encode_backup_read(EntryId(1, index), 0))
+    return work, files
+
+
+def test_least_recently_read_snapshot_is_released_at_the_limit():
+    _, files = read_snapshots(Mock(), [*range(1, HOLDS_MAX + 1), 1, HOLDS_MAX + 1])
+
+    assert [index for index, file in files.items() if file.close.called] == [2]
+
+
+def test_stop_releases_all_snapshots_and_cancels_the_timer():
+    loop = Mock()
+    work, files = read_snapshots(loop, [1, 2])
+
+    work.stop()
+
+    assert [file.close.call_count for file in files.values()] == [1, 1]
+    loop.call_later.return_value.cancel.assert_called_once()
 
 
 def test_snapshot_is_released_after_a_backup_that_took_longer_than_the_idle_timeout():

@@ -49,6 +49,18 @@ async def test_single_requests_run_immediately_and_concurrent_ones_are_batched()
     assert turns.taken[:6] == [1, 1, 1, 63, 64, 64]
 
 
+async def test_turn_runs_once_after_the_skipped_iterations():
+    turns, counts = Turns(may_run_at_once=False), []
+    turns.scheduler.iterations_to_skip = 2
+
+    turns.scheduler.schedule()
+    for _ in range(4):
+        await asyncio.sleep(0)
+        counts.append(len(turns.taken))
+
+    assert counts == [0, 0, 1, 1]
+
+
 async def test_input_during_a_turn_waits_for_the_next_iteration():
     turns = Turns()
     turns.during = turns.scheduler.on_input

@@ -46,6 +46,15 @@ def test_only_an_earlier_deadline_rearms_the_timer(loop: Loop) -> None:
     assert seen == [[105.0], [105.0], [105.0], [102.0]]
 
 
+def test_cancelled_timer_leaves_no_call_on_the_loop(loop: Loop) -> None:
+    timer = make_timer(loop, [])
+
+    timer.arm(101.0)
+    timer.cancel()
+
+    assert loop.calls == []
+
+
 def test_late_timer_reports_its_delay(loop: Loop) -> None:
     late: list[float] = []
     timer = make_timer(loop, late)
