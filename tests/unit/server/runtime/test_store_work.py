@@ -36,6 +36,61 @@ def test_export_is_deleted_once_nobody_reads_it():
     run(main())
 
 
+def test_saved_export_expires_and_is_no_checkpoint():
+    async def main():
+        work, _, _ = started_work()
+
+        work.on_saved(Mock(kind="export", group=2))
+        await asyncio.sleep(1.2)
+
+        work.state.exports.retire_newest.assert_called_once_with(2)
+        work.state.space.on_checkpoint_durable.assert_not_called()
+
+    run(main())
+
+
+def test_checkpoint_waits_for_the_flush_delay_unless_it_is_urgent():
+    async def main():
+        work, _, _ = started_work()
+        now, seen = asyncio.get_running_loop().time, []
+
+        for is_urgent in (True, True, False):
+            start = now()
+            await work.create(Mock(kind="checkpoint", is_urgent=is_urgent))
+            seen.append((round(now() - start, 1), work.state.flush.call_count))
+
+        assert seen == [(0, 1), (0, 2), (StoreDelays().flush, 3)]
+
+    run(main())
+
+
+def test_store_that_needs_attention_wakes_the_replicas():
+    async def main():
+        work, _, wake = started_work()
+        await asyncio.sleep(0.2)
+        wake.assert_not_called()
+
+        work.state.needs_attention = True
+        await asyncio.sleep(0.2)
+
+        wake.assert_called()
+
+    run(main())
+
+
+def test_rows_of_a_split_are_copied_only_after_a_delay():
+    async def main():
+        work, _, _ = started_work()
+        await asyncio.sleep(1.0)
+        work.state.has_layers, work.state.stores = True, {}
+
+        for may_absorb in (False, True):
+            await asyncio.sleep(0.6 * StoreDelays().absorb)
+            work.state.maintain.assert_called_with(may_absorb=may_absorb)
+
+    run(main())
+
+
 def test_replacement_of_a_damaged_engine_is_logged_and_wakes_the_replicas(caplog):
     async def main():
         work, running, wake = started_work(Mock(what="a bad block"))
