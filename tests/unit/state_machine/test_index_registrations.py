@@ -4,7 +4,7 @@ import pytest
 
 from aegis_replication.errors import InvalidCommand
 from aegis_replication.state_machine import index_marks
-from aegis_replication.state_machine.commands import NO_SESSION, batch, encode_command
+from aegis_replication.state_machine.commands import NO_SESSION, Batch, Put, batch, encode_command
 from aegis_replication.state_machine.index_commands import (
     ROOT,
     ClearMarks,
@@ -53,6 +53,43 @@ def test_only_a_read_older_than_the_remembered_clearings_gets_the_whole_collecti
     recent = read(marks, cleared_after=11)
     assert (recent.keys, recent.span) == ((b"a/2", b"a/3"), None)
     assert read(marks, cleared_after=10).span == (b"a/", b"a0")
+
+
+@pytest.mark.parametrize(("limit", "value"), [("KEYS_MAX", 2), ("KEY_BYTES_MAX", 6)])
+def test_one_range_replaces_too_many_distinct_marked_keys(limit, value, monkeypatch):
+    monkeypatch.setattr(index_marks, limit, value)
+
+    within, beyond = read(marked(b"a/1", b"a/1", b"a/2")), read(marked(b"a/2", b"a/3", b"a/1"))
+
+    assert (within.keys, within.span) == ((b"a/1", b"a/2"), None)
+    assert (beyond.keys, beyond.span) == ((), (b"a/1", b"a/3\0"))
+
+
+def test_read_from_just_before_a_clearing_still_gets_the_mark():
+    machine = KeyValueMachine()
+    for operation in RegisterIndex(*GUARD), Put(b"a/1", b""):
+        machine.handlers[Batch](batch([operation]))
+    before = machine.revision
+
+    machine.handlers[Batch](batch([ClearMarks(*GUARD, machine.marks.sequence, (b"a/1",))]))
+
+    assert read(machine.marks, cleared_after=before).keys == (b"a/1",)
+    assert read(machine.marks, cleared_after=machine.revision).keys == ()
+
+
+def test_collection_is_no_longer_covered_after_its_last_index_is_dropped():
+    marks = marked()
+    assert marks.covers(b"a/1")
+
+    marks.commit([], [UnregisterIndex(*GUARD)], 2, 0)
+
+    assert not marks.covers(b"a/1")
+    assert not marks.by_prefix
+
+
+def test_snapshot_has_no_index_pieces_until_an_index_is_registered():
+    assert IndexMarks().freeze() == []
+    assert marked().freeze()
 
 
 @pytest.mark.parametrize("late", [ClearMarks(*GUARD, 9, kept=(b"a/1",)), SealIndex(*GUARD), UnsealIndex(*GUARD, 1)])

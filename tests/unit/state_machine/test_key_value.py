@@ -33,6 +33,7 @@ from aegis_replication.state_machine.commands import (
     KeyValue,
     MachineStats,
     Page,
+    Priority,
     Put,
     Range,
     Stats,
@@ -386,6 +387,14 @@ def test_check_enforces_value_size_limit(make: Callable[[bytes], Any]) -> None:
 def test_check_rejects_invalid_commands(machine: KeyValueMachine, command: Any) -> None:
     with pytest.raises(InvalidCommand):
         machine.check(command)
+
+
+def test_one_priority_per_shard_is_exempt_from_the_batch_limit() -> None:
+    machine, full = KeyValueMachine(), (Delete(b""),) * 10_000
+
+    machine.check(Batch((*full, Priority(1, 1, 1), Priority(2, 1, 1))))
+    with pytest.raises(LimitExceeded, match="operations"):
+        machine.check(Batch((*full, Priority(1, 1, 1), Priority(1, 2, 2))))
 
 
 def test_check_rejects_batch_with_too_many_operations(machine: KeyValueMachine) -> None:

@@ -20,6 +20,7 @@ from aegis_replication.state_machine.commands import (
     encode_open,
     join_commands,
 )
+from aegis_replication.state_machine.coordination import DELETE
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
 from aegis_replication.state_machine.sorted_keys import SortedKeys
@@ -89,6 +90,29 @@ def test_batch_pauses_after_each_large_value_that_it_deletes() -> None:
     steps = apply_in_steps(SessionMachine(machine), make_entry(1, 1, 1, Kind.COMMANDS, payload, count=1))
 
     assert [(work, len(machine)) for work in steps][:3] == [(25, 2), (25, 1), (25, 0)]
+
+
+def test_failing_batch_pauses_while_it_writes_and_while_it_rolls_back(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(key_value, "STEP_KEYS", 3)
+    machine = KeyValueMachine()
+    batch = Batch((*(Put(b"%d" % number, b"word") for number in range(7)), Increment(b"0")))
+
+    sizes = [len(machine) for _ in machine.handlers[Batch](batch)]
+
+    assert sizes == [3, 6, 4, 1]
+    assert len(machine) == 0
+
+
+@pytest.mark.parametrize(("count", "value_bytes", "sizes"), [(7, 1, [4, 1]), (2, 25 * 4096, [1, 0])])
+def test_key_removal_pauses_after_many_keys_or_a_large_value(
+    count: int, value_bytes: int, sizes: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(key_value, "STEP_KEYS", 3)
+    machine, keys = KeyValueMachine(), [b"%d" % number for number in range(count)]
+    for key in keys:
+        machine.handlers[Put](Put(key, bytes(value_bytes)))
+
+    assert [len(machine) for _ in machine.remove_keys(keys, DELETE)][:2] == sizes
 
 
 def test_mass_session_expiry_is_split_into_steps() -> None:

@@ -134,6 +134,10 @@ def numbers(self, sku: int, count: int) -> None: ...
         (taking(MoreSizes), taking(Size), [MoreSizes.HUGE], "can't take this value as `what`"),
         (taking(SignedNote), taking(Note), [SignedNote("a")], ""),
         (taking(SignedNote), taking(Note), [SignedNote("a", "ada")], "can't take this value as `what`"),
+        (taking(tuple[str, int | None]), taking(tuple[str, int]), [("a", 1)], ""),
+        (taking(tuple[str, int | None]), taking(tuple[str, int]), [("a", None)], "can't take this value as `what`"),
+        (taking(dict[str, int | None]), taking(dict[str, int]), [{"a": 1}], ""),
+        (taking(dict[str, int | None]), taking(dict[str, int]), [{"a": None}], "can't take this value as `what`"),
         (taking(dict[str, tuple[int, ...]]), taking(dict[str, list[int]]), [{"a": (1, 2)}], ""),
     ],
 )

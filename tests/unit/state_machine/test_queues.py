@@ -15,6 +15,7 @@ from aegis_replication.state_machine.queues import (
     JOBS_PER_CLAIM_MAX,
     Claim,
     Claimed,
+    JobScan,
     decode_job,
     encode_job,
     job_key,
@@ -60,6 +61,15 @@ def test_a_claim_takes_only_jobs_that_are_due_and_unclaimed_in_order():
     taken = [claim(machine, 2), claim(machine), claim(machine)]
 
     assert taken == [[job(2).key, job(3).key], [job(10_000).key], []]
+
+
+def test_a_scan_tells_the_next_lapse_from_the_last_spared_claim():
+    ends_ms = [10_500, 10_001, 10_000, 9_500]
+    machine = holding(*[job(due_ms, until_ms=until_ms) for due_ms, until_ms in enumerate(ends_ms)])
+    scan = JobScan(machine, b"q/", b"q/", b"q0", 10_000, spares_after_ms=9_000)
+
+    assert scan.take(9) == []
+    assert (scan.lapse_ms, scan.spared_ms) == (10_001, 10_000)
 
 
 def test_a_claim_without_jobs_changes_nothing():
