@@ -45,7 +45,8 @@ class BackpressureChecker:
         taken, commands = (
             (0, 0) if log.uncommitted_bytes + replica.intake.size_bytes <= most else _uncommitted_backlog(replica)
         )
-        if taken > most and commands > 1 and taken - _urgent_bytes(replica) > most:
+        urgent = _urgent_commands(replica) if taken > most and commands > 1 else []
+        if taken - sum(map(len, urgent)) > most and commands - len(urgent) > 1:
             raise InvariantBroken(
                 "a leader's backlog stays within its limits",
                 f"{node} has taken {taken:,} bytes of commands that no majority has, the limit is {most:,}",
@@ -67,13 +68,13 @@ def _uncommitted_backlog(replica: Replica) -> tuple[int, int]:
     return size_bytes, sum(entry.count for entry in tail) + len(replica.intake.commands)
 
 
-def _urgent_bytes(replica: Replica) -> int:
-    """Return the size of the uncommitted commands that may use the intake's reserve."""
+def _urgent_commands(replica: Replica) -> list[bytes]:
+    """Return the uncommitted commands that may use the intake's reserve."""
     log, commands = replica.raft.log, list(replica.intake.commands)
     for entry in log.slice(log.committed + 1, log.last_index + 1):
         if entry.kind == Kind.COMMANDS:
             commands += map(bytes, msgspec.msgpack.decode(entry.payload, type=list[msgspec.Raw]))
-    return sum(map(len, filter(_is_urgent, commands)))
+    return list(filter(_is_urgent, commands))
 
 
 def _is_urgent(command: bytes) -> bool:
