@@ -35,6 +35,7 @@ from aegis_replication.simulation.checkers.linearizability import NEVER_RETURNED
 from aegis_replication.simulation.checkers.machines import MachineChecker
 from aegis_replication.simulation.checkers.model import KeyValueModel
 from aegis_replication.state_machine import commands
+from aegis_replication.state_machine.coordination import Tick
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
 from tests.support.raft_replicas import snapshot_meta
@@ -233,10 +234,12 @@ def leader_with(*commands: bytes) -> Any:
 def test_checker_detects_exceeded_byte_limit_but_allows_one_large_command() -> None:
     checker = BackpressureChecker()
     checker.on_turn("a", leader_with())
+    _, large, half, tick = encoded(commands.Put(b"k", b"x" * 3000), commands.Put(b"k", b"x" * 1500), Tick(1, 0))
 
-    checker.on_turn("a", leader_with(b"x" * 3000))
+    checker.on_turn("a", leader_with(large))
+    checker.on_turn("a", leader_with(large, tick))
     with pytest.raises(InvariantBroken, match="a has taken 3,"):
-        checker.on_turn("a", leader_with(b"x" * 1500, b"x" * 1500))
+        checker.on_turn("a", leader_with(half, half))
 
 
 def machines() -> MachineChecker:
