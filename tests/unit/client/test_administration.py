@@ -1,4 +1,4 @@
-"""What administrative calls report when they can't finish, against scripted nodes."""
+"""Tests of the errors of unfinished administrative calls, against scripted nodes."""
 
 import asyncio
 from itertools import chain, repeat

@@ -1,4 +1,4 @@
-"""What a client's last transaction leaves behind when the client closes."""
+"""Tests of the cleanup of a client's last transaction when the client closes."""
 
 import aegis_replication as aegis
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
