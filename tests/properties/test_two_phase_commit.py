@@ -1,5 +1,6 @@
 """Tests that two-phase commit has one outcome despite lost, delayed and duplicated messages and crashes."""
 
+import asyncio
 from random import Random
 
 import msgspec
@@ -173,3 +174,29 @@ def test_participant_refuses_a_callback_that_it_would_never_await(callback: str)
 
     with pytest.raises(InvalidArgument, match=f"{callback} is async"):
         ParticipantHandler("a", **{callback: work})
+
+
+@pytest.mark.parametrize(
+    ("callback", "handle", "message"),
+    [
+        ("validate", ParticipantHandler.handle_prepare, PrepareRequest("new", ("y",))),
+        ("commit", ParticipantHandler.handle_commit, CommitRequest("t")),
+        ("abort", ParticipantHandler.handle_abort, AbortRequest("t")),
+    ],
+)
+def test_callback_that_returns_a_coroutine_leaves_the_participant_unchanged(callback, handle, message) -> None:
+    participant = ParticipantHandler("a", pending={"t": ["x"]}, **{callback: lambda each: asyncio.Queue().put(each)})
+
+    with pytest.raises(InvalidArgument, match=f"{callback} returned a coroutine"):
+        handle(participant, message)
+
+    assert (participant.pending, participant.committed) == ({"t": ("x",)}, set())
+
+
+async def test_commit_callback_may_return_a_task() -> None:
+    done = asyncio.Queue[str]()
+    participant = ParticipantHandler("a", pending={"t": []}, commit=lambda each: asyncio.create_task(done.put(each)))
+
+    participant.handle_commit(CommitRequest("t"))
+
+    assert participant.committed == {await done.get()}

@@ -12,7 +12,7 @@ A participant is recreated from its persisted values. A transaction without a pe
 aborts need not be stored.
 """
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Mapping
 from enum import StrEnum
 from inspect import iscoroutinefunction
 from typing import Any, TypeAlias
@@ -198,6 +198,8 @@ class ParticipantHandler:
 
     `validate` can reject a transaction by returning a reason. Either `commit` or `abort` is called once for each
     transaction that was prepared here. Persist `pending` and `committed`, and pass them back after a crash.
+
+    Callbacks are never awaited. If one returns a coroutine, InvalidArgument is raised and the message has no effect.
     """
 
     __slots__ = ("_abort", "_commit", "_validate", "committed", "name", "pending")
@@ -232,7 +234,7 @@ class ParticipantHandler:
         if request.transaction not in self.pending and request.transaction not in self.committed:
             taken = self.locked_keys.intersection(request.keys)
             why = f"{min(taken)!r} is held by another transaction" if taken else ""
-            why = why or (self._validate(request) if self._validate is not None else "")
+            why = why or self._call("validate", self._validate, request)
             if why:
                 return PrepareResponse(request.transaction, self.name, False, why)
             self.pending[request.transaction] = request.keys
@@ -241,8 +243,7 @@ class ParticipantHandler:
     def handle_commit(self, request: CommitRequest) -> CommitAck:
         """Commit a prepared transaction. If it is already committed, only acknowledge it."""
         if request.transaction in self.pending:
-            if self._commit is not None:
-                self._commit(request.transaction)
+            self._call("commit", self._commit, request.transaction)
             del self.pending[request.transaction]
             self.committed.add(request.transaction)
         return CommitAck(request.transaction, self.name)
@@ -250,8 +251,7 @@ class ParticipantHandler:
     def handle_abort(self, request: AbortRequest) -> AbortAck:
         """Abort a transaction and release its keys."""
         if request.transaction in self.pending:
-            if self._abort is not None:
-                self._abort(request.transaction)
+            self._call("abort", self._abort, request.transaction)
             del self.pending[request.transaction]
         return AbortAck(request.transaction, self.name)
 
@@ -266,3 +266,14 @@ class ParticipantHandler:
         if response.state in (TransactionState.ABORTING, TransactionState.ABORTED):
             return self.handle_abort(AbortRequest(response.transaction))
         return None
+
+    def _call(self, role: str, callback: Callable[[Any], Any] | None, argument: object) -> Any:
+        """Return the result of `callback`, if there is one. Raises InvalidArgument if the result is a coroutine."""
+        result = None if callback is None else callback(argument)
+        if isinstance(result, Coroutine):  # unlike a task, which runs without being awaited
+            result.close()
+            raise InvalidArgument(
+                f"participant {self.name!r}: {role} returned a coroutine, which would never run: finish the work "
+                "before returning"
+            )
+        return result
