@@ -81,6 +81,9 @@ from aegis_replication.state_machine.message import NO_KEYS, Footprint, Span, co
 PAUSE_SECONDS: Final = 0.002
 PAUSE_SECONDS_MAX: Final = 0.25
 
+IMMEDIATE_RETRIES_MAX: Final = 10
+"""How many retries begin as soon as their keys are reserved. Later ones pause first."""
+
 _UNCOMMITTED: Final = (TransactionState.PREPARING, TransactionState.ABORTED)
 _CAUSED_BY_VALUES: Final = (InvalidValue, NotAnInteger, UniqueViolation)
 
@@ -649,18 +652,25 @@ class Transaction:
         else:
             conflict.__cause__, error = error, conflict  # the time may still run out before the retry
         self._tries += 1
+        if self._tries > IMMEDIATE_RETRIES_MAX:  # reservations don't help, as when the function itself raises Conflict
+            self._release()
+            await self._pause(self._tries - IMMEDIATE_RETRIES_MAX, error)
         is_reserved = await self._reserve(keys)
         if not is_reserved:
-            self._time_left()  # starts the timeout if the attempt has sent no request
-            pause = min(PAUSE_SECONDS * 2.0 ** min(self._tries, 10), PAUSE_SECONDS_MAX) * self._random.random()
-            if self._deadline is not None and self._deadline <= asyncio.get_running_loop().time() + pause:
-                raise error
-            await asyncio.sleep(pause)
+            await self._pause(self._tries, error)
         earlier, has_read_ahead = self._read, self._has_read_ahead
         self._begin(self._confirmation)
         # An attempt whose own code changes a key before reading it would fail after every read-ahead.
         if is_reserved and self._ticket is not None and not has_read_ahead:
             self._ahead = ReadAhead(self._ticket.values, earlier)
+
+    async def _pause(self, failures: int, error: Exception) -> None:
+        """Sleep for a random time that grows with `failures`. Raises `error` if that would pass the deadline."""
+        self._time_left()  # starts the timeout if the attempt has sent no request
+        pause = min(PAUSE_SECONDS * 2.0 ** min(failures, 10), PAUSE_SECONDS_MAX) * self._random.random()
+        if self._deadline is not None and self._deadline <= asyncio.get_running_loop().time() + pause:
+            raise error
+        await asyncio.sleep(pause)
 
     async def _confirm_before(self, write: Footprint) -> None:
         """Confirm the reads if this attempt's own code is about to change one of their keys through a client."""

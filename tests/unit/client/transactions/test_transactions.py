@@ -377,6 +377,19 @@ def test_timeout_of_a_retry_names_the_conflict_before_it() -> None:
         run(FakeCluster().client().transact(work, timeout=1))
 
 
+def test_transact_pauses_if_conflicts_continue_despite_reservations(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def work(tx: Transaction) -> None:
+        assert next(attempts) < 40
+        await tx.get("a")
+        raise Conflict(b"of another transaction")
+
+    attempts = itertools.count()
+    monkeypatch.setattr(ClusterKeyspace, "reserve", AsyncMock(return_value=True))
+
+    with pytest.raises(Conflict, match="another transaction"):
+        run(FakeCluster().client().transact(work, timeout=1))
+
+
 def test_retries_reserve_the_keys_of_earlier_attempts_up_to_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     async def reserve(keyspace: Any, ticket: Any, keys: Any, *_: Any) -> bool:
         reserved.append(b"".join(keys.read))
