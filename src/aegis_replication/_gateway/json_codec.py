@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import AsyncIterator
+from decimal import Decimal
 from typing import Any, Final
 
 import msgspec
@@ -18,6 +19,7 @@ _PUNCTUATION_MAX: Final = 100_000  # the punctuation of one request, which bound
 # A run of escapes is one mark.
 _PUNCTUATION_PATTERN: Final = re.compile(rb'(?:\\.[^"\\]*){1,1000}|[{}\[\]",\\]', re.DOTALL)
 _BASE64_PATTERN: Final = re.compile(r"[\w+/-]*=?=?\s?", re.ASCII)
+_FLOAT_PATTERN: Final = re.compile(r"[+-]?\d++(?=[.eE])(\.\d*+)?([eE][+-]?\d++)?")
 _BYTES_FIELDS: Final = ("key", "value", "range_end", "rangeEnd", "name")
 
 
@@ -51,9 +53,9 @@ async def split_objects(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
 def parse_request(kind: Any, text: bytes) -> Proto:
     """Return a message of the class `kind`. Unknown fields are ignored. Raises EtcdError if `text` is malformed."""
     try:
-        fields = msgspec.json.decode(text, type=dict[str, Any])
+        fields = _DECODER.decode(text)
         if kind is not pb.AuthenticateRequest:  # whose name is text
-            _normalize_base64(fields)
+            _normalize_strings(fields)
         return json_format.ParseDict(fields, kind(), ignore_unknown_fields=True)
     except (msgspec.MsgspecError, json_format.Error, ValueError, TypeError, OverflowError, RecursionError) as error:
         reason = str(error)[-200:].encode(errors="replace").decode()
@@ -65,19 +67,33 @@ def format_response(response: Proto) -> bytes:
     return msgspec.json.encode(json_format.MessageToDict(response, preserving_proto_field_name=True))
 
 
-def _normalize_base64(value: Any) -> None:
+def _parse_float(text: str) -> float:
+    """Return the float in `text`. Raises ValueError if that rounds a 64-bit integer, such as one id to another."""
+    number = float(text)
+    if 2**53 <= abs(number) <= 2**64 and Decimal(text) != int(number):
+        raise ValueError(f"{text} would be rounded: write a 64-bit integer as a string of all its digits")
+    return number
+
+
+_DECODER: Final = msgspec.json.Decoder(dict[str, Any], float_hook=_parse_float)
+
+
+def _normalize_strings(value: Any) -> None:
     """Convert the keys and values in a request to URL-safe base64. Raises ValueError for one that isn't base64.
 
     Protobuf's parser would skip invalid characters. It decodes with `urlsafe_b64decode`, which warns about the standard
-    alphabet's "+" and "/" since Python 3.15, and will skip them in a later version.
+    alphabet's "+" and "/" since Python 3.15, and will skip them in a later version. It would also round a
+    quoted float, so those are checked too.
     """
-    if isinstance(value, list):
+    if isinstance(value, str) and _FLOAT_PATTERN.fullmatch(value):
+        _parse_float(value)
+    elif isinstance(value, list):
         for each in value:
-            _normalize_base64(each)
+            _normalize_strings(each)
     elif isinstance(value, dict):
         for name, each in value.items():
             if name not in _BYTES_FIELDS:
-                _normalize_base64(each)
+                _normalize_strings(each)
             elif isinstance(each, str) and _BASE64_PATTERN.fullmatch(text := each.replace("\r", "").replace("\n", "")):
                 value[name] = text.replace("+", "-").replace("/", "_")
             elif each is not None:

@@ -129,3 +129,17 @@ def test_json_field_of_any_type_parses_or_raises_invalid_argument():
 @pytest.mark.parametrize("encoded", [rb"Yg==\r\n", rb"Yg=\n=", rb"Y\r\ng==", rb"Yg== "])
 def test_line_breaks_in_base64_are_ignored(encoded):
     assert parse_request(pb.PutRequest, b'{"key": "%b"}' % encoded).key == b"b"
+
+
+@pytest.mark.parametrize("id", [b"7.587862072907194e+18", b'"7.587862072907194E18"', b"-9007199254740993.0"])
+def test_id_that_a_float_would_round_is_refused(id):
+    with pytest.raises(EtcdError, match="would be rounded"):
+        parse_request(pb.TxnRequest, b'{"success": [{"request_put": {"lease": %b}}]}' % id)
+
+
+@pytest.mark.parametrize(
+    ("text", "id"),
+    [(b"60.0", 60), (b"1e18", 10**18), (b"9007199254740993", 2**53 + 1), (b'"9007199254740993"', 2**53 + 1)],
+)
+def test_exact_id_is_accepted_in_any_notation(text, id):
+    assert parse_request(pb.PutRequest, b'{"lease": %b}' % text).lease == id
