@@ -126,7 +126,6 @@ class RaftNode:
         else:
             self._member = embed(config_from_raft(config, arguments), parts, is_shared=True)
             self.config = config
-        self._loop: asyncio.AbstractEventLoop | None = None  # of the last start
         self._connection: ClientConnection | None = None
         self._pending_calls: dict[int, asyncio.Future[tuple[int, bytes]]] = {}
         self._request_numbers = itertools.count(1)
@@ -148,7 +147,6 @@ class RaftNode:
 
     async def _connect(self, node: Node) -> None:
         """Observe and connect to a node that has just started."""
-        self._loop = asyncio.get_running_loop()
         node.observe(lambda change: self._wake_waiters())
         self._wake_waiters()
         port = next(each for each in node.client_ports if isinstance(each, MemoryClientPort))
@@ -284,13 +282,13 @@ class RaftNode:
         except (TypeError, ValueError, OverflowError) as error:
             raise InvalidArgument(f"{what}: {error}") from None
         notice_fork()
-        if self._loop is None or not self._is_running:
+        if (loop := self._member.loop) is None or not self._is_running:
             raise self._not_running_error()
         try:
             async with asyncio.timeout(seconds):
                 exchange = self._exchange(kind, body)
-                is_own_loop = asyncio.get_running_loop() is self._loop
-                status, answer = await (exchange if is_own_loop else _exchange_on(self._loop, exchange))
+                is_own_loop = asyncio.get_running_loop() is loop
+                status, answer = await (exchange if is_own_loop else _exchange_on(loop, exchange))
         except TimeoutError:
             if kind == wire.COMMAND:
                 raise OutcomeUnknown(what, f"no majority had confirmed it after {seconds:g} s") from None

@@ -61,13 +61,13 @@ class EmbeddedNode:
         self.on_started: Callable[[Node], Awaitable[None]] | None = None  # also after the restart of a late join
         self.is_restarting = False  # whether a late join has stopped the node, and is about to start it again
         self.has_kept_leadership = False  # whether the last stop tried to transfer leadership, and failed
+        self.loop: asyncio.AbstractEventLoop | None = None  # of the last start
         self._warnings = warnings
         self._node: Node | None = None
         self._late_join: asyncio.Task[None] | None = None  # of a new node with peers
         self._opened = contextlib.ExitStack()  # releases what the last start opened, if the node can't
         self._is_started = self._is_draining = False
         self._lifecycle_lock = LifecycleLock()
-        self._loop: asyncio.AbstractEventLoop | None = None  # of the last start
         self._process = 0  # in which the node holds its storage; 0 while it doesn't
 
     @property
@@ -134,7 +134,7 @@ class EmbeddedNode:
             except BaseException:
                 await run_shielded(self._undo_start(node))
                 raise
-            self._node, self._is_started, self._loop = node, True, asyncio.get_running_loop()
+            self._node, self._is_started, self.loop = node, True, asyncio.get_running_loop()
             _started_nodes.add(self)
             self._process = os.getpid()
             node.on_failed(self._on_failed)
@@ -289,7 +289,7 @@ class EmbeddedNode:
     @property
     def has_loop_ended(self) -> bool:
         """Whether the event loop of the last start has ended."""
-        return self._loop is not None and self._loop.is_closed()
+        return self.loop is not None and self.loop.is_closed()
 
     def _abandon(self) -> None:
         """Release the directory and ports of a node that can't be stopped because its event loop has ended."""
