@@ -223,8 +223,8 @@ def test_follower_restarted_in_the_same_term_is_not_ready_until_caught_up() -> N
 def test_missing_http_extra_raises_config_error_with_install_hint(
     missing: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name in [name for name in sys.modules if name.startswith("aegis_replication._server.http")]:
-        monkeypatch.delitem(sys.modules, name)
+    # Only the module whose import fails: any other would be imported again, and its copy would outlive the test.
+    monkeypatch.delitem(sys.modules, "aegis_replication._server.http.port", raising=False)
     monkeypatch.setitem(sys.modules, missing, None)
     with pytest.raises(ConfigError, match=rf"{missing} is not installed: .*'aegis-replication\[http\]'"):
         make_http_port(make_node(), "127.0.0.1:7482")
