@@ -1,6 +1,7 @@
-"""Argument checks that convert other libraries' numbers to Python's, and reject a string in place of a list."""
+"""Argument checks that convert other libraries' numbers to Python's, and reject misplaced or invalid text."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from enum import Enum
 from numbers import Number
 from operator import index
@@ -59,3 +60,15 @@ def several(what: str, values: Iterable[Value], error: type[AegisError] = Invali
     if not isinstance(values, Iterable):
         raise error(f"{what} = {shortened(values)} is of type {type(values).__name__}: give a list")
     return values
+
+
+@contextmanager
+def encoding_text(what: str, error: type[AegisError] = InvalidArgument) -> Iterator[None]:
+    """Raise `error` if the block fails to encode the argument `what`, as it does for half a surrogate pair."""
+    try:
+        yield
+    except UnicodeEncodeError as failure:
+        raise error(
+            f"{what} {shortened(failure.object)} can't be encoded as {failure.encoding.upper()} ({failure.reason}): "
+            f"remove {failure.object[failure.start]!a}"
+        ) from None

@@ -850,7 +850,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         """
         try:
             body = encode_management(request)
-        except (TypeError, OverflowError) as error:
+        except (TypeError, OverflowError, UnicodeEncodeError) as error:
             raise InvalidArgument(f"{request!r} is not a request about shards: {error}") from None
         deadline = self._deadline(timeout)
         if isinstance(request, EnableShards):

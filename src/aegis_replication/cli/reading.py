@@ -30,6 +30,8 @@ _LINES_ABOVE_HEADER_MAX: Final = 20
 # How Excel is told the delimiter; the names of the columns show it as well.
 _SEPARATOR_LINE: Final = re.compile(r'"?sep=.?"?', re.IGNORECASE)  # a tab is stripped off
 _KEY_COLUMN: Final = re.compile(r"\s*key([\s_-]+base64)?\s*", re.IGNORECASE)
+# Matches each escape of JSON, and captures those of lone surrogates.
+_ESCAPE: Final = re.compile(r"\\ud[89ab]..\\ud[c-f]..|(\\ud[89a-f][0-9a-f]{2})|\\.", re.IGNORECASE)
 _NAMES_SHOWN_MAX: Final = 8
 _ENCODING_HINT: Final = (
     "save the file as UTF-8, or specify its encoding, such as --encoding cp1252; put binary data in key_base64 and "
@@ -83,6 +85,11 @@ def _read_jsonl(lines: Iterator[TextLine], name: str, from_line: int, tell: OnWa
         try:
             fields = decode(text)
         except (msgspec.DecodeError, RecursionError) as error:
+            if half := next(filter(None, _ESCAPE.findall(text)), None):
+                raise BadLine(
+                    f"{where}: {half} is half of a surrogate pair, which UTF-8 can't encode: remove it, or put binary "
+                    "data in key_base64 and value_base64"
+                ) from None
             raise BadLine(f"{where}: not JSON ({error}): {shortened(text.strip())}: {_json_hint(text)}") from None
         if not isinstance(fields, dict):
             raise BadLine(f'{where}: not an object {{"key": "...", "value": "..."}}: {_json_hint(text)}')
@@ -303,7 +310,7 @@ def _decode_field(field: str, text: Any, encoded: Any, where: str) -> bytes:
     if text is not None and encoded is not None:
         raise BadLine(f"{where}: both {field} and {field}_base64 are given: remove one of them")
     if isinstance(text, str):
-        return text.encode("utf-8", "surrogatepass")
+        return text.encode()
     if not isinstance(encoded, str):
         found = "is missing or null" if text is None and encoded is None else "is not text"
         raise BadLine(f"{where}: {field} {found}: give {field} as text, or {field}_base64")

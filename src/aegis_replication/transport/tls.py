@@ -11,6 +11,7 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 import msgspec
 
+from aegis_replication._base.arguments import encoding_text
 from aegis_replication._base.ids import NodeId
 from aegis_replication.errors import ConfigError
 from aegis_replication.transport.credential_files import openssl_path
@@ -66,6 +67,8 @@ class Tls(msgspec.Struct, frozen=True):
             path = getattr(self, name)
             if not isinstance(path, str | os.PathLike) or re.search("\0|-----BEGIN", str(path)):
                 raise ConfigError(f"TLS {name}: give the path of a PEM file, not its content")
+            with encoding_text(f"TLS {name}", ConfigError):
+                os.fsencode(path)
         for name, choices in _SETTING_CHOICES.items():
             if getattr(self, name) not in choices:
                 raise ConfigError(f"TLS {name} = {getattr(self, name)!r}: must be {' or '.join(map(repr, choices))}")

@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager, closing, suppress
 from typing import Final, TypeAlias
 
 from aegis_replication import __version__
+from aegis_replication._base.arguments import encoding_text
 from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP
 from aegis_replication._base.typed_decoders import decoder_of
 from aegis_replication._client.admin.file_work import in_thread
@@ -64,6 +65,8 @@ class BackupClient(ClientBase):
         Raises StorageError if the file exists or can't be written. Raises Unavailable or DeadlineExceeded if no leader
         replies at the start within the client's default timeout, or if `timeout` expires.
         """
+        with encoding_text("path"):
+            os.fsencode(path)
         deadline = self._deadline(timeout)
         head = await self._save_backup(os.fspath(path), overwrite, on_progress, timeout)
         with suppress(DeadlineExceeded):

@@ -3,6 +3,7 @@
 import re
 from typing import Final
 
+from aegis_replication._base.arguments import encoding_text
 from aegis_replication._client.arguments import Text
 from aegis_replication._core.coordination.client.cursors import Span
 from aegis_replication.errors import InvalidArgument
@@ -10,7 +11,7 @@ from aegis_replication.state_machine._queue_layout import ROOT as ROOT
 from aegis_replication.state_machine._queue_layout import SUFFIX_BYTES as SUFFIX_BYTES
 from aegis_replication.state_machine._queue_layout import Body as Body
 from aegis_replication.state_machine._queue_layout import parse as parse
-from aegis_replication.state_machine.commands import encoded_text, prefix_end, text_key
+from aegis_replication.state_machine.commands import prefix_end, text_key
 from aegis_replication.state_machine.queues import DUE_BYTES
 
 ID_BYTES_MAX: Final = 256
@@ -67,6 +68,8 @@ class QueueKeys:
 
 def _id_bytes(id: object) -> bytes:
     """Return a job's id as part of a key. Raises InvalidArgument if it is invalid."""
-    if not isinstance(id, str) or "\0" in id or not 0 < len(encoded := encoded_text(id)) <= ID_BYTES_MAX:
+    with encoding_text("id"):
+        encoded = id.encode() if isinstance(id, str) else b""
+    if b"\0" in encoded or not 0 < len(encoded) <= ID_BYTES_MAX:
         raise InvalidArgument(f"id = {id!r:.60}: give text of 1 to {ID_BYTES_MAX} bytes, without NUL")
     return encoded

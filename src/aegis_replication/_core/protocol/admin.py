@@ -4,6 +4,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
+from aegis_replication._base.arguments import encoding_text
 from aegis_replication._base.ids import NodeId
 from aegis_replication._base.typed_decoders import Decoder, decoder_of
 from aegis_replication._core.consensus.changes import MemberChange
@@ -96,7 +97,8 @@ class MemberList(msgspec.Struct, frozen=True):
 
 def encode_admin(request: AdminRequest) -> bytes:
     """Return the body of an ADMIN request."""
-    return msgspec.msgpack.encode(request)
+    with encoding_text("node or address"):
+        return msgspec.msgpack.encode(request)
 
 
 decode_admin: Decoder[AdminRequest] = decoder_of(AdminRequest, "not a request about members", InvalidArgument)
