@@ -37,6 +37,7 @@ _SETTING_CHOICES: Final = {
     "client_cert": ("optional", "require"),
     "version_min": (*_TLS_VERSIONS,),
 }
+_DER_SEQUENCE: Final = 0x30
 _RETRY_SECONDS: Final = 1.0  # between two attempts to load the same unusable files
 
 
@@ -229,16 +230,13 @@ class Credentials:
                 "http": self._make_context(ssl.CERT_OPTIONAL, is_server=True, alpn="http/1.1"),
             }
             own = self._verify_own_certificate(loaded)
-            authorities: list[Any] = [*loaded.dialing.get_ca_certs(), *self._read_intermediates()] or [own]
-            own_expiry, *others = (ssl.cert_time_to_seconds(each["notAfter"]) for each in (own, *authorities))
-            loaded.expiries = {"node": own_expiry, "authority": min(others)}
+            own_expiry = ssl.cert_time_to_seconds(own["notAfter"])
+            chain = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            _load_authorities(chain, self._cert, "cert")
+            # OpenSSL prefers an authority's trusted certificate to the one in a chain.
+            authorities = _authority_expiries(chain) | _authority_expiries(loaded.dialing)
+            loaded.expiries = {"node": own_expiry, "authority": min(authorities.values(), default=own_expiry)}
         return loaded
-
-    def _read_intermediates(self) -> list[Any]:
-        """Return the certificates of the authorities in the local certificate's file. Raises ConfigError."""
-        parser = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        _load_authorities(parser, self._cert, "cert")
-        return parser.get_ca_certs()
 
     def _make_context(self, verify_mode: ssl.VerifyMode, *, is_server: bool, alpn: str = "h2") -> ssl.SSLContext:
         """Return a context that trusts only the given authorities and offers `alpn`. Raises ConfigError."""
@@ -297,6 +295,39 @@ def _load_authorities(context: ssl.SSLContext, path: Path, what: Literal["ca", "
             context.load_verify_locations(readable)
     except OSError:
         raise ConfigError(f"TLS {what} {path}: is damaged: copy it again") from None
+
+
+def _authority_expiries(context: ssl.SSLContext) -> dict[bytes, int]:
+    """Return the latest expiry of each authority in `context`. An extended one has several certificates."""
+    expiries: dict[bytes, int] = {}
+    for fields, der in zip(context.get_ca_certs(), context.get_ca_certs(binary_form=True), strict=True):
+        identity, expiry = _identity_of(der), ssl.cert_time_to_seconds(str(fields["notAfter"]))
+        expiries[identity] = max(expiry, expiries.get(identity, expiry))
+    return expiries
+
+
+def _identity_of(certificate: bytes) -> bytes:
+    """Return the issuer, subject and public key of a DER certificate (RFC 5280 §4.1). `ssl` doesn't expose the key."""
+    try:
+        signed = _der_sequences(_der_sequences(certificate)[0])[0]
+        _algorithm, issuer, _validity, subject, key = _der_sequences(signed)
+    except (IndexError, ValueError):  # OpenSSL also accepts encodings that aren't DER
+        return certificate
+    return issuer + subject + key
+
+
+def _der_sequences(data: bytes) -> list[bytes]:
+    """Return the contents of each SEQUENCE among the DER values in `data`."""
+    found = []
+    while data:
+        tag, length, start = data[0], data[1], 2
+        if length & 0x80:  # the other bits count the bytes of the length
+            start += length & 0x7F
+            length = int.from_bytes(data[2:start])
+        if tag == _DER_SEQUENCE:
+            found.append(data[start : start + length])
+        data = data[start + length :]
+    return found
 
 
 def _handshake_in_memory(dialing: ssl.SSLContext, accepting: ssl.SSLContext) -> dict[str, Any]:

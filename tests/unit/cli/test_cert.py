@@ -216,6 +216,24 @@ def test_authority_that_was_extended_with_the_same_key_issues_certificates(tmp_p
     assert Certificates(tmp_path).authority.issue("node", "n1", days=36_500).expires.year == 2100
 
 
+@pytest.mark.parametrize("years", [(2002, 2150), (2150, 2100), (2150,)])
+def test_extended_authority_is_reported_with_its_new_expiry(tmp_path, years):
+    ca = external(tmp_path / "ca.crt", "CN=root", until=2002)
+    chain = external(tmp_path / "n1.crt", "CN=n1,OU=aegis-node", ca)  # ends with the CA's old certificate
+    ca.write_bytes(b"".join(signed_again(ca, ca, year) for year in years))
+
+    assert Credentials(Tls(chain), "n1").current().expiries["authority"] == datetime(2150, 1, 1, tzinfo=UTC).timestamp()
+
+
+def test_authority_with_the_same_name_and_another_key_does_not_hide_an_expiry(tmp_path):
+    ca = external(tmp_path / "ca.crt", "CN=root", until=2100, extensions=[x509.SubjectKeyIdentifier(b"old")])
+    other = external(tmp_path / "other.crt", "CN=root", extensions=[x509.SubjectKeyIdentifier(b"new")])
+    tls = Certificates(tmp_path).good("node", "n1")
+    ca.write_bytes(ca.read_bytes() + other.read_bytes())
+
+    assert Credentials(tls, "n1").current().expiries["authority"] == datetime(2100, 1, 1, tzinfo=UTC).timestamp()
+
+
 def test_weak_certificate_is_not_reported_as_damaged(certs):
     cert, weak = Path("certs/n1.crt"), rsa.RSAPublicNumbers(65537, 2**1023 + 1).public_key()
     cert.write_bytes(signed_again(cert, certs.ca, 2100, weak))
