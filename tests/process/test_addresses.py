@@ -47,6 +47,7 @@ def test_restart_needs_neither_peers_nor_peer_address(cluster):
         wait_one_leader(cluster)
 
 
+@pytest.mark.long
 def test_member_with_a_lost_directory_does_not_bootstrap_a_new_cluster(cluster):
     """It would accept writes that the other nodes never see."""
     node = cluster.nodes["n3"]

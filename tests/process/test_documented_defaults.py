@@ -177,6 +177,7 @@ def test_configuration_file_uses_the_documented_defaults(ports: Settings, tmp_pa
     assert_as_documented(found, given, is_sharded=True)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("flags", "given"), SHARD_FLAGS)
 def test_shard_enable_uses_the_documented_defaults(ports: Settings, flags: list[str], given: Settings) -> None:
     with node_process(*founder_flags(ports)) as in_force:
@@ -187,9 +188,8 @@ def test_shard_enable_uses_the_documented_defaults(ports: Settings, flags: list[
         assert_as_documented(in_force(), ports | given, "shard enable", is_sharded=True)
 
 
-@pytest.mark.parametrize(
-    ("flags", "given"), [pytest.param([], {}, id="unsharded", marks=pytest.mark.long), *SHARD_FLAGS]
-)
+@pytest.mark.long
+@pytest.mark.parametrize(("flags", "given"), [pytest.param([], {}, id="unsharded"), *SHARD_FLAGS])
 def test_restore_command_uses_the_documented_defaults(
     ports: Settings, backup: str, flags: list[str], given: Settings
 ) -> None:
@@ -200,7 +200,8 @@ def test_restore_command_uses_the_documented_defaults(
         assert_as_documented(in_force(), ports | named | given, "restore", is_sharded=bool(flags))
 
 
-@pytest.mark.parametrize("is_learner", [False, pytest.param(True, marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("is_learner", [False, True])
 def test_joining_node_uses_the_documented_defaults(ports: Settings, is_learner: bool) -> None:
     listen, peer_listen = addresses(2)
     flags = ["--name", "n2", "--join", listen, *joiner_flags(ports), *["--learner"] * is_learner]
@@ -291,6 +292,7 @@ async def test_leader_completes_an_enable_request_with_the_documented_defaults()
         assert_as_documented(await settings_in_force(db._member), RANGE, "open", is_sharded=True)
 
 
+@pytest.mark.long
 @pytest.mark.linux  # it uses the gRPC transport
 def test_each_setting_of_a_file_takes_effect(ports: Settings, tmp_path: Path) -> None:
     """This also shows that `settings_in_force` reports what the node uses, and not the defaults."""

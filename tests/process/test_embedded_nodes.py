@@ -50,6 +50,7 @@ async def test_embedded_node_joins_another_over_tcp(tmp_path: Path) -> None:
         assert await keys(db) == await keys(other) == [b"new", b"old"]
 
 
+@pytest.mark.long
 async def test_add_node_rejects_a_separately_bootstrapped_node(tmp_path: Path) -> None:
     """Its entries may have the same terms and indexes as this cluster's, and would be mistaken for them."""
     first, stranger = Place(tmp_path, "n1"), Place(tmp_path, "n2")
@@ -89,6 +90,7 @@ async def test_node_with_a_missing_volume_does_not_bootstrap_a_second_cluster(
             assert node.replica().raft.log.last_index <= 1
 
 
+@pytest.mark.long
 async def test_peer_list_does_not_change_membership_after_the_first_start(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -126,6 +128,7 @@ async def test_open_requires_addresses_if_the_directory_lists_other_members(tmp_
         await aegis.open(first.path, node_id="n1").start()
 
 
+@pytest.mark.long
 async def test_replies_exceeding_the_send_buffer_limit_are_all_delivered(tmp_path: Path) -> None:
     place = Place(tmp_path, "n1")
     async with place.open(), aegis.connect(place.listen, timeout=HUNG_SECONDS) as db:

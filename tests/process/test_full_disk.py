@@ -31,6 +31,7 @@ async def write_until_answered(database) -> None:
                 return await database.put("during", b"3", timeout=2.0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("changed", ["calm,full-disk", *long("calm,full-disk,aside")])
 async def test_full_disks_allow_reads_and_writes_resume_when_space_is_freed(cluster_of, changed):
     cluster = cluster_of(changed=changed)

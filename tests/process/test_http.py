@@ -150,6 +150,7 @@ def answer_to(sent: bytes, node: NodeProcess) -> bytes:
     return answered
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("loop", ["uvloop", *long("asyncio")])
 async def test_malformed_and_excess_requests_get_errors_and_do_not_disturb_the_node(cluster_of, loop):
     """This uses real sockets, to cover how each event loop's transports handle partial requests and disconnects."""

@@ -238,7 +238,8 @@ def test_daemon_keeps_the_lock_after_the_lock_command_exits(jobs: Jobs, flags: t
     until("the release", lambda: not jobs.is_held())
 
 
-@pytest.mark.parametrize("loss", ["outage", pytest.param("deletion", marks=long)])
+@pytest.mark.long
+@pytest.mark.parametrize("loss", ["outage", "deletion"])
 def test_lock_loss_sends_sigterm_then_sigkill_to_all_descendants(jobs: Jobs, loss: str) -> None:
     process = jobs.start(ESCAPING, ttl=5)
     pids = [int(line_of(process)) for _ in range(3)]

@@ -1,8 +1,11 @@
 """`aegis node start` finishes an overdue snapshot before it exits, so that short runs don't grow its directory."""
 
+import pytest
+
 from aegis_replication import sync
 
 
+@pytest.mark.long
 def test_sigterm_finishes_an_overdue_snapshot(cluster_of, small_segments, tmp_path):
     config = tmp_path / "aegis.toml"
     config.write_text("[raft]\nsnapshot_log_bytes = 65536\n")

@@ -50,6 +50,7 @@ def test_second_process_on_a_data_directory_is_refused(single):
     assert ask_status(single.client_address, timeout=HUNG_SECONDS)["node"] == "n1"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("words", "names"),
     [
@@ -67,6 +68,7 @@ def test_directory_of_another_cluster_or_node_is_refused(single, words, names):
     assert ran.stderr.count("\n") == 1
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("all_nodes_copied")
 def test_snapshot_of_another_cluster_is_refused(tmp_path):
     with LocalProcesses(tmp_path, count=1) as cluster:
@@ -131,6 +133,7 @@ def test_data_path_that_is_a_file_is_rejected(tmp_path):
     assert ran.stderr.count("\n") == 1
 
 
+@pytest.mark.long
 def test_node_with_data_in_memory_warns_and_does_not_claim_durability(tmp_path):
     command = [sys.executable, "-m", "aegis_replication.cli.main", "node", "start", *PORTS, *ALONE, "--data", "memory"]
     with subprocess.Popen([*command, "--name", "n1"], cwd=tmp_path, stderr=subprocess.PIPE, text=True) as node:
@@ -173,6 +176,7 @@ def test_damaged_log_is_reported_and_left_unchanged(single):
     assert segment.read_bytes() == damaged
 
 
+@pytest.mark.long
 def test_node_survives_garbage_on_its_ports(single):
     for address in (single.client_address, single.peer_address):
         host, _, port = address.rpartition(":")

@@ -78,6 +78,7 @@ async def test_joining_node_waits_for_its_cluster_and_adopts_its_sharding(
     assert checks["shards"] == "has not received the shard map yet"
 
 
+@pytest.mark.long
 async def test_decommissioning_moves_shards_to_the_remaining_node(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -118,6 +119,7 @@ async def test_sixth_node_is_a_learner_of_the_catalog() -> None:
     assert [members.find(name).role for name in added] == ["voter", "learner"]
 
 
+@pytest.mark.long
 async def test_status_and_metrics_report_under_replicated_shards() -> None:
     async with aegis.LocalCluster(3, shards=2, timeout=HUNG_SECONDS) as cluster:
         await cluster.client().count()

@@ -139,6 +139,7 @@ def test_peer_messages_require_the_sending_nodes_own_certificate(cluster_of):
     until(lambda: refusals() > before)
 
 
+@pytest.mark.long
 @pytest.mark.tcp_only  # it records raw packets, which a gRPC port for clients refuses
 def test_invalid_clients_and_replayed_traffic_change_nothing(alone):
     cluster, node, certs = alone
@@ -183,6 +184,7 @@ def test_status_and_metrics_need_a_certificate_but_probes_do_not(alone):
     assert [fetch(node, "/v1/status", ca)[0] for ca in (None, certs.ca)] == [400, 403]
 
 
+@pytest.mark.long
 def test_commands_work_despite_slow_connections_and_node_files_are_owner_only(alone):
     cluster, node, _ = alone
     target = ["--endpoints", cluster.endpoints, "--tls-cert", cluster.tls.cert]
@@ -323,7 +325,8 @@ def test_closed_terminal_stops_a_node_cleanly(cluster_of):
     assert cluster.nodes["n1"].process.wait(HUNG_SECONDS) == 0
 
 
-@pytest.mark.parametrize("shards", [None, pytest.param(2, marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("shards", [None, 2])
 async def test_node_certificate_has_admin_rights_only_while_the_node_is_a_member(cluster_of, shards):
     cluster = cluster_of(count=1, tls=True, sharding=local_sharding(shards, 1))
     cluster.start()

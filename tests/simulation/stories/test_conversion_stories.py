@@ -82,6 +82,7 @@ def test_run_that_enables_shards_violates_no_invariant() -> None:
     assert report.splits
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("nodes", "store", "step"), [(3, "memory", 9), *variants.long(*product((1, 3), STORES, [1]))])
 def test_power_failure_of_all_nodes_at_any_disk_call_loses_nothing(nodes: int, store: str, step: int) -> None:
     for call in count(1, step):

@@ -16,6 +16,7 @@ RECEIVER, DONOR = 2, 3
 CONFIG = RaftConfig(election_timeout=(150, 200), heartbeat_interval=50)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("step", ["freezing", "staging", "taking over", "freeing"])
 def test_merge_under_load_survives_a_crash_of_the_leader(step: str) -> None:
     cluster = ShardedCluster(3, Sharding("range", auto_rebalance=False, adaptive=False), config=CONFIG)

@@ -80,6 +80,7 @@ def test_node_with_corrupt_catalog_snapshot_ignores_older_snapshot(restarts: int
     assert cluster.get("key", at="d", anywhere=True) == b"value"
 
 
+@pytest.mark.long
 def test_move_cancelled_too_late_completes_when_source_is_lost() -> None:
     """The shard has replaced c by d, and the catalog, which doesn't know that, wants c back."""
     cluster = one_shard_cluster(5)
@@ -141,6 +142,7 @@ def test_draining_high_priority_node_does_not_reclaim_catalog_leadership() -> No
     assert cluster.watch.elections == elections
 
 
+@pytest.mark.long
 def test_healing_adds_node_for_decommission_that_takes_effect_late() -> None:
     cluster = ShardedCluster(4, Sharding(shard_count=1, replace_after_ms=1000), config=CONFIG)
     cluster.recover()

@@ -505,6 +505,7 @@ def test_unbuilding_is_announced_while_lookups_still_work(save, users, monkeypat
     assert seen == [(True, "b"), (True, "b")]
 
 
+@pytest.mark.long
 @with_unregistered_indexes
 def test_record_that_is_refused_does_not_mark_the_index_as_unbuilt(aegis, users, tmp_path, monkeypatch):
     (tmp_path / "in.csv").write_text("key,value\nusers/e,{}\n")
@@ -584,6 +585,7 @@ def test_records_with_other_values_or_types_are_not_the_same(other):
     assert not is_same_record(b"[1]", other)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("save", "mistake"), [("backup", "changed"), ("backup", "deleted"), ("export", "changed")], indirect=["save"]
 )
@@ -614,6 +616,7 @@ def test_stale_entry_in_the_backup_is_not_a_duplicate(db, save, users, taken, co
     assert users.check_indexes()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("built", ["before the import", "during the import"])
 @with_unregistered_indexes
 def test_index_that_is_newer_than_the_backup_is_marked_as_unbuilt(db, save, users, monkeypatch, built):
@@ -632,6 +635,7 @@ def test_index_that_is_newer_than_the_backup_is_marked_as_unbuilt(db, save, user
         newer.count(city="York")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("save", ["export"], indirect=True)
 @with_unregistered_indexes
 def test_index_that_is_built_again_during_the_import_is_marked_as_unbuilt_again(save, users, monkeypatch):
@@ -734,6 +738,7 @@ def test_copy_of_a_quiet_cluster_keeps_indexes_of_all_types_and_names_unchecked_
     assert "check_indexes(repair=True): 'bytes/none', 'bytes/set'" in told
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("end", ["success", "bad line", "error", "interruption"])
 @pytest.mark.parametrize("is_empty", [True, False])
 @with_unregistered_indexes
@@ -795,6 +800,7 @@ def test_equal_record_gets_its_missing_entries_from_a_backup(db, save, users, op
     assert (owners(users), users.check_indexes(), db.get(c.key)) == ("abcd", IndexReport(), c)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("save", ["export"], indirect=True)
 @with_unregistered_indexes
 def test_equal_record_whose_missing_entries_are_unknown_is_named(db, save, users):
@@ -875,6 +881,7 @@ def test_user_without_a_role_on_the_indexes_is_warned(aegis, save, users, monkey
     assert owners(users) == ("-bcd" if formats and index_role != "users/" else "abcd")
 
 
+@pytest.mark.long
 def test_user_with_roles_on_several_collections_imports_the_entries_of_each(aegis, db, save, monkeypatch):
     prefixes = ["shop/eu/v1/users/", "user:", "visitor"]
     collections = [db.collection(prefix, User, indexes=[Index("email", unique=True)]) for prefix in prefixes]
@@ -1089,6 +1096,7 @@ def exported(aegis, db, users):
     return lines
 
 
+@pytest.mark.long
 @with_and_without_shards
 def test_copied_index_is_built_but_not_registered(aegis, db, users, exported, tmp_path):
     base = INDEX_ROOT.decode() + "users/\0city:str\0"

@@ -171,6 +171,7 @@ def test_export_counts_what_it_leaves_out(aegis, shards):
         assert "left out 1 leased key, 3 instances, 1 object" in aegis("export", "--endpoints", address).err
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("store", "shards", "count"),
     [

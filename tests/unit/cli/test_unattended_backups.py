@@ -257,7 +257,8 @@ def test_rotation_deletes_only_complete_backups_of_its_cluster(aegis, served):
     assert "neither counted nor deleted" in ran.err
 
 
-@pytest.mark.parametrize("served", [None, pytest.param(2, marks=pytest.mark.long)], indirect=True)
+@pytest.mark.long
+@pytest.mark.parametrize("served", [None, 2], indirect=True)
 def test_rotation_does_not_count_a_backup_with_a_flipped_bit_in_any_byte(served, monkeypatch):
     served.put("k", "v")
     served.crdt("visits", "PNCounter").increment()
@@ -285,6 +286,7 @@ def test_rotation_deletes_nothing_if_the_new_backup_is_damaged(served):
     assert numbers() == [1, 2]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shards", [None, 2])
 def test_cluster_that_was_bootstrapped_again_keeps_the_backups_of_its_predecessor(aegis, shards):
     for data, runs in (("lost", 1), ("empty", 2)):

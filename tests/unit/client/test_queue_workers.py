@@ -417,6 +417,7 @@ async def test_job_that_stops_each_worker_lets_other_jobs_pass(cluster, db):
     assert (seen, logged("happened 3 times")) == (["fatal"] * 3 + ["plain"], 1)
 
 
+@pytest.mark.long
 @story(layouts=LAYOUTS)
 async def test_postponed_job_keeps_its_attempt_and_id(cluster, db):
     queue, began = db.queue("q", int, attempts=1), now()

@@ -128,6 +128,7 @@ def test_disk_store_hands_over_its_table_without_reading_a_row(tmp_path, monkeyp
     run(main())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("store", ["memory", *long("disk")])
 def test_sole_voter_killed_after_any_file_operation_keeps_its_keys(tmp_path, monkeypatch, store):
     live, copies = tmp_path / "live", []

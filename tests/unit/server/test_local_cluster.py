@@ -141,6 +141,7 @@ async def test_reopening_a_directory_with_another_cluster_size_is_rejected(tmp_p
         await LocalCluster(5, directory=tmp_path).__aenter__()
 
 
+@pytest.mark.long
 async def test_wait_leader_explains_why_wiped_nodes_elect_no_leader(tmp_path: Path) -> None:
     async with LocalCluster(3, directory=tmp_path) as cluster:
         await cluster.client().put("k", "v", consistency="all")

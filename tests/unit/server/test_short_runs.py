@@ -53,6 +53,7 @@ async def seconds_for(work):
     return asyncio.get_running_loop().time() - began
 
 
+@pytest.mark.long
 @stores_and_shards
 def test_short_runs_keep_the_directory_bounded(tmp_path, store, shards):
     async def main():
@@ -84,6 +85,7 @@ def test_short_runs_of_a_cluster_keep_its_logs_bounded(tmp_path):
     assert max(size_of(directory / "log") for directory in tmp_path.iterdir()) <= 2048 * KIB
 
 
+@pytest.mark.long
 def test_short_runs_keep_the_log_of_objects_bounded(tmp_path, monkeypatch):
     monkeypatch.setattr(service, "ObjectLimits", lambda: ObjectLimits(history_bytes=1, snapshot_log_bytes=128 * KIB))
 
@@ -97,6 +99,7 @@ def test_short_runs_keep_the_log_of_objects_bounded(tmp_path, monkeypatch):
     assert size_of(tmp_path / "log") <= 2048 * KIB
 
 
+@pytest.mark.long
 @stores_and_shards
 def test_start_of_a_sole_node_reads_a_bounded_number_of_records(tmp_path, monkeypatch, store, shards):
     monkeypatch.setattr(overdue_work, "RECORDS_MIN", 30)

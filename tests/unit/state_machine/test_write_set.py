@@ -116,6 +116,7 @@ def transcript(machine, seed, length):
         yield command, do(machine, command), list(observed), list(machine.freeze())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_shard", [False, True])
 @pytest.mark.parametrize(("is_on_disk", "held_bytes"), [(False, 0), (True, 600)])
 def test_effects_do_not_depend_on_the_size_of_the_write_set(monkeypatch, is_shard, is_on_disk, held_bytes):

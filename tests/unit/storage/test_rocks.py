@@ -277,6 +277,7 @@ def test_compactions_begin_a_while_after_a_store_with_data_is_opened(path, monke
         assert is_compacting()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("base_rows", "files_max"), [(0, 3), (200, 15)], ids=["small store", "large store"])
 def test_short_runs_leave_a_bounded_number_of_files_in_level_0(tmp_path, base_rows, files_max):
     path, counts = str(tmp_path / "store"), []

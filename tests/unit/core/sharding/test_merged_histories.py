@@ -139,6 +139,7 @@ def test_versions_grow_only_with_writes(strategy):
     assert shards.state_of(b"a").revision == 101
 
 
+@pytest.mark.long
 @both_strategies
 def test_cursor_and_snapshot_outlast_more_merges_than_there_are_origins(strategy):
     shards = Shards(strategy)
@@ -223,8 +224,9 @@ def test_every_cursor_between_ties_resumes_exactly(strategy, monkeypatch):
         assert by_key(changes[:number] + shards.changes_since(cursor_of(change))) == shards.values
 
 
+@pytest.mark.long
 @both_strategies
-@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 5))])
+@pytest.mark.parametrize("seed", range(1, 5))
 @pytest.mark.parametrize("rows_max", [8, 100_000])
 def test_cursors_are_exact_or_refused_through_an_upgrade_and_random_changes(strategy, rows_max, seed, monkeypatch):
     """With a history that holds everything, none from after the upgrade is refused."""
@@ -304,6 +306,7 @@ def test_merged_history_keeps_all_rows_until_new_ones_fill_the_limit_and_then_re
     assert counts[-5:] == [10] * 5
 
 
+@pytest.mark.long
 def test_history_stays_bounded_while_merges_keep_renewing_its_allowance():
     shards = Shards("range", rows_max=10)
 
