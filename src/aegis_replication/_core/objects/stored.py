@@ -154,10 +154,28 @@ class Stored:
         kind = call.path[-1][1] if call.path else self.replica.NAME
         if kind in _GENERATION_FENCED_TYPES and read.highest(_GENERATION) < self.lifecycle.fence:
             raise ContextTooOld("the read context is older than the last garbage collection: read again")
+        if self.replica.NAME in ("List", "Text") and _counts_elements(call) and self._was_deleted_after(read):
+            raise ContextTooOld("the object was deleted after this read, so its positions have changed: read again")
         kept = [each for each in read.actors if each in self.marks or each not in horizon.retired]
         context = _dots_of_actors(read, set(kept) - {_GENERATION})
         context.merge(_dots_of_actors(own, [actor for actor in own.actors if not self.has_updates_of(actor)]))
         return call._replace(kwargs=call.kwargs | {"context": context})
+
+    def _was_deleted_after(self, read: CausalContext) -> bool:
+        """Return whether a read context names a writer that `read_context` omits since a delete.
+
+        A writer with an update that survived or followed the delete is still named, so false proves nothing.
+        """
+        own = state_of(self.replica).context
+        return any(
+            0 < read.highest(actor) <= own.highest(actor) and not self.has_updates_of(actor)
+            for actor in self.lifecycle.deleted
+        )
+
+
+def _counts_elements(call: Call) -> bool:
+    """Return whether an edit of a sequence depends on the elements that were read. An insert at the start doesn't."""
+    return call.method != "insert" or (call.args[0] if call.args else call.kwargs.get("index")) != 0
 
 
 def _actors_below(floor: Versions, marks: Versions) -> set[str]:

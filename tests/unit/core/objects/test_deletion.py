@@ -300,3 +300,23 @@ def test_delete_is_refused_until_all_members_are_upgraded():
     lab.do("a", SET_ID, "add", "tea")
 
     assert lab.do("a", SET_ID, DELETE) == wire.DROPPED
+
+
+@story()
+async def test_edit_is_refused_if_its_read_includes_a_writer_that_was_deleted(lab, db):
+    lab.do("a", TEXT, "append", "old")
+    lab.wait_converged()
+    lab.isolate("c")
+    lab.do("c", TEXT, "append", "new")
+    before = lab.objects("c").store.find(*TEXT).read_context()
+    lab.do("a", TEXT, DELETE)
+    lab.heal()
+    lab.wait_converged()
+    text = db.crdt(*TEXT)
+
+    with pytest.raises(InvalidArgument, match="deleted after this read"):
+        await text.delete(0, 3, context=before)
+    await text.delete(2, context=(await text.read()).context)
+    await text.insert(0, "o", context=before)
+
+    assert await text.value() == "one"
