@@ -360,6 +360,13 @@ def is_empty(kind: type[Kind], store: Store) -> bool:
     return not any(store.values()) if kind.SHAPE is Shape.MAP else not store
 
 
+def may_have_garbage(kind: type[Kind], store: Store) -> bool:
+    """Return whether the store has an entry, at any depth, of a type that collects garbage."""
+    if kind.SHAPE is Shape.FIELDS:
+        return any(may_have_garbage(kind_named(field[0]), child) for field, child in store.items())
+    return bool(store) and any("collect_store" in vars(each) for each in kind.__mro__ if each is not Kind)
+
+
 def since(kind: type[Kind], store: Store, context: CausalContext) -> Store:
     """Return the entries whose dots are not in `context`."""
     if kind.SHAPE is Shape.FUN:

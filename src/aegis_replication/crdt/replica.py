@@ -1,5 +1,6 @@
 """The base class of all CRDTs: merging, deltas, serialization, subscriptions and garbage collection."""
 
+import warnings
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Any, Self
 
@@ -146,10 +147,8 @@ class Replica(Kind):
             _require_covers_cut(self._stable, theirs.context, f"the state of {other.actor!r}")
         if not self._stable.covers(theirs.stable):
             self._adopt_stable_cut(theirs)
-        elif self._stable and not self._context.covers(self._stable) and theirs.context.covers(self._stable):
-            # This replica began with a delta, whose cut it adopted before it had anything to collect.
-            theirs = theirs._replace(store=kernel.copied(type(self), theirs.store))
-            self.collect_store(theirs.store, self._stable)
+        elif self._stable and not self._context.covers(self._stable):
+            theirs = self._collected_to_own_cut(theirs)
         find = self._dot_to_key_lookup(theirs.context)
         found = kernel.changes(type(self), self._store, self._context, theirs.store, theirs.context, find)
         if not found and self._context.covers(theirs.context):
@@ -395,6 +394,26 @@ class Replica(Kind):
             self._collect_garbage(theirs.stable.copy().merge(self._stable), theirs.retired)
         else:
             self._set_stable_cut(theirs.stable, theirs.retired)
+
+    def _collected_to_own_cut(self, theirs: Parts) -> Parts:
+        """Return a state without the garbage of a cut that this replica adopted while empty. Warn if that is unsafe."""
+        kind, cut = type(self), self._stable
+        has_cut = theirs.stable.covers(cut)
+        if theirs.context.covers(cut):
+            store = kernel.copied(kind, theirs.store)
+            self.collect_store(store, cut)
+            # In a join of old and new deltas, a tombstone could remove a write from after its own collection.
+            if not has_cut or kernel.since(kind, store, cut) == kernel.since(kind, theirs.store, cut):
+                return theirs._replace(store=store)
+        elif has_cut or not kernel.may_have_garbage(kind, theirs.store):
+            return theirs
+        # Collecting later is unsafe too: a removal has no dot, so no context shows that all removals have arrived.
+        message = (
+            f"this {kind.__name__} began with a delta from after a garbage collection, so deltas from before it can "
+            "make its value wrong: merge the full state of another replica"
+        )
+        warnings.warn(message, RuntimeWarning, stacklevel=3)
+        return theirs
 
     def _root(self) -> "Replica":
         return self if self._parent is None else self._parent._root()

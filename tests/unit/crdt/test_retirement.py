@@ -1,6 +1,7 @@
 """Tests of actor retirement: retired actors don't grow the state, and misuse of their ids raises a typed error."""
 
 from collections.abc import Callable
+from contextlib import nullcontext
 from typing import Any
 
 import msgspec
@@ -258,11 +259,54 @@ def test_new_replica_catches_up_after_merging_data_from_before_a_collection(late
     old["state"] = text.delta()
     text.collect(text.context())
     new.merge(text.append("c"))
-    new.merge(old[late])
+    with pytest.warns(RuntimeWarning) if late == "delta" else nullcontext():
+        new.merge(old[late])
 
     new.merge(text.delta(new.context()))
 
     assert (new.value(), new.digest()) == ("abc", text.digest())
+
+
+def test_new_replica_warns_of_deltas_from_before_a_collection_until_it_merges_a_full_state() -> None:
+    counter, new = ResettableCounter("a"), ResettableCounter("new")
+    old = [ResettableCounter(actor).increment(10) for actor in "bc"]
+    counter.merge(old[0].join(old[1]))
+    counter.collect(counter.context())
+    new.merge(counter.increment())
+
+    for delta in old:
+        with pytest.warns(RuntimeWarning, match="merge the full state"):
+            new.merge(delta)
+    assert new.value() == 21
+    new.merge(counter)
+    new.merge(old[0])
+
+    assert new == counter
+
+
+def test_new_replica_does_not_remove_a_write_that_was_joined_with_a_collected_removal() -> None:
+    here, new = LWWMap("here"), LWWMap("new")
+    old = here.set("x", 1).join(here.remove("x"))
+    here.collect(here.context())
+    new.merge(here.set("y", 1))
+
+    with pytest.warns(RuntimeWarning, match="merge the full state"):
+        new.merge(old.join(here.set("x", 2)))
+    here.merge(new)
+    new.merge(here)
+
+    assert here.value() == new.value() == {"x": 2, "y": 1}
+
+
+def test_new_replica_of_a_type_without_garbage_merges_deltas_from_before_a_collection() -> None:
+    here, new = ORSet("here"), ORSet("new")
+    old = [here.add("x"), here.add("y")]
+    here.collect(here.context())
+
+    for delta in (here.remove("x"), *old):
+        new.merge(delta)
+
+    assert new == here
 
 
 def test_empty_delta_from_before_a_retirement_changes_nothing() -> None:
