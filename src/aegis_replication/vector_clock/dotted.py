@@ -1,7 +1,8 @@
 """Dotted version vector sets (Almeida et al. 2014), which track the concurrent values (siblings) of a key."""
 
 import itertools
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from reprlib import repr as shortened
 from typing import Any, ClassVar, Self
 
 from aegis_replication._base.arguments import several
@@ -24,10 +25,14 @@ class DottedVersionVectorSet(Encodable):
     _KIND: ClassVar[str] = "DottedVersionVectorSet"
 
     def __init__(self, entries: Mapping[str, tuple[int, Sequence[Any]]] | None = None) -> None:
+        try:
+            rows = [(server, highest, values) for server, (highest, values) in (entries or {}).items()]
+        except (AttributeError, TypeError, ValueError):
+            raise _wrong_type("entries", entries, "a dict, such as {'n1': (3, ['value'])}") from None
         # Server -> (highest count, its surviving values, newest first). Value i has the dot (server, highest - i).
         self._entries: dict[str, tuple[int, tuple[Any, ...]]] = {
             actor_id(server): (count(highest, least=1), tuple(several(f"values of {server!r}", values)))
-            for server, (highest, values) in (entries or {}).items()
+            for server, highest, values in rows
         }
         for server, (highest, values) in self._entries.items():
             count(highest - len(values), f"events of {server!r} before its {len(values)} values")
@@ -35,6 +40,8 @@ class DottedVersionVectorSet(Encodable):
     @classmethod
     def new(cls, value: Any, server: str) -> Self:
         """Create a set that holds the first write of a key, made at `server`."""
+        if not isinstance(server, Hashable):
+            raise _wrong_type("server", server, "one id, such as 'n1'")
         return cls({server: (1, (value,))})
 
     def update(self, value: Any, *, context: VectorClock, server: str) -> "DottedVersionVectorSet":
@@ -46,13 +53,17 @@ class DottedVersionVectorSet(Encodable):
 
     def discard(self, context: VectorClock) -> "DottedVersionVectorSet":
         """Return the set without the values that `context` covers. Concurrent values remain."""
-        return self.sync(DottedVersionVectorSet({server: (context.get(server), ()) for server in context}))
+        try:
+            seen = {server: (context.get(server), ()) for server in context}
+        except (AttributeError, TypeError):
+            raise _wrong_type("context", context, "the VectorClock from join(), or an empty one") from None
+        return self.sync(DottedVersionVectorSet(seen))
 
     def sync(self, *others: "DottedVersionVectorSet") -> "DottedVersionVectorSet":
         """Return the merge of this set and `others`. Merging is commutative, associative and idempotent."""
         entries = dict(self._entries)
         for other in others:
-            for server, theirs in other._entries.items():
+            for server, theirs in _checked_set(other)._entries.items():
                 entries[server] = _merge_entries(entries.get(server, (0, ())), theirs)
         return DottedVersionVectorSet(entries)
 
@@ -72,14 +83,20 @@ class DottedVersionVectorSet(Encodable):
 
     def dominates(self, other: "DottedVersionVectorSet") -> bool:
         """Return whether this set strictly supersedes `other`."""
-        return other.less(self)
+        return _checked_set(other).less(self)
 
     def reconcile(self, winner: Callable[[list[Any]], Any], *, server: str) -> "DottedVersionVectorSet":
         """Return a set in which a new write of `winner(values())` at `server` replaces all siblings."""
+        if not callable(winner):
+            raise _wrong_type("winner", winner, "a function of the list of siblings")
         return self.update(winner(self.values()), context=self.join(), server=server)
 
     def last_write(self, key: Callable[[Any], Any], *, server: str) -> "DottedVersionVectorSet":
         """Return a set in which a new write at `server` replaces all siblings with the one of the highest `key`."""
+        if not self.size:
+            raise InvalidArgument("this set has no values, so it has no last write: check its size first")
+        if key is not None and not callable(key):  # type: ignore[redundant-expr]  # max() accepts None
+            raise _wrong_type("key", key, "a function of one sibling")
         return self.reconcile(lambda values: max(values, key=key), server=server)
 
     @property
@@ -118,6 +135,20 @@ class DottedVersionVectorSet(Encodable):
                 )
             entries[server] = highest, [carried(value, carrier, f"a value of {server!r}") for value in values]
         return cls(entries)
+
+
+class _WrongType(InvalidArgument, TypeError, AttributeError):
+    """An argument has the wrong type. Programs written for earlier releases catch one of the built-in base classes."""
+
+
+def _wrong_type(what: str, value: object, wanted: str) -> InvalidArgument:
+    return _WrongType(f"{what} {shortened(value)}: give {wanted}")
+
+
+def _checked_set(other: object) -> DottedVersionVectorSet:
+    if not isinstance(other, DottedVersionVectorSet):
+        raise _wrong_type("other", other, "a DottedVersionVectorSet")
+    return other
 
 
 def _merge_entries(one: tuple[int, tuple[Any, ...]], other: tuple[int, tuple[Any, ...]]) -> tuple[int, tuple[Any, ...]]:

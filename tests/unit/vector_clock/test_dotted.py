@@ -1,10 +1,11 @@
 """Tests of dotted version vector sets against a model of causality: no false conflicts and no lost writes."""
 
 import random
+from typing import Any
 
 import pytest
 
-from aegis_replication.errors import UndecodableBytes, UnencodableValue
+from aegis_replication.errors import InvalidArgument, UndecodableBytes, UnencodableValue
 from aegis_replication.vector_clock import DottedVersionVector, DottedVersionVectorSet, VectorClock
 
 
@@ -122,3 +123,33 @@ def test_integer_server_id_keeps_siblings() -> None:
     stored = DottedVersionVectorSet.new("a", 1)  # type: ignore[arg-type]  # as callers do who don't check types
 
     assert stored.update("b", context=VectorClock(), server=1).values() == ["b", "a"]  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize(
+    ("call", "builtin"),
+    [
+        (lambda empty: type(empty)(["s"]), AttributeError),
+        (lambda empty: type(empty)({"s": 1}), TypeError),
+        (lambda empty: type(empty)({"s": (1,)}), ValueError),
+        (lambda empty: empty.update("x", context=None, server="s"), TypeError),
+        (lambda empty: empty.discard(b"encoded"), AttributeError),
+        (lambda empty: empty.sync([empty]), AttributeError),
+        (lambda empty: empty.less(VectorClock()), AttributeError),
+        (lambda empty: empty.dominates(None), AttributeError),
+        (lambda empty: empty.reconcile("x", server="s"), TypeError),
+        (lambda empty: empty.new("x", "s").last_write("time", server="s"), TypeError),
+        (lambda empty: empty.last_write(len, server="s"), ValueError),
+        (lambda empty: empty.new("x", ["s"]), TypeError),
+    ],
+)
+def test_bad_input_raises_invalid_argument_that_is_also_the_builtin_error(call: Any, builtin: type) -> None:
+    with pytest.raises(InvalidArgument) as refused:
+        call(DottedVersionVectorSet())
+
+    assert isinstance(refused.value, builtin)
+
+
+def test_context_may_be_a_dict() -> None:
+    stored: Any = DottedVersionVectorSet.new("a", "s")
+
+    assert stored.update("b", context={"s": 1}, server="s").values() == ["b"]
