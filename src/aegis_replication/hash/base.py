@@ -8,7 +8,7 @@ from typing import Any, ClassVar, Generic, Self, TypeVar
 import msgspec
 
 from aegis_replication.errors import CorruptPlacement, DuplicateNode, EmptyPlacement, NotSupported, UnknownNode
-from aegis_replication.hash.checks import checked_count
+from aegis_replication.hash.checks import checked_count, warn_of_lost_overrides
 from aegis_replication.hash.envelope import Envelope
 from aegis_replication.hash.functions import (
     POSITION_BITS,
@@ -18,6 +18,7 @@ from aegis_replication.hash.functions import (
     key_bytes,
     listed_keys,
     map_keys,
+    warn_of_wrong_range,
 )
 from aegis_replication.hash.model import (
     Explanation,
@@ -85,6 +86,8 @@ class PlacementBase(Generic[View]):
 
     def __init__(self, nodes: Nodes, function: str | HashFunction, empty_history: Any = None) -> None:
         self._hash_function = hash_function(function)
+        if self.position_bits == POSITION_BITS:
+            warn_of_wrong_range(self._hash_function)
         self._digest = self._hash_function.digest
         self._snapshot: Snapshot[View] = Snapshot({}, empty_history)
         self.add_nodes(nodes)
@@ -301,6 +304,10 @@ class PlacementBase(Generic[View]):
 
     def to_bytes(self) -> bytes:
         """Return a versioned encoding that is identical for equal placements on every host."""
+        warn_of_lost_overrides(type(self), "algorithm", f"decode it only with {type(self).__name__}.from_bytes")
+        return self._encode()
+
+    def _encode(self) -> bytes:
         snapshot = self._snapshot
         nodes = [(node.id, node.weight, sorted(node.labels.items())) for node in self._canonical_nodes(snapshot.nodes)]
         parameters, history = sorted(self._parameters().items()), self._history_to_list(snapshot.history)
@@ -349,7 +356,7 @@ class PlacementBase(Generic[View]):
 
     def __eq__(self, other: object) -> bool:
         """Return whether both place all keys identically, now and after the same changes."""
-        return isinstance(other, PlacementBase) and self.to_bytes() == other.to_bytes()
+        return isinstance(other, PlacementBase) and self._encode() == other._encode()
 
     __hash__ = None  # type: ignore[assignment]  # mutable
 

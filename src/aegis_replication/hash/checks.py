@@ -36,6 +36,18 @@ def ordered_names(what: str, names: str | Iterable[str], error: type[AegisError]
     return (names,) if isinstance(names, str) else tuple(several(what, names, error))
 
 
+def warn_of_lost_overrides(kind: type, name_attribute: str, remedy: str) -> None:
+    """Warn if `kind` overrides methods of the class that it is encoded as: the one that sets `name_attribute`."""
+    base = next((each for each in kind.__mro__ if vars(each).get(name_attribute)), kind)
+    added = {name for each in kind.__mro__[: kind.__mro__.index(base)] for name in vars(each)}
+    if lost := sorted(name for name in added if hasattr(base, name) and not name.startswith("__")):
+        message = (
+            f"{kind.__name__} is encoded as {base.__name__}, without its {', '.join(lost)}, so a decoded copy may "
+            f"place keys differently: {remedy}"
+        )
+        warnings.warn(message, RuntimeWarning, stacklevel=3)
+
+
 def finite_number(value: object) -> float | None:
     """Return `value` as a float, or None if it is not a finite number."""
     number = as_real_number(value)

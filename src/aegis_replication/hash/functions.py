@@ -2,6 +2,7 @@
 
 import binascii
 import hashlib
+import warnings
 from collections.abc import Callable, Iterable
 from typing import Any, TypeAlias, TypeVar
 
@@ -16,6 +17,7 @@ Value = TypeVar("Value")
 
 POSITION_BITS = 64
 POSITION_COUNT = 1 << POSITION_BITS
+_SAMPLE_COUNT = 32  # one good hash function in 2**32 leaves the top bit clear for all samples
 
 
 class HashFunction(msgspec.Struct, frozen=True):
@@ -51,6 +53,22 @@ def _checked_hash_function(function: HashFunction) -> HashFunction:
     if function.digest_bytes is not None and function.digest_bytes(b"") != given.to_bytes(8, "big"):
         raise UnknownHashFunction(f"hash function {function.name!r}: digest_bytes differs from digest, big-endian")
     return function
+
+
+def warn_of_wrong_range(function: HashFunction) -> None:
+    """Warn if sample keys show that a custom hash function is signed, or narrower or wider than 64 bits."""
+    if function is HASH_FUNCTIONS.get(function.name):
+        return
+    try:
+        positions = [int(function.digest(b"%x" % mix(index, 0))) for index in range(_SAMPLE_COUNT)]
+    except Exception:  # it may accept only the keys of its program
+        return
+    if min(positions) < 0 or max(positions).bit_length() != POSITION_BITS:
+        message = (
+            f"hash function {function.name!r} doesn't spread its results over the unsigned 64-bit integers, so keys "
+            f"may all land in one place: use one that does, such as {DEFAULT_HASH_FUNCTION!r}, which moves keys"
+        )
+        warnings.warn(message, RuntimeWarning, stacklevel=2)
 
 
 def mix(position: int, seed: int) -> int:

@@ -1,5 +1,6 @@
 """Maglev hashing (Eisenbud et al., NSDI 2016, §3.4): nodes take turns filling a lookup table."""
 
+import warnings
 from collections.abc import Iterable, Iterator, Mapping
 from math import isqrt
 from sys import getsizeof
@@ -95,7 +96,14 @@ class MaglevHash(PlacementBase[MaglevTable]):
     def _build_view(self, snapshot: Snapshot[MaglevTable]) -> MaglevTable:
         nodes = [snapshot.nodes[id] for id in sorted(snapshot.nodes)]
         seeds = [self._digest(node.id.encode()) for node in nodes]
-        return MaglevTable(_fill_table(nodes, seeds, self._table_size), len(nodes))
+        slots = _fill_table(nodes, seeds, self._table_size)
+        for id in sorted(snapshot.nodes.keys() - slots):  # giving it a slot would move existing keys
+            message = (
+                f"node {id!r} got none of the {self._table_size:,} slots, so it holds no keys or replicas: give it "
+                "more weight"
+            )
+            warnings.warn(message, RuntimeWarning, stacklevel=2)
+        return MaglevTable(slots, len(nodes))
 
     def _node_at(self, view: MaglevTable, position: int) -> str:
         return view.slots[position * self._table_size >> POSITION_BITS]

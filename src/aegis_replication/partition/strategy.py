@@ -7,6 +7,7 @@ from typing import Any, ClassVar, Self
 import msgspec
 
 from aegis_replication.errors import CorruptPartitioning, NoPartition, NotSupported, UnorderableKey
+from aegis_replication.hash.checks import warn_of_lost_overrides
 from aegis_replication.hash.envelope import Envelope
 from aegis_replication.hash.functions import HashFunction
 from aegis_replication.partition.encoding import KeyValue, after_composite_prefix, after_prefix, encode_all
@@ -155,6 +156,7 @@ class Strategy:
 
     def to_bytes(self) -> bytes:
         """Return a versioned encoding for `strategy_from_bytes`, identical for equal strategies on every host."""
+        warn_of_lost_overrides(type(self), "NAME", "create the strategy from its arguments in each process")
         return ENVELOPE.seal(self.payload())
 
     def __eq__(self, other: object) -> bool:

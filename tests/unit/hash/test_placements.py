@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+import zlib
 from collections import Counter
 from enum import Enum
 from random import Random
@@ -362,6 +363,7 @@ def test_jump_hash_can_remove_only_its_last_node() -> None:
     assert jump.node_count == 3
 
 
+@pytest.mark.filterwarnings("ignore:hash function .* 64-bit")
 def test_hash_function_can_be_given_by_name_or_object() -> None:
     with pytest.raises(UnknownHashFunction, match=r"'md4'.*xxh3_64"):
         HashRing(hash_function="md4")
@@ -406,6 +408,7 @@ def test_ring_counts_its_virtual_nodes_by_weight() -> None:
     assert HashRing().virtual_node_count == 0
 
 
+@pytest.mark.filterwarnings("ignore:hash function .* 64-bit")
 def test_ring_goes_clockwise_and_wraps_at_the_top() -> None:
     positions = {"a:0": 100, "b:0": 1 << 63, "low": 7, "at": 100, "mid": 101, "top": (1 << 64) - 1}
     ring = HashRing(
@@ -417,6 +420,7 @@ def test_ring_goes_clockwise_and_wraps_at_the_top() -> None:
     assert "wraps" in str(ring.explain("top"))
 
 
+@pytest.mark.filterwarnings("ignore:hash function .* 64-bit")
 def test_point_collisions_are_resolved_by_node_name() -> None:
     everything_collides = HashFunction("constant", lambda key: 5)
     ring = HashRing(3, nodes=["b", "a", "c"], hash_function=everything_collides)
@@ -511,3 +515,32 @@ def test_spread_may_be_an_iterator_and_a_set_warns() -> None:
     assert ring.diff(other, replicas=2, spread=iter(["zone"])) == ring.diff(other, replicas=2, spread=["zone"])
     with pytest.warns(RuntimeWarning, match="is a set"):
         assert ring.get_nodes("key", 2, labels := {"zone", "host"}) == ring.get_nodes("key", 2, [*labels])
+
+
+@pytest.mark.parametrize("algorithm", EVERY)
+def test_encoding_a_subclass_that_overrides_a_method_warns(algorithm: str) -> None:
+    pinned = type("Pinned", (ALGORITHMS[algorithm],), {"get_node": lambda self, key: "n1"})()
+
+    with pytest.warns(RuntimeWarning, match=r"without its get_node, .* Pinned\.from_bytes"):
+        encoded = pinned.to_bytes()
+
+    assert pinned.from_bytes(encoded) == pinned
+
+
+@pytest.mark.parametrize("digest", [zlib.crc32, lambda key: -zlib.crc32(key) << 31], ids=["narrow", "signed"])
+def test_hash_function_that_misses_the_unsigned_64_bit_range_warns(digest: Any) -> None:
+    with pytest.warns(RuntimeWarning, match="64-bit"):
+        MaglevHash(hash_function=HashFunction("own", digest))
+
+
+def test_hash_function_may_accept_only_some_keys() -> None:
+    numbers = HashFunction("numbers", lambda key: int(key or b"0"))
+
+    assert JumpHash(nodes=["n1"], hash_function=numbers).get_node("7") == "n1"
+
+
+def test_maglev_node_without_a_slot_warns() -> None:
+    table = MaglevHash(401, nodes={"a": 133.2, "b": 133.2, "c": 133.2, "d": 1})
+
+    with pytest.warns(RuntimeWarning, match="node 'd' got none of the 401 slots"):
+        assert sorted(table.get_nodes("key", 4)) == ["a", "b", "c"]

@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+import zlib
 from datetime import UTC, datetime, timedelta
 from uuid import UUID
 
@@ -124,6 +125,7 @@ def test_equal_strategies_are_equal_and_hash_alike() -> None:
     assert PartitionMap(RangeStrategy("id")).split(0, PartitionKey(1)) != PartitionMap(RangeStrategy("id"))
 
 
+@pytest.mark.filterwarnings("ignore:hash function .* 64-bit")
 def test_decoding_requires_custom_hash_function_to_be_supplied() -> None:
     own = HashFunction("length", len)
     strategy = HashStrategy("id", 4, hash_function=own)
@@ -198,3 +200,28 @@ def test_custom_strategy_cannot_be_serialized() -> None:
         own.to_bytes()
     assert own == own
     assert own != Everything("id", own.initial_ranges)
+
+
+def test_encoding_a_subclass_warns_only_if_it_overrides_a_method() -> None:
+    class Users(HashStrategy):
+        def __init__(self) -> None:
+            super().__init__("user")
+
+    class Tenants(Users):
+        def _prefix(self, key: PartitionKey) -> bytes:
+            return super()._prefix(PartitionKey(key.first))
+
+    assert Tenants() == Tenants()
+    assert strategy_from_bytes(Users().to_bytes()) == HashStrategy("user")
+    for each in (Tenants(), PartitionMap(Tenants())):
+        with pytest.warns(RuntimeWarning, match="Tenants is encoded as HashStrategy, without its _prefix,"):
+            assert strategy_from_bytes(each.to_bytes()) == HashStrategy("user")
+
+
+def test_strategies_warn_of_a_32_bit_hash_function() -> None:
+    narrow = HashFunction("crc32", zlib.crc32)
+
+    with pytest.warns(RuntimeWarning, match="64-bit"):
+        assert HashStrategy(hash_function=narrow).partition_for_key("x") == 0
+    with pytest.warns(RuntimeWarning, match="64-bit"):
+        CompositeStrategy("a", "b", hash_function=narrow)
