@@ -1,9 +1,10 @@
 """Containers within users' values: sets get the same order everywhere, and types that snapshots lose are found."""
 
+import copy
 import dataclasses
 from collections.abc import Callable, Iterable
 from functools import cache
-from operator import attrgetter
+from operator import attrgetter, is_
 from typing import Any
 
 import msgspec
@@ -59,6 +60,34 @@ def set_defaults(value: Any) -> Any:
         for part in (*value, *parts_of(value)) if kind is dict else parts_of(value):
             if type(part) not in _SCALAR_TYPES:
                 set_defaults(part)
+    return value
+
+
+def needs_copy(default: Any) -> bool:
+    """Return whether the default of a field is a container or object that values must not share."""
+    if isinstance(default, tuple):
+        return any(map(needs_copy, default))
+    kind: Any = type(default)
+    return issubclass(kind, (list, dict, set, bytearray)) or bool(_field_names(kind))
+
+
+def copy_defaults(value: Any, default_ids: frozenset[int]) -> Any:
+    """Return a decoded value with a copy in place of each object in `default_ids`. Only tuples are rebuilt."""
+    kind: Any = type(value)
+    if id(value) in default_ids:
+        return copy.deepcopy(value)
+    if kind is list or kind is dict:
+        for key, part in enumerate(value) if kind is list else value.items():
+            if type(part) not in _SCALAR_TYPES:
+                value[key] = copy_defaults(part, default_ids)
+    elif isinstance(value, tuple):
+        parts = [copy_defaults(part, default_ids) for part in value]
+        return value if all(map(is_, parts, value)) else tuple.__new__(kind, parts)
+    else:
+        for name in _field_names(kind):
+            before = getattr(value, name)
+            if (after := copy_defaults(before, default_ids)) is not before:
+                _set_field(value, name, after)
     return value
 
 

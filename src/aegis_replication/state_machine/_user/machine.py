@@ -28,7 +28,7 @@ from aegis_replication.state_machine._user.api import (
     method_of,
     resolve_type_hints,
 )
-from aegis_replication.state_machine._user.containers import find_unpreserved_type, in_order, instead_of
+from aegis_replication.state_machine._user.containers import copy_defaults, find_unpreserved_type, in_order, instead_of
 from aegis_replication.state_machine._user.failures import (
     confirm_failure,
     failure_from_exception,
@@ -46,7 +46,7 @@ from aegis_replication.state_machine._user.journal import (
     TrackedDictOfMutables,
     warn_of_unpreserved_type,
 )
-from aegis_replication.state_machine._user.shapes import Codec, Unsupported, holds_text_set, key_and_value
+from aegis_replication.state_machine._user.shapes import Codec, Unsupported, key_and_value, shape_of_call
 from aegis_replication.state_machine.base import (
     INVALID,
     REFUSED,
@@ -545,10 +545,15 @@ def _build_attribute_handlers(
 
 
 def _make_argument_getter(method: Method) -> Callable[[Any], tuple[Any, ...]]:
-    """Return a function that returns the arguments of a call. Their sets have the same order on all replicas."""
-    if holds_text_set(method.arguments):
-        return lambda call: msgspec.structs.astuple(in_order(call))
-    return msgspec.structs.astuple
+    """Return a function that returns the arguments of a call, with ordered sets and without shared defaults."""
+    shape = shape_of_call(method.arguments)
+
+    def arguments_of(call: Any) -> tuple[Any, ...]:
+        if shape.shared_default_ids:
+            call = copy_defaults(call, shape.shared_default_ids)
+        return msgspec.structs.astuple(in_order(call) if shape.has_text_set else call)
+
+    return arguments_of if shape.shared_default_ids or shape.has_text_set else msgspec.structs.astuple
 
 
 def _marked_methods(cls: type) -> dict[str, Method]:

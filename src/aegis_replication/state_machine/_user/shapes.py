@@ -14,7 +14,13 @@ import msgspec
 from msgspec import inspect
 
 from aegis_replication._base.interruptions import raise_unless_own
-from aegis_replication.state_machine._user.containers import in_order, instead_of, set_defaults
+from aegis_replication.state_machine._user.containers import (
+    copy_defaults,
+    in_order,
+    instead_of,
+    needs_copy,
+    set_defaults,
+)
 from aegis_replication.state_machine._user.fields import format_field_paths, has_own_factory, unknown_fields
 from aegis_replication.state_machine._user.type_forms import form_with_records
 
@@ -37,12 +43,13 @@ class Shape(NamedTuple):
     has_parts: bool = False  # whether a value can hold others that can be changed in place
     has_defaults: bool = False  # whether values hold dataclasses with optional fields
     has_factories: bool = False  # whether values hold fields whose default may differ each time
+    shared_default_ids: frozenset[int] = frozenset()  # of the mutable defaults, which msgspec doesn't copy
 
     def merged_with(self, other: "Shape") -> "Shape":
         """Return the shape of a type that holds, or is, either of the two."""
         return Shape(*map(or_, self, other))
 
-    def as_container(self, *, mutable: bool = True, **own: bool) -> "Shape":
+    def as_container(self, *, mutable: bool = True, **own: Any) -> "Shape":
         """Return the shape of a container of values with this shape."""
         return self.merged_with(Shape(mutable, has_parts=self.mutable, **own))
 
@@ -92,9 +99,9 @@ def shape_of(hint: Any) -> Shape:
     return shape
 
 
-def holds_text_set(hint: Any) -> bool:
-    """Whether values of the annotation `hint` can hold sets that Python orders anew in each process."""
-    return _ShapeVisitor().visit(_type_info(hint)).has_text_set
+def shape_of_call(arguments: type) -> Shape:
+    """Return the joint shape of a method's parameters, which unlike one value may mix sets with any dicts."""
+    return _ShapeVisitor().visit(_type_info(arguments))
 
 
 def key_and_value(hint: Any) -> tuple[Any, Any] | None:
@@ -179,6 +186,9 @@ class _ShapeVisitor:
             mutable=not frozen,
             has_post_init=hasattr(get_origin(cls) or cls, "__post_init__"),
             has_factories=any(map(has_own_factory, fields)),
+            shared_default_ids=frozenset(
+                id(field.default) for field in fields if needs_copy(field.default) and self.visit(field.type).mutable
+            ),
         )
         self._enclosing_classes.pop()
         return shape
@@ -230,6 +240,9 @@ class Codec:
         order: Any = "deterministic" if self.shape.has_set or beside_set else None
         self._encode: Callable[[Any], bytes] = msgspec.msgpack.Encoder(order=order).encode
         self._decode: Callable[[bytes], Any] = msgspec.msgpack.Decoder(hint).decode
+        if default_ids := self.shape.shared_default_ids:
+            decode = self._decode
+            self._decode = lambda data: copy_defaults(decode(data), default_ids)
         # The annotation if it is a builtin type whose values come back from a snapshot as they are, else None.
         self._exact_scalar_type: Any = hint if hint in (int, str, bytes, bool, float) else None
         self._form = form_with_records(hint)

@@ -1,0 +1,53 @@
+"""Values that were stored or logged before their type gained a field."""
+
+from dataclasses import dataclass, make_dataclass
+from typing import Any, NamedTuple
+
+import msgspec
+import pytest
+
+from aegis_replication.state_machine._user.api import StateMachine, command, method_of
+from aegis_replication.state_machine._user.machine import UserMachine
+
+
+def shop(hint: Any, value: Any = None) -> Any:
+    class Shop(StateMachine):
+        held: hint = value
+
+        @command
+        def echo(self, given: hint) -> hint:
+            Shop.given = given
+            return given
+
+    return UserMachine(Shop())
+
+
+class Tagged(NamedTuple):
+    tags: list[str] = []  # noqa: RUF012
+
+
+@dataclass(frozen=True)
+class Frozen:
+    tags: list[str]
+
+
+@pytest.mark.parametrize("source", ["snapshot", "argument", "result"])
+@pytest.mark.parametrize("make", [None, make_dataclass, msgspec.defstruct])
+def test_each_value_gets_its_own_copy_of_a_mutable_default(source: str, make: Any) -> None:
+    cls: Any = make("Note", [("part", Frozen, Frozen([]))]) if make else Tagged
+    stored = dict.fromkeys("ab", {} if make else [])
+    new = shop(dict[str, cls], {})
+    echo = method_of(type(new.machine).echo)
+
+    if source == "snapshot":
+        new.restore(shop(dict[str, dict[str, int] | list[int]], stored).freeze())
+        values = new.machine.held
+    elif source == "argument":
+        new.handlers[echo.arguments](msgspec.convert(["echo", stored], echo.arguments))
+        values = new.machine.given
+    else:
+        values = echo.decode_result(msgspec.msgpack.encode(stored))
+
+    tags = [getattr(each, "part", each).tags for each in (*values.values(), cls())]
+    assert tags == [[]] * 3
+    assert len(set(map(id, tags))) == 3
