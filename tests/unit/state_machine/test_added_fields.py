@@ -1,11 +1,15 @@
 """Values that were stored or logged before their type gained a field."""
 
 from dataclasses import dataclass, make_dataclass
-from typing import Any, NamedTuple
+from datetime import date
+from decimal import Decimal
+from enum import Flag
+from typing import Annotated, Any, Literal, NamedTuple, TypedDict
 
 import msgspec
 import pytest
 
+from aegis_replication.state_machine._user import machine
 from aegis_replication.state_machine._user.api import StateMachine, command, method_of
 from aegis_replication.state_machine._user.machine import UserMachine
 
@@ -51,3 +55,66 @@ def test_each_value_gets_its_own_copy_of_a_mutable_default(source: str, make: An
     tags = [getattr(each, "part", each).tags for each in (*values.values(), cls())]
     assert tags == [[]] * 3
     assert len(set(map(id, tags))) == 3
+
+
+Access = Flag("Access", "read write")
+PLACES = {
+    "attribute": lambda cls, note: (cls, note),
+    "list": lambda cls, note: (list[Annotated[cls, msgspec.Meta(title="note")]], [note] * 9),
+    "value": lambda cls, note: (dict[int, cls], dict.fromkeys(range(9), note)),
+    "key": lambda cls, note: (list[dict[cls, int]], [{note: 1}]),
+    "union": lambda cls, note: (tuple[cls | date | Tagged | None, ...], (note, date.min, Tagged(), None)),
+    "typed dict": lambda cls, note: (TypedDict("Box", {"a-b": cls, "c": int}, total=False), {"a-b": note}),
+    "struct": lambda cls, note: (box := msgspec.defstruct("Box", [("a", cls)], tag=1, array_like=True), box(note)),
+}
+
+
+def compared(place: str, added: list[Any], written: list[Any], *values: Any) -> bytes:
+    """Return what a class with the `added` fields compares after it has loaded a note with the `written` ones."""
+    new, old = (make_dataclass("Note", [("text", str), *fields], frozen=True) for fields in (added, written))
+    replica = shop(*PLACES[place](new, new("initial", *values)))
+    replica.restore(shop(*PLACES[place](old, old("stored", *values))).freeze())
+    return b"".join(replica.comparable_pieces())
+
+
+@pytest.mark.parametrize("place", PLACES)
+def test_missing_field_compares_equal_only_to_its_default(place: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(machine, "PIECE_BYTES", 50)
+    added = [("author", str, "nobody")]
+
+    assert compared(place, added, []) == compared(place, added, added) != compared(place, added, added, "ada")
+
+
+@pytest.mark.parametrize(
+    ("hint", "default"),
+    [(float, 0), (Decimal, 1), (Access, Access(3)), (Literal["a"] | None, None), (frozenset[str], frozenset("abcd"))],
+)
+def test_default_is_compared_in_its_stored_form(hint: Any, default: Any) -> None:
+    added = [("added", hint, default)]
+
+    assert compared("list", added, []) == compared("list", added, added)
+
+
+def test_default_of_the_wrong_type_does_not_prevent_a_comparison() -> None:
+    added = [("count", int, None), ("author", str, "")]
+
+    assert compared("list", added, added[:1], 1) == compared("list", added, added, 1)
+
+
+def test_union_of_a_dataclass_and_an_array_like_struct_is_compared() -> None:
+    note: Any = make_dataclass("Note", [("text", str, "")])
+    hint = note | msgspec.defstruct("Row", [], array_like=True)
+    changed, initial = shop(hint, note()), shop(hint, note())
+
+    changed.restore(shop(hint, note("other")).freeze())
+
+    assert list(changed.comparable_pieces()) != list(initial.comparable_pieces())
+
+
+def test_older_class_can_load_a_snapshot_after_a_comparison() -> None:
+    old, new = shop(make_dataclass("Note", []), {}), shop(make_dataclass("Note", [("text", str, "")]), {"text": "a"})
+    new.restore(old.freeze())
+
+    list(new.comparable_pieces())
+
+    assert list(new.freeze()) == list(old.freeze())

@@ -30,6 +30,8 @@ M = TypeVar("M", bound=Machine)
 class ClassRunner(UserMachine):
     """The InstanceClass for a user's class. One object of the class runs all calls, with each instance's values."""
 
+    _compares_with_defaults = False  # its codec has filled them in
+
     def __init__(self, cls: type[StateMachine]) -> None:
         super().__init__(instantiate(cls), DefaultFillingCodec)
         commands: Any = Union[(*self.handlers,)]

@@ -110,13 +110,14 @@ _PIECE_DECODER = msgspec.msgpack.Decoder(_Piece)
 class _ValueAttribute:
     """Change tracking and storage for an attribute other than a plain dict, which is handled as a whole."""
 
-    __slots__ = ("_codec", "is_watched", "where")
+    __slots__ = ("_codec", "has_defaults", "is_watched", "where")
 
     def __init__(self, hint: Any, where: str, codec: type[Codec]) -> None:
         self.where = where
         self._codec = codec(hint)
         # Whether its value can change without being set.
         self.is_watched = self._codec.shape.mutable
+        self.has_defaults = self._codec.shape.has_defaults
 
     def normalized(self, value: Any, journal: Journal) -> Any:
         """Return a value as it would come back from a snapshot."""
@@ -153,9 +154,11 @@ class _ValueAttribute:
         """Return the functions that convert the whole value to bytes and back."""
         return self._codec.encode, self._codec.decode_all_fields
 
-    def freeze(self, value: Any) -> Iterator[bytes]:
+    def freeze(self, value: Any, *, with_defaults: bool = False) -> Iterator[bytes]:
         """Return the value as of now in encoded parts."""
         encoded = self._codec.encode(value)
+        if with_defaults and self.has_defaults:
+            encoded = self._codec.with_defaults(encoded)
         return (encoded[first : first + PIECE_BYTES] for first in range(0, len(encoded), PIECE_BYTES))
 
     def decode_parts(self, parts: list[bytes], journal: Journal) -> Generator[None, None, Any]:
@@ -167,7 +170,16 @@ class _ValueAttribute:
 class _DictAttribute:
     """Change tracking and storage for a dict attribute, which is handled key by key."""
 
-    __slots__ = ("_dict_class", "_keys", "_pair_codec", "_pair_list_codec", "_value_codec", "is_watched", "where")
+    __slots__ = (
+        "_dict_class",
+        "_keys",
+        "_pair_codec",
+        "_pair_list_codec",
+        "_value_codec",
+        "has_defaults",
+        "is_watched",
+        "where",
+    )
 
     def __init__(self, key: Any, value: Any, where: str, codec: type[Codec]) -> None:
         self.where = where
@@ -177,6 +189,7 @@ class _DictAttribute:
         self._pair_codec, self._pair_list_codec = codec(pair), codec(list[pair])
         self._dict_class = TrackedDictOfMutables if self._value_codec.shape.mutable else TrackedDict
         self.is_watched = False
+        self.has_defaults = self._pair_codec.shape.has_defaults
 
     def normalized(self, value: Any, journal: Journal) -> TrackedDict:
         """Return a dict as it would come back from a snapshot. Raises TypeError if it is not of its type."""
@@ -218,11 +231,11 @@ class _DictAttribute:
             dict(self._pair_list_codec.decode_all_fields(data)), self.where, self._keys, self._value_codec, journal
         )
 
-    def freeze(self, value: TrackedDict) -> Iterator[bytes]:
+    def freeze(self, value: TrackedDict, *, with_defaults: bool = False) -> Iterator[bytes]:
         """Return the items as of now in encoded parts."""
-        return self._encode_parts(value.freeze())
+        return self._encode_parts(value.freeze(), with_defaults and self.has_defaults)
 
-    def _encode_parts(self, frozen: FrozenItems) -> Iterator[bytes]:
+    def _encode_parts(self, frozen: FrozenItems, with_defaults: bool) -> Iterator[bytes]:
         """Yield frozen items in parts of about PIECE_BYTES."""
         before, encoded = frozen.before, list[bytes]()
         size = 0
@@ -231,6 +244,8 @@ class _DictAttribute:
                 encoded.append(_ARRAY_OF_TWO + self._keys.encode(pair[0]) + value)
             else:
                 encoded.append(self._pair_codec.encode(pair))
+            if with_defaults:
+                encoded[-1] = self._pair_codec.with_defaults(encoded[-1])
             size += len(encoded[-1])
             if size >= PIECE_BYTES:
                 yield join_commands(encoded)
@@ -249,6 +264,8 @@ class _DictAttribute:
 
 class UserMachine(MachineBase):
     """The CommandMachine that runs the commands and queries of a user's StateMachine."""
+
+    _compares_with_defaults = True  # whether a comparison has to fill them in
 
     def __init__(self, machine: StateMachine, codec: type[Codec] = Codec) -> None:
         self.kind = type(machine).__name__
@@ -274,6 +291,13 @@ class UserMachine(MachineBase):
         # The first value of each attribute, encoded, for attributes that an older snapshot lacks.
         self.initial_parts = {
             name: list(each.freeze(machine.__dict__[name])) for name, each in self._attributes.items()
+        }
+        # Whether the state holds dataclasses with optional fields.
+        self.has_defaults = any(each.has_defaults for each in self._attributes.values())
+        self._comparable_initial_parts = self.initial_parts | {
+            name: list(each.freeze(machine.__dict__[name], with_defaults=True))
+            for name, each in self._attributes.items()
+            if each.has_defaults and self._compares_with_defaults
         }
         handlers: dict[type, Callable[[Any], Any]] = {}
         self._queries: dict[type, Callable[[Any], Any]] = {}
@@ -452,24 +476,26 @@ class UserMachine(MachineBase):
         head = _Head(self.kind, FORMAT_VERSION, machine.clock_ms, machine.index, tuple(self._attributes))
         return _snapshot_pieces(head, self._freeze_attributes())
 
-    def _freeze_attributes(self) -> list[tuple[str, Iterator[bytes]]]:
+    def _freeze_attributes(self, *, with_defaults: bool = False) -> list[tuple[str, Iterator[bytes]]]:
         """Return the name of each attribute and its value as of now, in encoded parts."""
         state = self.machine.__dict__
-        return [(name, each.freeze(state[name])) for name, each in self._attributes.items()]
+        return [
+            (name, each.freeze(state[name], with_defaults=with_defaults)) for name, each in self._attributes.items()
+        ]
 
     def comparable_pieces(self) -> Iterator[bytes]:
         """Return the state as the pieces by which replicas are compared.
 
-        Attributes as at the start are left out: an earlier class may lack them.
+        Attributes as at the start are left out: an earlier class may lack them. Defaults are filled in: one replica may
+        have loaded an object from an earlier class's snapshot, while another has created it from the log.
         """
         head = _Head(self.kind, FORMAT_VERSION, self.machine.clock_ms, self.machine.index, ())
-        return _snapshot_pieces(
-            head, [(name, self._unless_begun(name, parts)) for name, parts in self._freeze_attributes()]
-        )
+        frozen = self._freeze_attributes(with_defaults=self._compares_with_defaults)
+        return _snapshot_pieces(head, [(name, self._unless_begun(name, parts)) for name, parts in frozen])
 
     def _unless_begun(self, name: str, parts: Iterator[bytes]) -> Iterator[bytes]:
         """Yield `parts`, or nothing if the attribute still has its first value."""
-        beginning = self.initial_parts[name]
+        beginning = self._comparable_initial_parts[name]
         first = list(islice(parts, len(beginning) + 1))
         if first != beginning:
             yield from chain(first, parts)

@@ -129,7 +129,8 @@ def state_format(machine: Machine) -> int:
         return COMPARABLE_FORMAT + (version << 8)
     if isinstance(inner, UserMachine):
         state = inner.machine
-        return COMPARABLE_FORMAT + (crc32(type(state).__name__.encode() + _record_forms_of(type(state))) << 8)
+        filled = b"defaults" if inner.has_defaults else b""  # earlier releases compare without filling them in
+        return COMPARABLE_FORMAT + (crc32(type(state).__name__.encode() + _record_forms_of(type(state)) + filled) << 8)
     return COMPARABLE_FORMAT + (crc32(b"".join(map(_record_forms_of, classes_of(machine)))) << 8)
 
 

@@ -21,6 +21,7 @@ from aegis_replication.state_machine._user.containers import (
     needs_copy,
     set_defaults,
 )
+from aegis_replication.state_machine._user.default_filling import make_default_filler
 from aegis_replication.state_machine._user.fields import format_field_paths, has_own_factory, unknown_fields
 from aegis_replication.state_machine._user.type_forms import form_with_records
 
@@ -232,7 +233,7 @@ def _warn_of_varying_default(type_name: str) -> None:
 class Codec:
     """Encodes and decodes values of one annotated type. Raises TypeError for values that aren't of this type."""
 
-    __slots__ = ("_decode", "_encode", "_exact_scalar_type", "_form", "_type_name", "shape")
+    __slots__ = ("_decode", "_encode", "_exact_scalar_type", "_fill", "_form", "_hint", "shape")
 
     def __init__(self, hint: Any, *, beside_set: bool = False) -> None:
         """`beside_set` says that snapshots keep each value together with a set, which sorts the dicts in it too."""
@@ -246,7 +247,8 @@ class Codec:
         # The annotation if it is a builtin type whose values come back from a snapshot as they are, else None.
         self._exact_scalar_type: Any = hint if hint in (int, str, bytes, bool, float) else None
         self._form = form_with_records(hint)
-        self._type_name = str(hint)
+        self._hint = hint
+        self._fill: Callable[[bytes], bytes] | None = None
 
     def encode(self, value: Any) -> bytes:
         """Return a value as bytes. Equal values give equal bytes.
@@ -280,8 +282,14 @@ class Codec:
             if lost and (lost := lost - unknown_fields(self._form, again, "$")):  # which __post_init__ may add
                 raise TypeError(f"its type has no field {format_field_paths(lost)}")
             if self.shape.has_factories and self.encode(self.decode_for_state(data)) != again:
-                _warn_of_varying_default(self._type_name)
+                _warn_of_varying_default(str(self._hint))
         return value
+
+    def with_defaults(self, data: bytes) -> bytes:
+        """Return what `encode` wrote, with the fields that it omits from dataclasses loaded from an older version."""
+        if self._fill is None:  # most codecs never need it
+            self._fill = make_default_filler(self._hint, self._encode)
+        return self._fill(data)
 
     def in_order(self, value: Any) -> Any:
         """Return `value` with the same order on all replicas for its sets, as `decode_for_state` does."""
