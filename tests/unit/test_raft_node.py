@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -25,6 +25,7 @@ from aegis_replication.errors import (
 from aegis_replication.events import LeaderChanged
 from aegis_replication.state_machine.commands import Batch, Condition, Get, GetMany, Increment, Item, Put
 from aegis_replication.state_machine.compat import Command, CommandResult
+from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.storage.base import Identity
 from aegis_replication.storage.memory import MemoryStorage
 from tests.support.free_ports import NOBODY, addresses
@@ -371,6 +372,47 @@ async def test_node_is_usable_after_joining_the_cluster_that_its_peers_already_f
                 await node.propose(Put(b"key", b"other"))
 
         assert "a" in [event.leader async for event in events if isinstance(event, LeaderChanged)]
+
+
+def with_own_storage() -> Any:
+    """Return a machine that counts how often its storage is opened and closed."""
+    methods = {"open": Mock(return_value=(0, 0)), "sessions": list, "commit": Mock(), "sync": Mock(), "close": Mock()}
+    return type("Stored", (KeyValueMachine,), methods)()
+
+
+@asynccontextmanager
+async def joined_late(first: Any, second: Any) -> AsyncIterator[Any]:
+    """Yield a database with the `first` machine, after a node with the `second` has joined it late."""
+    a, b, listen = addresses(3)
+    async with (
+        aegis.open(node_id="a", peers={"a": a}, listen=listen, state_machine=first) as database,
+        RaftNode(RaftConfig("b", {"a": a, "b": b}), state_machine=second) as node,
+    ):
+        await node.wait_leader()
+        yield database
+
+
+async def test_instance_of_a_class_is_replicated_after_a_late_join() -> None:
+    async with joined_late(Counter, counter := Counter()) as database, asyncio.timeout(10):
+        await database.machine(Counter).add(3)
+
+        while counter.total != 3:
+            await database.machine(Counter).add(0)
+
+
+async def test_late_join_opens_and_closes_a_machine_once() -> None:
+    async with joined_late(None, machine := with_own_storage()):
+        machine.close.assert_not_called()
+
+    assert (machine.open.call_count, machine.close.call_count) == (1, 1)
+
+
+async def test_machine_is_closed_if_the_restart_of_a_late_join_fails() -> None:
+    async with RaftNode(RaftConfig(1, [1, 2]), state_machine=(machine := with_own_storage()), cluster="closed") as node:
+        with patch.object(node._member, "_start", side_effect=ConfigError("port in use")), pytest.raises(ConfigError):
+            await node._member._restart_to_join(NOBODY)
+
+    machine.close.assert_called_once()
 
 
 async def test_events_end_if_the_restart_of_a_late_join_fails() -> None:

@@ -6,7 +6,7 @@ import logging
 import os
 import threading
 import weakref
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from functools import partial
 from typing import Any
 
@@ -31,6 +31,9 @@ from aegis_replication.config.arguments import start_warnings
 from aegis_replication.config.remembered import directory_of, remember_address
 from aegis_replication.config.settings import ARGUMENT, NodeConfig
 from aegis_replication.errors import AegisError, ConfigError, NodeFailed
+from aegis_replication.state_machine._user.machine import UserMachine
+from aegis_replication.state_machine.base import wrapped_by
+from aegis_replication.state_machine.durable_sessions import DurableSessionMachine
 from aegis_replication.storage.directory import DirectoryStorage, absolute_path
 from aegis_replication.storage.memory import MemoryStorage
 from aegis_replication.transport.memory import MemoryNetwork, default_network
@@ -207,13 +210,35 @@ class EmbeddedNode:
         streams = self.node.notifications.streams
         self.is_restarting = streams.is_kept_open = True
         try:
-            await self._lifecycle_lock.finish(self._stop)
-            self.config = self.config.with_value("cluster.join", (address,), "cluster.peers")
-            return await self.start(joins_later=True)
+            with self._keeping_machine():
+                await self._lifecycle_lock.finish(self._stop)
+                self.config = self.config.with_value("cluster.join", (address,), "cluster.peers")
+                return await self.start(joins_later=True)
         finally:
             self.is_restarting = streams.is_kept_open = False
             if not self.is_running:
                 streams.close()
+
+    @contextlib.contextmanager
+    def _keeping_machine(self) -> Iterator[None]:
+        """Let a restart in the block reuse a machine that can be replicated or opened only once.
+
+        The node must have applied no entry.
+        """
+        given, machine = self.parts.state_machine, self.node.replica().machine
+        durable = machine if isinstance(machine, DurableSessionMachine) else None
+        if durable is not None:
+            durable.is_kept_open = True
+        if durable is not None or isinstance(wrapped_by(machine), UserMachine):
+            self.parts = replace(self.parts, state_machine=machine)
+        try:
+            yield
+        finally:
+            self.parts = replace(self.parts, state_machine=given)
+            if durable is not None:
+                durable.is_kept_open = False
+                if self not in _started_nodes:
+                    durable.close()
 
     async def _undo_start(self, node: Node | None) -> None:
         """Release what a failed or cancelled start has opened."""

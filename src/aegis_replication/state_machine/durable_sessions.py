@@ -12,7 +12,7 @@ import msgspec
 
 from aegis_replication._base.ids import SessionId
 from aegis_replication.errors import UNDECODABLE, StorageError
-from aegis_replication.log import Entry, EntryId
+from aegis_replication.log import NOTHING, Entry, EntryId
 from aegis_replication.state_machine.base import CommandMachine, DurableCommandMachine, SessionRows, Steps
 from aegis_replication.state_machine.sessions import IDLE_MS, SESSIONS_MAX, SessionMachine, read_session, write_session
 
@@ -32,9 +32,13 @@ class DurableSessionMachine(SessionMachine):
         self.own = own
         # The sessions that the machine stores a row of.
         self._stored_sessions: set[SessionId] = set()
+        # Whether `close` and `open` do nothing, while a node that has applied no entry restarts with this machine.
+        self.is_kept_open = False
 
     def open(self) -> EntryId:
         """Load the state and its sessions from the disk, and return the last entry in it."""
+        if self.is_kept_open:
+            return NOTHING
         term, index = self.own.open()
         try:
             rows = [(*_ROW_DECODER.decode(row), name) for name, row in self.own.sessions()]
@@ -101,4 +105,5 @@ class DurableSessionMachine(SessionMachine):
 
     def close(self) -> None:
         """Close the storage of the wrapped machine."""
-        self.own.close()
+        if not self.is_kept_open:
+            self.own.close()
