@@ -23,7 +23,7 @@ _decode_items = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 def initial_values(machine: Machine) -> InitialValues:
     """Return the digests for all classes that `machine` runs."""
     digests: InitialValues = {}
-    for user in _user_machines(machine):
+    for user in user_machines(machine):
         hints = resolve_type_hints(type(user.machine), user.kind)
         for name, parts in user.initial_parts.items():
             form = msgspec.msgpack.encode(form_of(msgspec.inspect.type_info(hints[name])))
@@ -39,7 +39,7 @@ def digest_state_types(machine: Machine) -> int:
     return crc32(msgspec.msgpack.encode([(name, form) for name, (form, _) in initial_values(machine).items()]))
 
 
-def _user_machines(machine: Machine) -> list[UserMachine]:
+def user_machines(machine: Machine) -> list[UserMachine]:
     """Return the machines of the users' classes within `machine`."""
     inner = wrapped_by(machine)
     return [inner] if isinstance(inner, UserMachine) else list(runners_of(machine))
