@@ -6,6 +6,7 @@ import enum
 import re
 from contextlib import asynccontextmanager
 from typing import Any
+from unittest.mock import patch
 
 import msgspec
 import pytest
@@ -13,8 +14,10 @@ import pytest
 import aegis_replication as aegis
 from aegis_replication._core.consensus.messages import StateDigest
 from aegis_replication._core.replica import comparison
+from aegis_replication._core.sharding.merger import Merger
 from aegis_replication.cluster import Cluster
 from aegis_replication.errors import AegisError, CommandFailed, InvalidCommand, UnreadableResult
+from aegis_replication.state_machine._user.instance_classes import classes_of
 from tests.support.stored_shards import _quick_disks, at_rest  # noqa: F401
 from tests.support.variants import long
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
@@ -205,6 +208,45 @@ def test_merge_is_declined_until_all_nodes_have_a_new_attribute(tmp_path):
             await Cluster(db).merge(3)
 
             assert [(await db.instance(new, key).state())[0] for key in "abcdefgh"] == [1] * 8
+
+    run(main())
+
+
+@pytest.mark.long
+def test_instances_stay_available_if_a_deploy_begins_during_a_merge(tmp_path, caplog):
+    old = user()
+    new = type("User", (old,), {"__annotations__": {"limit": int}, "limit": 10})
+
+    async def main():
+        async with cluster_of(tmp_path, "shards", [old] * 3) as nodes:
+
+            async def deploy(number):
+                await nodes[number].close()
+                name = NODES[number]
+                opened = aegis.open(tmp_path / name, node_id=name, peers=NODES, **options("shards", new))
+                nodes[number] = await opened.start()
+
+            def copy_if_deployed(merger, *arguments):
+                is_frozen.set()
+                return new in classes_of(merger._replica.machine) and receive(merger, *arguments)
+
+            is_frozen, receive = asyncio.Event(), Merger._receive
+            await asyncio.gather(*[nodes[2].instance(old, key).advance() for key in "abcdefgh"])
+            await Cluster(nodes[2]).split(2)
+            await at_rest(nodes[2])
+            with patch.object(Merger, "_receive", copy_if_deployed):
+                merging = asyncio.create_task(Cluster(nodes[2]).merge(3))
+                await is_frozen.wait()
+                await deploy(0)
+                await deploy(1)
+                await asyncio.gather(*[nodes[2].instance(old, key).advance() for key in "abcdefgh"])
+                await merging
+
+            assert "holds limit, which this class doesn't have" in caplog.text
+            await deploy(2)
+            assert await differing(nodes[2]) == set()
+            steps = [(await nodes[2].instance(new, key).state(consistency="all"))[0] for key in "abcdefgh"]
+            assert steps == [2] * 8
 
     run(main())
 
