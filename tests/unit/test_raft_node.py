@@ -400,6 +400,7 @@ async def test_instance_of_a_class_is_replicated_after_a_late_join() -> None:
             await database.machine(Counter).add(0)
 
 
+@pytest.mark.long
 async def test_late_join_opens_and_closes_a_machine_once() -> None:
     async with joined_late(None, machine := with_own_storage()):
         machine.close.assert_not_called()

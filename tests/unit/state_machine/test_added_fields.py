@@ -5,6 +5,7 @@ from datetime import date
 from decimal import Decimal
 from enum import Flag
 from typing import Annotated, Any, Literal, NamedTuple, TypedDict
+from uuid import UUID
 
 import msgspec
 import pytest
@@ -87,7 +88,14 @@ def test_missing_field_compares_equal_only_to_its_default(place: str, monkeypatc
 
 @pytest.mark.parametrize(
     ("hint", "default"),
-    [(float, 0), (Decimal, 1), (Access, Access(3)), (Literal["a"] | None, None), (frozenset[str], frozenset("abcd"))],
+    [
+        (float, 0),
+        (Decimal, 1),
+        (UUID, UUID(int=1)),
+        (Access, Access(3)),
+        (Literal["a"] | None, None),
+        (frozenset[str], frozenset("abcd")),
+    ],
 )
 def test_default_is_compared_in_its_stored_form(hint: Any, default: Any) -> None:
     added = [("added", hint, default)]

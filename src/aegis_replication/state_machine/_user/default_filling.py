@@ -9,7 +9,6 @@ from collections.abc import Callable
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from typing import Any, Final, Literal, TypeAlias, Union
-from uuid import UUID
 
 import msgspec
 from msgspec import inspect
@@ -21,8 +20,8 @@ _Encode: TypeAlias = Callable[[Any], bytes]
 _ABSENT: Final = msgspec.Raw(b"\xc1")  # msgpack never uses this byte, so it differs from every value
 _ATOMIC_HINTS: Final = {
     type(inspect.type_info(hint)): hint
-    for hint in (None, bool, int, float, str, bytes, bytearray, datetime, date, time, timedelta, UUID, Decimal)
-}
+    for hint in (None, bool, int, float, str, bytes, bytearray, datetime, date, time, timedelta, Decimal)
+} | {inspect.UUIDType: str}
 
 
 def make_default_filler(hint: Any, encode: _Encode) -> Callable[[bytes], bytes]:
@@ -33,6 +32,7 @@ def make_default_filler(hint: Any, encode: _Encode) -> Callable[[bytes], bytes]:
         return bytes
 
     def fill(data: bytes) -> bytes:
+        """Return `data` with all defaults."""
         try:
             return encode(decode(data))
         except UNDECODABLE:  # a default or __post_init__ has given a field a value of another type
@@ -45,6 +45,7 @@ def _stand_in(info: inspect.Type, encode: _Encode) -> Any:
     """Return an annotation that reads the same bytes as `info`, with a stand-in for each class with fields."""
 
     def generic(origin: Any, *parts: inspect.Type) -> Any:
+        """Return `origin[...]` of the stand-ins for `parts`."""
         return origin[tuple(_stand_in(part, encode) for part in parts)]
 
     match info:

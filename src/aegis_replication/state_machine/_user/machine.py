@@ -575,6 +575,7 @@ def _make_argument_getter(method: Method) -> Callable[[Any], tuple[Any, ...]]:
     shape = shape_of_call(method.arguments)
 
     def arguments_of(call: Any) -> tuple[Any, ...]:
+        """Return the arguments as the method receives them."""
         if shape.shared_default_ids:
             call = copy_defaults(call, shape.shared_default_ids)
         return msgspec.structs.astuple(in_order(call) if shape.has_text_set else call)
