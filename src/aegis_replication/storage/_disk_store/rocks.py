@@ -27,6 +27,7 @@ from aegis_replication._base.thread_pool import ThreadPool
 from aegis_replication.errors import CorruptRecord, DiskFailed, StorageError
 from aegis_replication.storage._disk_store.engine import Write
 from aegis_replication.storage._disk_store.file_pacing import FilePacer
+from aegis_replication.storage._disk_store.flush_mark import read_flush_mark, write_flush_mark
 from aegis_replication.storage._disk_store.page_cache import PageCacheWatch, blocks_read
 from aegis_replication.storage._disk_store.reclaiming import BACKGROUND_ERRORS, TABLE_BYTES, Reclaimer
 from aegis_replication.storage._disk_store.rocks_options import (
@@ -106,10 +107,7 @@ class RocksEngine:
 
     def _open(self) -> None:
         """Open the database, creating it if necessary. Raises StorageError for any failure other than damage."""
-        access = rocksdict.AccessType.read_only(False) if self._is_read_only else rocksdict.AccessType.read_write()
         open_files_max = max(reserve_descriptors(self, _DESCRIPTORS) // 2, 1)
-        options = opening_options()
-        options.set_max_open_files(open_files_max)
         try:
             if self._is_read_only:
                 self._links = _link_files(self.path)
@@ -119,11 +117,8 @@ class RocksEngine:
                 self._files.hold(self.path)
                 self._pinned_path = self._files.pinned_path(self.path)
                 self._require_current_file()
-            # Unless the column family is named, rocksdict reopens it with saved options and a cache of its own.
-            path = self._links or self._pinned_path
-            open_database = partial(rocksdict.Rdict, path, options, {"default": options}, access)
-            with ThreadPool(1, "aegis-store") as opener:
-                self._db = opener.submit(_call_with_low_priority, open_database, threading.get_ident()).result()
+            self._require_flushed_writes(open_files_max)
+            self._db = self._open_database(open_files_max, read_only=self._is_read_only)
         except Exception as error:
             failure = self._failure(error)
             self.close()
@@ -132,6 +127,7 @@ class RocksEngine:
             return
         self._scanner = Scanner(self._db)
         if not self._is_read_only:
+            write_flush_mark(self._pinned_path, self._db.latest_sequence_number())  # earlier releases write none
             self._peak_keys = self._peak_bytes = 0
             self._tuning: dict[str, str] = {}
             self._compact_after = time.monotonic() + _STARTING_SECONDS if self.size_bytes else 0.0
@@ -143,6 +139,28 @@ class RocksEngine:
             if os.name == "posix":  # elsewhere, an open file can't be deleted
                 self._pacer = FilePacer(self._pinned_path, open_files_max)
                 self._pacer.start()
+
+    def _open_database(self, open_files_max: int, *, read_only: bool) -> Any:
+        """Return the open database. Unless `read_only`, RocksDB deletes the files that its MANIFEST doesn't list."""
+        access = rocksdict.AccessType.read_only(False) if read_only else rocksdict.AccessType.read_write()
+        options = opening_options()
+        options.set_max_open_files(open_files_max)
+        # Unless the column family is named, rocksdict reopens it with saved options and a cache of its own.
+        path = self._links or self._pinned_path
+        open_database = partial(rocksdict.Rdict, path, options, {"default": options}, access)
+        with ThreadPool(1, "aegis-store") as opener:
+            return opener.submit(_call_with_low_priority, open_database, threading.get_ident()).result()
+
+    def _require_flushed_writes(self, open_files_max: int) -> None:
+        """Raise the damage if the MANIFEST ends before the flush mark."""
+        if not (flushed := read_flush_mark(self._pinned_path)):
+            return
+        with contextlib.closing(self._open_database(open_files_max, read_only=True)) as db:
+            listed = db.latest_sequence_number()
+        if listed < flushed:
+            found = f"a truncated or outdated MANIFEST, which ends at write {listed} of {flushed}"
+            self.damage = CorruptRecord(self.path, 0, "intact RocksDB files", found)
+            raise self.damage
 
     def _require_current_file(self) -> None:
         """Raise the damage if table files lack CURRENT. RocksDB would create an empty database, and delete them."""
@@ -331,9 +349,11 @@ class RocksEngine:
         if _lacks_descriptors():
             raise StorageError(self._descriptor_shortage_text)
         try:
+            sequence = self._db.latest_sequence_number()  # before the flush, during which writes continue
             self._db.flush()
         except Exception as error:
             raise self._failure(error) from None
+        write_flush_mark(self._pinned_path, sequence)
 
     def _failure(self, error: Exception) -> StorageError:
         """Return the error to raise for one of RocksDB, and record damage or a full disk."""
