@@ -113,3 +113,23 @@ def test_client_asks_often_for_the_leader_of_a_shard_that_is_starting(tmp_path, 
     run(main())
 
     assert 18 <= searches.count(3) < 60
+
+
+def test_replicas_are_compared_only_after_the_rows_of_a_split_are_copied(tmp_path, monkeypatch):
+    delay_first_snapshots(monkeypatch, {"n1", "n2"})
+    snapshot, had_layers = DiskStore.snapshot, set()
+
+    def note_and_snapshot(store, *arguments):
+        had_layers.add(store.has_layers)
+        return snapshot(store, *arguments)
+
+    async def main():
+        async with aegis.LocalCluster(2, directory=tmp_path, store="disk", seed=1) as cluster:
+            await enable_shards(cluster, 4)
+            await asyncio.sleep(3)
+            return [replica.comparison.last_compared_index for replica in cluster.nodes["n1"].engine.replicas.values()]
+
+    monkeypatch.setattr(DiskStore, "snapshot", note_and_snapshot)
+
+    assert all(run(main()))
+    assert had_layers == {False}

@@ -154,7 +154,8 @@ class StateComparison:
     def advance(self, applied: LogIndex, now_ms: float, effects: Effects, *, is_whole: bool) -> None:
         """Do a bounded amount of the pending work.
 
-        `is_whole` means that the machine's state is exactly the state after entry `applied`.
+        `is_whole` means that the machine's state is exactly the state after entry `applied`, and shares no rows with
+        other shards. Otherwise this replica skips the round.
         """
         if applied != self._applied:
             self._applied, self._applied_ms = applied, now_ms

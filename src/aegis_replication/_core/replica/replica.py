@@ -424,6 +424,8 @@ class Replica:
             self.snapshot_flow.restoring is None
             and self.commands.unfinished_entry is None
             and not self.raft.repair.lacks_state
+            # Until the rows of a split are copied, each step of a digest would also read those of the other shards.
+            and not (self.store is not None and self.store.has_layers)
         )
         self.comparison.advance(self.commands.applied, self.now_ms, effects, is_whole=is_whole)
 
