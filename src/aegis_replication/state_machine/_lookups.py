@@ -8,7 +8,7 @@ from itertools import islice
 from typing import Any, Final, TypeAlias
 
 from aegis_replication.state_machine._coordination.state import TrackedState
-from aegis_replication.state_machine._reading import Readable, read_many, summarize_range
+from aegis_replication.state_machine._reading import OMITTED_BYTES_MAX, Readable, read_many, summarize_range
 from aegis_replication.state_machine.commands import (
     KEYS_PER_REPLY_MAX,
     REPLY_BYTES_MAX,
@@ -26,7 +26,6 @@ from aegis_replication.state_machine.store import Stored
 
 DOUBTED_MAX: Final = 100
 HISTORY_ROWS_EXAMINED: Final = 2_000
-OMITTED_BYTES_MAX: Final = 16 * REPLY_BYTES_MAX  # the disk store reads a whole record to learn its version
 
 JoinedRow: TypeAlias = tuple[bytes, bytes, bytes | None, int]
 """The key of an entry, and the key, value and version of its record. An absent record has None and 0."""
@@ -168,7 +167,7 @@ def get_if_unchanged(store: Readable, revision: int, tracked: TrackedState | Non
     """Answer `query` in a machine at `revision`."""
     if revision != query.revision:
         now = summarize_range(store, Summarize(*query.span), query.count + 1)
-        if now.count != query.count or now.newest > query.revision:
+        if now.cursor is not None or now.count != query.count or now.newest > query.revision:
             return None
         if query.is_strict and _may_have_changed(tracked, query.span, query.revision):
             return None

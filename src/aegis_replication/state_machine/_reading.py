@@ -16,7 +16,10 @@ from aegis_replication.state_machine.commands import (
     Summary,
     Swap,
 )
-from aegis_replication.state_machine.store import Row, Stored
+from aegis_replication.state_machine.store import BYTES_PER_KEY, Row, Stored
+
+OMITTED_BYTES_MAX: Final = 16 * REPLY_BYTES_MAX
+"""How much a query may read without returning it. The disk store reads a whole item to learn its key or version."""
 
 
 class Readable(Protocol):
@@ -59,23 +62,32 @@ def read_page(store: Readable, query: Range) -> tuple[list[Row], bytes | None]:
 
 
 def summarize_range(store: Readable, query: Summarize, limit: int = KEYS_PER_REPLY_MAX) -> Summary:
-    """Return the number and the highest version of the first `limit` keys of a range."""
-    items = store.items(query.start, query.end)
-    versions = [item[1] for _, item in islice(items, limit)]
+    """Return the number and the highest version of the first `limit` keys of a range, up to OMITTED_BYTES_MAX."""
+    return _summarize(store.items(query.start, query.end), limit, OMITTED_BYTES_MAX)[0]
+
+
+def _summarize(items: Iterator[tuple[bytes, Stored]], limit: int, bytes_max: int) -> tuple[Summary, int]:
+    """Return the summary of the first `items`, up to either limit, and the size of their values."""
+    versions: list[int] = []
+    size = 0
+    for _, item in islice(items, limit):
+        versions.append(item[1])
+        if (size := size + len(item[0])) >= bytes_max:
+            break
     following = next(items, None)
-    return Summary(len(versions), max(versions, default=0), None if following is None else following[0])
+    return Summary(len(versions), max(versions, default=0), None if following is None else following[0]), size
 
 
 def check_range(store: Readable, check: CheckRange) -> Steps:
     """Compare a range with `check` in steps, and return a Swap that says whether the range is unchanged."""
-    count = 0
+    count, limit = 0, min(STEP_KEYS, check.count + 1)
     cursor: bytes | None = check.start
     while cursor is not None:
-        part = summarize_range(store, Summarize(cursor, check.end), min(STEP_KEYS, check.count + 1))
+        part, size = _summarize(store.items(cursor, check.end), limit, STEP_KEYS * BYTES_PER_KEY)
+        yield part.count + 1 + size // BYTES_PER_KEY
         count, cursor = count + part.count, part.cursor
         if count > check.count or part.newest > check.newest:
             return Swap(False, 0)
-        yield part.count + 1
     return Swap(count == check.count, 0)
 
 

@@ -516,7 +516,7 @@ class ReverseRange(Range, frozen=True, tag=54):
 
 
 class Summarize(Message, frozen=True, tag=55):
-    """Describe the first KEYS_PER_REPLY_MAX keys of [start, end) for a CheckRange. Result: Summary."""
+    """Describe the first keys of [start, end), limited in number and bytes, for a CheckRange. Result: Summary."""
 
     start: bytes = b""
     end: bytes | None = None

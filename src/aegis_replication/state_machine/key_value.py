@@ -50,7 +50,7 @@ from aegis_replication.state_machine._lookups import (
     get_if_unchanged,
     join,
 )
-from aegis_replication.state_machine._reading import READ_HANDLERS, check_range
+from aegis_replication.state_machine._reading import OMITTED_BYTES_MAX, READ_HANDLERS, check_range
 from aegis_replication.state_machine._references import decode_reference
 from aegis_replication.state_machine._snapshot_formats import SnapshotFormat
 from aegis_replication.state_machine._write_set import (
@@ -121,7 +121,7 @@ from aegis_replication.state_machine.memory_store import MemoryStore
 from aegis_replication.state_machine.message import Message
 from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES, misdirected
 from aegis_replication.state_machine.queues import Claim, apply_claim
-from aegis_replication.state_machine.store import Change, OrderedStore, Row, Stored
+from aegis_replication.state_machine.store import BYTES_PER_KEY, Change, OrderedStore, Row, Stored
 from aegis_replication.state_machine.txn import Txn
 
 PIECE_BYTES: Final = 256 * 1024
@@ -129,7 +129,6 @@ PIECE_BYTES: Final = 256 * 1024
 
 _LAST_ADMITTED_REVISION: Final = REVISION_HIGHEST - 2**32  # leaves room for the commands in the log, and for expiry
 
-_BYTES_PER_KEY: Final = 4096  # the disk store copies a deleted value, and so many bytes take as long as a key
 _BULK_PUTS_MIN: Final = 128
 """A batch of at least this many puts, and nothing else, is applied in steps of this size."""
 
@@ -448,7 +447,7 @@ class KeyValueMachine(MachineBase):
         while items := self._view.delete_first(command.start, command.end, min(limit - removed, STEP_KEYS)):
             size = sum([len(key) + len(stored[0]) for key, stored in items])
             removed += len(items)
-            handled += len(items) + size // _BYTES_PER_KEY
+            handled += len(items) + size // BYTES_PER_KEY
             if pending is not None:
                 pending.changes.extend([(key, stored, None) for key, stored in items])
                 pending.held_bytes += size + CHANGE_OVERHEAD_BYTES * len(items)
@@ -570,7 +569,7 @@ class KeyValueMachine(MachineBase):
             results.append(result)
             if not count % STEP_KEYS:
                 yield STEP_KEYS
-            elif type(operation) is not Put and (work := writes.last_value_bytes() // _BYTES_PER_KEY):
+            elif type(operation) is not Put and (work := writes.last_value_bytes() // BYTES_PER_KEY):
                 yield work
             if writes.held_bytes > HELD_BYTES_MAX:
                 yield from self._make_room(writes)
@@ -607,7 +606,7 @@ class KeyValueMachine(MachineBase):
         for count, write in enumerate(remaining, 1):
             if isinstance(write, DeleteRange):
                 yield min((yield from self._delete_range(write)), STEP_KEYS)  # many short ranges need pauses too
-            elif (before := writes.write(*write)) and (work := len(before[0]) // _BYTES_PER_KEY):
+            elif (before := writes.write(*write)) and (work := len(before[0]) // BYTES_PER_KEY):
                 yield work
             if not count % STEP_KEYS:
                 yield STEP_KEYS
@@ -671,12 +670,12 @@ class KeyValueMachine(MachineBase):
     def _range_keys(self, query: Keys) -> Any:
         """Return a page of keys, and its cursor."""
         keys: list[bytes] = []
-        size = 0
-        for key in self.store.keys(query.start, query.end):
-            if len(keys) == query.limit or size >= REPLY_BYTES_MAX:
+        size = omitted_bytes = 0
+        for key, item in self.store.items(query.start, query.end):
+            if len(keys) == query.limit or size >= REPLY_BYTES_MAX or omitted_bytes >= OMITTED_BYTES_MAX:
                 return keys, keys[-1] + b"\0"
             keys.append(key)
-            size += len(key)
+            size, omitted_bytes = size + len(key), omitted_bytes + len(item[0])
         return keys, None
 
     def _count(self, query: Count) -> Any:

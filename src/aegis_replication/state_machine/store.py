@@ -21,7 +21,8 @@ Row: TypeAlias = tuple[bytes, bytes, int] | tuple[bytes, bytes, int, int, int, i
 ROW_OVERHEAD_BYTES: Final = 16
 """The size of a row in a piece, besides its key and value. Replicated state depends on it: never change it."""
 
-_BYTES_PER_KEY: Final = 4096  # copying so many bytes counts as one key of a step
+BYTES_PER_KEY: Final = 4096
+"""Reading or copying so many bytes of values, as the disk store does, counts as one key of a step."""
 
 OnRemoved: TypeAlias = Callable[[Iterable[tuple[bytes, Stored]]], None]
 """Receives keys that have left a store, with their items."""
@@ -156,7 +157,7 @@ def copy_items(source: OrderedStore, target: OrderedStore, on_change: Callable[.
         before = target.put(key, item)
         if on_change is not None:
             on_change(key, before, item)
-        yield 1 + len(item[0]) // _BYTES_PER_KEY
+        yield 1 + len(item[0]) // BYTES_PER_KEY
 
 
 def in_pieces(items: Iterable[tuple[bytes, Stored]], piece_bytes: int) -> Iterator[list[Row]]:

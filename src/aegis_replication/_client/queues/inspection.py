@@ -149,7 +149,7 @@ class QueueReader(Generic[T]):
         topology = await self._client._topology(self._keys.label, self._timeout)
 
         async def count_in(shard: Shard) -> tuple[int, bool]:
-            """Count in one shard. A Summarize would stall the node while it reads 10,000 values of any size."""
+            """Count in one shard. For a Summarize, a node of an earlier release reads 10,000 values of any size."""
             count = 0
             start: bytes | None = span[0]
             while start is not None and count < COUNTED_MAX:

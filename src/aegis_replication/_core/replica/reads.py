@@ -22,6 +22,7 @@ from aegis_replication.errors import CorruptRecord, InvalidArgument, NotLeader, 
 from aegis_replication.state_machine._lookups import ItemsWithTerm, Joined
 from aegis_replication.state_machine._persistent import PersistentStore
 from aegis_replication.state_machine.base import Failure, Machine, Steps
+from aegis_replication.state_machine.commands import Summary
 
 Query: TypeAlias = tuple[Caller, bytes]
 """The caller and its encoded query."""
@@ -37,6 +38,9 @@ _REPLY_BYTES: Final = 64
 
 _SCANNED_ROW_BYTES: Final = 8
 """The charge against the turn's budget for each history row that a query scans."""
+
+_SUMMARIZED_ROW_BYTES: Final = 32 * 1024
+"""The charge for each row of a Summary on the disk store. Its size is unknown here, so it is assumed to be large."""
 
 _UNFINISHED_MAX: Final = 16
 """How many long reads may be in progress. Each keeps a view of the disk store open."""
@@ -293,6 +297,8 @@ class Reads:
                     left_bytes -= _SCANNED_ROW_BYTES * self.watches.take_scanned_rows()
                 elif type(result) is Joined:
                     left_bytes -= _REPLY_BYTES * result.omitted
+                elif cold is not None and type(result) is Summary:
+                    left_bytes -= _SUMMARIZED_ROW_BYTES * result.count
                 elif type(result) is ItemsWithTerm and self._leads_with(self._applied):
                     result = ItemsWithTerm(result.items, self._raft.term)
                 if result is PARKED:

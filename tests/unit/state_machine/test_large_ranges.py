@@ -1,0 +1,61 @@
+"""Reads that return no values still limit the bytes that they load, because the disk store reads whole items."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from aegis_replication._core.replica.effects import Effects
+from aegis_replication._core.replica.reads import Reads
+from aegis_replication._core.replica.spec import ReplicaLimits
+from aegis_replication.state_machine._lookups import GetIfUnchanged, get_if_unchanged
+from aegis_replication.state_machine._reading import check_range, summarize_range
+from aegis_replication.state_machine.base import STEP_KEYS, finish
+from aegis_replication.state_machine.commands import CheckRange, Keys, Summarize, Summary, Swap, encode_query
+from aegis_replication.state_machine.key_value import KeyValueMachine
+
+KEYS = [b"%02d" % number for number in range(20)]
+
+
+@pytest.fixture
+def machine():
+    """Return a machine in which KEYS have a mebibyte each, and ascending versions."""
+    machine, value = KeyValueMachine(), bytes(2**20)
+    for version, key in enumerate(KEYS, 1):
+        machine.store.put(key, (value, version))
+    return machine
+
+
+def test_summary_ends_after_16_mebibytes(machine):
+    assert summarize_range(machine.store, Summarize()) == Summary(16, 16, b"16")
+    assert summarize_range(machine.store, Summarize(b"16")) == Summary(4, 20, None)
+
+
+def test_page_of_keys_ends_after_16_mebibytes_of_values(machine):
+    assert machine._range_keys(Keys()) == (KEYS[:16], b"15\0")
+
+
+def test_range_check_takes_a_whole_step_for_4_mebibytes(machine):
+    costs = list(check_range(machine.store, CheckRange(0, 0, b"", None, 20, 20)))
+
+    assert [cost // STEP_KEYS for cost in costs] == [1] * 5
+
+
+@pytest.mark.parametrize(("count", "newest"), [(20, 20), (20, 19), (16, 20), (19, 20), (21, 20)])
+def test_range_check_covers_the_keys_of_all_its_steps(machine, count, newest):
+    result = finish(check_range(machine.store, CheckRange(0, 0, b"", None, count, newest)))
+
+    assert result == Swap(count == newest == 20, 0)
+
+
+def test_range_that_has_grown_beyond_the_byte_limit_is_not_unchanged(machine):
+    assert get_if_unchanged(machine.store, 20, None, GetIfUnchanged((), (b"", None), 16, 16, False)) is None
+
+
+@pytest.mark.parametrize(("store", "replies"), [(None, 5), (Mock(may_read_disk=bool), 2)], ids=["memory", "disk"])
+def test_concurrent_summaries_take_several_turns_only_on_the_disk_store(machine, store, replies):
+    reads, effects = Reads(Mock(), machine, ReplicaLimits(), store), Effects()
+    reads.ready.append((0, [((1, number), encode_query(Summarize(b"10"))) for number in range(5)]))
+
+    reads.serve(0, effects)
+
+    assert len(effects.replies) == replies
