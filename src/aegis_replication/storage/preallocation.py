@@ -8,10 +8,10 @@ from typing import Final
 
 from aegis_replication.errors import DiskFull, LimitExceeded, readable
 from aegis_replication.log import LogWrite
+from aegis_replication.log.layout import ALIGNMENT, END_BYTES, HEADER_BYTES, RECORDS_START, entry_bytes_max
 from aegis_replication.storage.files import is_full
-from aegis_replication.storage.records import ALIGNMENT, END_BYTES, HEADER_BYTES
 from aegis_replication.storage.segment_jobs import SegmentJobs
-from aegis_replication.storage.segments import RECORDS_START, SegmentFiles
+from aegis_replication.storage.segments import SegmentFiles
 
 RECORD_OVERHEAD_BYTES: Final = HEADER_BYTES + ALIGNMENT
 """The most that a record takes beside its body."""
@@ -73,7 +73,7 @@ class Preallocation:
             sizes += [_METADATA_RECORD_BYTES_MAX, *[len(entry.frame) + RECORD_OVERHEAD_BYTES for entry in entries]]
         if offset + sum(sizes) <= limit and limit - RECORDS_START <= self.segment_bytes:
             return
-        capacity = self.segment_bytes - HEADER_BYTES
+        capacity = entry_bytes_max(self._segments.segment_bytes)
         for write in writes:
             for entry in write.entries:
                 if len(entry.frame) > capacity:

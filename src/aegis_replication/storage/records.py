@@ -20,6 +20,12 @@ import msgspec
 from aegis_replication._base.ids import GroupId, LogIndex, NodeId, Term
 from aegis_replication.errors import UNDECODABLE, IncompatibleVersion
 from aegis_replication.log import FRAME_HEADER_BYTES, Entry, HardState, SnapshotMeta, decode_entry, read_frame_header
+from aegis_replication.log.layout import ALIGNMENT as ALIGNMENT
+from aegis_replication.log.layout import END_BYTES as END_BYTES
+from aegis_replication.log.layout import FIELDS as FIELDS
+from aegis_replication.log.layout import HEADER_BYTES as HEADER_BYTES
+from aegis_replication.log.layout import HEADER_CHECKSUM
+from aegis_replication.log.layout import record_bytes as record_bytes
 
 Position: TypeAlias = int
 """The position of a record in the log: segment id << 32 | offset in the segment.
@@ -34,14 +40,9 @@ NO_PLACE: Final[Place] = (0, 0)
 """The place of a record that doesn't exist."""
 
 MAGIC: Final = 0x4C52_4741  # "AGRL"
-ALIGNMENT: Final = 16
 CARRIED: Final = 1  # flag: an older entry that was rewritten; it replaces no other
 
-# magic, segment, offset, type, flags, reserved, flushed before, body bytes, previous record's checksum, body's checksum
-FIELDS = Layout("<IIIBBHQIII")
-_CHECKSUM_LAYOUT = Layout("<I")
 FIELDS_BYTES: Final = FIELDS.size
-HEADER_BYTES: Final = FIELDS_BYTES + _CHECKSUM_LAYOUT.size
 # The header's checksum also covers this much of the body. So an entry's term, index and checksum are known if only its
 # payload is damaged.
 COVERED_BYTES: Final = FRAME_HEADER_BYTES
@@ -79,15 +80,6 @@ def offset_of(position: Position) -> int:
 def show_position(position: Position) -> str:
     """Return a position for display, such as "7:4096"."""
     return f"{position >> 32}:{position & 0xFFFF_FFFF}"
-
-
-def record_bytes(body_bytes: int) -> int:
-    """Return how many bytes a record with such a body takes, with its header and padding."""
-    return (HEADER_BYTES + body_bytes + ALIGNMENT - 1) & -ALIGNMENT
-
-
-END_BYTES: Final = record_bytes(0)
-"""Kept free at each segment's end, for its END record."""
 
 
 class Header(NamedTuple):
@@ -141,7 +133,7 @@ def pack_header(
         body_checksum,
     )
     checksum = crc32(body[:COVERED_BYTES], crc32(fields, seed))
-    return fields + _CHECKSUM_LAYOUT.pack(checksum), checksum
+    return fields + HEADER_CHECKSUM.pack(checksum), checksum
 
 
 def join_record(header: bytes, body: bytes) -> bytes:
@@ -161,7 +153,7 @@ def read_header(seed: int, segment: int, data: bytes, offset: int) -> Header | N
     body = offset + HEADER_BYTES
     fields = data[offset : offset + FIELDS.size]
     checksum = crc32(data[body : body + min(body_bytes, COVERED_BYTES)], crc32(fields, seed))
-    if checksum != _CHECKSUM_LAYOUT.unpack_from(data, offset + FIELDS.size)[0] or body + body_bytes > len(data):
+    if checksum != HEADER_CHECKSUM.unpack_from(data, offset + FIELDS.size)[0] or body + body_bytes > len(data):
         return None
     return Header(of_segment, of_offset, type_, flags, flushed_before, body_bytes, previous, body_checksum, checksum)
 

@@ -21,17 +21,16 @@ from zlib import crc32
 import msgspec
 
 from aegis_replication.errors import UNDECODABLE, CorruptRecord, IncompatibleVersion, InvalidArgument, WrongIdentity
+from aegis_replication.log.layout import RECORDS_START as RECORDS_START
+from aegis_replication.log.layout import SEGMENT_BYTES as SEGMENT_BYTES
 from aegis_replication.storage.base import FORMAT_VERSION, Identity
 from aegis_replication.storage.files import Files, opened
 from aegis_replication.storage.records import checksum_seed, read_header
 from aegis_replication.storage.repair import Damage
 from aegis_replication.storage.snapshot_format import CHECKSUM, seal
 
-SEGMENT_BYTES: Final = 16 * 1024 * 1024
 SEGMENT_BYTES_MIN: Final = 16 * 1024
 SEGMENT_BYTES_MAX: Final = 1024 * 1024 * 1024
-RECORDS_START: Final = 4096
-"""The offset of a segment's first record. The header has a page of its own."""
 
 FILL_STEP_BYTES: Final = 256 * 1024
 _PRELOAD_STEP_BYTES: Final = 2 * 1024 * 1024

@@ -7,9 +7,10 @@ from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.protocol.replies import Caller
 from aegis_replication._core.replica.spec import ReplicaLimits
 from aegis_replication.log.frames import FRAME_HEADER_BYTES
+from aegis_replication.log.layout import SEGMENT_BYTES, entry_bytes_max
 
-COMMAND_BYTES_MAX: Final = 16_773_032 - FRAME_HEADER_BYTES - 5
-"""The largest entry that a log segment of 16 MiB holds, less its header and that of its array of commands."""
+COMMAND_BYTES_MAX: Final = entry_bytes_max(SEGMENT_BYTES) - FRAME_HEADER_BYTES - 5
+"""The largest entry that a log segment holds, less its header and that of its array of commands."""
 
 _RESERVED_COMMANDS: Final = 10_000
 _RESERVED_BYTES: Final = 1024 * 1024
