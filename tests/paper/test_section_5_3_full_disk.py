@@ -109,3 +109,13 @@ def test_follower_with_full_disk_acknowledges_a_no_op_only_once_it_is_durable() 
 
     assert waiting.messages == [("b", AppendReply(1, 2, 3))]
     assert answers(raft) == [AppendReply(1, 2, 4)]
+
+
+def test_follower_with_full_disk_stores_a_no_op_that_a_command_follows() -> None:
+    """The leader resends both in one message, so refusing it whole would stop reads until there is space."""
+    raft = follower(0)
+    entries = entry(1, 4, kind=Kind.NO_OP, count=0), entry(1, 5, b"x"), entry(1, 6, kind=Kind.NO_OP, count=0)
+
+    said = answers(raft, AppendEntries(1, EntryId(1, 3), 6, 0, entries))
+
+    assert (said[-1].matched, raft.log.last_index, raft.log.committed) == (4, 4, 4)

@@ -6,6 +6,8 @@ See Raft Figure 2, "Followers" and AppendEntries; §5.2, §5.3 and §7.
 from collections.abc import Sequence
 from typing import ClassVar
 
+from msgspec.structs import replace
+
 from aegis_replication._base.ids import LogIndex, NodeId
 from aegis_replication._core.consensus import voting
 from aegis_replication._core.consensus.configuration import Configuration, decode_configuration
@@ -73,6 +75,9 @@ class Follower(Role):
             self.round = message.round
         has_previous = log.matches(message.previous)
         has_capacity = state.free_bytes is None or (state.reserve_space(entries) if has_previous else not self.verified)
+        if not has_capacity and has_previous and (head := self._up_to_next_no_op(entries)):
+            # Reads and backups wait for the no-op, so the entries after it must not keep it out.
+            entries, message, has_capacity = head, replace(message, entries=head), state.reserve_space(head)
         if entries and (state.state_damage or not has_capacity):
             # These entries cannot be stored, so reply as to a heartbeat; the leader retries after a timeout. A
             # rejection with a hint would make it retry immediately for as long as the disk is full. A hint is therefore
@@ -102,6 +107,13 @@ class Follower(Role):
         self.owes_acknowledgement = log.durable < self.verified
         if not entries or is_new_round or state.is_writing or log.durable >= verified:
             self._acknowledge(source)
+
+    def _up_to_next_no_op(self, entries: Sequence[Entry]) -> tuple[Entry, ...]:
+        """Return `entries` up to and including the first no-op that isn't verified yet; nothing if there is none."""
+        for count, entry in enumerate(entries, 1):
+            if entry.kind == Kind.NO_OP and entry.index > self.verified:
+                return tuple(entries[:count])
+        return ()
 
     def on_persisted(self) -> None:
         """Acknowledge what has become durable since the last acknowledgement."""
