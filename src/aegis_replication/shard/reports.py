@@ -42,6 +42,7 @@ class Report(msgspec.Struct, frozen=True, array_like=True, tag=1):
     may_lead: bool = True  # False with priority 0
     is_full: bool = False
     period_ms: float = 0.0  # the interval between the node's reports; 0 from older nodes
+    room_bytes: int | None = None  # what a full disk has left for the catalog's entries; None from older nodes too
 
 
 class Settle(msgspec.Struct, frozen=True, array_like=True, tag=2):

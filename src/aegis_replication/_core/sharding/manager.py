@@ -12,8 +12,10 @@ from msgspec.structs import replace
 
 from aegis_replication._base.ids import NodeId
 from aegis_replication._core.consensus.config import DEFAULTS
+from aegis_replication._core.consensus.quorum import is_supported
+from aegis_replication._core.consensus.replica_state import RECORD_BYTES
 from aegis_replication._core.protocol.admin import AdminRequest
-from aegis_replication._core.protocol.management import ManagementRequest, ShardOverview
+from aegis_replication._core.protocol.management import Describe, ManagementRequest, ShardOverview
 from aegis_replication._core.protocol.replies import Caller, reply_invalid, reply_refused, reply_results
 from aegis_replication._core.replica.administration import WAITING_MAX
 from aegis_replication._core.replica.effects import Effects, RoleChanged
@@ -23,7 +25,7 @@ from aegis_replication._core.sharding.catalog_machine import catalog_of, revisio
 from aegis_replication._core.sharding.node_reports import NodeReports
 from aegis_replication._core.sharding.overview import describe
 from aegis_replication.errors import ChangePending, ChangeRefused, InvalidArgument
-from aegis_replication.log import FORMAT_SHARDING, Kind
+from aegis_replication.log import FORMAT_SHARDING, FRAME_HEADER_BYTES, Kind
 from aegis_replication.shard.catalog import Catalog, Sharding
 from aegis_replication.shard.reports import Report
 from aegis_replication.state_machine.commands import NO_SESSION, encode_command
@@ -107,7 +109,21 @@ class Manager:
         self._node_reports.entry_format = raft.configuration.format
         if not self._may_decide() or not (self._requests or self._unanswered or home.now_ms >= self._due_ms):
             return False
-        catalog = self._catalog
+        try:
+            return self._decide(effects)
+        except ChangePending as error:
+            for request, caller in self._requests:
+                if isinstance(request, Describe) and (overview := self.overview()):
+                    reply_results([caller], [overview], effects.replies)
+                else:
+                    effects.replies.append(reply_refused(caller, error))
+            self._requests.clear()
+            self._due_ms = home.now_ms + self._node_reports.period_ms
+            return False
+
+    def _decide(self, effects: Effects) -> bool:
+        """Take the next decision, and return whether there was one. Raises ChangePending if it can't be stored."""
+        home, raft, catalog = self._home, self._home.raft, self._catalog
         if not catalog.revision:
             return self._bootstrap(effects)
         self._node_reports.update_usage(catalog)
@@ -165,14 +181,14 @@ class Manager:
             request, caller = self._requests.popleft()
             try:
                 changed = orders.apply_request(request, self._catalog, self._node_reports)
+                if not getattr(request, "is_dry_run", False) and self._revise(changed, effects):
+                    self._unanswered.append(caller)
+                    return True
             except InvalidArgument as error:
                 effects.replies.append(reply_invalid(caller, error))
             except (ChangePending, ChangeRefused) as error:
                 effects.replies.append(reply_refused(caller, error))
             else:
-                if not getattr(request, "is_dry_run", False) and self._revise(changed, effects):
-                    self._unanswered.append(caller)
-                    return True
                 reply_results([caller], [self._describe(changed)], effects.replies)
         return False
 
@@ -182,13 +198,28 @@ class Manager:
         if changed == catalog:
             return False
         command = encode_command(NO_SESSION, 0, 0, revision_command(catalog, changed))
-        home.raft.propose(Kind.COMMANDS, home.machine.join([command]), count=1)
+        payload = home.machine.join([command])
+        self._check_room(len(payload) + FRAME_HEADER_BYTES + RECORD_BYTES)
+        home.raft.propose(Kind.COMMANDS, payload, count=1)
         for line, is_alarming in _log_lines(catalog, changed):
             self._log(line, is_alarming, effects)
         if not catalog.revision:
             for note in self._describe(changed).notes:
                 self._log(note, True, effects)
         return True
+
+    def _check_room(self, size_bytes: int) -> None:
+        """Raise ChangePending if full disks would keep an entry from a majority.
+
+        The entry would hold up the no-ops of backups and of new leaders. The leader itself can use its reserve.
+        """
+        raft, reports = self._home.raft, self._node_reports.reports
+        voters, outgoing = raft.configuration.voters, raft.configuration.outgoing
+        rooms = {node: reports[node].room_bytes for node in (*voters, *outgoing) if node in reports}
+        full = {node for node, room in rooms.items() if room is not None and room < size_bytes} - {raft.node}
+        if full and not is_supported(voters, outgoing, {raft.node, *rooms} - full):
+            nodes = ", ".join(sorted(full))
+            raise ChangePending(f"no majority can store a change of the catalog: free disk space on {nodes}")
 
     def _change_members(self) -> bool:
         """Start a catalog membership change, or a leadership transfer if drained. Return whether one started."""

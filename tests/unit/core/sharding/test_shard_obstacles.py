@@ -1,11 +1,15 @@
 """Tests of the cluster manager with full disks, unreachable or draining nodes, and single replicas."""
 
+import msgspec
+import pytest
+
 from aegis_replication._core.consensus.changes import AddLearner, Remove, Replace
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.admin import Transfer
-from aegis_replication._core.protocol.management import MoveReplica, SetNodeState
+from aegis_replication._core.protocol.management import Describe, MoveReplica, SetNodeState, encode_management
 from aegis_replication._core.replica.events import DiskSpaceChanged
 from aegis_replication._core.sharding import decisions
+from aegis_replication.shard.backups import Pause
 from tests.support.sharded_engines import SHARD, ShardedEngines
 
 
@@ -127,3 +131,32 @@ def test_leadership_stabilizes_when_all_voters_have_full_disks():
     cluster.rest()
 
     assert cluster.leader(SHARD) != "n1"
+
+
+@pytest.mark.parametrize(
+    ("kind", "body"),
+    [(wire.SHARD_BACKUP, msgspec.msgpack.encode(Pause(1, (0, SHARD)))), (wire.MANAGE, encode_management(Describe()))],
+    ids=["backup", "shard map"],
+)
+def test_request_is_served_while_no_majority_has_room_for_a_revision(kind, body):
+    cluster = ShardedEngines(shards=3)
+    cluster.rest()
+
+    for name in ("n2", "n3"):
+        cluster.engines[name].handle(DiskSpaceChanged(0, "the disk is full"))
+    cluster.pass_time(1500)  # n1 takes over their shards, which the catalog would record
+
+    assert cluster.ask("n1", kind, 0, body)[0] == wire.OK
+
+
+def test_drain_is_pending_until_a_majority_has_room_for_it():
+    cluster = ShardedEngines()
+    for name in ("n2", "n3"):
+        fill_disk(cluster, name, free_bytes=100)
+
+    _, refusal = cluster.ask("n1", wire.MANAGE, 0, encode_management(SetNodeState("n3", "draining")))
+    fill_disk(cluster, "n2", free_bytes=10_000)
+
+    assert refusal[0] == "ChangePending"
+    assert "free disk space on n2, n3" in refusal[1]
+    assert cluster.manage(SetNodeState("n3", "draining"))[0] == wire.OK
