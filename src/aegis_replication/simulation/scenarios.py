@@ -12,10 +12,12 @@ from aegis_replication.simulation.conversion import make_conversion_run
 from aegis_replication.simulation.coordination.scenario import CoordinationRun, ShardedCoordinationRun
 from aegis_replication.simulation.disk_store import DiskStoreRun
 from aegis_replication.simulation.driver import Options, Scenario
+from aegis_replication.simulation.full_disks import FullDiskRun, ShardedFullDiskRun
 from aegis_replication.simulation.instances import InstanceRun
 from aegis_replication.simulation.objects.scenario import ObjectRun
 from aegis_replication.simulation.queues import make_queue_run
 from aegis_replication.simulation.replication import ReplicationRun
+from aegis_replication.simulation.resources import ResourceRun
 from aegis_replication.simulation.shards.indexes import IndexRun
 from aegis_replication.simulation.shards.scenario import ReplicationFactorRun, ShardedRun
 from aegis_replication.simulation.shards.transactions import RangeRun, TransactionRun
@@ -28,6 +30,9 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
         each.name: Scenario(each.summary, partial(ReplicationRun, variant=each), accepts_machine=each.accepts_machine)
         for each in VARIANTS
     },
+    "full-disks": Scenario("a new leader needs a follower with a full disk", FullDiskRun),
+    "full-disks-shards": Scenario("backups of shards while most disks are full", ShardedFullDiskRun, shards_min=1),
+    "resources": Scenario("commits with external resources meet reservations", ResourceRun),
     "shards": Scenario("shards move and split while nodes join and leave", ShardedRun, shards_min=1),
     "replication-factor": Scenario(
         "the replication factor and the settings change", ReplicationFactorRun, shards_min=1

@@ -216,16 +216,24 @@ def read_before_no_op(before_output: Any, leader: Leader) -> None:
     leader.heartbeat_rounds.first_own = first_own
 
 
-@bugs.around(replica_state.ReplicaState, "reserve_space")
+@bugs.around(replica_state.ReplicaState, "reserve_space", scenario="full-disks")
 def no_op_needs_room(reserve_space: Any, state: replica_state.ReplicaState, entries: Sequence[Entry]) -> Any:
     """A follower without disk space refuses no-ops, so a new leader serves no reads."""
     return state.free_bytes != 0 and reserve_space(state, entries)
 
 
-@bugs.around(replica_state.ReplicaState, "reserve_space")
+@bugs.around(replica_state.ReplicaState, "reserve_space", scenario="full-disks")
 def commands_use_reserve(reserve_space: Any, state: replica_state.ReplicaState, entries: Sequence[Entry]) -> Any:
     """Commands that arrive with a no-op use up the disk space that is reserved for votes."""
     return any(entry.kind == Kind.NO_OP for entry in entries) or reserve_space(state, entries)
+
+
+bugs.add(
+    "no_op_refused_with_command",
+    "a follower without disk space refuses a no-op that a command follows",
+    instead(Follower, "_up_to_next_no_op", lambda follower, entries: ()),
+    scenario="full-disks",
+)
 
 
 @bugs.instead(HeartbeatRounds, "read")

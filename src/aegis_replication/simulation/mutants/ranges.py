@@ -93,13 +93,13 @@ def commit_refused_unlogged(
     return True
 
 
-@bugs.around(reservations, "_refusal_of")
+@bugs.around(reservations, "_refusal_of", scenario="resources")
 def resource_commit_waits(refusal_of: Any, command: object, key: bytes) -> Any:
     """A commit waits for a reservation while its external resources hold locks."""
     return None if isinstance(command, Batch) else refusal_of(command, key)
 
 
-@bugs.around(Reservations, "hold_back")
+@bugs.around(Reservations, "hold_back", scenario="resources")
 def resource_commit_refused_unlogged(
     hold_back: Any, table: Reservations, checked: Any, body: bytes, caller: Caller, replies: list[Reply]
 ) -> Any:

@@ -11,6 +11,7 @@ from aegis_replication._core.sharding import balancing, orders, reconciliation
 from aegis_replication._core.sharding.catalog_machine import catalog_of
 from aegis_replication._core.sharding.engine import ShardedEngine
 from aegis_replication._core.sharding.freeing import ReplicaDeletion
+from aegis_replication._core.sharding.manager import Manager
 from aegis_replication._core.sharding.node_reports import NodeReports
 from aegis_replication._core.sharding.saved_catalog import SavedCatalog
 from aegis_replication.shard.catalog import Catalog, Placement
@@ -30,6 +31,13 @@ bugs.add(
     "a lower replication factor drops a live replica and keeps an unreachable one",
     instead(_Plan, "_drop_priority", lambda plan, shard, node: node),
     scenario="replication-factor",
+)
+bugs.add(
+    "revision_without_room",
+    "a revision of the catalog that no majority can store blocks backups",
+    instead(Manager, "_check_room", lambda manager, size_bytes: None),
+    scenario="full-disks-shards",
+    shards=2,
 )
 
 bugs.add(

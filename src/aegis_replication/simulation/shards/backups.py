@@ -30,10 +30,11 @@ class ShardBackupClient(Operator):
         self._nodes_by_request: dict[int, NodeId] = {}  # by the number of the request
         self._answers: dict[NodeId, bytes] = {}
         self._script: _Script
+        self.until_ms = 0.0  # no attempt begins after this time
 
     def begin(self, duration_ms: float) -> None:
         """Take backups for `duration_ms`."""
-        self._script = self._backup_loop(self._clock.now_ms + duration_ms)
+        self.until_ms, self._script = self._clock.now_ms + duration_ms, self._backup_loop()
         self._send_round(next(self._script))
 
     def _send_round(self, requests: Mapping[NodeId, ask.BackupRequest]) -> None:
@@ -61,9 +62,9 @@ class ShardBackupClient(Operator):
             with suppress(StopIteration):
                 self._send_round(self._script.send(answers))
 
-    def _backup_loop(self, until_ms: float) -> _Script:
+    def _backup_loop(self) -> _Script:
         """Make one attempt after another."""
-        while self._clock.now_ms < until_ms:
+        while self._clock.now_ms < self.until_ms:
             number = self._random.getrandbits(63)
             with suppress(Unavailable):
                 yield from self._attempt_backup(number)
