@@ -19,7 +19,8 @@ _PUNCTUATION_MAX: Final = 100_000  # the punctuation of one request, which bound
 # A run of escapes is one mark.
 _PUNCTUATION_PATTERN: Final = re.compile(rb'(?:\\.[^"\\]*){1,1000}|[{}\[\]",\\]', re.DOTALL)
 _BASE64_PATTERN: Final = re.compile(r"[\w+/-]*=?=?\s?", re.ASCII)
-_FLOAT_PATTERN: Final = re.compile(r"[+-]?\d++(?=[.eE])(\.\d*+)?([eE][+-]?\d++)?")
+_FLOAT_PATTERN: Final = re.compile(r"[+-]?(?=\.?\d)\d*+(?=[.eE])(\.\d*+)?([eE][+-]?\d++)?")
+_ID_FIELDS: Final = ("ID", "lease", "watch_id", "watchId", "memberID")
 _BYTES_FIELDS: Final = ("key", "value", "range_end", "rangeEnd", "name")
 
 
@@ -55,7 +56,7 @@ def parse_request(kind: Any, text: bytes) -> Proto:
     try:
         fields = _DECODER.decode(text)
         if kind is not pb.AuthenticateRequest:  # whose name is text
-            _normalize_strings(fields)
+            _normalize_fields(fields)
         return json_format.ParseDict(fields, kind(), ignore_unknown_fields=True)
     except (msgspec.MsgspecError, json_format.Error, ValueError, TypeError, OverflowError, RecursionError) as error:
         reason = str(error)[-200:].encode(errors="replace").decode()
@@ -67,33 +68,41 @@ def format_response(response: Proto) -> bytes:
     return msgspec.json.encode(json_format.MessageToDict(response, preserving_proto_field_name=True))
 
 
+class _RoundedFloat(float):
+    """A float in the range of 64-bit integers that differs from the number in the request."""
+
+
 def _parse_float(text: str) -> float:
-    """Return the float in `text`. Raises ValueError if that rounds a 64-bit integer, such as one id to another."""
+    """Return the float in `text`, as a _RoundedFloat if that rounds a 64-bit integer."""
     number = float(text)
-    if 2**53 <= abs(number) <= 2**64 and Decimal(text) != int(number):
-        raise ValueError(f"{text} would be rounded: write a 64-bit integer as a string of all its digits")
-    return number
+    return _RoundedFloat(number) if 2**53 <= abs(number) <= 2**64 and Decimal(text) != int(number) else number
+
+
+def _require_exact_id(name: str, value: Any) -> None:
+    """Raise ValueError for a float, quoted or not, that Protobuf's parser would round to another id."""
+    number = _parse_float(value) if isinstance(value, str) and _FLOAT_PATTERN.fullmatch(value) else value
+    if isinstance(number, _RoundedFloat):
+        raise ValueError(f"{name} would be rounded: write a 64-bit integer as a string of all its digits")
 
 
 _DECODER: Final = msgspec.json.Decoder(dict[str, Any], float_hook=_parse_float)
 
 
-def _normalize_strings(value: Any) -> None:
-    """Convert the keys and values in a request to URL-safe base64. Raises ValueError for one that isn't base64.
+def _normalize_fields(value: Any) -> None:
+    """Convert the keys and values in a request to URL-safe base64. Raises ValueError for invalid base64 or ids.
 
     Protobuf's parser would skip invalid characters. It decodes with `urlsafe_b64decode`, which warns about the standard
-    alphabet's "+" and "/" since Python 3.15, and will skip them in a later version. It would also round a
-    quoted float, so those are checked too.
+    alphabet's "+" and "/" since Python 3.15, and will skip them in a later version.
     """
-    if isinstance(value, str) and _FLOAT_PATTERN.fullmatch(value):
-        _parse_float(value)
-    elif isinstance(value, list):
+    if isinstance(value, list):
         for each in value:
-            _normalize_strings(each)
+            _normalize_fields(each)
     elif isinstance(value, dict):
         for name, each in value.items():
-            if name not in _BYTES_FIELDS:
-                _normalize_strings(each)
+            if name in _ID_FIELDS:
+                _require_exact_id(name, each)
+            elif name not in _BYTES_FIELDS:
+                _normalize_fields(each)
             elif isinstance(each, str) and _BASE64_PATTERN.fullmatch(text := each.replace("\r", "").replace("\n", "")):
                 value[name] = text.replace("+", "-").replace("/", "_")
             elif each is not None:

@@ -131,7 +131,9 @@ def test_line_breaks_in_base64_are_ignored(encoded):
     assert parse_request(pb.PutRequest, b'{"key": "%b"}' % encoded).key == b"b"
 
 
-@pytest.mark.parametrize("id", [b"7.587862072907194e+18", b'"7.587862072907194E18"', b"-9007199254740993.0"])
+@pytest.mark.parametrize(
+    "id", [b"7.587862072907194e+18", b'"7.587862072907194E18"', b"-9007199254740993.0", b'".7587862072907194e19"']
+)
 def test_id_that_a_float_would_round_is_refused(id):
     with pytest.raises(EtcdError, match="would be rounded"):
         parse_request(pb.TxnRequest, b'{"success": [{"request_put": {"lease": %b}}]}' % id)
@@ -143,3 +145,9 @@ def test_id_that_a_float_would_round_is_refused(id):
 )
 def test_exact_id_is_accepted_in_any_notation(text, id):
     assert parse_request(pb.PutRequest, b'{"lease": %b}' % text).lease == id
+
+
+def test_rounded_float_is_accepted_in_a_field_that_is_no_id():
+    text = b'{"limit": 9.223372036854775e18, "unknown": [1.7984999991234568e18, "12345678901234567e01"]}'
+
+    assert parse_request(pb.RangeRequest, text).limit == 2**63 - 1024
