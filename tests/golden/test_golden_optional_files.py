@@ -1,4 +1,4 @@
-"""The optional files of a data directory keep their meaning: `initial-values` and `store/garbage`."""
+"""The optional files of a data directory keep their meaning: `initial-values`, `store/garbage`, `store/flushed`."""
 
 import json
 import shutil
@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import aegis_replication as aegis
+from aegis_replication.storage._disk_store.flush_mark import read_flush_mark, write_flush_mark
 from tests.support.disk_extra import import_or_skip
 
 GOLDEN = Path(__file__).parent
@@ -60,3 +61,12 @@ def test_golden_garbage_file_decodes_to_expected_ranges(tmp_path):
 
     assert reclaimer._garbage == [(b"\1jobs/0", b"\1jobs/9", 3_000_000), (b"\1k", b"\1k", 65_536)]
     assert reclaimer.is_due
+
+
+def test_golden_flush_mark_is_read_and_written_unchanged(tmp_path):
+    golden, file = (GOLDEN / "flushed-1").read_bytes(), tmp_path / "flushed"
+
+    write_flush_mark(str(tmp_path), 2)
+
+    assert file.read_bytes() == golden
+    assert read_flush_mark(str(tmp_path)) == 2

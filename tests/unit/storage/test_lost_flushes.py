@@ -109,7 +109,6 @@ def test_store_without_a_valid_flush_mark_opens_and_is_protected_from_then_on(tm
 
     assert rows_in(tmp_path) == ROWS
     assert (tmp_path / "flushed").read_bytes().startswith(mark)
-    assert mark.hex() == "0200000000000000fdffffffffffffff"  # later releases must read this
 
 
 def test_flush_without_space_for_its_mark_leaves_earlier_flushes_protected(tmp_path, monkeypatch):
