@@ -15,6 +15,9 @@ class PersistentStore(OrderedStore, Protocol):
     needs_checkpoint: bool
     """Whether a checkpoint would free a second copy of the rows: a full snapshot, or the layers of a split."""
 
+    scanned_bytes: int = 0
+    """The total size of the items that `items` has read."""
+
     awaits_splits: bool = False
     """Whether more splits follow. No rows of earlier ones are copied then, because each split would flush them."""
 

@@ -133,7 +133,7 @@ def test_search_for_cold_rows_ends_once_cached_ones_fill_the_reply():
 
 def serve_cold(*bodies, until_ms=inf, **limits):
     """Serve confirmed queries on a store that has nothing cached. Return the Reads and the effects."""
-    store = Mock(uncached_rows=lambda keys, bytes_max: [*keys], get=lambda key: (b"pada", 1))
+    store = Mock(scanned_bytes=0, uncached_rows=lambda keys, bytes_max: [*keys], get=lambda key: (b"pada", 1))
     machine = Mock(query=lambda body: None)
     reads, effects = Reads(Mock(group=1), machine, ReplicaLimits(**limits), store), Effects()
     for number, body in enumerate(bodies):

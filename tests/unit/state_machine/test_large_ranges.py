@@ -1,5 +1,7 @@
 """Reads that return no values still limit the bytes that they load, because the disk store reads whole items."""
 
+from contextlib import closing
+from random import Random
 from unittest.mock import Mock
 
 import pytest
@@ -12,6 +14,9 @@ from aegis_replication.state_machine._reading import check_range, summarize_rang
 from aegis_replication.state_machine.base import STEP_KEYS, finish
 from aegis_replication.state_machine.commands import CheckRange, Keys, Summarize, Summary, Swap, encode_query
 from aegis_replication.state_machine.key_value import KeyValueMachine
+from aegis_replication.storage._disk_store.disk_store import DiskStore
+from aegis_replication.storage._disk_store.table_space import TableSpace
+from tests.support.disk_extra import import_or_skip
 
 KEYS = [b"%02d" % number for number in range(20)]
 
@@ -51,11 +56,24 @@ def test_range_that_has_grown_beyond_the_byte_limit_is_not_unchanged(machine):
     assert get_if_unchanged(machine.store, 20, None, GetIfUnchanged((), (b"", None), 16, 16, False)) is None
 
 
-@pytest.mark.parametrize(("store", "replies"), [(None, 5), (Mock(may_read_disk=bool), 2)], ids=["memory", "disk"])
-def test_concurrent_summaries_take_several_turns_only_on_the_disk_store(machine, store, replies):
+def replies_in_one_turn(machine, store, query):
     reads, effects = Reads(Mock(), machine, ReplicaLimits(), store), Effects()
-    reads.ready.append((0, [((1, number), encode_query(Summarize(b"10"))) for number in range(5)]))
-
+    reads.ready.append((0, [((1, number), encode_query(query)) for number in range(5)]))
     reads.serve(0, effects)
+    return len(effects.replies)
 
-    assert len(effects.replies) == replies
+
+def test_concurrent_summaries_share_a_turn_on_the_memory_store(machine):
+    assert replies_in_one_turn(machine, None, Summarize()) == 5
+
+
+@pytest.mark.parametrize("query", [Summarize(), Keys()], ids=["summary", "keys"])
+@pytest.mark.parametrize(("value_bytes", "replies"), [(1, 5), (2**18, 4)])
+def test_concurrent_reads_of_the_disk_store_share_a_turn_up_to_16_mebibytes(tmp_path, query, value_bytes, replies):
+    with closing(import_or_skip("rocks").RocksEngine(str(tmp_path))) as engine:
+        store = DiskStore(TableSpace(engine, Random(0)), 1)
+        machine = KeyValueMachine(store=store)
+        for key in KEYS:
+            store.put(key, (bytes(value_bytes), 1))
+
+        assert replies_in_one_turn(machine, store, query) == replies

@@ -21,6 +21,7 @@ from aegis_replication._core.transactions.participant import is_locked
 from aegis_replication.errors import CorruptRecord, InvalidArgument, NotLeader, ProtocolError
 from aegis_replication.state_machine._lookups import ItemsWithTerm, Joined
 from aegis_replication.state_machine._persistent import PersistentStore
+from aegis_replication.state_machine._reading import OMITTED_BYTES_MAX
 from aegis_replication.state_machine.base import Failure, Machine, Steps
 from aegis_replication.state_machine.commands import Summary
 
@@ -39,8 +40,8 @@ _REPLY_BYTES: Final = 64
 _SCANNED_ROW_BYTES: Final = 8
 """The charge against the turn's budget for each history row that a query scans."""
 
-_SUMMARIZED_ROW_BYTES: Final = 32 * 1024
-"""The charge for each row of a Summary on the disk store. Its size is unknown here, so it is assumed to be large."""
+_SCANNED_BYTES_DIVISOR: Final = OMITTED_BYTES_MAX // _TURN_BYTES
+"""So many bytes that a query scans in the disk store count as one byte of the turn's budget."""
 
 _UNFINISHED_MAX: Final = 16
 """How many long reads may be in progress. Each keeps a view of the disk store open."""
@@ -51,6 +52,7 @@ class Reads:
 
     def __init__(self, raft: Raft, machine: Machine, limits: ReplicaLimits, store: PersistentStore | None) -> None:
         self._raft, self._machine, self._limits = raft, machine, limits
+        self._store = store
         self._cold = None if store is None else ColdReads(raft.group, store)
         # Where reads wait for a lock, and for a change. KeyServices sets both.
         self.waits: LockWaits | None = None
@@ -270,7 +272,7 @@ class Reads:
 
         Queries that are parked, for a lock, a change or the disk, are removed from `queries`.
         """
-        query, waits, cold, served = self._machine.query, self.waits, self._cold, 0
+        query, waits, cold, store, served = self._machine.query, self.waits, self._cold, self._store, 0
         waiting: list[int] = []
         for caller, body in queries:
             if left_bytes <= 0:
@@ -281,6 +283,7 @@ class Reads:
                 self._bytes += len(body)
                 left_bytes -= _REPLY_BYTES + len(body)
                 continue
+            scanned_before = 0 if store is None else store.scanned_bytes
             try:
                 result = query(body)
             except InvalidArgument as error:
@@ -288,6 +291,8 @@ class Reads:
             except CorruptRecord:
                 replies.append(reply_with(caller, wire.DROPPED, "this node's store is damaged: try again"))
             else:
+                if store is not None:
+                    left_bytes -= (store.scanned_bytes - scanned_before) // _SCANNED_BYTES_DIVISOR
                 if type(result) is GeneratorType:
                     result, left_bytes = self._continue_later((caller, body), until_ms, result), 0
                 if waits is not None and is_locked(result) and waits.queue_read(caller, body, until_ms):
@@ -297,8 +302,8 @@ class Reads:
                     left_bytes -= _SCANNED_ROW_BYTES * self.watches.take_scanned_rows()
                 elif type(result) is Joined:
                     left_bytes -= _REPLY_BYTES * result.omitted
-                elif cold is not None and type(result) is Summary:
-                    left_bytes -= _SUMMARIZED_ROW_BYTES * result.count
+                elif store is not None and type(result) is Summary:
+                    left_bytes -= _REPLY_BYTES * result.count
                 elif type(result) is ItemsWithTerm and self._leads_with(self._applied):
                     result = ItemsWithTerm(result.items, self._raft.term)
                 if result is PARKED:

@@ -160,7 +160,13 @@ class DiskStore(PersistentStore):
         self, start: bytes = b"", end: bytes | None = None, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, Stored]]:
         """Iterate over the keys and items of a range."""
-        return ((key, decode_item(encoded)) for key, encoded in self._read(start, end, reverse))
+        return self._decode_rows(self._read(start, end, reverse))
+
+    def _decode_rows(self, rows: Iterator[EncodedRow]) -> Iterator[tuple[bytes, Stored]]:
+        """Yield the keys and items of `rows`, and add their size to `scanned_bytes`."""
+        for key, encoded in rows:
+            self.scanned_bytes += len(encoded)
+            yield key, decode_item(encoded)
 
     def _read(self, start: bytes, end: bytes | None = None, reverse: bool = False) -> Iterator[EncodedRow]:
         """Iterate over the encoded rows that a range has at the time of this call. Reads the first one at once."""
