@@ -304,10 +304,15 @@ class PlacementBase(Generic[View]):
 
     def to_bytes(self) -> bytes:
         """Return a versioned encoding that is identical for equal placements on every host."""
-        warn_of_lost_overrides(type(self), "algorithm", f"decode it only with {type(self).__name__}.from_bytes")
-        return self._encode()
+        if type(self).to_bytes is PlacementBase.to_bytes:  # otherwise the subclass has its own encoding
+            warn_of_lost_overrides(type(self), "algorithm", f"decode it only with {type(self).__name__}.from_bytes")
+        return self._payload_bytes()
 
-    def _encode(self) -> bytes:
+    def _compared_bytes(self) -> bytes:
+        """Return the result of `to_bytes`, without its warning."""
+        return self._payload_bytes() if type(self).to_bytes is PlacementBase.to_bytes else self.to_bytes()
+
+    def _payload_bytes(self) -> bytes:
         snapshot = self._snapshot
         nodes = [(node.id, node.weight, sorted(node.labels.items())) for node in self._canonical_nodes(snapshot.nodes)]
         parameters, history = sorted(self._parameters().items()), self._history_to_list(snapshot.history)
@@ -356,7 +361,7 @@ class PlacementBase(Generic[View]):
 
     def __eq__(self, other: object) -> bool:
         """Return whether both place all keys identically, now and after the same changes."""
-        return isinstance(other, PlacementBase) and self._encode() == other._encode()
+        return isinstance(other, PlacementBase) and self._compared_bytes() == other._compared_bytes()
 
     __hash__ = None  # type: ignore[assignment]  # mutable
 

@@ -544,3 +544,22 @@ def test_maglev_node_without_a_slot_warns() -> None:
 
     with pytest.warns(RuntimeWarning, match="node 'd' got none of the 401 slots"):
         assert sorted(table.get_nodes("key", 4)) == ["a", "b", "c"]
+
+
+def test_subclass_with_its_own_encoding_is_compared_by_it_without_a_warning() -> None:
+    class Salted(HashRing):
+        salt = b"a"
+
+        def to_bytes(self) -> bytes:
+            return self.salt + super().to_bytes()
+
+    other = Salted()
+    other.salt = b"b"
+
+    assert Salted() == Salted() != other
+
+
+def test_subclass_may_have_a_helper_named_encode() -> None:
+    ring = type("Own", (HashRing,), {"_encode": lambda self, key: key.encode()})()
+
+    assert ring.to_bytes() == HashRing().to_bytes()
