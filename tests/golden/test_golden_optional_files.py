@@ -44,10 +44,10 @@ async def test_golden_initial_values_match_the_same_class_and_report_another_val
     file.write_text(json.dumps({incarnation: golden}))
 
     assert digests == golden | {
-        "fields of Account.plan": [2, 0],
-        "position of Account.plan.name": [0, 0],
-        "position of Account.plan.seats": [0, 0],
-        "fields of Account.deposit": [1, 0],
+        "names of Account.plan": [2, 0],
+        "name of Account.plan.name": [0, 0],
+        "name of Account.plan.seats": [0, 0],
+        "positions of Account.deposit": [1, 0],
         "position of Account.deposit.amount": [0, 0],
     }
     async with aegis.open(tmp_path, machines=[account_with(11)]):

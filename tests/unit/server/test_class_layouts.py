@@ -74,6 +74,7 @@ def test_inserted_parameter_is_reported_until_it_is_last(warning):
     [
         ([Enum("Size", "s l"), Enum("Size", "s m l")], "value of Shop."),
         ([point("xy"), point("xzy")], "position of Shop."),
+        ([point(names) | note(("y", int)) for names in ("xy", "xzy")], "position of Shop."),
         ([note(), numbered(count().__next__)], "default of Shop."),
         ([note(), numbered(lambda: 1), numbered(lambda: 2)], "default of Shop."),
         ([note(), note(("id", int, 1)), note(("id", int, 2))], "default of Shop."),
@@ -92,6 +93,7 @@ def test_change_of_meaning_is_reported_at_each_start(warning, shop, versions, re
         [Enum("Size", "s l"), Enum("Size", "small l xl")],
         [Enum("Size", {"l": 3}), Enum("Size", {"m": 2, "l": 3})],
         [point("xy"), point("ayz")],
+        [point("xy"), point("xy") | note(("x", int), ("y", int))],
         [note(("b", int)), note(("a", int), ("b", int))],
         [note(("id", int, 1)), note(("renamed", int, 2)), note(("renamed", int, 3))],
         [numbered(count().__next__)],

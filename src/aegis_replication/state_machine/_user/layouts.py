@@ -40,10 +40,11 @@ def _entries(info: inspect.Type, path: str, earlier: InitialValues) -> Iterator[
     elif isinstance(info, _RECORD_TYPES):
         is_array = isinstance(info, inspect.NamedTupleType) or getattr(info, "array_like", False)
         count = len(info.fields)
-        has_grown = count > earlier.get(f"fields of {path}", (count, 0))[0]  # otherwise a new name is a renamed one
-        yield f"fields of {path}", (count, 0)
+        place = "position" if is_array else "name"  # a union may hold both kinds of record at one path
+        has_grown = count > earlier.get(f"{place}s of {path}", (count, 0))[0]  # otherwise a new name is a renamed one
+        yield f"{place}s of {path}", (count, 0)
         for number, field in enumerate(info.fields):
-            position, default = (f"{kind} of {path}.{field.encode_name}" for kind in ("position", "default"))
+            position, default = (f"{kind} of {path}.{field.encode_name}" for kind in (place, "default"))
             yield position, (0, number if is_array else 0)
             if default in earlier or (has_grown and position not in earlier):
                 yield default, _digest_default(field)
