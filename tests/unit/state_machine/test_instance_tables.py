@@ -18,6 +18,7 @@ from aegis_replication.state_machine._instances.table import InstanceTable, Resi
 from aegis_replication.state_machine._user import member_programs
 from aegis_replication.state_machine._user.instance_classes import ClassRunner
 from aegis_replication.state_machine._user.member_programs import MemberPrograms, describe_commands
+from aegis_replication.state_machine.base import finish
 from aegis_replication.state_machine.commands import encode_command
 from aegis_replication.storage._disk_store.disk_store import DiskStore
 from aegis_replication.storage._disk_store.table_space import TableSpace
@@ -119,6 +120,21 @@ def test_commands_replayed_without_the_class_run_at_next_restore():
     assert Lab(Wallet, pieces=offline.freeze()).machine.digest() == live.machine.digest()
     heirs = [Lab(Wallet, pieces=lab.state.split_off.first_snapshot()) for lab in (live, offline)]
     assert heirs[0].machine.digest() == heirs[1].machine.digest()
+
+
+@pytest.mark.parametrize("is_donor_older", [False, True])
+@pytest.mark.parametrize(("hint", "initial"), [(int, 10), (dict[str, int], {"daily": 10})])
+def test_added_attribute_has_its_initial_value_after_a_merge_without_the_class(hint, initial, is_donor_older):
+    new = type("Account", (Account,), {"__annotations__": {"limit": hint}, "limit": initial})
+    shards = [Lab(cls, residency=ResidencyLimits(small_bytes=0)) for cls in (Account, new)]
+    for lab, key in zip(shards, (b"old", b"new"), strict=True):
+        lab.call(key, Account.deposit)
+    receiver, donor = (Lab(pieces=lab.freeze()) for lab in (shards[::-1] if is_donor_older else shards))
+
+    finish(receiver.instances.absorb(donor.instances))
+
+    restored = Lab(new, pieces=Lab(pieces=receiver.freeze()).freeze())
+    assert restored.instances.tables["Account"].find(b"old")[0].values["limit"] == initial
 
 
 def test_restore_runs_deferred_commands_in_steps(monkeypatch):

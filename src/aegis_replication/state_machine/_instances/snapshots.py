@@ -19,6 +19,9 @@ _PIECE_BYTES: Final = 128 * 1024
 _COMPARISON_PIECE_BYTES: Final = 4 * 1024
 """How many bytes of rows a comparison reads at once. The digest doesn't depend on it."""
 
+_ABSENT_PARTS: Final = [b"\x90", b"\x90"]
+"""The parts of an attribute that a resident lacks. No value has them, and earlier releases treat them as no parts."""
+
 
 class TableHead(msgspec.Struct, frozen=True, array_like=True):
     """The first piece of a table."""
@@ -51,14 +54,17 @@ def _freeze_before_rows(name: str, table: InstanceTable, row_count: int) -> Iter
     counts = (len(table.deferred_commands), len(table.oversized), len(table.active), row_count)
     pieces: list[Iterable[Any]] = [[TableHead(name, table.attribute_names, *counts), *table.deferred_commands]]
     for key, instance in table.residents():
-        parts = _undecoded_resident_parts(instance) if table.cls is None else table.cls.encode_parts(instance)
+        parts = _undecoded_resident_parts(table, instance) if table.cls is None else table.cls.encode_parts(instance)
         pieces += [[(key, instance.clock_ms)], parts, [None]]
     return map(_encode, chain(*pieces))
 
 
-def _undecoded_resident_parts(instance: Instance) -> EncodedParts:
-    """Return the parts of a resident that was restored without its class."""
-    return ((name, part) for name, parts in instance.values.items() for part in parts)
+def _undecoded_resident_parts(table: InstanceTable, instance: Instance) -> EncodedParts:
+    """Return the parts of a resident that was restored without its class.
+
+    After a merge, the table may list attributes from a later version of the class than the resident's.
+    """
+    return ((name, part) for name in table.attribute_names for part in instance.values.get(name, _ABSENT_PARTS))
 
 
 def comparable_table(cls: InstanceClass, table: InstanceTable) -> Iterator[bytes]:
@@ -107,6 +113,7 @@ def _restore_values(
             raise ProtocolError(f"a snapshot of {head.class_name} has a piece of the unlisted attribute {part[0]!r}")
         parts[part[0]].append(part[1])
         yield
+    parts = {name: each for name, each in parts.items() if each != _ABSENT_PARTS}
     return parts if table.cls is None else (yield from table.cls.decode_parts(parts))
 
 
