@@ -10,9 +10,12 @@ from uuid import UUID
 import msgspec
 import pytest
 
-from aegis_replication.state_machine._user import machine
+from aegis_replication.state_machine._user import machine, shapes
 from aegis_replication.state_machine._user.api import StateMachine, command, method_of
-from aegis_replication.state_machine._user.machine import UserMachine
+from aegis_replication.state_machine._user.initial_values import differing_values, initial_values
+from aegis_replication.state_machine._user.instance_classes import with_classes
+from aegis_replication.state_machine._user.machine import UserMachine, machine_for
+from aegis_replication.state_machine._user.member_programs import state_format
 
 
 def shop(hint: Any, value: Any = None) -> Any:
@@ -117,6 +120,34 @@ def test_union_of_a_dataclass_and_an_array_like_struct_is_compared() -> None:
     changed.restore(shop(hint, note("other")).freeze())
 
     assert list(changed.comparable_pieces()) != list(initial.comparable_pieces())
+
+
+def test_typed_dict_key_may_contain_a_quote() -> None:
+    hint = TypedDict("hint", {'12"': make_dataclass("Note", [("text", str, "")])})
+    changed, initial = shop(hint, {'12"': {}}), shop(hint, {'12"': {}})
+
+    changed.restore(shop(hint, {'12"': {"text": "other"}}).freeze())
+
+    assert list(changed.comparable_pieces()) != list(initial.comparable_pieces())
+
+
+@pytest.mark.parametrize("has_instances", [False, True])
+def test_copied_default_is_not_compared_with_a_release_that_shares_it(
+    has_instances: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    note = msgspec.defstruct("Note", [("part", Frozen, Frozen([]))], omit_defaults=True)
+    cls = type(shop(note, {}).machine)
+
+    def describe() -> Any:
+        replica = with_classes(machine_for(), [cls]) if has_instances else machine_for(cls)
+        return state_format(replica), initial_values(replica)
+
+    new_format, new_values = describe()
+    monkeypatch.setattr(shapes, "needs_copy", lambda default: False)
+    old_format, old_values = describe()
+
+    assert new_format != old_format
+    assert not differing_values(new_values, old_values)
 
 
 def test_older_class_can_load_a_snapshot_after_a_comparison() -> None:

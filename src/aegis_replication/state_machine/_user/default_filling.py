@@ -28,7 +28,7 @@ def make_default_filler(hint: Any, encode: _Encode) -> Callable[[bytes], bytes]:
     """Return a function that adds the omitted defaults to an encoded value. Its result is only for comparisons."""
     try:
         decode = msgspec.msgpack.Decoder(_stand_in(inspect.type_info(hint), encode)).decode
-    except TypeError:  # a union of a dataclass and an array-like struct, whose stand-ins msgspec can't combine
+    except (TypeError, ValueError):  # structs allow fewer unions than dataclasses, and fewer names than a TypedDict
         return bytes
 
     def fill(data: bytes) -> bytes:

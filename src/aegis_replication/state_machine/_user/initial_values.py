@@ -10,7 +10,7 @@ from aegis_replication.state_machine._user.api import resolve_type_hints
 from aegis_replication.state_machine._user.fields import sort_map_items
 from aegis_replication.state_machine._user.instance_classes import runners_of
 from aegis_replication.state_machine._user.machine import UserMachine
-from aegis_replication.state_machine._user.shapes import key_and_value
+from aegis_replication.state_machine._user.shapes import encoding_mark, key_and_value
 from aegis_replication.state_machine._user.type_forms import form_of
 from aegis_replication.state_machine.base import Machine, wrapped_by
 
@@ -26,7 +26,7 @@ def initial_values(machine: Machine) -> InitialValues:
     for user in user_machines(machine):
         hints = resolve_type_hints(type(user.machine), user.kind)
         for name, parts in user.initial_parts.items():
-            form = msgspec.msgpack.encode(form_of(msgspec.inspect.type_info(hints[name])))
+            form = msgspec.msgpack.encode(form_of(msgspec.inspect.type_info(hints[name]))) + encoding_mark(hints[name])
             is_table = key_and_value(hints[name]) is not None  # its parts are lists of items
             values = [item for part in parts for item in _decode_items(part)] if is_table else [b"".join(parts)]
             data = b"".join(sorted(map(sort_map_items, values)))

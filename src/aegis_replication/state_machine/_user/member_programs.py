@@ -35,6 +35,7 @@ from aegis_replication.state_machine._user.fields import (
 )
 from aegis_replication.state_machine._user.instance_classes import classes_of, runners_of
 from aegis_replication.state_machine._user.machine import UPDATE_NODES_FIRST_ADVICE, UserMachine
+from aegis_replication.state_machine._user.shapes import encoding_mark
 from aegis_replication.state_machine._user.type_forms import TypeForm, form_of, record_forms_in, type_from_form
 from aegis_replication.state_machine.base import COMPARABLE_FORMAT, Machine, wrapped_by
 from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES
@@ -138,7 +139,8 @@ def _record_forms_of(cls: type[StateMachine]) -> bytes:
     """Return the encoded forms of all classes with fields that the state of `cls` holds."""
     hints = resolve_type_hints(cls, cls.__qualname__)
     forms = [form_of(msgspec.inspect.type_info(hints[name])) for name in cls._aegis_attributes]
-    return b"".join(sorted({_encode(record) for form in forms for record in record_forms_in(form)}))
+    marks = {encoding_mark(hints[name]) for name in cls._aegis_attributes}
+    return b"".join(sorted({_encode(record) for form in forms for record in record_forms_in(form)} | marks))
 
 
 def minor_version(python: str) -> str:

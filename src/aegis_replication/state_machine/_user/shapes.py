@@ -105,6 +105,14 @@ def shape_of_call(arguments: type) -> Shape:
     return _ShapeVisitor().visit(_type_info(arguments))
 
 
+def encoding_mark(hint: Any) -> bytes:
+    """Return a suffix for digests of the type `hint`, which is empty unless earlier releases encode it differently.
+
+    They share a mutable default among values, and msgspec may omit a field that holds the default, but not a copy.
+    """
+    return b"copies" if _ShapeVisitor().visit(_type_info(hint)).shared_default_ids else b""
+
+
 def key_and_value(hint: Any) -> tuple[Any, Any] | None:
     """Return the types of keys and values of a plain dict[...]; None for any other type. Raises Unsupported."""
     info = _type_info(hint)
