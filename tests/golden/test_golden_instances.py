@@ -1,4 +1,4 @@
-"""Commands and snapshots of instances keep their meaning. instances-3.json holds them; never change it."""
+"""Commands and snapshots of instances keep their meaning. instances-*.json hold them; never change those."""
 
 import json
 from pathlib import Path
@@ -27,3 +27,12 @@ def test_a_snapshot_holds_rows_residents_and_deferred_commands(name, balance):
     assert lab.instances.counts() == {"Account": 1, "Notes": 3}
     assert lab.query(b"ada", Account.total) == balance
     assert [lab.query(key, Notes.read, "t") for key in (b"a", b"c")] == ["a" * 40, "c" * 40]
+
+
+def test_attribute_that_is_marked_as_absent_gets_its_initial_value():
+    pieces = json.loads(Path(__file__).with_name("instances-absent-1.json").read_text(encoding="utf-8"))
+    with_limit = type("Account", (Account,), {"__annotations__": {"limit": int}, "limit": 10})
+
+    lab = Lab(with_limit, pieces=map(bytes.fromhex, pieces))
+
+    assert lab.instances.tables["Account"].find(b"old")[0].values == {"balance": 1, "limit": 10}
