@@ -33,7 +33,11 @@ from aegis_replication.hash.ring import RingView
 from tests.properties import placement_laws as laws
 from tests.properties.placement_laws import MAKERS
 
-pytestmark = pytest.mark.long
+pytestmark = [
+    pytest.mark.long,
+    # The mutants are subclasses, and some need a hash function with collisions.
+    pytest.mark.filterwarnings("ignore:.* is encoded as:RuntimeWarning", "ignore:hash function:RuntimeWarning"),
+]
 
 Keys = Sequence[Any]
 # Any counterexample will do, so none is shrunk.
