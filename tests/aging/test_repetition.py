@@ -26,6 +26,7 @@ COUNTED = 4  # the repetitions before each measurement, of which the cheapest co
 
 # Records of the past that have a limit. It is lowered, so that the warm-up reaches it.
 LOWERED_LIMITS = {
+    "_client.indexed_ranges.STATUSES_MAX": 4,
     "_client.objects.calls.KNOWN_OBJECTS_MAX": 4,
     "_client.queues.settings.REFRESH_SECONDS": 0.0,
     "_client.rpc.address_book.ENDPOINTS_MAX": 5,
