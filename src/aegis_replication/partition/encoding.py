@@ -48,13 +48,14 @@ def decode(encoded: bytes) -> KeyValue:
     size = len(encoded) - 1
     if 0 < size <= _SHORT_INT_BYTES and encoded[0] == _INT_ZERO_TAG + size and encoded[1]:  # the most common key
         return int.from_bytes(encoded[1:], "big")
+    cause = None
     try:
         value, after = _decode(encoded, 0, 0)
         if after == len(encoded) and encode(value) == encoded:
             return value
-    except (IndexError, ValueError, OverflowError):  # UnicodeDecodeError and UnorderableKey are ValueErrors
-        pass
-    raise CorruptKey(f"these {len(encoded)} bytes are not an encoded partition key: {encoded[:32].hex(' ')}")
+    except (IndexError, ValueError, OverflowError) as error:  # UnicodeDecodeError and UnorderableKey are ValueErrors
+        cause = error
+    raise CorruptKey(f"these {len(encoded)} bytes are not an encoded partition key: {encoded[:32].hex(' ')}") from cause
 
 
 def microseconds(time: datetime) -> int:

@@ -12,6 +12,7 @@ import pytest
 
 from aegis_replication import sync
 from aegis_replication._base.loop_thread import LoopThread, _Job
+from aegis_replication._client.collections.keys import KeyCodec
 from aegis_replication._server.node import event_streams
 from aegis_replication.events import Drained
 from tests.support.interruptions import DROPS_COROUTINES, swallowed
@@ -128,6 +129,14 @@ def test_exception_of_a_signal_handler_reaches_the_caller_from_any_point(db, nam
     CALLS[name](db)
 
     assert not swallowed(lambda: CALLS[name](db), kind)
+
+
+@pytest.mark.parametrize(("kind", "key"), [(UUID, UUID(int=1)), (tuple[str, int], ("tea", 1))])
+def test_value_error_of_a_signal_handler_is_not_taken_for_an_invalid_key(kind, key):
+    codec = KeyCodec(b"items/", kind)
+    stored = codec.encode(key)
+
+    assert not swallowed(lambda: codec.decode(stored), ValueError)
 
 
 def test_error_of_a_query_is_command_failed_after_at_most_three_runs(db):

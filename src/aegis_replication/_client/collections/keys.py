@@ -8,6 +8,7 @@ from typing import Any, Final, Generic, TypeAlias, get_args, get_origin
 from uuid import UUID
 
 from aegis_replication._base.arguments import as_whole_number
+from aegis_replication._base.interruptions import raise_unless_own
 from aegis_replication._client.collections.annotations import unaliased
 from aegis_replication._client.collections.codecs import name_of
 from aegis_replication._client.collections.generics import K
@@ -62,20 +63,30 @@ class KeyCodec(Generic[K]):
         A datetime is returned in UTC. In text keys, bytes that aren't UTF-8 are escaped as in file names.
         """
         data = stored[len(self._prefix) :]
-        try:  # `suppress` would take longer than the decoding
-            key: Any = data.decode(errors="surrogateescape") if self._is_text else encoding.decode(data)
-            if self._is_converted:
-                key = self._convert(key, _from_stored)
-            if type(key) is self._plain_type or self._mismatch(key) is None:
-                return key  # type: ignore[no-any-return]
-        except (CorruptKey, ValueError, TypeError):
-            pass
+        if self._is_text:
+            return data.decode(errors="surrogateescape")  # type: ignore[return-value]
+        try:
+            return self._decode_typed(data)
+        except (CorruptKey, IndexError, OverflowError, TypeError, ValueError) as error:
+            raise_unless_own(error, self._decode_typed, data)
         raise InvalidValue(
             f"key {stored!r:.200}: the stored key is not a valid {self._type_name}; delete it through the client, "
             "adapt key=, or give the collection a prefix of its own",
             stored.decode(errors="surrogateescape"),
             "",
         )
+
+    def _decode_typed(self, data: bytes) -> K:
+        """Return the key that `data` encodes. Errors aren't wrapped, because a signal handler may have raised them."""
+        try:
+            key: Any = encoding.decode(data)
+        except CorruptKey as error:
+            raise error.__cause__ or error from None
+        if self._is_converted:
+            key = self._convert(key, _from_stored)
+        if type(key) is not self._plain_type and (problem := self._mismatch(key)) is not None:
+            raise TypeError(problem)
+        return key  # type: ignore[no-any-return]
 
     def may_have_unknown_member(self, stored: bytes) -> bool:
         """Return whether a key that `decode` refuses might be valid for a program whose enums have more members."""
