@@ -33,6 +33,9 @@ from aegis_replication.state_machine.durable_sessions import DurableSessionMachi
 _DATA_LOSING_FAULTS = ("older_copy", "rot_tail", "disk_wiped")
 """The faults after which a node may lack entries that it has acknowledged."""
 
+_SPARE_FILES = ("/fill.tmp", ".free", "/reserve")
+"""The files that a thread prepares as segments. They hold no needed record, so a write may overtake their errors."""
+
 
 class InvariantChecker:
     """The checkers of one run. Each of its methods raises InvariantBroken when a promise was broken."""
@@ -131,8 +134,8 @@ class InvariantChecker:
 
     def on_durable(self, host: Host, write: LogWrite) -> None:
         """Note that a write is durable. The engine isn't told yet."""
-        # A repeated flush would falsely succeed. A segment that is still being prepared holds no record.
-        if any(path.startswith(LOG) and not path.endswith("/fill.tmp") for path in host.disk.failed):
+        # A repeated flush would falsely succeed.
+        if any(path.startswith(LOG) and not path.endswith(_SPARE_FILES) for path in host.disk.failed):
             raise InvariantBroken("a failed flush is the last", f"{host.node} goes on with write {write.number}")
         self.durability.model_of(host.node, write.group).settle(write.number)
 
