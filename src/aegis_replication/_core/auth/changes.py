@@ -13,15 +13,17 @@ from aegis_replication.errors import ChangePending, ChangeRefused
 PROPAGATION_WAIT_MS: Final = 1_000.0
 """For how long the answer to a change waits for connected members beyond the majority. Each checks its own clients."""
 
+WAITING_MAX: Final = 1_000
+
 
 class AccessChanges:
     """The `Service` for ACCESS requests: lists users, and logs changes of the access rules."""
 
     def __init__(self, raft: Raft) -> None:
         self._raft = raft
-        # The entry of each change, until when it waits for all members, and who asked. Bounded by PROPAGATION_WAIT_MS,
-        # since no change is taken before the last one is committed.
-        self.waiting: list[tuple[LogIndex, float, Caller]] = []
+        # The entry of each change, the round that must confirm this leader if the entry isn't new (else 0), until when
+        # the change waits for all members, and who asked.
+        self.waiting: list[tuple[LogIndex, int, float, Caller]] = []
 
     def on_request(self, body: bytes, caller: Caller, now_ms: float, replies: list[Reply]) -> None:
         """Log a change, or answer at once. Raises InvalidArgument for a malformed request."""
@@ -29,12 +31,16 @@ class AccessChanges:
         if (change := request.change) is None:
             reply_results([caller], [AccessReply(list_users(raft.configuration.access))], replies)
             return
+        before = raft.configuration_index
         try:
+            if len(self.waiting) >= WAITING_MAX:
+                raise ChangePending(f"{WAITING_MAX:,} changes of users are already pending: try again later")
             raft.change_access(lambda rules: change_rules(rules, change, request.id))
         except (ChangePending, ChangeRefused) as error:
             replies.append(reply_refused(caller, error))
         else:
-            self.waiting.append((raft.configuration_index, now_ms + PROPAGATION_WAIT_MS, caller))
+            round_ = raft.confirm_leadership() if raft.configuration_index == before else 0
+            self.waiting.append((raft.configuration_index, round_, now_ms + PROPAGATION_WAIT_MS, caller))
 
     def poll(self, now_ms: float, replies: list[Reply]) -> bool:
         """Answer the committed changes that all connected members hold, or that have waited PROPAGATION_WAIT_MS.
@@ -43,9 +49,11 @@ class AccessChanges:
         """
         raft, role = self._raft, self._raft.current_role
         while self.waiting and isinstance(role, Leader):
-            index, until_ms, caller = self.waiting[0]
+            index, round_, until_ms, caller = self.waiting[0]
+            if index > raft.log.committed or not raft.is_confirmed(round_):
+                break
             lagging = {node for node in raft.configuration.members if role.replication.matches.get(node, 0) < index}
-            if index > raft.log.committed or (now_ms < until_ms and not lagging.isdisjoint(raft.peer_infos)):
+            if now_ms < until_ms and not lagging.isdisjoint(raft.peer_infos):
                 break
             del self.waiting[0]
             answer = AccessReply(list_users(raft.configuration.access), tuple(sorted(lagging)))

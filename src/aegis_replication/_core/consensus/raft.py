@@ -30,6 +30,7 @@ from aegis_replication._core.consensus.messages import (
 )
 from aegis_replication._core.consensus.output import Output
 from aegis_replication._core.consensus.peer_info import PeerInfo
+from aegis_replication._core.consensus.quorum import jointly_committed
 from aegis_replication._core.consensus.recovery import is_new, make_first_entry, recover
 from aegis_replication._core.consensus.repair import Repair
 from aegis_replication._core.consensus.role import Role
@@ -241,6 +242,19 @@ class Raft(ReplicaView):
     def read_by_round(self) -> int:
         """Start a read that a majority confirms even if there is a lease, and return its ticket. Raises NotLeader."""
         return self.read(by_lease=False)
+
+    def confirm_leadership(self) -> int:
+        """Ask a majority whether this node still leads, and return the round for `is_confirmed`. Raises NotLeader.
+
+        A change that needs no entry must wait for that: a deposed leader would judge it by an outdated state.
+        """
+        self.read_by_round()
+        return self._leader_role().heartbeat_rounds.round + 1
+
+    def is_confirmed(self, round_: int) -> bool:
+        """Return whether a majority has answered a round of this leader's term. Raises NotLeader."""
+        voters, outgoing = self.configuration.voters, self.configuration.outgoing
+        return jointly_committed(voters, outgoing, self._leader_role().heartbeat_rounds.rounds) >= round_
 
     def ask_leader(self) -> int:
         """Start a read on any replica and return its ticket. A follower asks its leader for the read index.

@@ -1,5 +1,6 @@
 """Membership changes and leadership transfers requested by operators. The leader replies when each completes."""
 
+from collections import deque
 from math import ceil
 
 from aegis_replication._base.ids import LogIndex, NodeId
@@ -39,6 +40,8 @@ class Administration:
         self._addresses = addresses
         # Uncommitted membership changes: the entry index and the caller of each, and the plan of an EnableShards.
         self._changes: list[tuple[LogIndex, Caller, ShardingPlan | None]] = []
+        # Requests that are already in effect: the round that must confirm this leader, and the caller of each.
+        self._unchanged: deque[tuple[int, Caller]] = deque()
         # Pending leadership transfers: the target and the caller of each.
         self._transfers: list[tuple[NodeId, Caller]] = []
         # Members whose last connection was refused: the entry with the configuration that refused them, and why.
@@ -52,10 +55,10 @@ class Administration:
             self._refused.pop(node, None)
 
     def on_request(self, body: bytes, caller: Caller, now_ms: float, replies: list[Reply]) -> None:
-        """Handle an operator's request. It is answered immediately if it is refused or changes nothing."""
+        """Handle an operator's request. It is answered immediately if it is refused or only reads."""
         try:
             request = decode_admin(body)
-            if len(self._changes) + len(self._transfers) >= WAITING_MAX:
+            if len(self._changes) + len(self._unchanged) + len(self._transfers) >= WAITING_MAX:
                 raise ChangePending(f"{WAITING_MAX:,} membership requests are already pending: try again later")
             self._start(request, caller, replies)
         except InvalidArgument as error:
@@ -64,7 +67,7 @@ class Administration:
             replies.append(reply_refused(caller, error))
 
     def _start(self, request: AdminRequest, caller: Caller, replies: list[Reply]) -> None:
-        """Start the requested change, or reply immediately if it is already in effect."""
+        """Start the requested change, or confirm this leader if the change is already in effect."""
         raft = self._raft
         entry: Entry | None = None
         plan: ShardingPlan | None = None
@@ -87,11 +90,13 @@ class Administration:
             entry = raft.propose_change(request)
         if entry is not None:
             self._changes.append((entry.index, caller, plan))
-        else:
+        elif isinstance(request, Members | EnableShards):  # the latter is a dry run
             replies.append(reply_with(caller, wire.OK, plan or self.members()))
+        else:
+            self._unchanged.append((raft.confirm_leadership(), caller))
 
     def poll(self, now_ms: float, replies: list[Reply]) -> bool:
-        """Answer committed changes and failed leadership transfers. Returns whether requests are still pending."""
+        """Answer completed changes and failed leadership transfers. Returns whether requests are still pending."""
         raft = self._raft
         if raft.leadership_transfer is None:
             for target, caller in self._transfers:
@@ -108,16 +113,22 @@ class Administration:
                 replies.append(reply_with(caller, wire.OK, plan or self.members()))
             else:
                 self._changes.append((index, caller, plan))
-        return bool(self._changes or self._transfers)
+        while self._unchanged and raft.is_confirmed(self._unchanged[0][0]):
+            replies.append(reply_with(self._unchanged.popleft()[1], wire.OK, self.members()))
+        return bool(self._changes or self._unchanged or self._transfers)
 
     def fail_pending(self, replies: list[Reply]) -> list[Caller]:
-        """Answer that leadership transfers have succeeded, and that the outcome of changes is unknown."""
+        """Answer that leadership transfers have succeeded, and that the outcome of changes is unknown.
+
+        Returns the callers whose requests have changed nothing.
+        """
         for target, caller in self._transfers:
             replies.append(reply_with(caller, wire.OK, target))
         for _, caller, _ in self._changes:
             replies.append(reply_with(caller, wire.UNKNOWN, "the leader stepped down before the request completed"))
-        self._transfers, self._changes = [], []
-        return []
+        redirected = [caller for _, caller in self._unchanged]
+        self._transfers, self._changes, self._unchanged = [], [], deque()
+        return redirected
 
     # --- answers ---
 

@@ -46,6 +46,8 @@ class Manager:
         # Requests that wait for their turn, and the caller whose revision is in the log and not applied yet.
         self._requests: deque[tuple[ManagementRequest, Caller]] = deque()
         self._unanswered: list[Caller] = []
+        # Requests that are already in effect: the round that must confirm this leader, the caller and the answer.
+        self._unchanged: deque[tuple[int, Caller, ShardOverview]] = deque()
 
     @property
     def _catalog(self) -> Catalog:
@@ -80,7 +82,7 @@ class Manager:
         """Keep an operator's request for `advance`. Raises ChangePending if too many wait."""
         if not self._home.raft.is_leader:
             effects.replies.append(self._home.not_leader(caller))
-        elif len(self._requests) >= WAITING_MAX:
+        elif len(self._requests) + len(self._unchanged) >= WAITING_MAX:
             raise ChangePending(f"{WAITING_MAX:,} shard management requests are already pending: try again later")
         else:
             self._requests.append((request, caller))
@@ -105,6 +107,9 @@ class Manager:
         self.follow_term(effects)
         if not self._term:
             return False
+        while self._unchanged and raft.is_confirmed(self._unchanged[0][0]):
+            _, caller, answer = self._unchanged.popleft()
+            reply_results([caller], [answer], effects.replies)
         self._node_reports.tick(home.now_ms, raft.configuration.members)
         self._node_reports.entry_format = raft.configuration.format
         if not self._may_decide() or not (self._requests or self._unanswered or home.now_ms >= self._due_ms):
@@ -152,10 +157,11 @@ class Manager:
         term = self._home.raft.term if self._home.raft.is_leader else 0
         if term == self._term and (term or not self._requests):
             return
-        callers = [*self._unanswered, *(caller for _, caller in self._requests)]
+        callers = [*self._unanswered, *(each[1] for each in self._unchanged), *(each[1] for each in self._requests)]
         effects.replies.extend(map(self._home.not_leader, callers))
         self._requests.clear()
         self._unanswered.clear()
+        self._unchanged.clear()
         self._term, self._node_reports = term, NodeReports(self._node_reports.period_ms, self._home.now_ms)
 
     def _bootstrap(self, effects: Effects) -> bool:
@@ -176,20 +182,24 @@ class Manager:
         return True
 
     def _answer_requests(self, effects: Effects) -> bool:
-        """Answer the waiting requests, up to the first that needs a revision. Returns whether one did."""
+        """Answer the waiting requests, up to the first that needs a majority. Returns whether one did."""
         while self._requests:
             request, caller = self._requests.popleft()
             try:
                 changed = orders.apply_request(request, self._catalog, self._node_reports)
-                if not getattr(request, "is_dry_run", False) and self._revise(changed, effects):
+                if isinstance(request, Describe) or getattr(request, "is_dry_run", False):
+                    reply_results([caller], [self._describe(changed)], effects.replies)
+                    continue
+                if self._revise(changed, effects):
                     self._unanswered.append(caller)
-                    return True
+                else:
+                    self._unchanged.append((self._home.raft.confirm_leadership(), caller, self._describe(changed)))
             except InvalidArgument as error:
                 effects.replies.append(reply_invalid(caller, error))
             except (ChangePending, ChangeRefused) as error:
                 effects.replies.append(reply_refused(caller, error))
             else:
-                reply_results([caller], [self._describe(changed)], effects.replies)
+                return True
         return False
 
     def _revise(self, changed: Catalog, effects: Effects) -> bool:

@@ -3,7 +3,9 @@
 from random import Random
 from typing import Final
 
+from aegis_replication._core.consensus.changes import Remove
 from aegis_replication._core.protocol.admin import Transfer
+from aegis_replication.errors import InvariantBroken
 from aegis_replication.simulation.cluster import GROUP, Cluster
 from aegis_replication.simulation.faults.churn import MembershipChurn
 from aegis_replication.simulation.faults.injector import Injector
@@ -69,7 +71,25 @@ class IsolatedLeader(Injector):
         for _ in range(random.randint(0, 3)):
             change = random.choice((self._churn.wipe_without_partition, self._churn.inject_change_members))
             self._later(random.uniform(2.0 * timeout_ms, duration_ms), change)
+        self._later(4.0 * timeout_ms, self._request_needless_change, leader)
         self._later(duration_ms, self._end)
+
+    def _request_needless_change(self, deposed: Host) -> None:
+        """Ask a leader that has a successor for a change that needs no entry. Only a successor may acknowledge it."""
+        cluster = self._cluster
+        successor = cluster.current_leader(GROUP)
+        if successor is None or successor == deposed.node or not deposed.leads or not self._is_operator_idle:
+            return
+        term = cluster.hosts[successor].replica(GROUP).raft.term
+        self._operator = operator = self._operator or cluster.add_operator()
+
+        def check(request: object, is_done: bool) -> None:
+            if is_done and (answered := operator.answer["term"]) < term:
+                detail = f"the leader of term {answered} acknowledges {request}, which was sent in term {term}"
+                raise InvariantBroken("a deposed leader acknowledges no change", detail)
+
+        operator.target = deposed.node
+        self._request(Remove("stranger"), check)
 
     def _end(self) -> None:
         self._is_active = False

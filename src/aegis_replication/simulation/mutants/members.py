@@ -18,6 +18,7 @@ from aegis_replication._core.consensus.leadership_transfer import LeadershipTran
 from aegis_replication._core.consensus.membership import Membership
 from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.consensus.progress import Progress
+from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.consensus.replica_state import ReplicaState
 from aegis_replication._core.engine.engine import ReplicationEngine
 from aegis_replication._core.replica.commands import Commands
@@ -35,6 +36,12 @@ def change_before_own_commit(change_refusal: Any, membership: Membership) -> str
     """A new leader changes members before it has committed an entry of its own term."""
     with replaced(membership, "_first_own", 0):
         return str(change_refusal(membership))
+
+
+@bugs.instead(Raft, "is_confirmed", scenario="isolated-leader")
+def deposed_leader_acknowledges(raft: Raft, round_: int) -> bool:
+    """A leader answers that a change is already in effect without asking whether it still leads."""
+    return True
 
 
 def _decide_anything(decide: Any, membership: Membership, change: MemberChange, **options: Any) -> Any:

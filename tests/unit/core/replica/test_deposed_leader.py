@@ -1,0 +1,76 @@
+"""Tests that a change which needs no entry is acknowledged only after a majority has confirmed the leader."""
+
+import msgspec
+import pytest
+
+from aegis_replication._core.auth.rules import AccessRequest, RemoveAllUsers
+from aegis_replication._core.consensus.changes import Promote, Remove
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.admin import Members, SetLease, Transfer
+from aegis_replication._core.protocol.management import Describe, Rebalance, SetNodeState
+from tests.support.sharded_engines import ShardedEngines
+
+changes_in_effect = pytest.mark.parametrize(
+    ("kind", "change"),
+    [
+        (wire.ADMIN, Remove("n4")),
+        (wire.ADMIN, Promote("n2")),
+        (wire.ADMIN, SetLease(is_on=False)),
+        (wire.ADMIN, Transfer("n1")),
+        (wire.MANAGE, SetNodeState("n2", "up")),
+        (wire.ACCESS, AccessRequest(RemoveAllUsers(), 1)),
+    ],
+    ids=repr,
+)
+
+
+@pytest.fixture
+def cluster():
+    """Three nodes, of which n1 leads the catalog."""
+    cluster = ShardedEngines()
+    cluster.admin(Transfer("n1"))
+    cluster.rest()
+    return cluster
+
+
+def send(cluster, kind, request):
+    """Send a request to n1, and return its number. No time passes."""
+    assert cluster.raft("n1", 0).is_leader
+    number = cluster.send("n1", kind, 0, msgspec.msgpack.encode(request))
+    cluster.run()
+    return number
+
+
+@changes_in_effect
+def test_isolated_leader_does_not_acknowledge_a_change_that_seems_in_effect(cluster, kind, change):
+    cluster.cut("n1", 0)
+
+    number = send(cluster, kind, change)
+    cluster.until(lambda: number in cluster.replies)
+
+    assert cluster.replies[number][0] == (wire.UNKNOWN if kind == wire.ACCESS else wire.NOT_LEADER)
+
+
+@changes_in_effect
+def test_leader_with_a_majority_acknowledges_a_change_in_effect_without_an_entry(cluster, kind, change):
+    last_index = cluster.raft("n1", 0).log.last_index
+
+    number = send(cluster, kind, change)
+
+    assert (cluster.replies[number][0], cluster.raft("n1", 0).log.last_index) == (wire.OK, last_index)
+
+
+@pytest.mark.parametrize(("kind", "change"), [(wire.ADMIN, Remove("n4")), (wire.MANAGE, SetNodeState("n1", "up"))])
+def test_sole_voter_acknowledges_a_change_in_effect_at_once(kind, change):
+    cluster = ShardedEngines(nodes=1, replication_factor=1)
+
+    assert cluster.replies[send(cluster, kind, change)][0] == wire.OK
+
+
+@pytest.mark.parametrize(
+    ("kind", "query"), [(wire.ADMIN, Members()), (wire.MANAGE, Describe()), (wire.MANAGE, Rebalance(is_dry_run=True))]
+)
+def test_isolated_leader_answers_listings_and_dry_runs(cluster, kind, query):
+    cluster.cut("n1", 0)
+
+    assert cluster.replies[send(cluster, kind, query)][0] == wire.OK
