@@ -62,8 +62,10 @@ def count_references(roots: Iterable[object]) -> Counter[str]:
         value, owner = waiting.pop()
         if id(value) not in seen:
             seen[id(value)] = value
-            if type(value).__module__.startswith(PACKAGE):
-                owner = type(value).__qualname__
+            # A class counts for itself. Otherwise a base class would count for whichever subclass is reached first.
+            kind = value if isinstance(value, type) else type(value)
+            if str(kind.__module__).startswith(PACKAGE):
+                owner = kind.__qualname__
             referents = _referents(value)
             counts[owner] += len(value) // 1024 if isinstance(value, bytes | bytearray | str) else len(referents)
             waiting += [(each, owner) for each in referents]
