@@ -41,7 +41,7 @@ _SCANNED_ROW_BYTES: Final = 8
 """The charge against the turn's budget for each history row that a query scans."""
 
 _SCANNED_BYTES_DIVISOR: Final = OMITTED_BYTES_MAX // _TURN_BYTES
-"""So many bytes that a query scans in the disk store count as one byte of the turn's budget."""
+"""The number of bytes scanned in the disk store that count as one byte of the turn's budget."""
 
 _UNFINISHED_MAX: Final = 16
 """How many long reads may be in progress. Each keeps a view of the disk store open."""

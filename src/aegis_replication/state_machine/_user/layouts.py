@@ -1,4 +1,4 @@
-"""What stored data leaves to a user's class: positions, the values of enum members, and the defaults of added fields.
+"""The layout by which a user's class reads stored data: positions, enum values, and the defaults of added fields.
 
 A *layout* has the form of InitialValues, so that one file holds both and earlier releases can read it. Its keys are
 phrases such as "position of Shop.add.count". The parameters of a command count as fields.
