@@ -7,13 +7,12 @@ from aegis_replication._core.auth.rules import AccessReply, change_rules, decode
 from aegis_replication._core.consensus.leader import Leader
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.admin import WAITING_MAX
 from aegis_replication._core.protocol.replies import Caller, Reply, reply_refused, reply_results, reply_with
 from aegis_replication.errors import ChangePending, ChangeRefused
 
 PROPAGATION_WAIT_MS: Final = 1_000.0
 """For how long the answer to a change waits for connected members beyond the majority. Each checks its own clients."""
-
-WAITING_MAX: Final = 1_000
 
 
 class AccessChanges:

@@ -22,6 +22,9 @@ from aegis_replication.errors import (
     WouldLoseQuorum,
 )
 
+WAITING_MAX: Final = 1_000
+"""How many operators' requests may wait in one group. The next one is refused."""
+
 
 class Members(msgspec.Struct, frozen=True, gc=False, array_like=True, tag="members"):
     """List the members and their replication progress."""

@@ -10,6 +10,7 @@ from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.admin import (
+    WAITING_MAX,
     AdminRequest,
     ChangeSettings,
     Jointly,
@@ -26,9 +27,6 @@ from aegis_replication._core.replica.enabling import final_configuration, plan_s
 from aegis_replication.errors import ChangePending, ChangeRefused, InvalidArgument
 from aegis_replication.log import Entry, Kind
 from aegis_replication.state_machine._user.member_programs import machine_names
-
-WAITING_MAX = 1_000
-"""How many operators' requests may wait in one group. The next one is refused."""
 
 
 class Administration:

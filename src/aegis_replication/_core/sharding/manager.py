@@ -14,10 +14,9 @@ from aegis_replication._base.ids import NodeId
 from aegis_replication._core.consensus.config import DEFAULTS
 from aegis_replication._core.consensus.quorum import is_supported
 from aegis_replication._core.consensus.replica_state import RECORD_BYTES
-from aegis_replication._core.protocol.admin import AdminRequest
+from aegis_replication._core.protocol.admin import WAITING_MAX, AdminRequest
 from aegis_replication._core.protocol.management import Describe, ManagementRequest, ShardOverview
 from aegis_replication._core.protocol.replies import Caller, reply_invalid, reply_refused, reply_results
-from aegis_replication._core.replica.administration import WAITING_MAX
 from aegis_replication._core.replica.effects import Effects, RoleChanged
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding import adapting, decisions, merges, orders, splits

@@ -6,7 +6,7 @@ import pytest
 from aegis_replication._core.auth.rules import AccessRequest, RemoveAllUsers
 from aegis_replication._core.consensus.changes import Promote, Remove
 from aegis_replication._core.protocol import wire
-from aegis_replication._core.protocol.admin import Members, SetLease, Transfer
+from aegis_replication._core.protocol.admin import WAITING_MAX, Members, SetLease, Transfer
 from aegis_replication._core.protocol.management import Describe, Rebalance, SetNodeState
 from tests.support.sharded_engines import ShardedEngines
 
@@ -74,3 +74,13 @@ def test_isolated_leader_answers_listings_and_dry_runs(cluster, kind, query):
     cluster.cut("n1", 0)
 
     assert cluster.replies[send(cluster, kind, query)][0] == wire.OK
+
+
+@changes_in_effect
+def test_isolated_leader_limits_the_changes_that_wait_for_confirmation(cluster, kind, change):
+    cluster.cut("n1", 0)
+
+    *waiting, last = (send(cluster, kind, change) for _ in range(WAITING_MAX + 1))
+
+    assert cluster.replies.keys().isdisjoint(waiting)
+    assert cluster.replies[last][1][0] == "ChangePending"
