@@ -4,7 +4,7 @@
   and the one after a kill, are as quick as usual.
 - power-cut: data reaches a file only when it is flushed, so a killed process loses the rest, as in a power failure.
   kill -9 alone proves nothing, because the operating system keeps unflushed writes.
-- aside: flushes run in the helper process from the start.
+- aside: the first flush starts the helper process and waits for it. Later flushes run there, however fast the disk is.
 - failing-disk: every write fails once a file "fail-n1" exists beside the data directory n1.
 - full-disk: the disk is full while a file "full-n1" exists beside the data directory n1.
 - slow-snapshots: each snapshot begins a second late.
@@ -14,6 +14,7 @@
 import asyncio
 import errno
 import os
+import select
 import sys
 import threading
 from collections.abc import Sequence
@@ -141,13 +142,18 @@ def cut_power() -> None:
 
 
 def flush_aside() -> None:
-    init = flush_policy.FlushPolicy.__init__
+    init, spawn = flush_policy.FlushPolicy.__init__, flush.HelperProcess.__init__
 
     def begin_aside(policy: flush_policy.FlushPolicy, **arguments: object) -> None:
         init(policy, **arguments)
-        policy.mode = "aside"
+        policy.mode, policy.can_change = "aside", False
 
-    flush_policy.FlushPolicy.__init__ = begin_aside
+    def spawn_and_wait(helper: flush.HelperProcess, python: str) -> None:
+        """Wait for the helper's first answer. Flushes are inline until then, and a short test could end sooner."""
+        spawn(helper, python)
+        select.select([helper], [], [])
+
+    flush_policy.FlushPolicy.__init__, flush.HelperProcess.__init__ = begin_aside, spawn_and_wait
 
 
 def fail_on_demand() -> None:
