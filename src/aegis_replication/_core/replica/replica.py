@@ -401,7 +401,8 @@ class Replica:
         if commands.unapplied or self.snapshot_flow.restoring is not None or self.snapshots.needs_checkpoint:
             self._advance_machine(effects)
         # Requests are answered after entries were applied, since that is what most of them wait for.
-        if self._pending_kinds:
+        # A leader that couldn't apply one has just stepped down, and fails its requests in the next call.
+        if self._pending_kinds and raft.is_leader:
             self._poll_services(effects)
         configurations = raft.configurations
         if configurations.members is not self._members or configurations.current is not self._configuration:

@@ -1,13 +1,18 @@
 """Tests that a change which needs no entry is acknowledged only after a majority has confirmed the leader."""
 
+from unittest.mock import Mock
+
 import msgspec
 import pytest
 
 from aegis_replication._core.auth.rules import AccessRequest, RemoveAllUsers
 from aegis_replication._core.consensus.changes import Promote, Remove
+from aegis_replication._core.consensus.messages import AppendReply
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.admin import WAITING_MAX, Members, SetLease, Transfer
 from aegis_replication._core.protocol.management import Describe, Rebalance, SetNodeState
+from aegis_replication.errors import IncompatibleVersion
+from aegis_replication.log import Kind
 from tests.support.sharded_engines import ShardedEngines
 
 changes_in_effect = pytest.mark.parametrize(
@@ -84,3 +89,19 @@ def test_isolated_leader_limits_the_changes_that_wait_for_confirmation(cluster, 
 
     assert cluster.replies.keys().isdisjoint(waiting)
     assert cluster.replies[last][1][0] == "ChangePending"
+
+
+@pytest.mark.parametrize(("change", "status"), [(Promote("n2"), wire.NOT_LEADER), (SetLease(is_on=True), wire.UNKNOWN)])
+def test_leader_that_cannot_apply_an_entry_keeps_running_and_answers_a_waiting_change(cluster, change, status):
+    home = cluster.engines["n1"].home
+    home.commands._apply_in_steps = lambda entry: iter(Mock(side_effect=IncompatibleVersion("unknown command")), None)
+    home.raft.propose(Kind.COMMANDS, home.machine.join([]))
+    cluster.drops = lambda source, target, group, message: (  # so that no reply confirms n1 before the commit
+        group == 0 and isinstance(message, AppendReply) and message.matched < home.raft.log.last_index
+    )
+
+    number = send(cluster, wire.ADMIN, change)
+    cluster.until(lambda: number in cluster.replies)
+
+    assert home.halted
+    assert cluster.replies[number][0] == status
