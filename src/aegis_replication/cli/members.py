@@ -86,11 +86,12 @@ def remove(node: NodeName, /, *, options: ClientOptions = CLIENT_OPTIONS) -> Non
     A leader transfers leadership first. The removal is refused if no majority would remain.
     """
     before = options.call(Client.members)
-    if before.find(node) is None:
-        say(f"aegis: {node} is not a member; nothing was changed")
-        print_members(before, options)
-        return
+    # The request is sent even if the list lacks the node, because a deposed leader's list is outdated.
     members = _run_membership_change(options, lambda db, _: db.remove_node(node))
+    if before.find(node) is None and members.configuration_index == before.configuration_index:
+        say(f"aegis: {node} is not a member; nothing was changed")
+        print_members(members, options)
+        return
     say(f"aegis: {node} is no longer a member: stop it")
     with reporting_result("the change was made"):
         print_members(members, options)

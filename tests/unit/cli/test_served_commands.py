@@ -7,6 +7,7 @@ from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
+from aegis_replication import Client
 from aegis_replication.cli import crdt, exit_codes
 from aegis_replication.errors import OutcomeUnknown, WrongObjectType
 
@@ -120,3 +121,11 @@ def test_import_refuses_an_expiry_beyond_the_longest_ttl(aegis, served, tmp_path
 
     assert ran.code == exit_codes.ERROR
     assert "expires_ms" in ran.err
+
+
+def test_node_remove_fails_if_no_majority_confirms_that_the_node_is_absent(aegis, served):
+    with patch.object(Client, "remove_node", side_effect=OutcomeUnknown("remove n9", "no majority")):
+        unconfirmed = aegis("node", "remove", "n9")
+    confirmed = aegis("node", "remove", "n9")
+
+    assert unconfirmed.code != confirmed.code == exit_codes.OK
