@@ -15,9 +15,6 @@ class PersistentStore(OrderedStore, Protocol):
     needs_checkpoint: bool
     """Whether a checkpoint would free a second copy of the rows: a full snapshot, or the layers of a split."""
 
-    scanned_bytes: int = 0
-    """The total size of the items that `items` has read."""
-
     awaits_splits: bool = False
     """Whether more splits follow. No rows of earlier ones are copied then, because each split would flush them."""
 
@@ -32,6 +29,10 @@ class PersistentStore(OrderedStore, Protocol):
 
         The caller's read ends after `bytes_max` of values, so keys well beyond that point are ignored.
         """
+
+    @property
+    def scanned_bytes(self) -> int:
+        """A counter that grows by the size of the rows that this store and its siblings get, list or count."""
 
     @property
     def total_bytes(self) -> int:

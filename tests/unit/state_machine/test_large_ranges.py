@@ -9,14 +9,26 @@ import pytest
 from aegis_replication._core.replica.effects import Effects
 from aegis_replication._core.replica.reads import Reads
 from aegis_replication._core.replica.spec import ReplicaLimits
-from aegis_replication.state_machine._lookups import GetIfUnchanged, get_if_unchanged
+from aegis_replication.simulation.store_engine import SimulatedEngine
+from aegis_replication.state_machine._instances.messages import ListInstances
+from aegis_replication.state_machine._lookups import GetIfUnchanged, Join, get_if_unchanged
 from aegis_replication.state_machine._reading import check_range, summarize_range
 from aegis_replication.state_machine.base import STEP_KEYS, finish
-from aegis_replication.state_machine.commands import CheckRange, Keys, Summarize, Summary, Swap, encode_query
+from aegis_replication.state_machine.commands import (
+    CheckRange,
+    Count,
+    Keys,
+    Range,
+    Summarize,
+    Summary,
+    Swap,
+    encode_query,
+)
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.storage._disk_store.disk_store import DiskStore
 from aegis_replication.storage._disk_store.table_space import TableSpace
 from tests.support.disk_extra import import_or_skip
+from tests.support.instance_lab import Account, Lab
 
 KEYS = [b"%02d" % number for number in range(20)]
 
@@ -77,3 +89,20 @@ def test_concurrent_reads_of_the_disk_store_share_a_turn_up_to_16_mebibytes(tmp_
             store.put(key, (bytes(value_bytes), 1))
 
         assert replies_in_one_turn(machine, store, query) == replies
+
+
+@pytest.mark.parametrize(
+    "query",
+    [Count(b"a", b"b"), ListInstances("Account"), Join(b"status", b"a", Range(b"i", b"j"), checked=1)],
+    ids=["count", "instances", "join"],
+)
+def test_reads_of_the_disk_store_are_charged_for_the_values_that_they_omit(query, monkeypatch):
+    monkeypatch.setattr("aegis_replication._core.replica.reads._TURN_BYTES", 1024)
+    store = DiskStore(TableSpace(SimulatedEngine(), Random(0)), 1)
+    lab = Lab(Account, store=store)
+    lab.call(b"a", Account.deposit)
+    store.put(b"i", (b"p", 1))
+    for each in store.with_siblings():
+        each.put(b"a", (bytes(2**16), 1))
+
+    assert replies_in_one_turn(lab.machine, store, query) == 1

@@ -100,12 +100,18 @@ class DiskStore(PersistentStore):
 
     # --- reading ---
 
+    @property
+    def scanned_bytes(self) -> int:
+        """The total size of the rows that the stores of this node have read."""
+        return self._table_space.scanned_bytes
+
     def __len__(self) -> int:
         return self._keys
 
     def get(self, key: bytes, /) -> Stored | None:
         """Return the item of `key`, or None."""
         encoded = self._get_encoded(key)
+        self._table_space.scanned_bytes += len(encoded)
         return decode_item(encoded) if encoded else None
 
     def _get_encoded(self, key: bytes) -> bytes:
@@ -165,7 +171,7 @@ class DiskStore(PersistentStore):
     def _decode_rows(self, rows: Iterator[EncodedRow]) -> Iterator[tuple[bytes, Stored]]:
         """Yield the keys and items of `rows`, and add their size to `scanned_bytes`."""
         for key, encoded in rows:
-            self.scanned_bytes += len(encoded)
+            self._table_space.scanned_bytes += len(encoded)
             yield key, decode_item(encoded)
 
     def _read(self, start: bytes, end: bytes | None = None, reverse: bool = False) -> Iterator[EncodedRow]:
@@ -197,6 +203,7 @@ class DiskStore(PersistentStore):
             size += len(row[0]) + len(row[1]) + _ROW_COST_BYTES
             if size >= self._batch_bytes:
                 break
+        self._table_space.scanned_bytes += size
         return taken
 
     def count(self, start: bytes, end: bytes | None) -> int:

@@ -32,6 +32,8 @@ class TableSpace:
         self._pending_references: dict[GroupId, list[Reference]] = {}
         # By table: the size of the deleted rows in the undo records that a begun checkpoint will release.
         self.releasable_bytes: Counter[int] = Counter()
+        # The size of the rows that the stores have read. They share it, because a query may read a store's siblings.
+        self.scanned_bytes = 0
         self._may_have_garbage = True
 
     def new_table(self, group: GroupId) -> int:
