@@ -17,6 +17,7 @@ from aegis_replication._client.transactions import dbapi
 from aegis_replication.transaction import CommitIncomplete, DbApiResource, PrepareRefused, RecoveryReport, Transaction
 from tests.support.fake_resources import FakeResource, fail
 from tests.support.postgres import INSERT, POOLED, Stores, connector, execute, resolved, sql
+from tests.support.waiting import until
 
 OTHER_SESSIONS = "FROM pg_stat_activity WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()"
 
@@ -127,6 +128,9 @@ async def test_recovery_clears_a_prepare_that_outlives_its_cancellation(stores: 
         with pytest.raises(asyncio.CancelledError):
             await committing
         blocker.rollback()
+    if stores.driver in POOLED:  # the cancelled call's thread returns its connection after the server has finished
+        pool = stores.resources[1]._connect.__self__.pool
+        await asyncio.to_thread(until, "the connection is returned", lambda: not pool.checkedout())
     await wait_until_closed(stores)
 
     stores.recover()

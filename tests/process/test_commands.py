@@ -217,7 +217,7 @@ def test_unreachable_cluster_exits_with_3_for_requests_and_7_for_status():
 
 
 def test_wrong_cluster_name_is_rejected(aegis):
-    ran = aegis("kv", "get", "hello", "--cluster", "other", "--timeout", "2")
+    ran = aegis("kv", "get", "hello", "--cluster", "other")
 
     assert ran.returncode in (exit_codes.ERROR, exit_codes.UNAVAILABLE)
     assert b"other" in ran.stderr

@@ -17,6 +17,8 @@ from tests.support.copies import compare_replicas
 from tests.support.variants import long
 from tests.support.waiting import start_all
 
+pytestmark = pytest.mark.usefixtures("small_segments")
+
 HUNG_SECONDS = 60.0
 
 
@@ -107,10 +109,10 @@ async def test_damaged_entries_are_repaired_from_peers_under_load_and_logged(clu
 
     assert lost == []
     assert all(f"entry {index} of group 1" in finding.message for index, finding in zip(indexes, damage, strict=True))
-    log = node.log_path.read_text()
+    assert await asyncio.to_thread(copies_equal_after_stop, cluster)
+    log = node.log_path.read_text()  # complete only once the node has stopped
     for index in indexes:
         assert f"received an intact copy of damaged entry {index} from " in log
-    assert await asyncio.to_thread(copies_equal_after_stop, cluster)
 
 
 @pytest.mark.long
@@ -233,10 +235,11 @@ async def test_damaged_snapshot_is_replaced_with_a_copy_from_the_leader(cluster_
     async with loaded(cluster, 7) as load:
         await asyncio.to_thread(wait_for, cluster, name, has_forgotten, "rid of the beginning of its log")
         await asyncio.to_thread(node.kill)
-        path = snapshots_of(node)[-1]
-        data = bytearray(path.read_bytes())
-        data[len(data) // 2] ^= 0x5A
-        path.write_bytes(data)
+        paths = snapshots_of(node)  # the kill may precede the deletion of an older one, which the node would use
+        for path in paths:
+            data = bytearray(path.read_bytes())
+            data[len(data) // 2] ^= 0x5A
+            path.write_bytes(data)
         await asyncio.to_thread(node.start)
         await asyncio.to_thread(
             wait_for, cluster, name, lambda group: group.get("applied_index", 0) > 0 and not group["repair"], "whole"
@@ -246,8 +249,8 @@ async def test_damaged_snapshot_is_replaced_with_a_copy_from_the_leader(cluster_
         lost = await load.find_lost()
 
     assert lost == []
-    log = node.log_path.read_text()
-    assert f"{path}: damaged at byte " in log
+    assert await asyncio.to_thread(copies_equal_after_stop, cluster)
+    log = node.log_path.read_text()  # complete only once the node has stopped
+    assert any(f"{path}: damaged at byte " in log for path in paths)
     assert ": waiting for a leader's snapshot, and starting no elections" in log
     assert "received an intact copy of the damaged state from " in log
-    assert await asyncio.to_thread(copies_equal_after_stop, cluster)

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from aegis_replication import sync
-from aegis_replication._client.rpc import direct
+from aegis_replication._client.rpc import direct, leadership, timeouts
 from aegis_replication._client.rpc.channel import SocketChannel
 from aegis_replication._client.rpc.links import Link
 from aegis_replication._client.rpc.writer import Writer
@@ -42,7 +42,11 @@ def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 
 @pytest.fixture
-def db(url: str) -> Iterator[sync.Client]:
+def db(url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[sync.Client]:
+    """A client whose calls leave their channel neither for a late reply nor for the periodic refresh of addresses."""
+    monkeypatch.setattr(timeouts, "LEADER_TIMEOUT_MIN_SECONDS", HUNG_SECONDS)
+    monkeypatch.setattr(timeouts, "LEADER_TIMEOUT_MAX_SECONDS", HUNG_SECONDS)
+    monkeypatch.setattr(leadership, "ADDRESS_REFRESH_SECONDS", HUNG_SECONDS)
     with sync.connect(url, timeout=HUNG_SECONDS) as db:
         db.delete("n")
         yield db

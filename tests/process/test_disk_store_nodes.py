@@ -85,8 +85,9 @@ async def test_store_without_space_refuses_writes_and_recovers_in_the_same_proce
     await asyncio.to_thread(subprocess.run, command, check=True)
     cluster = configured(cluster_of(count=1, prefix=("env", f"LD_PRELOAD={library}")), "disk", FULL_WHILE=str(full))
     await asyncio.to_thread(start_all, cluster)
-    written = []
+    written = [b"before"]
     async with aegis.connect(cluster.url, timeout=HUNG_SECONDS) as db, asyncio.timeout(HUNG_SECONDS):
+        await db.put(b"before", b"")  # connects and opens the session, which may outlast the short timeout below
         full.touch()
         with suppress(DiskFull):
             while True:

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 import aegis_replication as aegis
+from aegis_replication._server import assembly
 from aegis_replication._server.node import Node
 from aegis_replication._tools.harness.processes import free_ports
 from aegis_replication.errors import ConfigError, Refused
@@ -27,6 +28,12 @@ class Place:
     def open(self, **options: Any) -> aegis.Database:
         told = {"peers": {self.name: self.peer_address}, "timeout": HUNG_SECONDS} | options
         return aegis.open(self.path, node_id=self.name, listen=self.listen, **told)
+
+
+@pytest.fixture
+def quick_bootstrap(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A sole new voter doesn't listen for seconds for calls from an earlier cluster."""
+    monkeypatch.setattr(assembly, "called_within", lambda address: 0.0)
 
 
 async def wait_heard(node: Node) -> None:
@@ -51,6 +58,7 @@ async def test_embedded_node_joins_another_over_tcp(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("quick_bootstrap")
 async def test_add_node_rejects_a_separately_bootstrapped_node(tmp_path: Path) -> None:
     """Its entries may have the same terms and indexes as this cluster's, and would be mistaken for them."""
     first, stranger = Place(tmp_path, "n1"), Place(tmp_path, "n2")
@@ -91,6 +99,7 @@ async def test_node_with_a_missing_volume_does_not_bootstrap_a_second_cluster(
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("quick_bootstrap")
 async def test_peer_list_does_not_change_membership_after_the_first_start(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -119,6 +128,7 @@ async def test_peer_list_can_be_corrected_before_the_first_election(tmp_path: Pa
         assert db.node.replica().raft.configuration.voters == ("n1", "n2")
 
 
+@pytest.mark.usefixtures("quick_bootstrap")
 async def test_open_requires_addresses_if_the_directory_lists_other_members(tmp_path: Path) -> None:
     first, second = Place(tmp_path, "n1"), Place(tmp_path, "n2")
     async with first.open() as db, second.open(joins=True):
@@ -129,6 +139,7 @@ async def test_open_requires_addresses_if_the_directory_lists_other_members(tmp_
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("quick_bootstrap")
 async def test_replies_exceeding_the_send_buffer_limit_are_all_delivered(tmp_path: Path) -> None:
     place = Place(tmp_path, "n1")
     async with place.open(), aegis.connect(place.listen, timeout=HUNG_SECONDS) as db:

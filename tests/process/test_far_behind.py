@@ -118,9 +118,18 @@ async def test_snapshot_transfer_resumes_after_the_receiver_is_killed(cluster_of
     await asyncio.to_thread(node.kill)
     await fill(cluster)
 
+    def has_last_snapshot() -> bool:
+        """An earlier one would arrive whole before the kill, or be replaced during the transfer."""
+        index = group_of(cluster, leader)["snapshot_index"]
+        paths = (cluster.nodes[leader].directory / "snapshots").glob(f"*-{index}.snap")
+        with suppress(FileNotFoundError):
+            return any(path.stat().st_size > 32 * MEBIBYTE for path in paths)  # at most 32 MiB of log follow the last
+        return False
+
     def received_bytes() -> int:
         return sum(path.stat().st_size for path in (node.directory / "snapshots").glob("*.part"))
 
+    await wait_until(has_last_snapshot, f"{leader} saves no large snapshot")
     node.start()
     await wait_until(lambda: received_bytes() > 20 * MEBIBYTE, f"{late} is sent nothing")
     await asyncio.to_thread(node.kill)

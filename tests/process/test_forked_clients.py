@@ -189,11 +189,13 @@ def test_any_first_call_works_in_a_child_that_was_forked_without_pythons_hooks(a
 
 
 EMBEDDED = """
-import asyncio, os, sys
+import asyncio, logging, os, sys
 import aegis_replication as aegis
 from aegis_replication import sync
 from aegis_replication.state_machine.commands import Put
 from tests.support.forks import fork_in_c
+
+logging.getLogger("aegis.storage").setLevel(logging.ERROR)  # one slow flush causes a warning
 
 def in_child(call):
     if child := fork_in_c():

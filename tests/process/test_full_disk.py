@@ -10,6 +10,8 @@ from aegis_replication.errors import DiskFull, OutcomeUnknown
 from tests.support.variants import long
 from tests.support.waiting import start_all
 
+pytestmark = pytest.mark.usefixtures("small_segments")
+
 HUNG_SECONDS = 60.0
 
 

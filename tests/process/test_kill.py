@@ -9,6 +9,8 @@ from aegis_replication import connect
 from tests.support.copies import compare_replicas
 from tests.support.waiting import start_all
 
+pytestmark = pytest.mark.usefixtures("small_segments")
+
 ROUNDS = 12  # `make soak` plays fifty
 SEED = 20261124
 

@@ -25,6 +25,7 @@ sync.connect(sys.argv[1], timeout=60).batch().delete_prefix("account/").commit()
 """
 
 
+@pytest.mark.usefixtures("small_segments")
 def test_tx_commands_show_and_resolve_a_killed_clients_transaction(cluster_of, capsys):
     def tx(*words):
         code = main(["tx", *words, "--endpoints", cluster.endpoints, "--timeout", "60", "-o", "json"])

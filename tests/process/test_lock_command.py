@@ -265,12 +265,12 @@ def test_no_descendant_outlives_a_killed_lock_command(jobs: Jobs, victim: str) -
 
 @long
 def test_suspended_job_keeps_the_lock(jobs: Jobs) -> None:
-    process = jobs.start(f"echo $$; {UNTIL_RELEASED}", ttl=3)
+    process = jobs.start(f"echo $$; {UNTIL_RELEASED}", ttl=12)  # so that a renewal may be two seconds late
     shell = int(line_of(process))
 
     os.killpg(process.pid, signal.SIGSTOP)
     until("the suspension", lambda: state_of(shell) == state_of(process.pid) == "T")
-    with pytest.raises(sync.NotAcquired), jobs.db.lock("job", timeout=5):
+    with pytest.raises(sync.NotAcquired), jobs.db.lock("job", timeout=13):
         pass
     os.killpg(process.pid, signal.SIGCONT)
     release()
