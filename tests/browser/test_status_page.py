@@ -9,6 +9,8 @@ from playwright.sync_api import expect
 
 from aegis_replication import sync
 from aegis_replication.shard.catalog import Sharding
+from tests.process import launch_node
+from tests.support.waiting import until
 
 MARKUP = "<img src=x onerror=alert(1)>"
 
@@ -27,7 +29,7 @@ def row(page, node):
 
 
 def test_page_shows_the_loss_and_return_of_a_leader(browser, page, start_cluster, screenshot):
-    cluster = start_cluster()
+    cluster = start_cluster(launcher=[sys.executable, launch_node.__file__], environment={"AEGIS_TEST_NODE": "calm"})
     old = cluster.nodes[cluster.wait_leader()]
     with sync.connect(cluster.url) as db:
         for number in range(50):
@@ -98,12 +100,16 @@ def test_cluster_with_users_asks_for_a_token(page, start_cluster, tls):
     with sync.connect(cluster.url, tls=cluster.tls) as db:
         db.add_user("root", "admin")
         token = db.add_user("viewer", "read", prefix="public/")
+        address = url(cluster.nodes["n1"]).replace("http", "https" if tls else "http")
+        # `add_user` waits only briefly for a follower that lags.
+        until("n1 has users", lambda: not page.request.get(address).ok)
+        until("n1 knows the token", lambda: page.request.get(address, headers={"Authorization": f"Bearer {token}"}).ok)
 
         def sign_in(token):
             page.get_by_label("Token").fill(token)
             page.get_by_role("button", name="Sign in").click()
 
-        response = page.goto(url(cluster.nodes["n1"]).replace("http", "https" if tls else "http"))
+        response = page.goto(address)
         assert response.status == 401
         sign_in("x" * 40)
         expect(page.locator("#refusal")).to_have_text("This token is unknown or revoked.")

@@ -16,6 +16,8 @@ pytest.importorskip("prometheus_client", reason="the extra http is not installed
 
 from prometheus_client.parser import text_string_to_metric_families as parse
 
+pytestmark = pytest.mark.usefixtures("small_segments")
+
 HUNG_SECONDS = 60.0
 PAGE = Path(__file__).parents[2] / "docs" / "reference" / "metrics.md"
 

@@ -10,6 +10,7 @@ from aegis_replication.cli import exit_codes
 from aegis_replication.cli.main import main
 
 
+@pytest.mark.usefixtures("small_segments")
 def test_crdt_updates_on_a_minority_node_persist_and_propagate(cluster_of, capfd, tmp_path):
     def crdt(*words: str, code: int = exit_codes.OK) -> str:
         ended = main(["crdt", *words, "--endpoints", cluster.endpoints, "--timeout", "60"])

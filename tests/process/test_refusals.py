@@ -18,6 +18,8 @@ from tests.process.copies import ORIGINAL
 from tests.support.free_ports import NOBODY
 from tests.support.waiting import start_all
 
+pytestmark = pytest.mark.usefixtures("small_segments")
+
 HUNG_SECONDS = 60.0
 PORTS = ("--listen", "127.0.0.1:0", "--peer-listen", "127.0.0.1:0")
 ALONE = ("--peers", f"n1={NOBODY}")  # its own address, to which nobody connects
@@ -33,12 +35,11 @@ def start_node(*words: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.fixture
-def single(tmp_path, all_nodes_copied):
+def single(cluster_of):
     """A single-node cluster."""
-    with LocalProcesses(tmp_path, count=1) as cluster:
-        cluster.start()
-        cluster.wait_leader()
-        yield cluster.nodes["n1"]
+    cluster = cluster_of(count=1)
+    cluster.start_and_wait()
+    return cluster.nodes["n1"]
 
 
 def test_second_process_on_a_data_directory_is_refused(single):
@@ -54,7 +55,7 @@ def test_second_process_on_a_data_directory_is_refused(single):
 @pytest.mark.parametrize(
     ("words", "names"),
     [
-        (["--name", "n1", "--cluster", "other"], ("other", "aegis")),
+        (["--name", "n1", "--cluster", "other"], ("cluster other", "cluster tests")),
         (["--name", "n2"], ("n2", "n1")),
     ],
 )

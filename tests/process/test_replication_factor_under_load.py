@@ -7,6 +7,8 @@ import pytest
 from aegis_replication import Sharding, connect
 from aegis_replication.cluster import Cluster
 
+pytestmark = pytest.mark.usefixtures("small_segments")
+
 HUNG_SECONDS = 120.0
 
 

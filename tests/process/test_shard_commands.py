@@ -16,6 +16,8 @@ from aegis_replication.cli import exit_codes
 from aegis_replication.cli.main import main
 from aegis_replication.shard.catalog import Sharding
 
+pytestmark = pytest.mark.usefixtures("small_segments")
+
 HUNG_SECONDS = 60.0
 
 

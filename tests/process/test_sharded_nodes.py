@@ -17,6 +17,8 @@ from aegis_replication._server.observability.rows import single_node_summary
 from aegis_replication.events import LeaderChanged, SnapshotMade
 from tests.support.free_ports import addresses
 
+pytestmark = pytest.mark.usefixtures("small_segments")
+
 HUNG_SECONDS = 60.0
 
 

@@ -9,6 +9,7 @@ import pytest
 
 from aegis_replication._tools.harness.processes import free_ports
 from aegis_replication.cli import exit_codes
+from tests.support import steady_time
 from tests.support.free_ports import NOBODY
 
 HUNG_SECONDS = 60.0
@@ -30,10 +31,13 @@ raise SystemExit(main())
 @pytest.mark.parametrize(
     ("words", "code"), [(["kv", "put", "key", "value"], exit_codes.UNAVAILABLE), (["status"], exit_codes.UNHEALTHY)]
 )
-def test_command_times_out_during_a_hung_dns_lookup(words: list[str], code: int) -> None:
-    words = [*words, "--endpoints", "n1.silent:7480", "--timeout", "1.2"]
+def test_command_times_out_during_a_hung_dns_lookup(words: list[str], code: int, tmp_path: Path) -> None:
+    """The cause is known only after a second. On the real clock, a short stall would let the timeout come first."""
+    (program := tmp_path / "program.py").write_text(AEGIS)
+    command = [sys.executable, steady_time.__file__, program, *words]
+    command += ["--endpoints", "n1.silent:7480", "--timeout", "1.2"]
 
-    done = subprocess.run([sys.executable, "-c", AEGIS, *words], capture_output=True, text=True, timeout=HUNG_SECONDS)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=HUNG_SECONDS)
 
     assert done.returncode == code
     assert "the DNS lookup of n1.silent timed out" in done.stdout + done.stderr

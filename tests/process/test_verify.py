@@ -82,6 +82,7 @@ async def test_cluster_stays_linearizable_under_disk_clock_and_link_faults(tmp_p
 
 @pytest.mark.long
 @pytest.mark.variant
+@pytest.mark.usefixtures("all_nodes_copied")
 async def test_cluster_stays_linearizable_under_bandwidth_limits(tmp_path):
     schedule = [Fault("bandwidth", 0.5, 3.0, 0, 1, True, amount=250_000.0)]
     plan = VerifyPlan(seconds=4.0, faults=("bandwidth",), seed=SEED, keys=3)
@@ -233,6 +234,7 @@ async def test_workload_holds_while_shards_are_enabled_under_kills(tmp_path, wor
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("all_nodes_copied")
 async def test_write_flood_is_not_reported_as_unbounded_growth(tmp_path):
     plan = VerifyPlan(seconds=5.0, faults=("flood",), seed=SEED, workload="lock", clients=2, keys=1)
 

@@ -17,9 +17,13 @@ def node_processes(directory: Path) -> list[int]:
 
 
 def node_of(directory: Path) -> int:
-    """Return the process id of the only node of `directory`."""
-    [pid] = node_processes(directory)
-    return pid
+    """Return the process id of the only node of `directory`, once a node that was replaced has exited."""
+
+    def only_node() -> int | None:
+        pid, *others = node_processes(directory)
+        return None if others else pid
+
+    return until("only one node runs", only_node)
 
 
 def kill_nodes(directory: Path) -> bool:
