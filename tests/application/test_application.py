@@ -13,7 +13,12 @@ from tests.support.variants import long
 
 SEARCHED_SEEDS = range(40)  # any change of the product changes the runs, so no single seed is known to detect a bug
 # Where the search begins, for bugs that few seeds detect. An outdated entry only makes the search longer.
-LIKELY_SEEDS = {"behind_node_answers": 8, "lost_claim_still_writes": 4}
+LIKELY_SEEDS = {
+    "behind_node_answers": 6,
+    "fence_ignored": 1,
+    "lost_claim_still_writes": 4,
+    "unknown_counts_as_aborted": 1,
+}
 
 
 # With seed 2 of the next test, these have each combination of stores and sharding strategy.

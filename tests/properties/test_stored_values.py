@@ -39,6 +39,7 @@ from aegis_replication.state_machine.commands import encode_query
 from tests.support.instance_lab import Lab
 from tests.support.stores import Node
 from tests.support.typed_values import PARIS, SECRET, Kind, Kinds, contents
+from tests.support.variants import long
 
 VALUES_PER_TYPE = 4
 
@@ -47,8 +48,7 @@ T = TypeVar("T")
 
 def seed_ranges(count: int) -> list[Any]:
     """Return `count` seeds for the fast tests, and eight times as many for the long ones."""
-    many = range(count, 9 * count)
-    return [pytest.param(range(count), id="few"), pytest.param(many, id="many", marks=pytest.mark.long)]
+    return [range(count), *long(range(count, 9 * count))]
 
 
 def in_json(leaf: Any) -> Any:

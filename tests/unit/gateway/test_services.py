@@ -20,6 +20,7 @@ from aegis_replication.state_machine.coordination import LimitHistory, Renew
 from aegis_replication.state_machine.index_commands import SEALED, is_status_key, state_of
 from tests.support import virtual_time
 from tests.support.etcd_calls import METHODS
+from tests.support.variants import long
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 
 ALL = {"key": b"\0", "range_end": b"\0"}
@@ -247,7 +248,7 @@ async def test_shared_watch_feeds_enforce_each_users_permissions(call, monkeypat
     assert len(events_of(await everything.drain())) == 6
 
 
-@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(each, marks=pytest.mark.long) for each in range(4, 30))])
+@pytest.mark.parametrize("seed", [*range(4), *long(*range(4, 30))])
 def test_each_watch_gets_complete_revisions_in_order_before_progress_reports(seed, monkeypatch):
     random, keys = Random(seed), [bytes(each) for length in (1, 2, 3) for each in product(b"ab", repeat=length)]
     monkeypatch.setattr(feeds, "EXACT_FEEDS_MAX", random.choice([2, 4, 64]))

@@ -16,6 +16,7 @@ from aegis_replication.storage._disk_store import gaps
 from aegis_replication.storage._disk_store.disk_store import DiskStore
 from aegis_replication.storage._disk_store.node_state import DiskState
 from tests.support.disk_extra import import_or_skip
+from tests.support.variants import long
 from tests.support.waiting import until
 
 reclaiming = import_or_skip("reclaiming")
@@ -113,7 +114,7 @@ def test_scans_equal_those_of_a_dict_across_deletions_puts_and_flushes(tmp_path,
 
 @pytest.mark.usefixtures("eager_gaps")
 @pytest.mark.parametrize("strategy", ["range", "hash"])
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 4))])
+@pytest.mark.parametrize("seed", [0, *long(*range(1, 4))])
 def test_a_store_equals_a_dict_across_deletions_splits_snapshots_and_crashes(tmp_path, strategy, seed):
     random, model = Random(seed), {}
     keys = sorted(b"%02d" % number + suffix for number in range(40) for suffix in (b"", b"\0", b"\xff"))

@@ -15,6 +15,7 @@ from aegis_replication.errors import ChangeRefused, InvalidArgument
 from aegis_replication.shard import Site
 from aegis_replication.shard.catalog import SHARDS_MAX, Sharding
 from aegis_replication.shard.reports import ReplicaReport, Report
+from tests.support.variants import long
 
 PERIOD_MS = 300
 MIB = 2**20
@@ -115,7 +116,7 @@ class Model:
         return len(self.catalog.placements)
 
 
-@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 6))])
+@pytest.mark.parametrize("seed", [1, *long(*range(2, 6))])
 @pytest.mark.parametrize("nodes", [4, 9, *(pytest.param(nodes, marks=pytest.mark.long) for nodes in (30, 100))])
 def test_uniform_load_spreads_over_all_nodes_and_then_nothing_moves(nodes, seed):
     model = Model(nodes, seed=seed)

@@ -226,7 +226,7 @@ def test_every_cursor_between_ties_resumes_exactly(strategy, monkeypatch):
 
 @pytest.mark.long
 @both_strategies
-@pytest.mark.parametrize("seed", range(1, 5))
+@pytest.mark.parametrize("seed", [1, *long(2, 3, 4)])
 @pytest.mark.parametrize("rows_max", [8, 100_000])
 def test_cursors_are_exact_or_refused_through_an_upgrade_and_random_changes(strategy, rows_max, seed, monkeypatch):
     """With a history that holds everything, none from after the upgrade is refused."""
