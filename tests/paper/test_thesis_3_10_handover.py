@@ -73,6 +73,19 @@ def test_transfer_is_aborted_when_target_is_too_slow() -> None:
     assert raft.may_propose
 
 
+@pytest.mark.parametrize("peer", ["b", "c"])
+def test_transfer_is_aborted_early_only_if_its_target_disconnects(peer: str) -> None:
+    """Writes don't wait an election timeout for a node that has stopped."""
+    raft = replicating()
+    raft.transfer("b")
+    settle(raft)
+
+    raft.on_peer_disconnected(peer)
+    time_out(raft)
+
+    assert raft.may_propose == (peer == "b")
+
+
 def test_transfer_completes_without_waiting_for_election_timeout() -> None:
     """Thesis §3.10: the target will most likely win at once."""
     cluster = Cluster("abc")

@@ -124,7 +124,7 @@ async def test_concurrent_writes_are_applied_once(shards):
     async with aegis.LocalCluster(3, shards=shards, timeout=HUNG_SECONDS) as cluster:
         db = cluster.client()
         await db.put("k", "v", consistency="all")
-        leader = cluster.nodes[await cluster.wait_leader()]  # with timeouts, which end a transfer to the stopped node
+        leader = cluster.nodes[await cluster.wait_leader()]
 
         async def write(key):
             return [await db.increment(key) for _ in range(20)]

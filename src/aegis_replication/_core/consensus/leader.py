@@ -413,7 +413,12 @@ class Leader(Role):
     # --- connections and damaged members ---
 
     def on_peer_disconnected(self, peer: NodeId) -> None:
-        """Treat the messages in flight to `peer` as lost. If reads depended on `peer`, ask the other followers."""
+        """Treat the messages in flight to `peer` as lost. If reads depended on `peer`, ask the other followers.
+
+        A leadership transfer to `peer` times out at the next heartbeat, so that writes don't wait for a stopped node.
+        """
+        if (transfer := self.leadership_transfer) is not None and transfer.target == peer:
+            transfer.deadline_ms = self.state.now_ms
         contact = self.heartbeat_rounds
         if contact.responders is not None and peer in contact.responders:
             contact.responders = None

@@ -74,7 +74,7 @@ def has_converged(raft: Raft, placement: Placement) -> bool:
 
 
 def transfer_to_preferred_leader(raft: Raft, catalog: Catalog) -> bool:
-    """Start a leadership transfer to the preferred leader if it has caught up. Return whether one started.
+    """Start a transfer to the preferred leader if it is connected and has caught up. Return whether one started.
 
     A draining or leaving node doesn't wait for a move, and first tries each voter that is up. If none of those can
     lead, for example because of priority 0, it tries the preferred leader even if that is draining too.
@@ -88,7 +88,7 @@ def transfer_to_preferred_leader(raft: Raft, catalog: Catalog) -> bool:
         targets = targets[:1] if has_converged(raft, placement) else []
     for target in targets:
         progress = role.replication.progress.get(target)
-        if progress is not None and progress.has_caught_up:
+        if progress is not None and progress.has_caught_up and target in raft.peer_infos:
             with suppress(ChangeRefused):
                 raft.transfer(target)
                 return True

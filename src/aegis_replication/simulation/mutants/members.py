@@ -191,6 +191,13 @@ def proposals_while_handing_over(propose: Any, leader: Leader, *arguments: Any, 
         return propose(leader, *arguments, **options)
 
 
+@bugs.around(Leader, "on_peer_disconnected")
+def transfer_waits_for_stopped_node(on_peer_disconnected: Any, leader: Leader, peer: NodeId) -> None:
+    """A leadership transfer keeps blocking writes after its target has disconnected."""
+    with replaced(leader, "leadership_transfer", None):
+        on_peer_disconnected(leader, peer)
+
+
 @bugs.instead(voting, "_is_last_resort")
 def priority_0_never_stands(state: ReplicaState) -> bool:
     """A node of priority 0 doesn't stand for election, however long nobody else leads."""

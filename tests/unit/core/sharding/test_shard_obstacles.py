@@ -1,5 +1,7 @@
 """Tests of the cluster manager with full disks, unreachable or draining nodes, and single replicas."""
 
+from unittest.mock import patch
+
 import msgspec
 import pytest
 
@@ -8,7 +10,7 @@ from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.admin import Transfer
 from aegis_replication._core.protocol.management import Describe, MoveReplica, SetNodeState, encode_management
 from aegis_replication._core.replica.events import DiskSpaceChanged
-from aegis_replication._core.sharding import decisions
+from aegis_replication._core.sharding import decisions, reconciliation
 from aegis_replication.shard.backups import Pause
 from tests.support.sharded_engines import SHARD, ShardedEngines
 
@@ -47,6 +49,20 @@ def test_draining_node_transfers_leadership_while_preferred_leader_is_down():
     cluster.manage(SetNodeState(name, "draining"))
 
     cluster.until(lambda: cluster.leader(SHARD) not in (name, None))
+
+
+@pytest.mark.parametrize("has_stopped", [False, True])
+def test_leadership_returns_to_the_preferred_leader_unless_it_has_just_stopped(has_stopped):
+    cluster = ShardedEngines()
+    cluster.raft("n1").transfer("n2")
+    with patch.object(reconciliation, "transfer_to_preferred_leader", return_value=False):
+        cluster.pass_time(400)
+    assert cluster.leader(SHARD) == "n2"
+
+    if has_stopped:
+        cluster.kill("n1")
+
+    assert reconciliation.transfer_to_preferred_leader(cluster.raft("n2"), cluster.catalog) != has_stopped
 
 
 def test_draining_node_receives_no_unreplicated_shard():
