@@ -166,7 +166,7 @@ class ShardedCluster(Cluster):
             yield "the catalog goes on changing"
 
     def _pending_shard_work(self, placement: Placement) -> Iterator[str]:
-        """Yield what a shard lacks: its copies, its wanted leader, or entries on some replica."""
+        """Yield what a shard lacks: its copies, its wanted leader, or entries or an intact state on some replica."""
         shard, hosts = placement.shard.id, [self.hosts[node] for node in placement.shard.voters]
         replicas = [host.replica(shard) for host in hosts if host.is_up and shard in host.engine.replicas]
         if not placement.is_settled or len(replicas) != self.catalog.sharding.replication_factor:
@@ -175,5 +175,7 @@ class ShardedCluster(Cluster):
             yield f"{replicas[0].node} doesn't lead shard {shard}"
         elif any(replica.applied != replicas[0].raft.log.last_index for replica in replicas):
             yield f"a replica of shard {shard} lags"
+        elif any(replica.raft.repair.lacks_state for replica in replicas):  # in an idle shard, it doesn't lag
+            yield f"a replica of shard {shard} hasn't been repaired"
         elif shard_state_of(replicas[0].machine).split_off is not None:
             yield f"shard {shard} keeps keys that it has split off"
