@@ -116,8 +116,13 @@ def _isolated_leader(plan: Plan, random: Random) -> Plan:
 
 
 def _disk_rollback_plan(plan: Plan, random: Random) -> Plan:
-    """Return a plan with no other fault: a node that has lost entries can't repair another node's log."""
-    return replace(plan, nodes=random.choice((3, 3, 5)), groups=1, gap_ms=400.0, kinds=("older_copy",), weather=CALM)
+    """Return a plan with no other fault: a node that has lost entries can't repair another node's log.
+
+    It has no rolling upgrade either. A rollback can leave a committed entry on a minority, and a restart of the leader
+    would then let the others elect a node without it.
+    """
+    nodes = random.choice((3, 3, 5))
+    return replace(plan, nodes=nodes, groups=1, gap_ms=400.0, kinds=("older_copy",), weather=CALM, may_upgrade=False)
 
 
 def _plan_without_faults(plan: Plan, random: Random) -> Plan:
