@@ -49,6 +49,8 @@ class MembershipChurn(Injector):
         configuration = self._configuration()
         if configuration is None or self.wiped_node is not None or not self._operator.is_idle:
             return
+        if self._has_damaged_store(configuration):
+            return  # with fewer voters, the intact ones might be unable to elect the leader that repairs it
         change = self._draw_member_change(configuration)
         if change is not None:
             is_joint = self._random.random() < 0.3 and not isinstance(change, AddLearner | Replace | SetAddress)
@@ -166,7 +168,7 @@ class MembershipChurn(Injector):
         wanted = self._cluster.hosts[node].peer_info.incarnation
         if not all(host.is_up for host in hosts):
             return False
-        if any(host.disk.store is not None and host.disk.store.needs_repair for host in hosts):
+        if self._has_damaged_store(configuration):
             return False  # its replicas may not have detected the damage yet
         rafts = [host.replica(GROUP).raft for host in hosts]
         return all(
@@ -183,6 +185,11 @@ class MembershipChurn(Injector):
         """Return the configuration of the leader with the highest term, or None without a leader."""
         leader = self._cluster.current_leader(GROUP)
         return None if leader is None else self._cluster.hosts[leader].replica(GROUP).raft.configuration
+
+    def _has_damaged_store(self, configuration: Configuration) -> bool:
+        """Return whether a member's disk store needs a repair."""
+        stores = (self._cluster.hosts[member].disk.store for member in configuration.members)
+        return any(store is not None and store.needs_repair for store in stores)
 
     def _new_host(self) -> tuple[NodeId, str, int] | None:
         """Start an empty node and return its name, address and incarnation; None if there are too many hosts."""
