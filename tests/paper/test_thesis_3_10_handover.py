@@ -86,6 +86,46 @@ def test_transfer_is_aborted_early_only_if_its_target_disconnects(peer: str) -> 
     assert raft.may_propose == (peer == "b")
 
 
+def leader_that_lost(peer: str):
+    """Return a leader that has received a last reply of `peer` after the end of their connection."""
+    raft = replicating()
+    raft.on_introduction(peer, PeerInfo())
+    raft.on_peer_disconnected(peer)
+    acknowledge(raft, "b", "c")
+    return raft
+
+
+def test_transfer_to_disconnected_node_is_refused_until_it_reconnects() -> None:
+    raft = leader_that_lost("b")
+    with pytest.raises(ChangeRefused, match="has disconnected"):
+        raft.transfer("b")
+    assert raft.may_propose
+
+    raft.on_introduction("b", PeerInfo())
+    raft.transfer("b")
+
+    assert raft.leadership_transfer.target == "b"
+
+
+@pytest.mark.parametrize(("lost", "chosen"), ["bc", "cb"])
+def test_transfer_without_target_chooses_a_connected_voter(lost: str, chosen: str) -> None:
+    raft = leader_that_lost(lost)
+
+    raft.transfer()
+
+    assert raft.leadership_transfer.target == chosen
+
+
+def test_transfer_works_after_a_disconnect_if_the_host_introduces_no_peers() -> None:
+    raft = replicating()
+    raft.on_peer_disconnected("b")
+    acknowledge(raft, "b")
+
+    raft.transfer("b")
+
+    assert raft.leadership_transfer.target == "b"
+
+
 def test_transfer_completes_without_waiting_for_election_timeout() -> None:
     """Thesis §3.10: the target will most likely win at once."""
     cluster = Cluster("abc")

@@ -102,13 +102,14 @@ def _check_leader(raft: Raft, role: Leader) -> None:
         assert progress.mode is REPLICATE or not progress.in_flight, f"{peer}: {progress.mode} in flight"
         assert progress.mode is PROBE or not progress.is_probing, f"{peer}: {progress.mode} is probing"
     _check_members(raft, role)
+    _check_transfer(role)
     if log.committed >= role.first_own and not any(progress.lost_index for progress in followers.values()):
         held = max(jointly_committed(each.voters, each.outgoing, matches) for each in raft.configurations.held)
         assert log.committed <= held, f"committed {log.committed}, a majority holds {held}"
 
 
 def _check_members(raft: Raft, role: Leader) -> None:
-    """Assert one change at a time, none before a commit in this term (thesis §4.1), no append after TimeoutNow."""
+    """Assert one change at a time, and none before a commit in this term (thesis §4.1)."""
     log, stack = raft.log, raft.configurations
     own = stack.index >= role.first_own
     assert not own or log.committed >= role.first_own, (
@@ -117,6 +118,14 @@ def _check_members(raft: Raft, role: Leader) -> None:
     if log.committed >= role.first_own:
         pending = stack.count_uncommitted(log.committed)
         assert pending <= 1, f"{pending} configurations are not committed yet"
-    transfer = role.leadership_transfer
-    if transfer is not None and transfer.is_sent:
+
+
+def _check_transfer(role: Leader) -> None:
+    """Assert that a transfer doesn't wait for a disconnected target, and that nothing is appended after TimeoutNow."""
+    state, log, transfer = role.state, role.state.log, role.leadership_transfer
+    if transfer is None:
+        return
+    if transfer.target in state.disconnected_members:
+        assert transfer.deadline_ms <= state.now_ms, f"writes wait for {transfer.target}, which has disconnected"
+    if transfer.is_sent:
         assert log.last_index == transfer.last_index, f"log grew to {log.last} after {transfer.target} was told to lead"

@@ -96,9 +96,9 @@ def check_target(state: ReplicaState, progress: Mapping[NodeId, Progress], targe
         )
     if state.priority_of(target) == 0:
         raise ChangeRefused(f"{target} has priority 0 and never leads: choose another node, or raise its priority")
-    if not _is_heard(state, progress.get(target)):
+    if not _is_responsive(state, progress, target):
         raise ChangeRefused(
-            f"{target} did not respond recently: choose another node, or find out why it is unresponsive"
+            f"{target} did not respond recently, or has disconnected: choose another node, or check {target}"
         )
 
 
@@ -109,11 +109,13 @@ def best_target(
     fit = [
         (state.priority_of(node), progress[node].match, node)
         for node in state.configuration.voters
-        if node in progress and node not in without and state.priority_of(node) > 0 and _is_heard(state, progress[node])
+        if node not in without and state.priority_of(node) > 0 and _is_responsive(state, progress, node)
     ]
     return max(fit)[2] if fit else None
 
 
-def _is_heard(state: ReplicaState, progress: Progress | None) -> bool:
-    """Whether a member was heard within the minimum election timeout."""
-    return progress is not None and state.now_ms - progress.heard_ms < state.config.election_timeout_min_ms
+def _is_responsive(state: ReplicaState, progress: Mapping[NodeId, Progress], node: NodeId) -> bool:
+    """Return whether `node` was heard within the minimum election timeout, and hasn't disconnected."""
+    if node not in progress or node in state.disconnected_members:
+        return False
+    return state.now_ms - progress[node].heard_ms < state.config.election_timeout_min_ms

@@ -133,6 +133,7 @@ class Raft(ReplicaView):
         state = self._state
         state.peer_infos[node] = introduction
         state.connected_ms[node] = state.now_ms
+        state.disconnected_members.discard(node)
         if state.is_damaged:
             self.repair.request_from(node)
         if introduction.configuration > state.configurations.newest:  # also of a member: it may have been added anew
@@ -140,9 +141,11 @@ class Raft(ReplicaView):
 
     def on_peer_disconnected(self, peer: NodeId) -> None:
         """Treat messages in flight to `peer` as lost, and drop its peer info: a different node may connect next."""
-        self._state.peer_infos.pop(peer, None)
-        self._state.connected_ms.pop(peer, None)
-        self._state.congested_ms.pop(peer, None)
+        state = self._state
+        state.peer_infos.pop(peer, None)
+        state.congested_ms.pop(peer, None)
+        if state.connected_ms.pop(peer, None) is not None:  # a host that introduces no peers won't report its return
+            state.disconnected_members = {peer, *state.disconnected_members} & state.configurations.members
         self._change_role(self.current_role.on_peer_disconnected(peer))
 
     def on_peer_congested(self, peer: NodeId, now_ms: float) -> None:

@@ -70,6 +70,8 @@ class ReplicaState(PersistentState):
         self.peer_infos: dict[NodeId, PeerInfo] = {}
         # When a connection with each peer was last made.
         self.connected_ms: dict[NodeId, float] = {}
+        # The members whose connection has ended, until they connect again.
+        self.disconnected_members: set[NodeId] = set()
         # When the link with each peer was last reported as congested.
         self.congested_ms: dict[NodeId, float] = {}
         # Nodes that aren't members here and have a later configuration, and which: listened to until that is here.

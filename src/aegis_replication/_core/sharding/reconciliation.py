@@ -88,7 +88,7 @@ def transfer_to_preferred_leader(raft: Raft, catalog: Catalog) -> bool:
         targets = targets[:1] if has_converged(raft, placement) else []
     for target in targets:
         progress = role.replication.progress.get(target)
-        if progress is not None and progress.has_caught_up and target in raft.peer_infos:
+        if progress is not None and progress.has_caught_up:
             with suppress(ChangeRefused):
                 raft.transfer(target)
                 return True

@@ -77,11 +77,19 @@ class MembershipChurn(Injector):
         return Remove(random.choice(removable)) if removable else None
 
     def inject_transfer_leader(self) -> None:
-        """Request a leadership transfer to a random voter, or to the leader's choice."""
+        """Request a leadership transfer to a random voter, or to the leader's choice. The voter may be killed."""
         configuration = self._configuration()
         if configuration is not None and self._operator.is_idle:
             target = self._random.choice((None, *configuration.voters))
             self._submit_request(Transfer(target))
+            if target is not None and self._random.random() < 0.3:
+                self._later(self._random.uniform(0.0, 5.0), self._kill_transfer_target, target)
+
+    def _kill_transfer_target(self, node: NodeId) -> None:
+        """Kill the process of `node`, just before or after the leader receives the request. The nemesis restarts it."""
+        if self._cluster.hosts[node].is_up:
+            self._cluster.crash(node, losing="nothing")
+            self._cluster.faults["transfer_target_killed"] += 1
 
     def remove(self, node: NodeId) -> None:
         """Request the removal of `node`, unless another change is in progress."""
@@ -225,6 +233,7 @@ KINDS = ("change_members", "transfer_leader", "wipe")
 FAULT_COUNTERS: tuple[str, ...] = (
     *_COUNTER_BY_CHANGE_TYPE.values(),
     "change_joint",
+    "transfer_target_killed",
     "disk_wiped",
     "wiped_refused",
     "stranger_refused",

@@ -198,6 +198,13 @@ def transfer_waits_for_stopped_node(on_peer_disconnected: Any, leader: Leader, p
         on_peer_disconnected(leader, peer)
 
 
+@bugs.around(Leader, "transfer")
+def transfer_to_stopped_node(transfer: Any, leader: Leader, *arguments: Any) -> None:
+    """A leadership transfer starts although its target has disconnected."""
+    with replaced(leader.state, "disconnected_members", set()):
+        transfer(leader, *arguments)
+
+
 @bugs.instead(voting, "_is_last_resort")
 def priority_0_never_stands(state: ReplicaState) -> bool:
     """A node of priority 0 doesn't stand for election, however long nobody else leads."""
