@@ -13,6 +13,7 @@ from hypothesis.internal.conjecture import providers
 from hypothesis.internal.entropy import deterministic_PRNG
 from xdist.scheduler import LoadScopeScheduling
 
+from aegis_replication._server import assembly
 from aegis_replication.storage.directory import DirectoryStorage
 from tests.support import disk_extra, steady_time
 
@@ -52,6 +53,12 @@ FIRST = ("tests/process/", "tests/application/", "tests/aging/", "tests/simulati
 collect_ignore = ["browser", "deploy", "interop", "machines", "manual"]
 
 SMALL_SEGMENT_BYTES = 2 * 1024 * 1024
+
+
+@pytest.fixture
+def quick_bootstrap(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a sole new voter from listening for seconds for calls from an earlier cluster."""
+    monkeypatch.setattr(assembly, "called_within", lambda address: 0.0)
 
 
 @pytest.fixture

@@ -82,9 +82,10 @@ def assert_as_documented(in_force: Settings, given: Settings, *ways: str, is_sha
 
 
 @pytest.fixture(autouse=True)
-def in_empty_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, small_segments: None) -> None:
+def in_empty_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, small_segments: None, quick_bootstrap: None
+) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(assembly, "called_within", lambda address: 0.0)  # no earlier cluster can call these nodes
     for name in [name for name in os.environ if name.startswith("AEGIS_")]:
         monkeypatch.delenv(name)
 

@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 
 import aegis_replication as aegis
-from aegis_replication._server import assembly
 from aegis_replication._server.node import Node
 from aegis_replication._tools.harness.processes import free_ports
 from aegis_replication.errors import ConfigError, Refused
@@ -28,12 +27,6 @@ class Place:
     def open(self, **options: Any) -> aegis.Database:
         told = {"peers": {self.name: self.peer_address}, "timeout": HUNG_SECONDS} | options
         return aegis.open(self.path, node_id=self.name, listen=self.listen, **told)
-
-
-@pytest.fixture
-def quick_bootstrap(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A sole new voter doesn't listen for seconds for calls from an earlier cluster."""
-    monkeypatch.setattr(assembly, "called_within", lambda address: 0.0)
 
 
 async def wait_heard(node: Node) -> None:
