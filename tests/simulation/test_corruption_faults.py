@@ -1,15 +1,19 @@
 """Injected corruption stays within what a cluster is guaranteed to survive, and isn't reported as a bug."""
 
 from random import Random
+from unittest.mock import patch
 
 import pytest
 
+from aegis_replication._core.consensus.leader import Leader
 from aegis_replication.errors import InvariantBroken
+from aegis_replication.shard.catalog import Sharding
 from aegis_replication.simulation import Cluster
 from aegis_replication.simulation.checkers.durability import check_published_snapshot
 from aegis_replication.simulation.cluster import CALM_CONFIG, GROUP
 from aegis_replication.simulation.faults.bit_rot import BitRot
 from aegis_replication.simulation.faults.churn import MembershipChurn
+from aegis_replication.simulation.shards.cluster import ShardedCluster
 from aegis_replication.simulation.store_engine import SimulatedEngine
 
 
@@ -38,6 +42,22 @@ def test_disk_is_wiped_only_if_no_store_has_undetected_damage(needs_repair: bool
     MembershipChurn(cluster, Random(1)).wipe_without_partition()
 
     assert cluster.faults["disk_wiped"] == (0 if needs_repair else 1)
+
+
+@pytest.mark.parametrize("is_sharded", [False, True])
+def test_recover_waits_for_the_repair_of_an_idle_replica(is_sharded: bool) -> None:
+    cluster = ShardedCluster(3, Sharding(shard_count=1), config=CALM_CONFIG) if is_sharded else settled_cluster(3)
+    cluster.put("key", "value")
+    cluster.recover()
+    group = max(cluster.watch.groups)
+    follower = next(raft for host in cluster.hosts.values() if not (raft := host.replica(group).raft).is_leader)
+    follower.on_state_damaged("a table file")
+
+    with patch.object(Leader, "on_member_behind"), pytest.raises(InvariantBroken, match="liveness"):
+        cluster.recover(within_ms=2_000)
+
+    cluster.recover()
+    assert not follower.repair.lacks_state
 
 
 def test_snapshot_check_excuses_only_injected_corruption() -> None:

@@ -110,9 +110,3 @@ def test_replicated_class_with_shards_runs_instances_scenario() -> None:
 def test_entry_appended_without_effects_causes_no_false_violation() -> None:
     """In this seed, the last pass of a turn appends a split command. It must be checked with that turn's time."""
     assert not run(237, scenario="shards").failures
-
-
-@pytest.mark.long
-def test_recovery_waits_for_the_repair_of_an_idle_shard() -> None:
-    """In this seed, a store is damaged just after a split, while the new shard's leader postpones snapshots."""
-    assert not run(2636283, scenario="disk-store-shards").failures

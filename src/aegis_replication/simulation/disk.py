@@ -327,8 +327,13 @@ class SimulatedDisk:
 
     @property
     def is_damaged(self) -> bool:
-        """Whether any flipped bit has not been overwritten."""
-        return bool(self._flipped_bits) or (self.store is not None and self.store.needs_repair)
+        """Whether any flipped bit has not been overwritten, or the store is damaged."""
+        return bool(self._flipped_bits) or self.is_store_damaged
+
+    @property
+    def is_store_damaged(self) -> bool:
+        """Whether the disk store needs a repair, even if its node hasn't detected that yet."""
+        return self.store is not None and self.store.needs_repair
 
     def put_back(self) -> None:
         """Restore all flipped bits that were not overwritten."""

@@ -410,6 +410,8 @@ def has_caught_up(hosts: Hosts, group: GroupId, goals: dict[GroupId, EntryId]) -
     if members.is_joint or members.promotions:
         return False
     replicas = [hosts[name].replica(group) for name in members.members]
+    if any(replica.raft.repair.lacks_state for replica in replicas):  # in an idle group, it doesn't lag
+        return False
     goal = goals.get(group)
     if goal is None or log.term_at(goal.index) not in (goal.term, None):
         goals[group] = log.last

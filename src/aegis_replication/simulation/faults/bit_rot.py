@@ -117,7 +117,7 @@ class BitRot(Injector):
         """Whether all corrupted disks are repaired, as far as their nodes know."""
         for node in sorted(self.corrupted_nodes):
             host = self._cluster.hosts[node]
-            if host.disk.store is not None and host.disk.store.needs_repair:
+            if host.disk.is_store_damaged:
                 continue
             if host.is_up and not any(each.raft.repair.is_needed for each in host.engine.replicas.values()):
                 self.corrupted_nodes.discard(node)

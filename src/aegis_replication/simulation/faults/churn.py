@@ -196,8 +196,7 @@ class MembershipChurn(Injector):
 
     def _has_damaged_store(self, configuration: Configuration) -> bool:
         """Return whether a member's disk store needs a repair."""
-        stores = (self._cluster.hosts[member].disk.store for member in configuration.members)
-        return any(store is not None and store.needs_repair for store in stores)
+        return any(self._cluster.hosts[member].disk.is_store_damaged for member in configuration.members)
 
     def _new_host(self) -> tuple[NodeId, str, int] | None:
         """Start an empty node and return its name, address and incarnation; None if there are too many hosts."""
