@@ -329,6 +329,19 @@ def test_close_fails_pending_calls_and_leaks_no_task_or_connection(
     run(story())
 
 
+def test_closed_client_opens_no_connection() -> None:
+    async def story() -> None:
+        cluster = FakeCluster()
+        async with cluster.client("a") as db:
+            await db.put("k", "v")
+
+        with pytest.raises(Unavailable, match="this client is closed"):
+            await db._exchange.links.get("a", 1.0)
+        assert not cluster.nodes["a"].connections
+
+    run(story())
+
+
 @pytest.mark.parametrize("given", ["a", "abc"])
 @pytest.mark.parametrize(
     ("voters", "advertised", "listed"),

@@ -7,6 +7,7 @@ import pytest
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication._core.sharding.load import LoadMeter
+from aegis_replication._server.node.metrics import _shard_metrics
 from aegis_replication.shard.catalog import Sharding
 from aegis_replication.state_machine.commands import Delete, Get, GetMany, Put, encode_command, encode_query
 from tests.support.sharded_engines import ShardedEngines, put_body
@@ -71,6 +72,7 @@ def test_busy_shard_splits_and_the_overview_has_its_load_and_the_reason():
     row = cluster.overview.shards[0]
     assert row.why.startswith("splits at")
     assert row.why.endswith("requests per second")
+    assert ("aegis_shard_last_change_info", 1, ("2", row.why)) in _shard_metrics(cluster.overview)
     cluster.rest()
     assert 0x50 < cluster.overview.shards[1].start[0] < 0xB0
 
