@@ -99,6 +99,8 @@ def test_tutorial_works_as_shown(project):
         return "settings/login_seconds" in service_log()
 
     until("a login warns of the invalid setting", is_default_used)
+    # A worker can't load its mirror without a majority, so it must have started before the outage.
+    until("the killed worker is replaced", lambda: service_log().count("startup complete") == 3)
     n2.kill()
     n2.wait()
     expect("api POST /login/ada", '{"detail":"try again"}\n')
