@@ -126,6 +126,18 @@ def test_transfer_works_after_a_disconnect_if_the_host_introduces_no_peers() -> 
     assert raft.leadership_transfer.target == "b"
 
 
+def test_target_that_has_just_restarted_takes_over() -> None:
+    cluster = Cluster("abc")
+    cluster.elect("a")
+    cluster.crash("b")
+    cluster.start("b")
+
+    cluster["a"].transfer("b")
+    cluster.run()
+
+    assert cluster.leader == "b"
+
+
 def test_transfer_completes_without_waiting_for_election_timeout() -> None:
     """Thesis §3.10: the target will most likely win at once."""
     cluster = Cluster("abc")

@@ -217,7 +217,9 @@ class Cluster(ClusterShards):
         if members.group == CATALOG_GROUP:
             await self._drain_shards(node, wait, on_progress, timeout)
             members = await self.client.members(timeout=timeout)
-        return await self.transfer(timeout=timeout) if members.leader == node else members.leader
+        if members.leader != node:
+            return members.leader
+        return await self.client._transfer_leadership(None, timeout, away_from=node)
 
     async def _find_node_info(self, node: NodeId, members: MemberList) -> NodeInfo:
         """Return `node` as its leader described it in `members`, and as it describes itself now."""

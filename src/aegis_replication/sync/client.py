@@ -157,7 +157,8 @@ class MembersClient(GeneratedTwin):
         """Transfer leadership to the node `target`, and return the name of the new leader.
 
         `target` defaults to the most suitable other voter. Writes continue during the leadership transfer. Raises
-        ChangeRefused if the node can't become leader.
+        ChangeRefused if the node can't become leader; a third node may have won the election instead. Without `target`,
+        the call returns whichever node has won, in rare cases the old leader.
         """
         return self._thread.call(self._inner.transfer_leader(target, timeout=timeout))
 

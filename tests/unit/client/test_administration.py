@@ -11,7 +11,15 @@ from aegis_replication._client.admin.object_backup import ObjectBackup, fetch_ob
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.admin import MemberList, MemberRow
 from aegis_replication._core.protocol.management import EnableShards, ShardingPlan
-from aegis_replication.errors import DeadlineExceeded, InvalidArgument, InvalidCommand, PermissionDenied, UnknownMember
+from aegis_replication.cluster import Cluster
+from aegis_replication.errors import (
+    ChangeRefused,
+    DeadlineExceeded,
+    InvalidArgument,
+    InvalidCommand,
+    PermissionDenied,
+    UnknownMember,
+)
 from tests.support.fake_nodes import FakeCluster
 from tests.support.virtual_time import run
 
@@ -29,9 +37,35 @@ def answered(call, *answers):
         cluster, script = FakeCluster("a"), chain(answers, repeat(answers[-1]))
         cluster.before = lambda connection, request: next(script)
         async with cluster.client(timeout=1) as db, asyncio.timeout(2):
-            await call(db)
+            return await call(db)
 
-    run(main())
+    return run(main())
+
+
+def led_by(leader):
+    return wire.OK, MemberList(1, leader, 1, 1, False, "", (replace(JOINING, node="a", role="voter"),))
+
+
+def elections(*winners):
+    """Return the answers to leadership transfers to b, after which `winners` win the elections in turn."""
+    return [answer for winner in winners for answer in ((wire.OK, "b"), led_by(winner))]
+
+
+def test_transfer_leader_retries_if_another_node_wins():
+    assert answered(lambda db: db.transfer_leader("b"), *elections("a", "c", "b")) == "b"
+
+
+def test_transfer_leader_raises_if_other_nodes_keep_winning():
+    with pytest.raises(ChangeRefused, match="c is the leader after 3 attempts to transfer leadership to b"):
+        answered(lambda db: db.transfer_leader("b"), *elections("a", "a", "c", "b"))
+
+
+def test_transfer_leader_without_target_accepts_any_winner():
+    assert answered(lambda db: db.transfer_leader(), *elections("c", "b")) == "c"
+
+
+def test_drain_retries_if_the_drained_node_wins():
+    assert answered(lambda db: Cluster(db).drain("a"), led_by("a"), *elections("a", "c", "b")) == "c"
 
 
 @pytest.mark.parametrize(

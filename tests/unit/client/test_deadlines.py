@@ -360,7 +360,7 @@ def test_transfer_leader_raises_no_retryable_error_after_the_transfer() -> None:
                 await db.members()
                 dialer.delay = 0.9
                 asyncio.get_running_loop().call_later(0.5, cluster.partition, ["n1"], ["n2"])
-                with pytest.raises(aegis.DeadlineExceeded, match="leadership was transferred"):
+                with pytest.raises(aegis.DeadlineExceeded, match="the leader has stepped down"):
                     await db.transfer_leader()
 
     run(main())

@@ -39,6 +39,7 @@ from aegis_replication._core.protocol.admin import (
 from aegis_replication.errors import (
     AegisError,
     ChangePending,
+    ChangeRefused,
     DeadlineExceeded,
     InvalidArgument,
     Refused,
@@ -49,6 +50,9 @@ from aegis_replication.transport.addresses import parse_address
 
 OnProgress: TypeAlias = Callable[[MemberList], None]
 """A callback that receives the current members about every 0.1 s during a change."""
+
+_TRANSFER_ATTEMPTS = 3
+"""How many elections one call may cause. Each pauses writes, so the call doesn't retry until its timeout."""
 
 
 class MembersClient(ClientBase):
@@ -167,11 +171,10 @@ class MembersClient(ClientBase):
         """Transfer leadership to the node `target`, and return the name of the new leader.
 
         `target` defaults to the most suitable other voter. Writes continue during the leadership transfer. Raises
-        ChangeRefused if the node can't become leader.
+        ChangeRefused if the node can't become leader; a third node may have won the election instead. Without `target`,
+        the call returns whichever node has won, in rare cases the old leader.
         """
-        deadline = self._deadline(timeout)
-        await self._administer(Transfer(target), deadline)
-        return (await self._members_after("leadership was transferred", deadline)).leader
+        return await self._transfer_leadership(target, timeout)
 
     async def set_lease(self, on: bool, *, timeout: float | None = None) -> MemberList:
         """Turn lease reads on or off for the cluster, and return the members, whose `lease_ms` is 0 if they are off.
@@ -206,6 +209,24 @@ class MembersClient(ClientBase):
 
     async def _hand_over_objects(self, node: NodeId, deadline: float) -> None:
         """Preserve the CRDT updates of a node before its removal. `Client` overrides this hook."""
+
+    async def _transfer_leadership(
+        self, target: NodeId | None, timeout: float | None, *, away_from: NodeId | None = None
+    ) -> NodeId:
+        """Make `target` the leader, or if it is None, any node except `away_from`. Return the leader.
+
+        The old leader replies when it steps down, before the election is decided, so the winner must be checked.
+        """
+        deadline, leader = self._deadline(timeout), away_from
+        for _ in range(_TRANSFER_ATTEMPTS):
+            await self._administer(Transfer(target), deadline)
+            leader = (await self._members_after("the leader has stepped down", deadline)).leader
+            if target in (None, leader) and leader != away_from:
+                return leader
+        raise ChangeRefused(
+            f"{leader} is the leader after {_TRANSFER_ATTEMPTS} attempts to transfer leadership to "
+            f"{target or 'another node'}: check the connections between the nodes with `aegis status`"
+        )
 
     async def _change(self, change: MemberChange, joint: bool, timeout: float | None) -> MemberList:
         """Request a membership change, and return the resulting members."""

@@ -458,6 +458,7 @@ class Leader(Role):
         """Stop accepting proposals, so that `target` can catch up."""
         deadline_ms = self.state.now_ms + self.state.config.election_timeout_max_ms
         self.leadership_transfer = LeadershipTransfer(target, deadline_ms, is_last=is_last)
+        self._is_heartbeat_due = True  # a target that has just restarted ignores TimeoutNow until it knows its leader
 
     def _send_timeout_now(self, transfer: LeadershipTransfer) -> None:
         """Send TimeoutNow to the transfer's target as soon as it has the whole log."""

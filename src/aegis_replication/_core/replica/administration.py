@@ -6,6 +6,7 @@ from math import ceil
 from aegis_replication._base.ids import LogIndex, NodeId
 from aegis_replication._core.consensus.configuration import Configuration
 from aegis_replication._core.consensus.leader import Leader
+from aegis_replication._core.consensus.leadership_transfer import LeadershipTransfer
 from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.protocol import wire
@@ -40,8 +41,9 @@ class Administration:
         self._changes: list[tuple[LogIndex, Caller, ShardingPlan | None]] = []
         # Requests that are already in effect: the round that must confirm this leader, and the caller of each.
         self._unchanged: deque[tuple[int, Caller]] = deque()
-        # Pending leadership transfers: the target and the caller of each.
-        self._transfers: list[tuple[NodeId, Caller]] = []
+        # Pending leadership transfers: the transfer, its caller, and once it is aborted, the round that must confirm
+        # this leader.
+        self._transfers: list[tuple[LeadershipTransfer, Caller, int | None]] = []
         # Members whose last connection was refused: the entry with the configuration that refused them, and why.
         self._refused: dict[NodeId, tuple[LogIndex, str]] = {}
 
@@ -72,7 +74,7 @@ class Administration:
         if isinstance(request, Transfer):
             raft.transfer(request.target)
             if raft.leadership_transfer is not None:  # else this replica is the target
-                self._transfers.append((raft.leadership_transfer.target, caller))
+                self._transfers.append((raft.leadership_transfer, caller, None))
                 return
         elif isinstance(request, SetLease):
             entry = raft.set_lease(ceil(raft.config.election_timeout_min_ms) if request.is_on else 0)
@@ -96,14 +98,7 @@ class Administration:
     def poll(self, now_ms: float, replies: list[Reply]) -> bool:
         """Answer completed changes and failed leadership transfers. Returns whether requests are still pending."""
         raft = self._raft
-        if raft.leadership_transfer is None:
-            for target, caller in self._transfers:
-                text = (
-                    f"{target} did not take over: {raft.node} remains the leader. Check the replication lag and the "
-                    f"log of {target}"
-                )
-                replies.append(reply_refused(caller, ChangeRefused(text)))
-            self._transfers.clear()
+        self._refuse_failed_transfers(replies)
         committed = 0 if raft.configuration.is_joint else raft.log.committed
         waiting, self._changes = self._changes, []
         for index, caller, plan in waiting:
@@ -115,13 +110,33 @@ class Administration:
             replies.append(reply_with(self._unchanged.popleft()[1], wire.OK, self.members()))
         return bool(self._changes or self._unchanged or self._transfers)
 
+    def _refuse_failed_transfers(self, replies: list[Reply]) -> None:
+        """Answer the callers of aborted leadership transfers.
+
+        A target that was sent TimeoutNow may have won without this node's knowledge, so a majority must first confirm
+        that this node still leads.
+        """
+        raft = self._raft
+        waiting, self._transfers = self._transfers, []
+        for transfer, caller, round_ in waiting:
+            if round_ is None and transfer is not raft.leadership_transfer:
+                round_ = raft.confirm_leadership() if transfer.is_sent else 0
+            if round_ is None or not raft.is_confirmed(round_):
+                self._transfers.append((transfer, caller, round_))
+                continue
+            text = (
+                f"{transfer.target} did not take over: {raft.node} remains the leader. Check the replication lag and "
+                f"the log of {transfer.target}"
+            )
+            replies.append(reply_refused(caller, ChangeRefused(text)))
+
     def fail_pending(self, replies: list[Reply]) -> list[Caller]:
-        """Answer that leadership transfers have succeeded, and that the outcome of changes is unknown.
+        """Answer transfers with OK, because this leader has stepped down, and changes with an unknown outcome.
 
         Returns the callers whose requests have changed nothing.
         """
-        for target, caller in self._transfers:
-            replies.append(reply_with(caller, wire.OK, target))
+        for transfer, caller, _ in self._transfers:
+            replies.append(reply_with(caller, wire.OK, transfer.target))
         for _, caller, _ in self._changes:
             replies.append(reply_with(caller, wire.UNKNOWN, "the leader stepped down before the request completed"))
         redirected = [caller for _, caller in self._unchanged]

@@ -205,6 +205,13 @@ def transfer_to_stopped_node(transfer: Any, leader: Leader, *arguments: Any) -> 
         transfer(leader, *arguments)
 
 
+@bugs.around(Leader, "_begin_transfer")
+def transfer_without_heartbeat(begin_transfer: Any, leader: Leader, *arguments: Any, **options: Any) -> None:
+    """TimeoutNow can be the first message that a restarted node receives from its leader."""
+    with replaced(leader, "_is_heartbeat_due", False):
+        begin_transfer(leader, *arguments, **options)
+
+
 @bugs.instead(voting, "_is_last_resort")
 def priority_0_never_stands(state: ReplicaState) -> bool:
     """A node of priority 0 doesn't stand for election, however long nobody else leads."""

@@ -17,7 +17,7 @@ from aegis_replication._core.protocol.admin import (
     refusal,
 )
 from aegis_replication._core.replica.administration import WAITING_MAX
-from aegis_replication._core.replica.events import LeavingSoon, PeerConnected, Received, Requested
+from aegis_replication._core.replica.events import LeavingSoon, PeerConnected, PeerDisconnected, Received, Requested
 from aegis_replication.errors import ChangePending, ChangeRefused, InvalidArgument, LearnerLags, ProtocolError
 from aegis_replication.log import EntryId
 from tests.support.engines import GROUP, Engines
@@ -171,6 +171,46 @@ def test_failed_transfer_is_reported_and_leader_keeps_serving(cluster: Engines):
     assert "did not take over: " in text
     assert cluster.leader == leader
     assert cluster.answer(put)[0] == wire.OK
+
+
+def test_transfer_is_not_refused_if_its_target_wins_unnoticed(cluster: Engines):
+    leader = cluster.leader
+    target = next(name for name in cluster.names if name != leader)
+    number = cluster.ask(leader, encode_admin(Transfer(target)), kind=wire.ADMIN)
+    cluster._carry_out(leader, cluster.engines[leader].take_effects())  # delivers TimeoutNow
+
+    cluster.cut.add(leader)
+    cluster.tell(leader, PeerDisconnected(target))
+    cluster.pass_time(600)
+
+    assert cluster.leader == target
+    assert cluster.answer(number) == (wire.OK, target)
+
+
+def test_transfer_is_refused_if_timeout_now_is_lost(cluster: Engines):
+    leader = cluster.leader
+    target = next(name for name in cluster.names if name != leader)
+    cluster.cut.add(target)
+
+    number = administer(cluster, Transfer(target))
+    cluster.pass_time(600)
+
+    assert cluster.leader == leader
+    assert cluster.answer(number)[0] == wire.CHANGE_REFUSED
+
+
+def test_transfer_aborted_before_timeout_now_is_refused_without_a_majority(cluster: Engines):
+    leader = cluster.leader
+    target = next(name for name in cluster.names if name != leader)
+    cluster.cut.add(leader)
+    cluster.put(leader, b"k", b"1")
+    cluster.run()
+
+    number = administer(cluster, Transfer(target), at=leader)
+    cluster.tell(leader, PeerDisconnected(target))
+    cluster.pass_time(600)
+
+    assert cluster.answer(number)[0] == wire.CHANGE_REFUSED
 
 
 def test_commands_wait_during_transfer_and_run_if_it_fails(cluster: Engines):
