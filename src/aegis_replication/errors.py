@@ -224,7 +224,7 @@ class NodeBehind(Unavailable):
 
 
 class ChangeRefused(AegisError):
-    """A membership change or leadership transfer was rejected and had no effect. The message says what to do."""
+    """A membership change was rejected and had no effect, or a leadership transfer failed. The message says why."""
 
 
 class NoPeerPort(ChangeRefused):

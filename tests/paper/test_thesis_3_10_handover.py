@@ -126,6 +126,39 @@ def test_transfer_works_after_a_disconnect_if_the_host_introduces_no_peers() -> 
     assert raft.leadership_transfer.target == "b"
 
 
+def test_timeout_now_is_repeated_with_each_heartbeat() -> None:
+    raft = replicating()
+    raft.transfer("b")
+    settle(raft)
+    assert told_to_lead(settle(raft)) == []
+
+    time_out(raft)
+
+    assert told_to_lead(settle(raft)) == ["b"]
+
+
+def test_transfer_without_target_tries_each_voter_once() -> None:
+    raft = replicating()
+    raft.transfer()
+
+    for target in "cb":
+        assert told_to_lead(settle(raft)) == [target]
+        raft.step(target, TimeoutNow(raft.term))
+
+    assert raft.may_propose
+
+
+@pytest.mark.parametrize("arguments", [{"target": "b"}, {"without": ["c"]}], ids=["named", "excluded"])
+def test_declined_transfer_does_not_fall_back_to_an_unwanted_voter(arguments) -> None:
+    raft = replicating()
+    raft.transfer(**arguments)
+    settle(raft)
+
+    raft.step("b", TimeoutNow(raft.term))
+
+    assert raft.may_propose
+
+
 def test_target_that_has_just_restarted_takes_over() -> None:
     cluster = Cluster("abc")
     cluster.elect("a")

@@ -7,6 +7,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from aegis_replication._base.ids import CATALOG_GROUP, NodeId
+from aegis_replication._client.admin.members import TRANSFER_ATTEMPTS
 from aegis_replication._client.client import Client
 from aegis_replication._core.protocol.admin import MemberList, MemberRow
 from aegis_replication._core.protocol.management import ShardOverview
@@ -217,9 +218,19 @@ class Cluster(ClusterShards):
         if members.group == CATALOG_GROUP:
             await self._drain_shards(node, wait, on_progress, timeout)
             members = await self.client.members(timeout=timeout)
-        if members.leader != node:
-            return members.leader
-        return await self.client._transfer_leadership(None, timeout, away_from=node)
+        return await self._transfer_away(node, timeout) if members.leader == node else members.leader
+
+    async def _transfer_away(self, node: NodeId, timeout: float | None) -> NodeId:
+        """Transfer leadership until a node other than `node` leads, and return that node."""
+        failure = ChangeRefused(f"{node} was elected again: check the logs of the other voters")
+        for _ in range(TRANSFER_ATTEMPTS):
+            try:
+                leader = await self.transfer(timeout=timeout)
+            except ChangeRefused as error:  # the successor may have stopped, or a concurrent drain may have succeeded
+                failure, leader = error, (await self.client.members(timeout=timeout)).leader
+            if leader != node:
+                return leader
+        raise failure
 
     async def _find_node_info(self, node: NodeId, members: MemberList) -> NodeInfo:
         """Return `node` as its leader described it in `members`, and as it describes itself now."""

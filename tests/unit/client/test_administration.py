@@ -64,6 +64,23 @@ def test_transfer_leader_without_target_accepts_any_winner():
     assert answered(lambda db: db.transfer_leader(), *elections("c", "b")) == "c"
 
 
+def test_transfer_leader_raises_no_retryable_error_after_another_node_has_won():
+    with pytest.raises(DeadlineExceeded, match="c was elected instead of b"):
+        answered(lambda db: db.transfer_leader("b"), *elections("c"), (wire.CHANGE_REFUSED, ("ChangePending", "busy")))
+
+
+@pytest.mark.parametrize("later", [[led_by("c")], [led_by("a"), *elections("c")]], ids=["concurrent drain", "retry"])
+def test_drain_succeeds_after_a_failed_transfer(later):
+    refusal = wire.CHANGE_REFUSED, ("ChangeRefused", "b did not take over")
+
+    assert answered(lambda db: Cluster(db).drain("a"), led_by("a"), refusal, *later) == "c"
+
+
+def test_drain_raises_if_the_drained_node_keeps_winning():
+    with pytest.raises(ChangeRefused, match="a was elected again"):
+        answered(lambda db: Cluster(db).drain("a"), led_by("a"), *elections("a", "a", "a", "b"))
+
+
 def test_drain_retries_if_the_drained_node_wins():
     assert answered(lambda db: Cluster(db).drain("a"), led_by("a"), *elections("a", "c", "b")) == "c"
 

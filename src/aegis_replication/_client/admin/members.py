@@ -51,7 +51,7 @@ from aegis_replication.transport.addresses import parse_address
 OnProgress: TypeAlias = Callable[[MemberList], None]
 """A callback that receives the current members about every 0.1 s during a change."""
 
-_TRANSFER_ATTEMPTS = 3
+TRANSFER_ATTEMPTS = 3
 """How many elections one call may cause. Each pauses writes, so the call doesn't retry until its timeout."""
 
 
@@ -174,7 +174,24 @@ class MembersClient(ClientBase):
         ChangeRefused if the node can't become leader; a third node may have won the election instead. Without `target`,
         the call returns whichever node has won, in rare cases the old leader.
         """
-        return await self._transfer_leadership(target, timeout)
+        deadline, leader = self._deadline(timeout), None
+        for _ in range(TRANSFER_ATTEMPTS):
+            try:
+                await self._administer(Transfer(target), deadline)
+            except Retryable as error:
+                if leader is None:
+                    raise
+                raise DeadlineExceeded(
+                    f"{leader} was elected instead of {target}, and a retry failed: {error}"
+                ) from None
+            # The old leader replies when it steps down, before the election is decided.
+            leader = (await self._members_after("the leader has stepped down", deadline)).leader
+            if target in (None, leader):
+                return leader
+        raise ChangeRefused(
+            f"{leader} is the leader after {TRANSFER_ATTEMPTS} attempts to transfer leadership to {target}: check the "
+            f"log of {target}"
+        )
 
     async def set_lease(self, on: bool, *, timeout: float | None = None) -> MemberList:
         """Turn lease reads on or off for the cluster, and return the members, whose `lease_ms` is 0 if they are off.
@@ -209,24 +226,6 @@ class MembersClient(ClientBase):
 
     async def _hand_over_objects(self, node: NodeId, deadline: float) -> None:
         """Preserve the CRDT updates of a node before its removal. `Client` overrides this hook."""
-
-    async def _transfer_leadership(
-        self, target: NodeId | None, timeout: float | None, *, away_from: NodeId | None = None
-    ) -> NodeId:
-        """Make `target` the leader, or if it is None, any node except `away_from`. Return the leader.
-
-        The old leader replies when it steps down, before the election is decided, so the winner must be checked.
-        """
-        deadline, leader = self._deadline(timeout), away_from
-        for _ in range(_TRANSFER_ATTEMPTS):
-            await self._administer(Transfer(target), deadline)
-            leader = (await self._members_after("the leader has stepped down", deadline)).leader
-            if target in (None, leader) and leader != away_from:
-                return leader
-        raise ChangeRefused(
-            f"{leader} is the leader after {_TRANSFER_ATTEMPTS} attempts to transfer leadership to "
-            f"{target or 'another node'}: check the connections between the nodes with `aegis status`"
-        )
 
     async def _change(self, change: MemberChange, joint: bool, timeout: float | None) -> MemberList:
         """Request a membership change, and return the resulting members."""

@@ -317,7 +317,7 @@ class Leader(Role):
         if asked and (configuration.lease_ms or len(configuration.voters) == 1):
             contact.confirm_reads()  # a single voter needs nobody else, and a lease may count newer acknowledgements
         if self.leadership_transfer is not None:
-            self._send_timeout_now(self.leadership_transfer)
+            self._send_timeout_now(self.leadership_transfer, is_heartbeat_due)
         return None
 
     def announce_commit(self) -> None:
@@ -445,6 +445,7 @@ class Leader(Role):
             if target in (None, transfer.target):
                 return
             raise ChangePending(f"leadership is already being transferred to {transfer.target}: try again shortly")
+        fallbacks = self.replication.progress.keys() - without if target is None else ()
         if target is None:
             target = best_target(state, self.replication.progress, without=without)
             if target is None:
@@ -452,30 +453,38 @@ class Leader(Role):
                     f"no other voter with a priority above 0 is responding: {state.node} remains the leader"
                 )
         check_target(state, self.replication.progress, target)
-        self._begin_transfer(target)
+        self._begin_transfer(target, fallbacks=fallbacks)
 
-    def _begin_transfer(self, target: NodeId, *, is_last: bool = False) -> None:
+    def _begin_transfer(self, target: NodeId, *, is_last: bool = False, fallbacks: Collection[NodeId] = ()) -> None:
         """Stop accepting proposals, so that `target` can catch up."""
         deadline_ms = self.state.now_ms + self.state.config.election_timeout_max_ms
-        self.leadership_transfer = LeadershipTransfer(target, deadline_ms, is_last=is_last)
+        self.leadership_transfer = LeadershipTransfer(target, deadline_ms, is_last=is_last, fallbacks=fallbacks)
         self._is_heartbeat_due = True  # a target that has just restarted ignores TimeoutNow until it knows its leader
 
-    def _send_timeout_now(self, transfer: LeadershipTransfer) -> None:
-        """Send TimeoutNow to the transfer's target as soon as it has the whole log."""
+    def _send_timeout_now(self, transfer: LeadershipTransfer, is_heartbeat_due: bool) -> None:
+        """Send TimeoutNow to the transfer's target as soon as it has the whole log.
+
+        Each heartbeat repeats the message, because it is lost if the connection to the target isn't up yet.
+        """
         state = self.state
-        if transfer.may_send_timeout_now(self.replication.progress.get(transfer.target), state.log.last_index):
+        is_repeated = transfer.is_sent and is_heartbeat_due
+        if is_repeated or transfer.may_send_timeout_now(
+            self.replication.progress.get(transfer.target), state.log.last_index
+        ):
             transfer.last_index = state.log.last_index
             self.heartbeat_rounds.lease.give_up()  # from now on another may lead at any time
             state.send(transfer.target, TimeoutNow(state.term))
 
     def on_timeout_now(self, source: NodeId, message: TimeoutNow) -> Transition | None:
-        """Abort the leadership transfer, because the target has declined by returning TimeoutNow."""
+        """Try another target or abort the transfer, because the target has declined by returning TimeoutNow."""
         transfer = self.leadership_transfer
         if transfer is None or not transfer.is_sent or transfer.target != source:
             return None  # it comes late
         if transfer.is_last:
             return to_follower(None, "is no longer a voter")
         self._succession.on_declined(source)
+        if transfer.try_fallback(self.state, self.replication.progress):
+            return None
         self.leadership_transfer = None
         self.state.note_change(f"{source} can't lead now (see its log): {self.state.node} remains the leader")
         return None

@@ -17,8 +17,12 @@ _DOUBLINGS_MAX = 6
 class LeadershipTransfer:
     """One leadership transfer. The leader refuses proposals meanwhile, so that the target can catch up."""
 
-    def __init__(self, target: NodeId, deadline_ms: float, *, is_last: bool) -> None:
+    def __init__(
+        self, target: NodeId, deadline_ms: float, *, is_last: bool, fallbacks: Collection[NodeId] = ()
+    ) -> None:
         self.target = target
+        # The nodes that may replace a target that declines. Empty if the caller has named the target.
+        self._fallbacks = set(fallbacks)
         # When the attempt is given up: proposals wait, and a target that needs longer isn't the right one.
         self.deadline_ms = deadline_ms
         # Whether this leader is no voter any more. Then it stops leading even if the target doesn't take over.
@@ -34,6 +38,14 @@ class LeadershipTransfer:
     def may_send_timeout_now(self, progress: Progress | None, last_index: LogIndex) -> bool:
         """Return whether TimeoutNow may be sent. The target needs the whole log to win its election."""
         return not self.is_sent and progress is not None and progress.match == last_index
+
+    def try_fallback(self, state: ReplicaState, progress: Mapping[NodeId, Progress]) -> bool:
+        """Replace a target that has declined, and keep the deadline. Return whether there is another candidate."""
+        self._fallbacks.discard(self.target)
+        target = best_target(state, progress, without=progress.keys() - self._fallbacks)
+        if target is not None:
+            self.target, self.last_index = target, 0
+        return target is not None
 
 
 class SuccessorChooser:
@@ -114,8 +126,17 @@ def best_target(
     return max(fit)[2] if fit else None
 
 
+def reconnecting_voters(state: ReplicaState, progress: Mapping[NodeId, Progress]) -> list[NodeId]:
+    """Return the voters that disconnected so recently that they may be about to reconnect."""
+    voters = state.configuration.voters
+    return [node for node in voters if node in state.disconnected_members and _is_heard(state, progress.get(node))]
+
+
 def _is_responsive(state: ReplicaState, progress: Mapping[NodeId, Progress], node: NodeId) -> bool:
-    """Return whether `node` was heard within the minimum election timeout, and hasn't disconnected."""
-    if node not in progress or node in state.disconnected_members:
-        return False
-    return state.now_ms - progress[node].heard_ms < state.config.election_timeout_min_ms
+    """Return whether `node` was heard recently, and hasn't disconnected."""
+    return node not in state.disconnected_members and _is_heard(state, progress.get(node))
+
+
+def _is_heard(state: ReplicaState, progress: Progress | None) -> bool:
+    """Return whether a member was heard within the minimum election timeout."""
+    return progress is not None and state.now_ms - progress.heard_ms < state.config.election_timeout_min_ms

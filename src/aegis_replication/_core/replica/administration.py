@@ -6,7 +6,7 @@ from math import ceil
 from aegis_replication._base.ids import LogIndex, NodeId
 from aegis_replication._core.consensus.configuration import Configuration
 from aegis_replication._core.consensus.leader import Leader
-from aegis_replication._core.consensus.leadership_transfer import LeadershipTransfer
+from aegis_replication._core.consensus.leadership_transfer import LeadershipTransfer, reconnecting_voters
 from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.protocol import wire
@@ -72,7 +72,7 @@ class Administration:
         entry: Entry | None = None
         plan: ShardingPlan | None = None
         if isinstance(request, Transfer):
-            raft.transfer(request.target)
+            self._start_transfer(request.target)
             if raft.leadership_transfer is not None:  # else this replica is the target
                 self._transfers.append((raft.leadership_transfer, caller, None))
                 return
@@ -94,6 +94,19 @@ class Administration:
             replies.append(reply_with(caller, wire.OK, plan or self.members()))
         else:
             self._unchanged.append((raft.confirm_leadership(), caller))
+
+    def _start_transfer(self, target: NodeId | None) -> None:
+        """Start a leadership transfer. Raises ChangePending, which clients retry, if it may be possible in a moment."""
+        raft, role = self._raft, self._leader
+        if target == raft.node and (transfer := raft.leadership_transfer) is not None:
+            raise ChangePending(f"leadership is being transferred to {transfer.target}: try again shortly")
+        try:
+            raft.transfer(target)
+        except ChangeRefused:
+            for node in reconnecting_voters(role.state, role.replication.progress):
+                if target in (None, node):
+                    raise ChangePending(f"{node} has just disconnected: try again shortly") from None
+            raise
 
     def poll(self, now_ms: float, replies: list[Reply]) -> bool:
         """Answer completed changes and failed leadership transfers. Returns whether requests are still pending."""

@@ -212,6 +212,18 @@ def transfer_without_heartbeat(begin_transfer: Any, leader: Leader, *arguments: 
         begin_transfer(leader, *arguments, **options)
 
 
+@bugs.around(Leader, "_send_timeout_now")
+def timeout_now_sent_once(send: Any, leader: Leader, transfer: LeadershipTransfer, is_heartbeat_due: bool) -> None:
+    """A lost TimeoutNow isn't repeated."""
+    send(leader, transfer, False)
+
+
+@bugs.instead(LeadershipTransfer, "try_fallback")
+def transfer_without_fallback(transfer: LeadershipTransfer, *arguments: Any) -> bool:
+    """A leader gives up a transfer when its first choice declines."""
+    return False
+
+
 @bugs.instead(voting, "_is_last_resort")
 def priority_0_never_stands(state: ReplicaState) -> bool:
     """A node of priority 0 doesn't stand for election, however long nobody else leads."""

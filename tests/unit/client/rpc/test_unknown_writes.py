@@ -131,7 +131,7 @@ def test_timeout_after_a_leadership_transfer_reports_the_transfer():
         cluster, replies = FakeCluster(), iter([(wire.OK, None)])
         cluster.before = lambda connection, request: next(replies, None)
 
-        with pytest.raises(DeadlineExceeded, match="leadership was transferred"):
+        with pytest.raises(DeadlineExceeded, match="the leader has stepped down"):
             await cluster.client().transfer_leader()
 
     run(main())

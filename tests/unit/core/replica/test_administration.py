@@ -213,6 +213,30 @@ def test_transfer_aborted_before_timeout_now_is_refused_without_a_majority(clust
     assert cluster.answer(number)[0] == wire.CHANGE_REFUSED
 
 
+@pytest.mark.parametrize("is_named", [True, False])
+def test_transfer_to_a_disconnected_voter_is_retryable_for_an_election_timeout(cluster: Engines, is_named):
+    leader = cluster.leader
+    others = [name for name in cluster.names if name != leader]
+    request = Transfer(others[0] if is_named else None)
+    for name in others:
+        cluster.cut.add(name)
+        cluster.tell(leader, PeerConnected(name, PeerInfo()))
+        cluster.tell(leader, PeerDisconnected(name))
+
+    assert cluster.answer(administer(cluster, request))[1][0] == "ChangePending"
+    assert cluster.replica(leader).raft.may_propose
+    cluster.pass_time(160)
+    assert cluster.answer(administer(cluster, request))[1][0] == "ChangeRefused"
+
+
+def test_transfer_to_the_leader_does_not_join_a_transfer_to_another_node(cluster: Engines):
+    target = next(name for name in cluster.names if name != cluster.leader)
+    cluster.cut.add(target)
+    administer(cluster, Transfer(target))
+
+    assert cluster.answer(administer(cluster, Transfer(cluster.leader)))[1][0] == "ChangePending"
+
+
 def test_commands_wait_during_transfer_and_run_if_it_fails(cluster: Engines):
     leader = cluster.leader
     target = next(name for name in cluster.names if name != leader)
