@@ -159,6 +159,29 @@ def test_declined_transfer_does_not_fall_back_to_an_unwanted_voter(arguments) ->
     assert raft.may_propose
 
 
+def test_transfer_without_target_outlives_a_declined_transfer_that_it_has_joined() -> None:
+    raft = replicating()
+    raft.transfer("b")
+    settle(raft)
+
+    raft.transfer()
+    raft.step("b", TimeoutNow(raft.term))
+
+    assert told_to_lead(settle(raft)) == ["c"]
+
+
+@pytest.mark.parametrize(("without", "chosen"), [([], "b"), (["b"], "c")])
+def test_voter_that_failed_to_take_over_is_chosen_last(without, chosen) -> None:
+    raft = replicating()
+    raft.transfer("c")
+    settle(raft)
+    raft.step("c", TimeoutNow(raft.term))
+
+    raft.transfer(without=without)
+
+    assert told_to_lead(settle(raft)) == [chosen]
+
+
 def test_target_that_has_just_restarted_takes_over() -> None:
     cluster = Cluster("abc")
     cluster.elect("a")

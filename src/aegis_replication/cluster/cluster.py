@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from aegis_replication._base.ids import CATALOG_GROUP, NodeId
 from aegis_replication._client.admin.members import TRANSFER_ATTEMPTS
+from aegis_replication._client.arguments import seconds_until
 from aegis_replication._client.client import Client
 from aegis_replication._core.protocol.admin import MemberList, MemberRow
 from aegis_replication._core.protocol.management import ShardOverview
@@ -223,11 +224,12 @@ class Cluster(ClusterShards):
     async def _transfer_away(self, node: NodeId, timeout: float | None) -> NodeId:
         """Transfer leadership until a node other than `node` leads, and return that node."""
         failure = ChangeRefused(f"{node} was elected again: check the logs of the other voters")
+        deadline = self.client._deadline(timeout)
         for _ in range(TRANSFER_ATTEMPTS):
             try:
-                leader = await self.transfer(timeout=timeout)
+                leader = await self.transfer(timeout=seconds_until(deadline))
             except ChangeRefused as error:  # the successor may have stopped, or a concurrent drain may have succeeded
-                failure, leader = error, (await self.client.members(timeout=timeout)).leader
+                failure, leader = error, (await self.client.members(timeout=seconds_until(deadline))).leader
             if leader != node:
                 return leader
         raise failure

@@ -159,6 +159,9 @@ class MembersClient(GeneratedTwin):
         `target` defaults to the most suitable other voter. Writes continue during the leadership transfer. Raises
         ChangeRefused if the node can't become leader; a third node may have won the election instead. Without `target`,
         the call returns whichever node has won, in rare cases the old leader.
+
+        The call waits up to an election timeout for a target that has just disconnected, and raises ChangePending if
+        `timeout` ends first. A node that was down for longer is refused until it has answered the leader again.
         """
         return self._thread.call(self._inner.transfer_leader(target, timeout=timeout))
 

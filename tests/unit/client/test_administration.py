@@ -81,6 +81,19 @@ def test_drain_raises_if_the_drained_node_keeps_winning():
         answered(lambda db: Cluster(db).drain("a"), led_by("a"), *elections("a", "a", "a", "b"))
 
 
+def test_attempts_of_drain_share_one_timeout():
+    timeouts = []
+
+    class SlowCluster(Cluster):
+        async def transfer(self, target=None, *, timeout=None):
+            timeouts.append(timeout)
+            await asyncio.sleep(0.25)
+            return "a" if len(timeouts) < 3 else "b"
+
+    assert answered(lambda db: SlowCluster(db).drain("a"), led_by("a")) == "b"
+    assert timeouts == pytest.approx([1.0, 0.75, 0.5], abs=0.01)
+
+
 def test_drain_retries_if_the_drained_node_wins():
     assert answered(lambda db: Cluster(db).drain("a"), led_by("a"), *elections("a", "c", "b")) == "c"
 

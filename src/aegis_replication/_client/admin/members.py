@@ -173,6 +173,9 @@ class MembersClient(ClientBase):
         `target` defaults to the most suitable other voter. Writes continue during the leadership transfer. Raises
         ChangeRefused if the node can't become leader; a third node may have won the election instead. Without `target`,
         the call returns whichever node has won, in rare cases the old leader.
+
+        The call waits up to an election timeout for a target that has just disconnected, and raises ChangePending if
+        `timeout` ends first. A node that was down for longer is refused until it has answered the leader again.
         """
         deadline, leader = self._deadline(timeout), None
         for _ in range(TRANSFER_ATTEMPTS):

@@ -434,20 +434,21 @@ class Leader(Role):
     def transfer(self, target: NodeId | None, without: Collection[NodeId] = ()) -> None:
         """Start a leadership transfer to `target`, or to the best candidate that isn't in `without`.
 
-        Does nothing if `target` is this node. During a transfer, does nothing if `target` is None or the target of that
+        Does nothing if `target` is this node. During a transfer, joins it if `target` is None or the target of that
         transfer, and otherwise raises ChangePending. Raises UnknownMember if `target` is not a voter, and ChangeRefused
         if it can't take over now or there is no candidate.
         """
         state = self.state
         if target == state.node:
             return
+        fallbacks = self.replication.progress.keys() - without if target is None else ()
         if (transfer := self.leadership_transfer) is not None:
             if target in (None, transfer.target):
+                transfer.fallbacks.update(fallbacks)
                 return
             raise ChangePending(f"leadership is already being transferred to {transfer.target}: try again shortly")
-        fallbacks = self.replication.progress.keys() - without if target is None else ()
         if target is None:
-            target = best_target(state, self.replication.progress, without=without)
+            target = self._succession.choose_on_request(without)
             if target is None:
                 raise ChangeRefused(
                     f"no other voter with a priority above 0 is responding: {state.node} remains the leader"
@@ -467,12 +468,11 @@ class Leader(Role):
         Each heartbeat repeats the message, because it is lost if the connection to the target isn't up yet.
         """
         state = self.state
-        is_repeated = transfer.is_sent and is_heartbeat_due
-        if is_repeated or transfer.may_send_timeout_now(
-            self.replication.progress.get(transfer.target), state.log.last_index
-        ):
+        if transfer.may_send_timeout_now(self.replication.progress.get(transfer.target), state.log.last_index):
             transfer.last_index = state.log.last_index
             self.heartbeat_rounds.lease.give_up()  # from now on another may lead at any time
+            state.send(transfer.target, TimeoutNow(state.term))
+        elif transfer.is_sent and is_heartbeat_due:
             state.send(transfer.target, TimeoutNow(state.term))
 
     def on_timeout_now(self, source: NodeId, message: TimeoutNow) -> Transition | None:

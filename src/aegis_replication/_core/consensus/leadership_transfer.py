@@ -21,8 +21,8 @@ class LeadershipTransfer:
         self, target: NodeId, deadline_ms: float, *, is_last: bool, fallbacks: Collection[NodeId] = ()
     ) -> None:
         self.target = target
-        # The nodes that may replace a target that declines. Empty if the caller has named the target.
-        self._fallbacks = set(fallbacks)
+        # The nodes that may replace a target that declines. Empty unless a caller has left the choice to the leader.
+        self.fallbacks = set(fallbacks)
         # When the attempt is given up: proposals wait, and a target that needs longer isn't the right one.
         self.deadline_ms = deadline_ms
         # Whether this leader is no voter any more. Then it stops leading even if the target doesn't take over.
@@ -41,19 +41,19 @@ class LeadershipTransfer:
 
     def try_fallback(self, state: ReplicaState, progress: Mapping[NodeId, Progress]) -> bool:
         """Replace a target that has declined, and keep the deadline. Return whether there is another candidate."""
-        self._fallbacks.discard(self.target)
-        target = best_target(state, progress, without=progress.keys() - self._fallbacks)
+        self.fallbacks.discard(self.target)
+        target = best_target(state, progress, without=progress.keys() - self.fallbacks)
         if target is not None:
             self.target, self.last_index = target, 0
         return target is not None
 
 
 class SuccessorChooser:
-    """Chooses the target of an automatic transfer: a voter of higher priority, or any voter if the disk is full."""
+    """Chooses the target of a transfer for which no caller has named one."""
 
     def __init__(self, state: ReplicaState, progress: Mapping[NodeId, Progress]) -> None:
         self._state, self._progress = state, progress
-        # Those that didn't take over while this leader's disk was full: perhaps theirs are, too.
+        # The nodes that have failed to take over from this leader.
         self._declined: set[NodeId] = set()
         # Since when there has been no reason to look for a better one.
         self._stable_since_ms = state.now_ms
@@ -63,8 +63,13 @@ class SuccessorChooser:
         self._declined.add(target)
         self._stable_since_ms = self._state.now_ms
 
+    def choose_on_request(self, without: Collection[NodeId]) -> NodeId | None:
+        """Return the best successor that isn't in `without`. Nodes that have failed to take over come last."""
+        untried = best_target(self._state, self._progress, without={*without, *self._declined})
+        return untried or best_target(self._state, self._progress, without=without)
+
     def choose(self) -> NodeId | None:
-        """Return the node to transfer leadership to, or None to keep it."""
+        """Return a voter of higher priority, or any voter if the disk is full. None means that this node stays."""
         state = self._state
         pause_ms = RETRY_PAUSE_TIMEOUTS * state.config.election_timeout_max_ms
         settled_for_ms = state.now_ms - self._stable_since_ms

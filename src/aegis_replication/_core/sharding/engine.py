@@ -377,9 +377,11 @@ class ShardedEngine(ReplicationEngine):
         replica.on_introduction(peer, told)
 
     def _on_leaving_soon(self, event: LeavingSoon) -> None:
-        """Transfer leadership of all groups, and decline transfers to this node."""
+        """Transfer leadership of all groups, to drained nodes only as a last resort. Decline transfers to this node."""
         self._is_leaving = True
-        super()._on_leaving_soon(event)
+        drained = {node for node, row in self.catalog.nodes.items() if row.wanted != "up"}
+        super()._on_leaving_soon(LeavingSoon(unreachable=event.unreachable | drained))
+        super()._on_leaving_soon(event)  # for the groups that have no other successor
 
     def _on_disk_space_changed(self, event: DiskSpaceChanged) -> None:
         """Tell all replicas whether the disk is full, and remember it for those that are opened later."""
