@@ -80,7 +80,11 @@ class BandwidthRun(Run):
         self._has_silent_leader = not options.shards and random.random() < 0.3
         arguments: dict[str, Any] = {
             "seed": seed,
-            "config": RaftConfig(snapshot_threshold=12, trailing_entries=random.choice((0, 20))),
+            "config": RaftConfig(
+                snapshot_threshold=12,
+                trailing_entries=random.choice((0, 20)),
+                append_bytes_max=RaftConfig().append_bytes_max // SCALE,  # the window follows from it
+            ),
             "flush_aside": self._has_silent_leader or random.random() < 0.5,
             "priorities": {_LATE_NODE: 0} if self._has_late_node else {},  # or it would be handed its shards back
         }
