@@ -89,6 +89,8 @@ class Chain:
         self.fault = ("", "")
         # Headers after `end` that were written for the place where they stand.
         self.leftover_headers: list[Header] = []
+        # The bytes at `end` that the next record's header will replace.
+        self.bytes_at_end = b""
         # Records before `end` that aren't as they were written, and of which enough is known to continue.
         self.damage: list[Damage] = []
         # The position up to which the log was flushed when the last record was written.
@@ -107,6 +109,7 @@ class Chain:
                 )
                 if record is None:
                     self.end = position_of(segment, offset)
+                    self.bytes_at_end = data[offset : offset + HEADER_BYTES]
                     self.leftover_headers = self._headers_after(segment, data, offset, later)
                     return
                 header = record.header

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from aegis_replication._base.ids import GroupId
 from aegis_replication.errors import CorruptRecord, DiskFailed
 from aegis_replication.log import NOTHING, HardState, LogWrite, RecoveredGroup, SnapshotMeta
-from aegis_replication.storage.files import Files, opened
+from aegis_replication.storage.files import Files, is_full, opened
 from aegis_replication.storage.live import LiveRecords
 from aegis_replication.storage.records import NO_PLACE, BaseBody, checksum_seed, offset_of, segment_of
 from aegis_replication.storage.recovery import Chain, RecoveredRecords, replay
@@ -91,6 +91,23 @@ def cut_unfinished_write(files: Files, segments: SegmentFiles, chain: Chain) -> 
         with opened(files, segments.path_of(segment), "write") as handle:
             files.pwritev(handle, (bytes(end - begin),), begin)
             files.sync(handle)
+    if first not in ends and any(chain.bytes_at_end):
+        _erase_torn_header(files, segments, chain)
+
+
+def _erase_torn_header(files: Files, segments: SegmentFiles, chain: Chain) -> None:
+    """Zero what may be part of a header at the log's end, durably.
+
+    Headers for one position begin alike, so a second torn write could supply the sector that the first one has lost.
+    """
+    with opened(files, segments.path_of(segment_of(chain.end)), "write") as handle:
+        try:
+            files.pwritev(handle, (bytes(len(chain.bytes_at_end)),), offset_of(chain.end))
+        except OSError as error:
+            # A recycled segment has such bytes after a clean stop too, and must open on a full copy-on-write disk.
+            if not is_full(error):
+                raise
+        files.sync(handle)
 
 
 def _enter_group(live: LiveRecords, group: GroupId, found: RecoveredRecords) -> RecoveredGroup:

@@ -109,6 +109,46 @@ def test_truncated_records_never_reappear(lab: Lab) -> None:
     assert cut_and_write_the_same_again(lab) == HardState()
 
 
+def tear_two_votes(lab: Lab, cut: int) -> HardState:
+    """Lose the first `cut` bytes of a vote, restart, and keep only those bytes of another vote."""
+    lab.start()
+    lab.write(lab.append(1, 3))
+    path, start = lab.segment_path(1), records.offset_of(lab.storage._wal.end)
+    lab.write(lab.vote(5, "n1"), durable=False)
+    lab.disk.kill()
+    lab.overwrite(path, start, bytes(cut))
+    assert lab.start()[1].hard_state == HardState()
+    lab.disk.cut_power("unsynced")
+    lab.start()
+    rest = lab.read(path)[start + cut : start + 512]
+    lab.write(lab.vote(5, "n2"), durable=False)
+    lab.disk.kill()
+    lab.overwrite(path, start + cut, rest)
+    return lab.start()[1].hard_state
+
+
+@pytest.mark.parametrize("cut", [16, 32])
+def test_second_torn_write_does_not_complete_the_first(lab: Lab, cut: int) -> None:
+    assert tear_two_votes(lab, cut) == HardState()
+
+
+def test_mutant_that_keeps_a_torn_header_resurrects_its_record(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(wal_opening, "_erase_torn_header", lambda files, segments, chain: None)
+
+    assert tear_two_votes(lab, 16) == HardState(5, "n1")
+
+
+def test_log_in_a_recycled_segment_opens_on_a_full_copy_on_write_disk(lab: Lab) -> None:
+    lab.start()
+    earlier_life_behind(lab)
+    lab.write(lab.vote(3, "n2"))
+    lab.disk.kill()
+    lab.disk.full = lab.disk.full_in_place = True
+
+    assert lab.start()[1].hard_state == HardState(3, "n2")
+    assert lab.disk.faults["disk_full"]
+
+
 def test_mutant_that_skips_truncation_resurrects_old_records(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(wal_opening, "cut_unfinished_write", lambda files, segments, chain: None)
 
