@@ -106,6 +106,23 @@ def test_rename_is_lost_without_directory_sync() -> None:
     assert read(disk) == b"old"
 
 
+def test_unsynced_rename_never_moves_an_earlier_file_of_the_same_name() -> None:
+    found = set()
+    for seed in range(50):
+        disk, aside = disk_with(b"old"), f"{ROOT}/aside"
+        disk.random.seed(seed)
+        disk.close(disk.open(aside, "create"))
+        disk.sync_directory(ROOT)
+        disk.unlink(aside)
+        disk.pwritev(disk.open(aside, "create", dsync=True), [b"new"], 0)
+        disk.rename(aside, PATH)
+
+        disk.cut_power("some")
+        found.add(read(disk))
+
+    assert found == {b"old", b"new"}
+
+
 def test_unsynced_directory_is_lost_with_its_files() -> None:
     disk = disk_with(b"old")
     disk.make_directory(f"{ROOT}/inner")

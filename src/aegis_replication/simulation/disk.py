@@ -22,6 +22,9 @@ SNAPSHOTS: Final = f"{ROOT}/data/snapshots"
 Losing: TypeAlias = Literal["nothing", "unsynced", "some", "beginning"]
 """What a crash loses: nothing (only the process dies), all unsynced data, random sectors, or the first few."""
 
+_NameChange: TypeAlias = tuple[str, str, str, SectorFile | tuple[SectorFile, str] | None]
+"""(directory, kind, name, operand). The operand of a link is the file; of a rename, the file and its new name."""
+
 
 class PowerCut(BaseException):
     """A power failure during a disk call. It is a BaseException so that the node's code doesn't catch it."""
@@ -90,8 +93,8 @@ class SimulatedDisk:
         self._directories: set[str] = {ROOT}
         self._durable_names: dict[str, SectorFile] = {}
         self._durable_directories: set[str] = {ROOT}
-        # Changes of names since the last sync of their directory: (directory, kind, name, other name or file).
-        self._unsynced_name_changes: list[tuple[str, str, str, str | SectorFile | None]] = []
+        # Changes of names since the last sync of their directory.
+        self._unsynced_name_changes: list[_NameChange] = []
         self._handles: dict[int, tuple[SectorFile, str, Mode, bool]] = {}
         self._locks: dict[str, set[int]] = {}
         self._next_handle = 3
@@ -223,7 +226,7 @@ class SimulatedDisk:
         if inode is None:
             raise FileNotFoundError(errno.ENOENT, "no such file", source)
         self._names[target] = inode
-        self._unsynced_name_changes.append((_parent_directory(target), "rename", source, target))
+        self._unsynced_name_changes.append((_parent_directory(target), "rename", source, (inode, target)))
 
     def unlink(self, path: str) -> None:
         self._count_mutating_call()
@@ -400,7 +403,7 @@ class SimulatedDisk:
             self.faults["flush_slow"] += 1
         self.spent_ms += flush_ms
 
-    def _persist_name_change(self, change: tuple[str, str, str, str | SectorFile | None]) -> None:
+    def _persist_name_change(self, change: _NameChange) -> None:
         """Make one directory change durable, if it still applies."""
         _, kind, name, other = change
         names = self._durable_names
@@ -410,8 +413,10 @@ class SimulatedDisk:
             names.pop(name, None)
         elif isinstance(other, SectorFile):
             names[name] = other
-        elif isinstance(other, str) and name in names:
-            names[other] = names.pop(name)
+        elif other is not None:
+            inode, target = other
+            if names.get(name) is inode:  # and not an earlier file of that name, whose removal was lost
+                names[target] = names.pop(name)
 
     def _are_parents_durable(self, name: str) -> bool:
         while name != ROOT:
