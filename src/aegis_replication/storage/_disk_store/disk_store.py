@@ -415,7 +415,13 @@ class DiskStore(PersistentStore):
         return iter(listed)
 
     def attach(self, reference: Reference) -> Iterator[None]:
-        """Return to the state of `reference` by undoing the later batches. A crash in between is harmless."""
+        """Return to the state of `reference` by undoing the later batches. A crash in between is harmless.
+
+        Raises CorruptRecord if the rows are in a damaged engine. A store reports that damage only until `discard`, so
+        the engine's replacement would erase them unnoticed.
+        """
+        if reference.tables and self._engine.damage is not None:
+            raise self._engine.damage
         space, table = self._table_space, reference.table
         layers = replace(reference.layers, low=max(reference.layers.low, reference.at))
         if space.header(table).is_frozen:  # a shard that was split off later may be reading it
