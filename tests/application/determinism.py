@@ -8,6 +8,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from itertools import count
 from random import Random
 from typing import Any
 from unittest.mock import patch
@@ -16,6 +17,17 @@ import aegis_replication._server.local  # noqa: F401  # imported during a run, i
 from tests.support.virtual_time import VirtualLoop
 
 EPOCH_SECONDS = 1_800_000_000  # the wall clock's reading when the loop's is 0
+
+
+class _NumberedTask(asyncio.Task):
+    """A task that hashes by its number instead of its address, so that sets of tasks have a repeatable order."""
+
+    def __init__(self, number: int, coroutine: Any, **options: Any) -> None:
+        self._number = number
+        super().__init__(coroutine, **options)
+
+    def __hash__(self) -> int:
+        return self._number
 
 
 class _Loop(VirtualLoop):
@@ -36,6 +48,8 @@ class _Loop(VirtualLoop):
 def deterministic_runner(seed: int) -> Iterator[asyncio.Runner]:
     """Yield a runner in virtual time. During the block, all clocks follow it, and all entropy comes from `seed`."""
     loop, entropy, seed_generator = _Loop(), Random(f"entropy {seed}"), Random.seed
+    numbers = count()
+    loop.set_task_factory(lambda _, coroutine, **options: _NumberedTask(next(numbers), coroutine, loop=loop, **options))
     replacements = [
         (time, "monotonic", loop.read_clock),
         (time, "time", lambda: EPOCH_SECONDS + loop.now),
