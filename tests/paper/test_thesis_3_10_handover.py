@@ -170,6 +170,19 @@ def test_transfer_without_target_outlives_a_declined_transfer_that_it_has_joined
     assert told_to_lead(settle(raft)) == ["c"]
 
 
+def test_declined_transfer_tries_the_candidates_of_its_first_caller_first() -> None:
+    """A stopping node first asks for a successor that isn't drained, and then for any."""
+    raft = replicating(voters="abcd")
+    raft.transfer(without=["d"])
+    raft.transfer()
+
+    for target in "cbd":
+        assert told_to_lead(settle(raft)) == [target]
+        raft.step(target, TimeoutNow(raft.term))
+
+    assert raft.may_propose
+
+
 @pytest.mark.parametrize(("without", "chosen"), [([], "b"), (["b"], "c")])
 def test_voter_that_failed_to_take_over_is_chosen_last(without, chosen) -> None:
     raft = replicating()

@@ -444,7 +444,7 @@ class Leader(Role):
         fallbacks = self.replication.progress.keys() - without if target is None else ()
         if (transfer := self.leadership_transfer) is not None:
             if target in (None, transfer.target):
-                transfer.fallbacks.update(fallbacks)
+                transfer.fallbacks.append(set(fallbacks))
                 return
             raise ChangePending(f"leadership is already being transferred to {transfer.target}: try again shortly")
         if target is None:

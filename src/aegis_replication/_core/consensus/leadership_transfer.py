@@ -22,7 +22,8 @@ class LeadershipTransfer:
     ) -> None:
         self.target = target
         # The nodes that may replace a target that declines. Empty unless a caller has left the choice to the leader.
-        self.fallbacks = set(fallbacks)
+        # Each caller adds one set, and the earlier sets are tried first.
+        self.fallbacks = [set(fallbacks)]
         # When the attempt is given up: proposals wait, and a target that needs longer isn't the right one.
         self.deadline_ms = deadline_ms
         # Whether this leader is no voter any more. Then it stops leading even if the target doesn't take over.
@@ -41,11 +42,12 @@ class LeadershipTransfer:
 
     def try_fallback(self, state: ReplicaState, progress: Mapping[NodeId, Progress]) -> bool:
         """Replace a target that has declined, and keep the deadline. Return whether there is another candidate."""
-        self.fallbacks.discard(self.target)
-        target = best_target(state, progress, without=progress.keys() - self.fallbacks)
-        if target is not None:
-            self.target, self.last_index = target, 0
-        return target is not None
+        self.fallbacks = [nodes - {self.target} for nodes in self.fallbacks]
+        for nodes in self.fallbacks:
+            if target := best_target(state, progress, without=progress.keys() - nodes):
+                self.target, self.last_index = target, 0
+                return True
+        return False
 
 
 class SuccessorChooser:
