@@ -134,7 +134,9 @@ class ShardReplica(Replica):
         if body is None and self.state.merges.is_frozen:  # the receiver wouldn't get this session, and call it expired
             effects.replies.append(reply_with(caller, *WAS_SPLIT))
             return
-        if body is not None and not isinstance(body, Resolution):  # these name no keys
+        if isinstance(body, Resolution):  # it names no keys, so it is carried out
+            command = self.programs.complete(command)
+        elif body is not None:
             command = encode_command(session, sequence, floor, Outdated())
         self.admit(command, caller, effects.replies)
 

@@ -169,6 +169,17 @@ async def test_unresolvable_transaction_commands_are_rejected(cluster, db):
 
 
 @story
+async def test_resolution_is_rejected_for_an_older_member_whatever_its_generation(cluster, db):
+    leader = cluster.replica(2)
+    older = describe_commands(SessionMachine(KeyValueMachine()))
+    leader.on_introduction("n2", replace(leader.raft.peer_infos["n2"], commands=older))
+    abort = encode_command(b"", 0, 0, Resolve(((transaction_id(4, bytes(16), 1), False),)))
+
+    for generation in (1, 0):
+        assert cluster.ask_leader(wire.COMMAND, 2, wire.GENERATION.pack(generation) + abort)[0] == wire.INVALID
+
+
+@story
 async def test_cross_shard_transaction_fails_until_all_members_are_upgraded(cluster, db):
     leader = cluster.replica(2)
     older = describe_commands(SessionMachine(KeyValueMachine()))
