@@ -98,7 +98,7 @@ class Membership:
 
         1. Leave a joint configuration.
         2. Record the members' peer info.
-        3. Raise the entry format, once all members support the newer one.
+        3. Raise the entry format, once all members support the newer one, up to `format_limit`.
         4. Adopt the settings of a majority of the voters.
         5. Promote a learner that is marked for promotion and has caught up, if the responsive voters would still
            be a majority.
@@ -112,9 +112,9 @@ class Membership:
         told = add_peer_infos(now, state.peer_infos, state.node)
         if told is not now:
             return told
-        newer = raise_format(now, state.peer_infos)
-        if newer is not now:
-            return newer
+        newer = min(raise_format(now, state.peer_infos).format, state.format_limit)
+        if newer > now.format:
+            return replace(now, format=newer)
         explicit = [each.settings for node, each in state.peer_infos.items() if each.settings and node in now.voters]
         if explicit and now.format >= FORMAT_COORDINATION:
             settings = adopt_majority_settings(now.settings, explicit, len(now.voters))

@@ -166,6 +166,10 @@ class Raft(ReplicaView):
         """Accept messages from all connected nodes: all members may have changed while this replica was down."""
         self._state.accepts_all_peers = True
 
+    def limit_format(self, format_limit: int) -> None:
+        """Switch to no entry format above `format_limit`, even if all members support it."""
+        self._state.format_limit = format_limit
+
     def refuse_new_members(self) -> None:
         """Refuse to add members, because no other node can reach this one."""
         self._state.refuses_new_members = True

@@ -14,7 +14,7 @@ from aegis_replication._core.consensus.leader_lease import NEVER
 from aegis_replication._core.consensus.output import RoleChanged
 from aegis_replication._core.consensus.peer_info import USES_DISK_STORE, PeerInfo
 from aegis_replication._core.consensus.transition import FOLLOWER
-from aegis_replication.log import NOTHING, Entry, EntryId, HardState, Kind, ReplicatedLog
+from aegis_replication.log import FORMAT_HIGHEST, NOTHING, Entry, EntryId, HardState, Kind, ReplicatedLog
 
 RECORD_BYTES: Final = 64
 """The maximum storage overhead of an entry beyond its frame."""
@@ -78,6 +78,8 @@ class ReplicaState(PersistentState):
         self.newer_non_members: dict[NodeId, EntryId] = {}
         # Whether another group says who belongs to the cluster, so that no node is a stranger here.
         self.accepts_all_peers = False
+        # The highest entry format that a leader may switch to. A shard waits for nodes that aren't its members too.
+        self.format_limit = FORMAT_HIGHEST
         # Whether this node has no transport by which another node could reach it.
         self.refuses_new_members = False
         # An entry that is committed, whether or not this log holds it. No log that ends before it gets this vote.

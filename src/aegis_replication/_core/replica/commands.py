@@ -253,10 +253,14 @@ def format_refusal(raft: Raft, command: Message) -> Failure | None:
         return None
     members, infos = sorted(raft.configuration.members), raft.peer_infos
     what = f"{_features_of(command)} need entry format {format_lowest} on all members"
-    if old := [node for node in members if node in infos and infos[node].format_highest < format_lowest]:
+    is_limited = raft.current_role.state.format_limit < format_lowest  # a shard waits for all nodes of its cluster
+    awaited = sorted(infos) if is_limited else members
+    if old := [node for node in awaited if node in infos and infos[node].format_highest < format_lowest]:
         return Failure(wire.INVALID, f"{what}: upgrade {', '.join(old)}, or raise format_highest there")
     if absent := [node for node in members if node not in infos]:
         return Failure(wire.REFUSED, f"{what}: start {', '.join(absent)}, or remove it from the members")
+    if is_limited:
+        return Failure(wire.REFUSED, f"{what} of the cluster: start or remove the nodes that are down (aegis status)")
     return Failure(wire.REFUSED, f"{what}, and the group is about to switch to it: try again")
 
 

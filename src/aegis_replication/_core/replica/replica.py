@@ -101,6 +101,8 @@ class Replica:
         self._configuration: Configuration | None = None
         self._members: frozenset[NodeId] | None = None
         self.programs = MemberPrograms(self.machine)
+        # The nodes to which a shard may move. They would have to read the commands that it has logged by then.
+        self._possible_members: frozenset[NodeId] = frozenset()
         # Whether most members replicate another machine, so that this replica doesn't lead.
         self._has_machine_mismatch = False
         # The other version of Python on each node that was warned of.
@@ -284,9 +286,23 @@ class Replica:
         """Record the peer info of `node`, which may be this node."""
         self.raft.on_introduction(node, introduction)
         self.has_new_members = True
-        if node != self.node and node in self.raft.configuration.members:
+        if node != self.node and (node in self.raft.configuration.members or node in self._possible_members):
             self.programs.record_member_program(node, introduction.commands)
             self._compare_machines()
+
+    def set_possible_members(self, nodes: frozenset[NodeId]) -> None:
+        """Log only commands that `nodes` can read, in addition to the members."""
+        if nodes != self._possible_members:
+            self._possible_members = nodes
+            self._update_programs()
+
+    def _update_programs(self) -> None:
+        """Record the programs of the members and possible members, and forget those of other nodes."""
+        members, infos = self.raft.configuration.members, self.raft.peer_infos
+        self.programs.set_members(members, self._possible_members - members)
+        for node in (members | self._possible_members) & infos.keys() - {self.node}:
+            self.programs.record_member_program(node, infos[node].commands)
+        self._compare_machines()
 
     def _compare_machines(self) -> None:
         """Decline leadership while most members replicate a different state machine than this node."""
@@ -459,10 +475,7 @@ class Replica:
         configuration = configurations.current
         if configuration is not self._configuration:
             self._configuration = configuration
-            self.programs.set_members(configuration.members)
-            for node in configuration.members & self.raft.peer_infos.keys() - {self.node}:
-                self.programs.record_member_program(node, self.raft.peer_infos[node].commands)
-            self._compare_machines()
+            self._update_programs()
             effects.configurations.append(
                 ConfigurationChanged(self.group, self.raft.configuration_index, configuration)
             )

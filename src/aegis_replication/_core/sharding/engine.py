@@ -38,8 +38,9 @@ from aegis_replication._core.sharding.saved_catalog import SavedCatalog
 from aegis_replication._core.sharding.shard_machine import free_rows
 from aegis_replication._core.sharding.specs import ShardOptions, shard_config, shard_peer_info, shard_spec
 from aegis_replication._core.sharding.splits import lacks_shards
-from aegis_replication.log import NOTHING, HardState, RecoveredGroup
+from aegis_replication.log import FORMAT_HIGHEST, FORMAT_LOWEST, NOTHING, HardState, RecoveredGroup
 from aegis_replication.shard.catalog import Catalog, Placement
+from aegis_replication.shard.planning import HOLDING
 from aegis_replication.shard.reports import PrepareSplit, Report, Settle
 
 _PAUSE_PERIODS: Final = 10
@@ -199,12 +200,15 @@ class ShardedEngine(ReplicationEngine):
                 self._free(shard, effects)
         donors = {each.merge.into: shard for shard, each in self.catalog.placements.items() if each.merge}
         partners = donors | {donor: receiver for receiver, donor in donors.items()}
+        holders = frozenset(node for node, row in self.catalog.nodes.items() if row.state in HOLDING)
         for shard in held:
             placement = self.catalog.placements[shard]
             if shard not in self.replicas and shard not in self.freeing.until_ms:
                 self._open(placement, effects)
             if isinstance(replica := self._replica(shard), ShardReplica):
                 replica.raft.on_known_committed(placement.committed)
+                replica.raft.limit_format(self._format_limit())
+                replica.set_possible_members(holders)
                 replica.partner = partner = self.replicas.get(partners[shard]) if shard in partners else None
                 replica.state.partners = {partner.group: partner.state} if isinstance(partner, ShardReplica) else {}
                 if replica.store is not None:
@@ -218,6 +222,15 @@ class ShardedEngine(ReplicationEngine):
                 is_due = self.now_ms >= self._transfer_retry_ms.get(shard, 0.0)
                 if is_due and reconciliation.transfer_to_preferred_leader(replica.raft, self.catalog):
                     self._transfer_retry_ms[shard] = self.now_ms + _PAUSE_PERIODS * self._period_ms
+
+    def _format_limit(self) -> int:
+        """Return the highest entry format for shards: that of the catalog's group, of which every node is a member.
+
+        A shard with a newer format couldn't move to the older nodes, and its own nodes couldn't be downgraded. A new
+        cluster has no limit until all nodes have connected, so that one that never starts doesn't disable features.
+        """
+        agreed = self.home.raft.configuration.format
+        return FORMAT_HIGHEST if agreed == FORMAT_LOWEST else agreed
 
     def _lacks_takeover(self, heir: GroupId | None, held: list[GroupId]) -> bool:
         """Return whether this node's replica of `heir` lags, so that an offline recovery might need the donor's."""

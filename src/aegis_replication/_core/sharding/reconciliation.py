@@ -25,7 +25,8 @@ def reconcile(raft: Raft, catalog: Catalog, lease_ms: int) -> None:
         if configuration.placement != placement.version:
             raft.propose(Kind.CONFIGURATION, replace(configuration, placement=placement.version).encode())
         elif (change := _next_change(configuration, placement, catalog)) is not None:
-            raft.propose_change(change)
+            if not _adds_older_node(change, raft):
+                raft.propose_change(change)
         else:
             raft.set_lease(lease_ms)
     except (ChangePending, ChangeRefused):
@@ -60,6 +61,17 @@ def _next_change(configuration: Configuration, placement: Placement, catalog: Ca
                 return Replace(surplus[0], node, incarnation=incarnation)
             return AddLearner(node, incarnation=incarnation, promote=True)
     return Remove(surplus[0]) if surplus else None
+
+
+def _adds_older_node(change: MemberChange, raft: Raft) -> bool:
+    """Return whether `change` adds a node that lacks the shard's entry format. Such a node would stop.
+
+    A shard is ahead of its cluster if an earlier release has raised its format, or if a node had never connected.
+    """
+    if not isinstance(change, AddLearner | Replace):
+        return False
+    told = raft.peer_infos.get(change.new if isinstance(change, Replace) else change.node)
+    return told is not None and told.format_highest < raft.configuration.format
 
 
 def has_converged(raft: Raft, placement: Placement) -> bool:

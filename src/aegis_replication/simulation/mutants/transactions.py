@@ -3,6 +3,8 @@
 from collections.abc import Iterator
 from typing import Any
 
+from aegis_replication._core.consensus.raft import Raft
+from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding import admission
 from aegis_replication._core.sharding.resolver import Resolver
 from aegis_replication._core.transactions import resolution
@@ -156,4 +158,14 @@ bugs.add(
     "older_member_not_checked",
     "a leader logs two-phase commit although a member's program can't read it",
     instead(MemberPrograms, "complete", lambda programs, command: command),
+)
+bugs.add(
+    "older_non_member_not_checked",
+    "a leader logs two-phase commit although its shard may move to a node that can't read it",
+    instead(Replica, "set_possible_members", lambda replica, nodes: None),
+)
+bugs.add(
+    "shard_format_ahead_of_cluster",
+    "a shard switches to an entry format that only its own members support",
+    instead(Raft, "limit_format", lambda raft, format_limit: None),
 )

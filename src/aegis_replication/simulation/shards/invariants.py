@@ -139,6 +139,7 @@ class ShardInvariantChecker(InvariantChecker):
                 elif write.entries and (step := self._step_of(write.entries[-1], host.replica(write.group))):
                     self.on_step(host, step)
             for changed in effects.configurations:
+                self._check_format(changed.group, changed.configuration.format)
                 if changed.configuration.placement > 1 and host.replica(changed.group).raft.is_leader:
                     self.on_step(host, "steering")
             writes = [write for write in effects.writes if not write.is_gone]
@@ -148,6 +149,13 @@ class ShardInvariantChecker(InvariantChecker):
             ]
             effects = replace(effects, writes=writes, changes=changes)
         super().on_effects(host, effects)
+
+    def _check_format(self, group: GroupId, entry_format: int) -> None:
+        """Check that a group writes an entry format that all nodes of the cluster support."""
+        if older := [node for node in self.catalog.newest.nodes if self._format_highest(node) < entry_format]:
+            raise InvariantBroken(
+                "a format is written when all nodes know it", f"group {group} writes {entry_format}, unknown to {older}"
+            )
 
     def _step_of(self, entry: Entry, replica: Replica) -> ShardChangeStep | None:
         """Return the step of a merge or split that `replica` has just proposed in `entry`, if any."""

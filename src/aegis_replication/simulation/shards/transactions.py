@@ -3,38 +3,27 @@
 Some runs of the first begin with a rolling upgrade. The second adds scans, snapshots and abandoned reservations.
 """
 
-from collections.abc import Callable
-from random import Random
 from typing import Any, Final
 
 import msgspec
 
-from aegis_replication._base.ids import GroupId, NodeId
 from aegis_replication._core.protocol import wire
-from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication._core.transactions.reservations import ReservationStatus, Reserve
-from aegis_replication.errors import InvalidCommand, InvariantBroken, Unavailable
-from aegis_replication.log import Entry
-from aegis_replication.simulation.checkers.machines import CheckedMachine
+from aegis_replication.errors import InvariantBroken, Unavailable
 from aegis_replication.simulation.checkers.transactions import Items, RangeModel, ShardModel, TransactionLedger
 from aegis_replication.simulation.driver import Options
 from aegis_replication.simulation.shards import transaction_clients
-from aegis_replication.simulation.shards.cluster import ShardedCluster, ShardSubject
+from aegis_replication.simulation.shards.cluster import ShardSubject
 from aegis_replication.simulation.shards.scenario import ShardedRun
 from aegis_replication.simulation.shards.transaction_clients import _ACCOUNTS, BankClient, Script, check_sum
+from aegis_replication.simulation.shards.upgrades import upgrade_node_by_node
 from aegis_replication.state_machine import commands
-from aegis_replication.state_machine._user.member_programs import describe_commands
-from aegis_replication.state_machine.base import Machine, Steps
-from aegis_replication.state_machine.commands import Command
 from aegis_replication.state_machine.coordination import AsOf
-from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.message import Footprint
-from aegis_replication.state_machine.sessions import SessionMachine
 
 _BANK_CLIENT_COUNT: Final = 3
 _RESOLVE_TIMEOUT_MS: Final = 6_000.0
 """Covers the longest transaction timeout, the grace period, and several of the leaders' scans."""
-_PLAIN_COMMANDS_DECODER: Final = msgspec.msgpack.Decoder(list[tuple[bytes, int, int, Command | None]])
 _RESERVE_NUMBER: Final = 2**60  # the number of a Reserve is this, plus 256 times its shard, plus its account's index
 
 
@@ -64,7 +53,7 @@ class TransactionRun(ShardedRun):
         if random.random() < self.upgrade_chance:
             for teller in self._bank_clients:
                 teller.begin()
-            _upgrade_node_by_node(self.cluster, random)
+            upgrade_node_by_node(self.cluster, random)
         super().start()
 
     def heal(self) -> None:
@@ -100,52 +89,6 @@ class TransactionRun(ShardedRun):
         replicas = [each for host in hosts if host.is_up for each in host.engine.replicas.values()]
         held = [each.key_services.waits.intents for each in replicas if each.key_services and each.key_services.waits]
         return sum(len(each.prepared) + len(each.records) for each in held)
-
-
-class _OlderMachine(CheckedMachine):
-    """The machine of a shard in a program that reads only plain commands."""
-
-    def check(self, command: bytes) -> Any:
-        """Return a command decoded. Raises InvalidCommand for a command of two-phase commit."""
-        if not _has_only_plain_commands(self.join([command])):
-            raise InvalidCommand(f"{self._node} doesn't know this command")
-        return super().check(command)
-
-    def apply_in_steps(self, entry: Entry) -> Steps:
-        """Apply an entry. Raises InvariantBroken if the entry holds a command of two-phase commit."""
-        if not _has_only_plain_commands(entry.payload):
-            raise InvariantBroken("all members read the log", f"the program of {self._node} can't read {entry.id}")
-        return super().apply_in_steps(entry)
-
-
-def _has_only_plain_commands(payload: bytes | memoryview) -> bool:
-    """Return whether an entry's payload holds only plain commands."""
-    try:
-        _PLAIN_COMMANDS_DECODER.decode(payload)
-    except msgspec.ValidationError:
-        return False
-    return True
-
-
-def _upgrade_node_by_node(cluster: ShardedCluster, random: Random) -> None:
-    """Restart a new cluster with the older program, and then one node after the other with the present one."""
-
-    def make_older_machine(node: NodeId, group: GroupId) -> Machine:
-        new = cluster.watch.make_machine(node, group)
-        return _OlderMachine(new.inner, node, cluster.watch.machines[group]) if isinstance(new, CheckedMachine) else new
-
-    def restart(node: NodeId, make_machine: Callable[[NodeId, GroupId], Machine], commands: bytes) -> None:
-        cluster.stop(node)
-        cluster.hosts[node].settings.make_machine, cluster.hosts[node].commands = make_machine, commands
-        cluster.start(node)
-
-    cluster.commands = describe_commands(shard_machine())
-    for node in cluster.nodes:
-        restart(node, make_older_machine, describe_commands(SessionMachine(KeyValueMachine())))
-    for node in random.sample(cluster.nodes, len(cluster.nodes)):
-        cluster.run(random.uniform(2.0, 5.0) * cluster.period_ms)
-        restart(node, cluster.watch.make_machine, cluster.commands)
-        cluster.faults["node_upgraded"] += 1
 
 
 class RangeBankClient(BankClient):

@@ -2,7 +2,8 @@
 
 In a rolling update, two versions of a replicated class run at the same time. A command that one of them can't read
 would stop that replica. So each node describes in its handshakes which commands its program reads. A leader refuses a
-command that some member can't read before it is in the log, and names the member.
+command that some member can't read before it is in the log, and names the member. A shard also considers the nodes
+to which it may move, except for classes that they don't run at all.
 
 The leader also completes commands. Callers leave out parameters that they give no value for. The entry holds the
 leader's defaults for these, so that all replicas use the same. A parameter that some member doesn't know yet stays out,
@@ -216,6 +217,15 @@ class Program:
             return None
 
 
+@lru_cache(maxsize=64)
+def _decode_program(description: bytes) -> Program | None:
+    """Return the program that a node describes, or None. Cached, because each shard asks about each node."""
+    try:
+        return Program(description) if description else None
+    except ValueError:
+        return None
+
+
 class MemberPrograms:
     """The commands that each member of a group can decode. A leader checks them before logging a command."""
 
@@ -243,6 +253,8 @@ class MemberPrograms:
         # Members that were started with another machine by mistake. They can carry out nothing that is logged here.
         self._other_machines: dict[NodeId, Program] = {}
         self._member_count = 1
+        # Nodes that aren't members, but may become members through a move of the shard.
+        self._non_members: Collection[NodeId] = ()
         self._machine = machine
         # For each class of a key-value machine, the members' versions of it.
         self._classes = {runner.kind: MemberPrograms(SessionMachine(runner)) for runner in runners_of(machine)}
@@ -252,11 +264,8 @@ class MemberPrograms:
         self._descriptions[node] = description
         self._differing_programs.pop(node, None)
         self._other_machines.pop(node, None)
-        if description != self._own_description:
-            try:
-                program = Program(description) if description else None
-            except ValueError:
-                program = None
+        if description != self._own_description and (description or node not in self._non_members):
+            program = _decode_program(description)
             if program is not None and program.kind != self.kind:
                 self._other_machines[node] = program
             else:
@@ -265,12 +274,12 @@ class MemberPrograms:
         for name, versions in self._classes.items():
             versions.record_member_program(node, known.classes.get(name, b"") if known else b"")
 
-    def set_members(self, members: Collection[NodeId]) -> None:
-        """Note who the members are, and forget nodes that are none any more."""
-        self._member_count = len(members)
+    def set_members(self, members: Collection[NodeId], non_members: Collection[NodeId] = ()) -> None:
+        """Note the members, and the `non_members` whose programs count too. Forget all other nodes."""
+        self._member_count, self._non_members = len(members), non_members
         for versions in self._classes.values():
-            versions.set_members(members)
-        for node in self._descriptions.keys() - set(members):
+            versions.set_members(members, non_members)
+        for node in self._descriptions.keys() - {*members, *non_members}:
             del self._descriptions[node]
             self._differing_programs.pop(node, None)
             self._other_machines.pop(node, None)
@@ -378,7 +387,7 @@ class MemberPrograms:
         if versions is None:
             raise InvalidCommand(f"{explain_missing(leader, name)}. Nothing was done")
         for node, program in self._differing_programs.items():
-            if program is not None and name not in program.classes:
+            if program is not None and name not in program.classes and node not in self._non_members:
                 raise InvalidCommand(f"{explain_missing(node, name)}. Nothing was done")
         if not isinstance(asked, CallInstance):
             return command

@@ -1,0 +1,162 @@
+"""Upgrades and deploys of a sharded cluster, in which n1 holds the only replica of a shard, and n3 is the last node."""
+
+import asyncio
+from contextlib import asynccontextmanager
+from unittest.mock import patch
+
+import pytest
+
+import aegis_replication as aegis
+from aegis_replication._core.consensus.raft import Raft
+from aegis_replication.cluster import Cluster
+from aegis_replication.errors import DeadlineExceeded, InvalidCommand, Unavailable
+from aegis_replication.shard.catalog import Sharding
+from tests.support.stored_shards import _quick_disks, at_rest  # noqa: F401
+from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
+from tests.support.virtual_time import run
+
+SHARD = 2
+OLD_RELEASE = {"format_highest": 2}  # has no expiring keys
+
+
+def counter(*, is_new):
+    class Counter(aegis.StateMachine):
+        count: int = 0
+
+        if is_new:
+
+            @aegis.command
+            def add(self, amount: int = 1) -> int:
+                self.count += amount
+                return self.count
+
+        else:
+
+            @aegis.command
+            def add(self) -> int:
+                self.count += 1
+                return self.count
+
+    return Counter
+
+
+Old, New = counter(is_new=False), counter(is_new=True)
+
+
+class Nodes(dict):
+    def __init__(self, directory):
+        self._directory = directory
+
+    async def restart(self, name, **options):
+        if name in self:
+            await self[name].close()
+        shards = Sharding(shard_count=1, replication_factor=1, auto_rebalance=False, replace_after_ms=10_000)
+        options = {"node_id": name, "peers": ["n1", "n2", "n3"], "shards": shards, "machines": [New], **options}
+        self[name] = await aegis.open(self._directory / name, **options).start()
+
+
+@asynccontextmanager
+async def all_new_but_last(directory, **old):
+    nodes = Nodes(directory)
+    try:
+        await asyncio.gather(nodes.restart("n1"), nodes.restart("n2"), nodes.restart("n3", **old))
+        assert [shard.voters for shard in (await at_rest(nodes["n1"])).shards] == [("n1",)]
+        yield nodes
+    finally:
+        await asyncio.gather(*[node.close() for node in nodes.values()])
+
+
+def test_shard_moves_to_a_node_that_is_not_upgraded_yet(tmp_path):
+    async def main():
+        async with all_new_but_last(tmp_path, **OLD_RELEASE) as nodes:
+            await nodes["n1"].put("key", "value")
+            await Cluster(nodes["n1"]).move(SHARD, "n1", "n3", timeout=10)
+            assert (await nodes["n3"].get("key")).value == b"value"
+
+    run(main())
+
+
+def test_nodes_of_a_shard_can_be_downgraded_while_another_node_runs_the_old_release(tmp_path):
+    async def main():
+        async with all_new_but_last(tmp_path, **OLD_RELEASE) as nodes:
+            await nodes["n1"].put("key", "value")
+            await nodes.restart("n1", **OLD_RELEASE)
+            assert (await nodes["n1"].get("key")).value == b"value"
+
+    run(main())
+
+
+def test_shard_refuses_a_new_feature_until_the_last_node_is_upgraded(tmp_path):
+    async def main():
+        async with all_new_but_last(tmp_path, **OLD_RELEASE) as nodes:
+            db = nodes["n1"]
+            with pytest.raises(InvalidCommand, match="upgrade n3"):
+                await db.put("key", "value", ttl=60)
+            await nodes["n3"].close()
+            with pytest.raises(Unavailable, match="nodes that are down"):
+                await db.put("key", "value", ttl=60, timeout=2)
+
+            await nodes.restart("n3")
+            await db.put("key", "value", ttl=60)
+            assert (await db.get("key")).value == b"value"
+
+    run(main())
+
+
+def test_node_that_never_started_does_not_disable_features_of_other_shards(tmp_path):
+    async def main():
+        nodes = Nodes(tmp_path)
+        await asyncio.gather(nodes.restart("n1"), nodes.restart("n2"))
+        try:
+            assert await nodes["n1"].instance(New, "key").add(2) == 2
+        finally:
+            await asyncio.gather(*[node.close() for node in nodes.values()])
+
+    run(main())
+
+
+def test_move_of_a_shard_with_a_newer_format_waits_for_the_upgrade_of_its_target(tmp_path):
+    async def main():
+        async with all_new_but_last(tmp_path, **OLD_RELEASE) as nodes:
+            with pytest.raises(DeadlineExceeded):
+                await Cluster(nodes["n1"]).move(SHARD, "n1", "n3", timeout=3)
+            await nodes["n3"].put("key", "value")
+
+            await nodes.restart("n3")
+            assert [shard.voters for shard in (await at_rest(nodes["n1"])).shards] == [("n3",)]
+
+    with patch.object(Raft, "limit_format"):  # as in release 0.2.0
+        run(main())
+
+
+def test_shard_logs_only_calls_that_the_target_of_a_later_move_can_read(tmp_path):
+    async def main():
+        async with all_new_but_last(tmp_path, machines=[Old]) as nodes:
+            instance = nodes["n1"].instance(New, "key")
+            with pytest.raises(InvalidCommand, match=r"n3 runs a version whose Counter\.add takes no `amount`"):
+                await instance.add(5)
+            assert await instance.add() == 1
+
+            await Cluster(nodes["n1"]).move(SHARD, "n1", "n3", timeout=10)
+            assert await nodes["n1"].instance(Old, "key").add() == 2
+
+    run(main())
+
+
+@pytest.mark.parametrize("fate", ["updated", "lost"])
+def test_shard_accepts_a_new_parameter_once_the_last_older_node_is_gone(tmp_path, fate):
+    async def main():
+        async with all_new_but_last(tmp_path, machines=[Old]) as nodes:
+            await (nodes.restart("n3") if fate == "updated" else nodes["n3"].close())
+            await asyncio.sleep(1 if fate == "updated" else 15)
+            assert await nodes["n1"].instance(New, "key").add(5) == 5
+
+    run(main())
+
+
+def test_node_that_holds_no_replica_may_lack_the_class(tmp_path):
+    async def main():
+        async with all_new_but_last(tmp_path, machines=[]) as nodes:
+            assert await nodes["n1"].instance(New, "key").add(5) == 5
+
+    run(main())
