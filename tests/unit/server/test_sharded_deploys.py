@@ -9,7 +9,7 @@ import pytest
 import aegis_replication as aegis
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication.cluster import Cluster
-from aegis_replication.errors import DeadlineExceeded, InvalidCommand, Unavailable
+from aegis_replication.errors import ChangeRefused, DeadlineExceeded, InvalidCommand, Unavailable
 from aegis_replication.shard.catalog import Sharding
 from tests.support.stored_shards import _quick_disks, at_rest  # noqa: F401
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
@@ -126,6 +126,48 @@ def test_move_of_a_shard_with_a_newer_format_waits_for_the_upgrade_of_its_target
             assert [shard.voters for shard in (await at_rest(nodes["n1"])).shards] == [("n3",)]
 
     with patch.object(Raft, "limit_format"):  # as in release 0.2.0
+        run(main())
+
+
+def test_move_of_a_shard_with_a_newer_format_does_not_stop_an_older_target_that_was_down(tmp_path):
+    async def main():
+        async with all_new_but_last(tmp_path, **OLD_RELEASE) as nodes:
+            await asyncio.sleep(2)
+            await Cluster(nodes["n1"]).move(SHARD, "n1", "n3", wait=False)
+            await nodes["n3"].close()
+            await asyncio.sleep(2)
+            await nodes.restart("n3", **OLD_RELEASE)
+            await asyncio.sleep(5)
+            assert await nodes["n3"].get("key") is None
+
+    with patch.object(Raft, "limit_format"):
+        run(main())
+
+
+def test_node_that_lacks_the_format_of_a_shard_does_not_restrict_its_commands(tmp_path):
+    async def main():
+        async with all_new_but_last(tmp_path, machines=[Old], **OLD_RELEASE) as nodes:
+            assert await nodes["n1"].instance(New, "key").add(5) == 5
+
+    with patch.object(Raft, "limit_format"):
+        run(main())
+
+
+def test_shard_does_not_merge_into_one_with_an_older_format(tmp_path):
+    async def main():
+        async with all_new_but_last(tmp_path, format_highest=6) as nodes:
+            cluster = Cluster(nodes["n1"])
+            await cluster.split(SHARD, at="m")
+            await at_rest(nodes["n1"])
+            with pytest.raises(ChangeRefused, match="newer entry format"):
+                await cluster.merge(SHARD + 1, into=SHARD)
+
+            await nodes.restart("n3")
+            await asyncio.sleep(2)
+            assert len((await cluster.merge(SHARD + 1, into=SHARD)).shards) == 1
+
+    limit_format = Raft.limit_format
+    with patch.object(Raft, "limit_format", lambda raft, limit: raft.group == SHARD and limit_format(raft, limit)):
         run(main())
 
 

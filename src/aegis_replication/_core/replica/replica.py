@@ -1,5 +1,6 @@
 """One replica: a group's Raft and machine on this node, and the requests of clients that it answers."""
 
+from collections.abc import Iterable
 from contextlib import suppress
 from math import inf
 from random import Random
@@ -287,20 +288,24 @@ class Replica:
         self.raft.on_introduction(node, introduction)
         self.has_new_members = True
         if node != self.node and (node in self.raft.configuration.members or node in self._possible_members):
-            self.programs.record_member_program(node, introduction.commands)
-            self._compare_machines()
+            self._update_programs({node})
 
     def set_possible_members(self, nodes: frozenset[NodeId]) -> None:
         """Log only commands that `nodes` can read, in addition to the members."""
         if nodes != self._possible_members:
             self._possible_members = nodes
-            self._update_programs()
+            self._update_programs(nodes)
 
-    def _update_programs(self) -> None:
-        """Record the programs of the members and possible members, and forget those of other nodes."""
-        members, infos = self.raft.configuration.members, self.raft.peer_infos
-        self.programs.set_members(members, self._possible_members - members)
-        for node in (members | self._possible_members) & infos.keys() - {self.node}:
+    def _update_programs(self, nodes: Iterable[NodeId]) -> None:
+        """Record the programs of `nodes`, and keep only those of members and possible members.
+
+        A node that lacks the group's entry format can't become a member, so its program doesn't restrict commands.
+        """
+        configuration, infos = self.raft.configuration, self.raft.peer_infos
+        too_old = {node for node, info in infos.items() if info.format_highest < configuration.format}
+        non_members = self._possible_members - configuration.members - too_old
+        self.programs.set_members(configuration.members, non_members)
+        for node in (configuration.members | non_members).intersection(nodes, infos) - {self.node}:
             self.programs.record_member_program(node, infos[node].commands)
         self._compare_machines()
 
@@ -475,7 +480,7 @@ class Replica:
         configuration = configurations.current
         if configuration is not self._configuration:
             self._configuration = configuration
-            self._update_programs()
+            self._update_programs(configuration.members | self._possible_members)
             effects.configurations.append(
                 ConfigurationChanged(self.group, self.raft.configuration_index, configuration)
             )

@@ -264,7 +264,8 @@ class ShardedEngine(ReplicationEngine):
         replica.has_new_members = False
         if replica.may_reconcile:
             self._replica(replica.group)
-            reconciliation.reconcile(replica.raft, self.catalog, self.home.raft.configurations.oldest.lease_ms)
+            cluster = self.home.raft.configurations
+            reconciliation.reconcile(replica.raft, self.catalog, cluster.oldest.lease_ms, cluster.current.format)
 
     # --- reports ---
 

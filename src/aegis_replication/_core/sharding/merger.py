@@ -84,6 +84,8 @@ class Merger(Splitter):
             return TOO_LARGE
         if _is_stuck(self._replica, with_records=True) or _is_stuck(receiver):
             return "a transaction is unsettled (aegis tx list)"
+        if raft.configuration.format > receiver.raft.configuration.format:  # an older node could receive its state
+            return "it has a newer entry format than the other shard; upgrade all nodes"
         is_shifted = raft.configuration.format < FORMAT_INTERLEAVING
         revision_max = self._replica.wall_ms * 1_000  # a restore lifts the revision to this, which must be higher
         if is_shifted and shifted_revision(merging_state_of(receiver.machine), self._state) > revision_max:

@@ -16,7 +16,7 @@ from aegis_replication.log import Kind
 from aegis_replication.shard.catalog import Catalog, Placement
 
 
-def reconcile(raft: Raft, catalog: Catalog, lease_ms: int) -> None:
+def reconcile(raft: Raft, catalog: Catalog, lease_ms: int, cluster_format: int) -> None:
     """If this replica leads, begin the next change towards its placement and the cluster's lease time."""
     placement, configuration = catalog.placements[raft.group], raft.configuration
     if not _may_change(raft) or is_outdated(placement, configuration):
@@ -25,7 +25,7 @@ def reconcile(raft: Raft, catalog: Catalog, lease_ms: int) -> None:
         if configuration.placement != placement.version:
             raft.propose(Kind.CONFIGURATION, replace(configuration, placement=placement.version).encode())
         elif (change := _next_change(configuration, placement, catalog)) is not None:
-            if not _adds_older_node(change, raft):
+            if not _adds_older_node(change, raft, cluster_format):
                 raft.propose_change(change)
         else:
             raft.set_lease(lease_ms)
@@ -63,15 +63,16 @@ def _next_change(configuration: Configuration, placement: Placement, catalog: Ca
     return Remove(surplus[0]) if surplus else None
 
 
-def _adds_older_node(change: MemberChange, raft: Raft) -> bool:
-    """Return whether `change` adds a node that lacks the shard's entry format. Such a node would stop.
+def _adds_older_node(change: MemberChange, raft: Raft, cluster_format: int) -> bool:
+    """Return whether `change` adds a node that may lack the shard's entry format. Such a node would stop.
 
     A shard is ahead of its cluster if an earlier release has raised its format, or if a node had never connected.
+    A node that is disconnected now is only known to support `cluster_format`.
     """
     if not isinstance(change, AddLearner | Replace):
         return False
     told = raft.peer_infos.get(change.new if isinstance(change, Replace) else change.node)
-    return told is not None and told.format_highest < raft.configuration.format
+    return (cluster_format if told is None else told.format_highest) < raft.configuration.format
 
 
 def has_converged(raft: Raft, placement: Placement) -> bool:
