@@ -27,7 +27,7 @@ import dataclasses
 import inspect
 import itertools
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from contextlib import suppress
 from functools import cache, cached_property
 from typing import Any, ClassVar, Concatenate, Self, cast, get_origin, get_type_hints
@@ -323,15 +323,16 @@ class Method:
             found |= unknown_fields(form, argument, name)
         return found
 
-    def fill_in_fields(self, arguments: list[msgspec.Raw]) -> list[msgspec.Raw]:
+    def fill_in_fields(self, arguments: list[msgspec.Raw], *, without: Container[int]) -> list[msgspec.Raw]:
         """Return encoded arguments with the omitted fields that each replica would take from a default factory.
 
-        An argument stays as it is if the result would be unreadable, or too large for an entry.
+        An argument stays as it is if its position is in `without`, or if the result would be unreadable or too large
+        for an entry.
         """
         filled = arguments.copy()
         for position, (info, codec) in self._factory_parameters.items():
-            if position >= len(arguments):
-                break
+            if position >= len(arguments) or position in without:
+                continue
             given = bytes(arguments[position])
             bytes_max = _FILLED_BYTES_MAX - sum(map(len, filled)) + len(given)
             try:

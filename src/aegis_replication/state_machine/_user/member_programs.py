@@ -276,6 +276,7 @@ class MemberPrograms:
 
     def set_members(self, members: Collection[NodeId], non_members: Collection[NodeId] = ()) -> None:
         """Note the members, and the `non_members` whose programs count too. Forget all other nodes."""
+        changed = set(non_members).symmetric_difference(self._non_members)
         self._member_count, self._non_members = len(members), non_members
         for versions in self._classes.values():
             versions.set_members(members, non_members)
@@ -283,6 +284,8 @@ class MemberPrograms:
             del self._descriptions[node]
             self._differing_programs.pop(node, None)
             self._other_machines.pop(node, None)
+        for node in changed & self._descriptions.keys():  # an empty description counts only for a member
+            self.record_member_program(node, self._descriptions[node])
 
     def complete(self, command: bytes) -> bytes:
         """Return a checked command as it goes into the log: with defaults for the parameters that all members know.
@@ -317,13 +320,10 @@ class MemberPrograms:
             elif len(given) == len(asked.parameters) and not self._differing_programs:
                 return command
             arguments = self._agree_on_arguments(asked, body, given)
-            is_exact = method is not None and all(
-                own.form == other.form
-                for program in filter(None, self._differing_programs.values())
-                for own, other in zip(asked.parameters, program.commands[asked.tag].parameters, strict=False)
-            )
-            if method is not None and is_exact and None not in self._differing_programs.values():
-                arguments = method.fill_in_fields(arguments)
+            differing = self._differing_positions(asked) if method is not None else ()
+            is_exact = method is not None and not differing
+            if method is not None and None not in self._differing_programs.values():
+                arguments = method.fill_in_fields(arguments, without=differing)
         except InvalidCommand:
             raise
         except Exception as error:  # a default factory or __post_init__ may raise now, although it didn't in the check
@@ -333,6 +333,15 @@ class MemberPrograms:
             ) from None
         call = [tag, *arguments]
         return _encode((session, sequence, floor, msgspec.Raw(mark_all_fields_required(call)) if is_exact else call))
+
+    def _differing_positions(self, asked: Command) -> set[int]:
+        """Return the positions of the parameters of `asked` that have another type in some member's program."""
+        return {
+            position
+            for program in filter(None, self._differing_programs.values())
+            for position, other in enumerate(program.commands[asked.tag].parameters[: len(asked.parameters)])
+            if other.form != asked.parameters[position].form
+        }
 
     def _require_known_fields(self, body: msgspec.Raw) -> None:
         """Raise InvalidCommand if the arguments of a call have fields that this node's class would ignore."""
