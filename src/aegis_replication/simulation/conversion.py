@@ -177,26 +177,17 @@ class ConvertingCluster(ShardedCluster):
     """A cluster without shards until an operator enables them. Its clients see that as a split of their only shard."""
 
     _watch_type, _host_type, _directory_format = ConversionChecker, ConvertingHost, FORMAT_FIRST
+    _dial_interval_ms = 20.0  # a handshake tells of a conversion
     watch: ConversionChecker
 
     def __init__(self, nodes: int, sharding: Sharding, *, config: RaftConfig, **options: Any) -> None:
         config = config.replace(snapshot_bytes_per_second=4 * config.snapshot_bytes_per_second)  # its shards are larger
         super().__init__(nodes, replace(sharding, shard_count=1), config=config, **options)
         self.sharding = sharding
-        self._dial()
 
     def _open_storage(self, disk: SimulatedDisk, node: NodeId) -> Storage:
         settle_interrupted(storage := super()._open_storage(disk, node))
         return storage
-
-    def _dial(self) -> None:
-        """Connect the nodes that can reach each other, and try again soon. A handshake tells of a conversion."""
-        self.clock.after(20.0, self._dial)
-        for source in self.hosts.values():
-            for target in [self.hosts[node] for node in source.peers if node in self.hosts and source.is_up]:
-                is_new = target.is_up and target.connections.get(source.node) != source.process_id
-                if is_new and not self.network.is_cut(source.node, target.node):
-                    self._are_connected(source, target)
 
 
 class ConversionRun(ShardedRun):

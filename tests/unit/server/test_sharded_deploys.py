@@ -43,6 +43,13 @@ def counter(*, is_new):
 Old, New = counter(is_new=False), counter(is_new=True)
 
 
+class Counter(aegis.StateMachine):
+    """A version without `add`."""
+
+    @aegis.command
+    def touch(self) -> None: ...
+
+
 class Nodes(dict):
     def __init__(self, directory):
         self._directory = directory
@@ -144,15 +151,6 @@ def test_move_of_a_shard_with_a_newer_format_does_not_stop_an_older_target_that_
         run(main())
 
 
-def test_node_that_lacks_the_format_of_a_shard_does_not_restrict_its_commands(tmp_path):
-    async def main():
-        async with all_new_but_last(tmp_path, machines=[Old], **OLD_RELEASE) as nodes:
-            assert await nodes["n1"].instance(New, "key").add(5) == 5
-
-    with patch.object(Raft, "limit_format"):
-        run(main())
-
-
 def test_shard_does_not_merge_into_one_with_an_older_format(tmp_path):
     async def main():
         async with all_new_but_last(tmp_path, format_highest=6) as nodes:
@@ -171,34 +169,38 @@ def test_shard_does_not_merge_into_one_with_an_older_format(tmp_path):
         run(main())
 
 
-def test_shard_logs_only_calls_that_the_target_of_a_later_move_can_read(tmp_path):
+@pytest.mark.parametrize(
+    ("machines", "missing"),
+    [
+        ([Old], "the parameter `amount` of Counter.add"),
+        ([Counter], "the command Counter.add"),
+        ([], "the class Counter"),
+    ],
+)
+def test_move_of_instances_waits_for_the_update_of_its_target(tmp_path, caplog, machines, missing):
     async def main():
-        async with all_new_but_last(tmp_path, machines=[Old]) as nodes:
+        async with all_new_but_last(tmp_path, machines=machines) as nodes:
             instance = nodes["n1"].instance(New, "key")
-            with pytest.raises(InvalidCommand, match=r"n3 runs a version whose Counter\.add takes no `amount`"):
-                await instance.add(5)
-            assert await instance.add() == 1
+            assert await instance.add(5) == 5
+            with pytest.raises(DeadlineExceeded):
+                await Cluster(nodes["n1"]).move(SHARD, "n1", "n3", timeout=3)
+            assert await instance.add() == 6
+            assert caplog.text.count(f"n3, which lacks {missing}: update n3") == 1
 
-            await Cluster(nodes["n1"]).move(SHARD, "n1", "n3", timeout=10)
-            assert await nodes["n1"].instance(Old, "key").add() == 2
+            await nodes.restart("n3")
+            assert [shard.voters for shard in (await at_rest(nodes["n1"])).shards] == [("n3",)]
+            assert await instance.add() == 7
 
     run(main())
 
 
-@pytest.mark.parametrize("fate", ["updated", "lost"])
-def test_shard_accepts_a_new_parameter_once_the_last_older_node_is_gone(tmp_path, fate):
+def test_shard_without_instances_moves_to_an_outdated_node_and_back_with_instances(tmp_path):
     async def main():
         async with all_new_but_last(tmp_path, machines=[Old]) as nodes:
-            await (nodes.restart("n3") if fate == "updated" else nodes["n3"].close())
-            await asyncio.sleep(1 if fate == "updated" else 15)
-            assert await nodes["n1"].instance(New, "key").add(5) == 5
-
-    run(main())
-
-
-def test_node_that_holds_no_replica_may_lack_the_class(tmp_path):
-    async def main():
-        async with all_new_but_last(tmp_path, machines=[]) as nodes:
-            assert await nodes["n1"].instance(New, "key").add(5) == 5
+            cluster, instance = Cluster(nodes["n1"]), nodes["n1"].instance(Old, "key")
+            await cluster.move(SHARD, "n1", "n3", timeout=10)
+            assert await instance.add() == 1
+            await cluster.move(SHARD, "n3", "n2", timeout=10)
+            assert await instance.add() == 2
 
     run(main())

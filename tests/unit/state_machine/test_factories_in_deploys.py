@@ -1,12 +1,16 @@
 """The leader logs the values of default factories although other nodes' programs differ in unrelated ways."""
 
 from dataclasses import dataclass, field
+from random import Random
+from typing import Literal
 
 import msgspec
 
 import aegis_replication as aegis
+from aegis_replication.state_machine._user.fields import requires_all_fields
+from aegis_replication.state_machine._user.instance_classes import with_classes
 from aegis_replication.state_machine._user.machine import machine_for
-from aegis_replication.state_machine._user.member_programs import MemberPrograms, describe_commands
+from aegis_replication.state_machine._user.member_programs import MemberPrograms, Program, describe_commands
 
 
 @dataclass
@@ -14,31 +18,34 @@ class Item:
     id: int = field(default_factory=lambda: 7)
 
 
-def box(size_type):
+def box(label_type):
     class Box(aegis.StateMachine):
         @aegis.command
-        def add(self, size: size_type, item: Item) -> None: ...
+        def add(self, label: label_type, item: Item) -> None: ...
 
-    return machine_for(Box)
+    return Box
 
 
-def logged_item(programs):
-    logged = programs.complete(msgspec.msgpack.encode([b"", 0, 0, ["add", 1, {}]]))
-    return msgspec.msgpack.decode(logged)[3][2]
+def logged_call(cls, member_description):
+    programs = MemberPrograms(machine_for(cls))
+    programs.record_member_program("n2", member_description)
+    logged = programs.complete(msgspec.msgpack.encode([b"", 0, 0, ["add", None, {}]]))
+    return msgspec.msgpack.decode(logged, type=list[msgspec.Raw])[3]
 
 
 def test_factory_is_logged_while_the_type_of_another_parameter_differs():
-    programs = MemberPrograms(box(int))
-    programs.record_member_program("n2", describe_commands(box(int | None)))
+    call = logged_call(box(Item | None), describe_commands(machine_for(box(None))))
 
-    assert logged_item(programs) == {"id": 7}
+    assert msgspec.msgpack.decode(call) == ["add", None, {"id": 7}]
 
 
-def test_node_without_a_description_keeps_factories_out_only_while_it_is_a_member():
-    programs = MemberPrograms(box(int))
-    programs.record_member_program("n2", b"")
+def test_call_requires_all_fields_while_only_a_parameter_without_fields_differs():
+    assert requires_all_fields(logged_call(box(int | None), describe_commands(machine_for(box(None)))))
 
-    programs.set_members(["n1"], non_members=["n2"])
-    assert logged_item(programs) == {"id": 7}
-    programs.set_members(["n1", "n2"])
-    assert logged_item(programs) == {}
+
+def test_factory_of_a_very_large_class_is_logged_if_the_member_has_the_same_version():
+    own, other = (box(Literal[Random(seed).randbytes(4_000).hex()] | None) for seed in (1, 2))
+
+    for member, item in ((own, {"id": 7}), (other, {})):
+        description = Program(describe_commands(with_classes(machine_for(), [member]))).classes["Box"]
+        assert msgspec.msgpack.decode(logged_call(own, description)) == ["add", None, item]

@@ -1,6 +1,5 @@
 """One replica: a group's Raft and machine on this node, and the requests of clients that it answers."""
 
-from collections.abc import Iterable
 from contextlib import suppress
 from math import inf
 from random import Random
@@ -102,8 +101,6 @@ class Replica:
         self._configuration: Configuration | None = None
         self._members: frozenset[NodeId] | None = None
         self.programs = MemberPrograms(self.machine)
-        # The nodes to which a shard may move. They would have to read the commands that it has logged by then.
-        self._possible_members: frozenset[NodeId] = frozenset()
         # Whether most members replicate another machine, so that this replica doesn't lead.
         self._has_machine_mismatch = False
         # The other version of Python on each node that was warned of.
@@ -287,27 +284,9 @@ class Replica:
         """Record the peer info of `node`, which may be this node."""
         self.raft.on_introduction(node, introduction)
         self.has_new_members = True
-        if node != self.node and (node in self.raft.configuration.members or node in self._possible_members):
-            self._update_programs({node})
-
-    def set_possible_members(self, nodes: frozenset[NodeId]) -> None:
-        """Log only commands that `nodes` can read, in addition to the members."""
-        if nodes != self._possible_members:
-            self._possible_members = nodes
-            self._update_programs(nodes)
-
-    def _update_programs(self, nodes: Iterable[NodeId]) -> None:
-        """Record the programs of `nodes`, and keep only those of members and possible members.
-
-        A node that lacks the group's entry format can't become a member, so its program doesn't restrict commands.
-        """
-        configuration, infos = self.raft.configuration, self.raft.peer_infos
-        too_old = {node for node, info in infos.items() if info.format_highest < configuration.format}
-        non_members = self._possible_members - configuration.members - too_old
-        self.programs.set_members(configuration.members, non_members)
-        for node in (configuration.members | non_members).intersection(nodes, infos) - {self.node}:
-            self.programs.record_member_program(node, infos[node].commands)
-        self._compare_machines()
+        if node != self.node and node in self.raft.configuration.members:
+            self.programs.record_member_program(node, introduction.commands)
+            self._compare_machines()
 
     def _compare_machines(self) -> None:
         """Decline leadership while most members replicate a different state machine than this node."""
@@ -480,7 +459,10 @@ class Replica:
         configuration = configurations.current
         if configuration is not self._configuration:
             self._configuration = configuration
-            self._update_programs(configuration.members | self._possible_members)
+            self.programs.set_members(configuration.members)
+            for node in configuration.members & self.raft.peer_infos.keys() - {self.node}:
+                self.programs.record_member_program(node, self.raft.peer_infos[node].commands)
+            self._compare_machines()
             effects.configurations.append(
                 ConfigurationChanged(self.group, self.raft.configuration_index, configuration)
             )

@@ -40,7 +40,6 @@ from aegis_replication._core.sharding.specs import ShardOptions, shard_config, s
 from aegis_replication._core.sharding.splits import lacks_shards
 from aegis_replication.log import FORMAT_HIGHEST, FORMAT_LOWEST, NOTHING, HardState, RecoveredGroup
 from aegis_replication.shard.catalog import Catalog, Placement
-from aegis_replication.shard.planning import HOLDING
 from aegis_replication.shard.reports import PrepareSplit, Report, Settle
 
 _PAUSE_PERIODS: Final = 10
@@ -200,7 +199,6 @@ class ShardedEngine(ReplicationEngine):
                 self._free(shard, effects)
         donors = {each.merge.into: shard for shard, each in self.catalog.placements.items() if each.merge}
         partners = donors | {donor: receiver for receiver, donor in donors.items()}
-        holders = frozenset(node for node, row in self.catalog.nodes.items() if row.state in HOLDING)
         for shard in held:
             placement = self.catalog.placements[shard]
             if shard not in self.replicas and shard not in self.freeing.until_ms:
@@ -208,7 +206,6 @@ class ShardedEngine(ReplicationEngine):
             if isinstance(replica := self._replica(shard), ShardReplica):
                 replica.raft.on_known_committed(placement.committed)
                 replica.raft.limit_format(self._format_limit())
-                replica.set_possible_members(holders)
                 replica.partner = partner = self.replicas.get(partners[shard]) if shard in partners else None
                 replica.state.partners = {partner.group: partner.state} if isinstance(partner, ShardReplica) else {}
                 if replica.store is not None:
@@ -264,8 +261,8 @@ class ShardedEngine(ReplicationEngine):
         replica.has_new_members = False
         if replica.may_reconcile:
             self._replica(replica.group)
-            cluster = self.home.raft.configurations
-            reconciliation.reconcile(replica.raft, self.catalog, cluster.oldest.lease_ms, cluster.current.format)
+            lease_ms = self.home.raft.configurations.oldest.lease_ms
+            reconciliation.reconcile(replica.raft, self.catalog, lease_ms, replica.may_move_to)
 
     # --- reports ---
 

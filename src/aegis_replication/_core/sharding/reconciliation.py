@@ -3,10 +3,12 @@
 Reconciliation is stateless. After a crash, the next leader compares its log with the catalog again.
 """
 
+from collections.abc import Callable
 from contextlib import suppress
 
 from msgspec.structs import replace
 
+from aegis_replication._base.ids import NodeId
 from aegis_replication._core.consensus.changes import AddLearner, MemberChange, Remove, Replace
 from aegis_replication._core.consensus.configuration import Configuration
 from aegis_replication._core.consensus.leader import Leader
@@ -16,7 +18,7 @@ from aegis_replication.log import Kind
 from aegis_replication.shard.catalog import Catalog, Placement
 
 
-def reconcile(raft: Raft, catalog: Catalog, lease_ms: int, cluster_format: int) -> None:
+def reconcile(raft: Raft, catalog: Catalog, lease_ms: int, may_add: Callable[[NodeId], bool]) -> None:
     """If this replica leads, begin the next change towards its placement and the cluster's lease time."""
     placement, configuration = catalog.placements[raft.group], raft.configuration
     if not _may_change(raft) or is_outdated(placement, configuration):
@@ -25,8 +27,10 @@ def reconcile(raft: Raft, catalog: Catalog, lease_ms: int, cluster_format: int) 
         if configuration.placement != placement.version:
             raft.propose(Kind.CONFIGURATION, replace(configuration, placement=placement.version).encode())
         elif (change := _next_change(configuration, placement, catalog)) is not None:
-            if not _adds_older_node(change, raft, cluster_format):
-                raft.propose_change(change)
+            match change:
+                case AddLearner(node=node) | Replace(new=node) if not may_add(node):
+                    return
+            raft.propose_change(change)
         else:
             raft.set_lease(lease_ms)
     except (ChangePending, ChangeRefused):
@@ -61,18 +65,6 @@ def _next_change(configuration: Configuration, placement: Placement, catalog: Ca
                 return Replace(surplus[0], node, incarnation=incarnation)
             return AddLearner(node, incarnation=incarnation, promote=True)
     return Remove(surplus[0]) if surplus else None
-
-
-def _adds_older_node(change: MemberChange, raft: Raft, cluster_format: int) -> bool:
-    """Return whether `change` adds a node that may lack the shard's entry format. Such a node would stop.
-
-    A shard is ahead of its cluster if an earlier release has raised its format, or if a node had never connected.
-    A node that is disconnected now is only known to support `cluster_format`.
-    """
-    if not isinstance(change, AddLearner | Replace):
-        return False
-    told = raft.peer_infos.get(change.new if isinstance(change, Replace) else change.node)
-    return (cluster_format if told is None else told.format_highest) < raft.configuration.format
 
 
 def has_converged(raft: Raft, placement: Placement) -> bool:

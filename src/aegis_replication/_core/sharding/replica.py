@@ -12,7 +12,7 @@ from aegis_replication._core.replica.effects import Effects
 from aegis_replication._core.replica.events import ChunkStored, Requested, SnapshotSaved
 from aegis_replication._core.replica.key_services import KeyServices
 from aegis_replication._core.replica.replica import Replica
-from aegis_replication._core.sharding import admission, reconciliation
+from aegis_replication._core.sharding import admission, move_targets, reconciliation
 from aegis_replication._core.sharding.load import LoadMeter
 from aegis_replication._core.sharding.merge_machine import merging_state_of
 from aegis_replication._core.sharding.merger import Merger
@@ -56,6 +56,7 @@ class ShardReplica(Replica):
         self._trimmed: Knowledge | None = None  # the parent's `History.split_off`, until the keys are loaded
         self._released_at = 0  # the entry of a release that no snapshot was begun for yet; 0: none
         self.has_split = False  # since the engine looked last
+        self._move_warning = ""  # the last one logged
 
     @property
     def _placement(self) -> Placement:
@@ -67,6 +68,17 @@ class ShardReplica(Replica):
         """Whether this replica leads and no split is in progress. The members at a split bootstrap the new shard."""
         is_known = self._splitter is not None and self._splitter.term == self.raft.term
         return is_known and self.applied >= self.commands.held_until and self.state.split_off is None
+
+    def may_move_to(self, node: NodeId) -> bool:
+        """Return whether `node` is connected and can read this shard's log. Warn operators once if it is outdated."""
+        if (target := self.raft.peer_infos.get(node)) is None:
+            return False
+        missing = move_targets.find_missing(self, target)
+        warning = missing and f"waits to move a replica to {node}, which lacks {missing}: update {node}"
+        if warning and warning != self._move_warning:
+            self.raft.current_role.state.note_change(warning, is_alarming=True)
+        self._move_warning = warning
+        return not missing
 
     def report(self) -> ReplicaReport:
         """Return this replica's report for the catalog's leader."""

@@ -4,8 +4,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from aegis_replication._core.consensus.raft import Raft
-from aegis_replication._core.replica.replica import Replica
-from aegis_replication._core.sharding import admission
+from aegis_replication._core.sharding import admission, move_targets
 from aegis_replication._core.sharding.resolver import Resolver
 from aegis_replication._core.transactions import resolution
 from aegis_replication._core.transactions.commands import IGNORING_LOCKS, Commit, Decide, Forget, Prepare, place_of
@@ -160,9 +159,9 @@ bugs.add(
     instead(MemberPrograms, "complete", lambda programs, command: command),
 )
 bugs.add(
-    "older_non_member_not_checked",
-    "a leader logs two-phase commit although its shard may move to a node that can't read it",
-    instead(Replica, "set_possible_members", lambda replica, nodes: None),
+    "older_move_target_not_checked",
+    "a shard that has logged two-phase commit moves to a node that can't read it",
+    instead(move_targets, "find_missing", lambda replica, target: ""),
 )
 bugs.add(
     "shard_format_ahead_of_cluster",

@@ -59,6 +59,7 @@ class ShardedCluster(Cluster):
 
     _watch_type, _host_type, _client_type = ShardInvariantChecker, ShardedHost, RoutingClient
     _directory_format = FORMAT_SHARDED
+    _dial_interval_ms = 300.0
 
     watch: ShardInvariantChecker
     hosts: dict[NodeId, ShardedHost]  # type: ignore[assignment]
@@ -74,6 +75,16 @@ class ShardedCluster(Cluster):
             model = self.watch.model(shard.id)
             model.id, model.strategy, model.tokens = shard.id, sharding.strategy, shard.tokens
         self.period_ms = self._config.election_timeout_max_ms
+        self._dial()
+
+    def _dial(self) -> None:
+        """Connect the nodes that can reach each other, and try again soon. A move waits for a handshake."""
+        self.clock.after(self._dial_interval_ms, self._dial)
+        for source in self.hosts.values():
+            for target in [self.hosts[node] for node in source.peers if node in self.hosts and source.is_up]:
+                is_new = target.is_up and target.connections.get(source.node) != source.process_id
+                if is_new and not self.network.is_cut(source.node, target.node):
+                    self._are_connected(source, target)
 
     def _make_host(self, name: NodeId, *, is_initial_voter: bool) -> Host:
         """Create a node with an empty disk. Only initial voters get the sharding settings."""

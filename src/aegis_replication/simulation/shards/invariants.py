@@ -147,6 +147,8 @@ class ShardInvariantChecker(InvariantChecker):
             changes = [
                 each for each in effects.changes if each.group != CATALOG_GROUP or managers.get(each.term) != host.node
             ]
+            if host.disk.faults["node_upgraded"]:  # a leader rightly warns that a move waits for an older node
+                changes = [each for each in changes if not (each.is_alarming and each.role == "leader")]
             effects = replace(effects, writes=writes, changes=changes)
         super().on_effects(host, effects)
 

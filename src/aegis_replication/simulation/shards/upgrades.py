@@ -1,4 +1,4 @@
-"""A rolling upgrade of a sharded cluster, during which replicas move to nodes that still run the older program."""
+"""A rolling upgrade of a sharded cluster, during which replicas are ordered to move to nodes with the older program."""
 
 from random import Random
 from typing import Any
@@ -23,6 +23,10 @@ _NewCommand = Prepare | Commit | Resolution
 class _OlderMachine(CheckedMachine):
     """The machine of a shard in a program that lacks two-phase commit, as an older class lacks a command."""
 
+    def __init__(self, inner: Machine, node: NodeId, group: GroupId, cluster: ShardedCluster) -> None:
+        super().__init__(inner, node, cluster.watch.machines[group])
+        self._host, self._group = cluster.hosts[node], group
+
     def check(self, command: bytes) -> Any:
         """Return a command decoded. Raises InvalidCommand for a command of two-phase commit."""
         checked = super().check(command)
@@ -31,8 +35,12 @@ class _OlderMachine(CheckedMachine):
         return checked
 
     def apply_in_steps(self, entry: Entry) -> Steps:
-        """Apply an entry. Raises InvariantBroken if the entry holds a command of two-phase commit."""
-        if any(isinstance(body, _NewCommand) for *_, body in self._checker.model.decode(entry.payload)):
+        """Apply an entry. Raises InvariantBroken if a member meets a command of two-phase commit.
+
+        A replica may receive a few entries after its removal. It is about to be freed, so it needn't read them.
+        """
+        is_new = any(isinstance(body, _NewCommand) for *_, body in self._checker.model.decode(entry.payload))
+        if is_new and self._node in self._host.replica(self._group).raft.configuration.members:
             raise InvariantBroken("all members read the log", f"the program of {self._node} can't read {entry.id}")
         return super().apply_in_steps(entry)
 
@@ -42,7 +50,7 @@ def upgrade_node_by_node(cluster: ShardedCluster, random: Random) -> None:
 
     def make_older_machine(node: NodeId, group: GroupId) -> Machine:
         new = cluster.watch.make_machine(node, group)
-        return _OlderMachine(new.inner, node, cluster.watch.machines[group]) if isinstance(new, CheckedMachine) else new
+        return _OlderMachine(new.inner, node, group, cluster) if isinstance(new, CheckedMachine) else new
 
     def restart(node: NodeId, *, is_older: bool) -> None:
         host = cluster.hosts[node]

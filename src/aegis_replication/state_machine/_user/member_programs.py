@@ -2,8 +2,7 @@
 
 In a rolling update, two versions of a replicated class run at the same time. A command that one of them can't read
 would stop that replica. So each node describes in its handshakes which commands its program reads. A leader refuses a
-command that some member can't read before it is in the log, and names the member. A shard also considers the nodes
-to which it may move, except for classes that they don't run at all.
+command that some member can't read before it is in the log, and names the member.
 
 The leader also completes commands. Callers leave out parameters that they give no value for. The entry holds the
 leader's defaults for these, so that all replicas use the same. A parameter that some member doesn't know yet stays out,
@@ -17,6 +16,7 @@ The description of a key-value machine is followed by those of its classes. Earl
 import zlib
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import lru_cache
+from hashlib import sha256
 from typing import Any, Final, TypeAlias, Union
 from zlib import crc32
 
@@ -106,12 +106,21 @@ def describe_commands(machine: Machine) -> bytes:
 
 
 def _describe_classes(machine: Machine, bytes_max: int) -> bytes:
-    """Describe the classes of a key-value machine. If they exceed `bytes_max`, the largest ones are only named."""
+    """Describe the classes of a key-value machine.
+
+    If they exceed `bytes_max`, the largest ones are replaced by digests, and if that isn't enough, they are only named.
+    """
     classes = {runner.kind: describe_commands(SessionMachine(runner)) for runner in runners_of(machine)}
-    for name in sorted(classes, key=lambda name: -len(classes[name])):
+    names = sorted(classes, key=lambda name: -len(classes[name]))
+    for name, shorter in [(name, _digest(classes[name])) for name in names] + [(name, b"") for name in names]:
         if len(_encode(classes)) > bytes_max:
-            classes[name] = b""
+            classes[name] = shorter
     return _encode(classes) if classes else b""
+
+
+def _digest(description: bytes) -> bytes:
+    """Return a short stand-in by which nodes recognize their own version. No zlib stream begins with its zero byte."""
+    return b"\0" + sha256(description).digest()[:8]
 
 
 def machine_names(description: bytes) -> tuple[str, ...]:
@@ -218,8 +227,8 @@ class Program:
 
 
 @lru_cache(maxsize=64)
-def _decode_program(description: bytes) -> Program | None:
-    """Return the program that a node describes, or None. Cached, because each shard asks about each node."""
+def decode_program(description: bytes) -> Program | None:
+    """Return the program that a node describes, or None. Cached, because a waiting move asks in every period."""
     try:
         return Program(description) if description else None
     except ValueError:
@@ -253,8 +262,6 @@ class MemberPrograms:
         # Members that were started with another machine by mistake. They can carry out nothing that is logged here.
         self._other_machines: dict[NodeId, Program] = {}
         self._member_count = 1
-        # Nodes that aren't members, but may become members through a move of the shard.
-        self._non_members: Collection[NodeId] = ()
         self._machine = machine
         # For each class of a key-value machine, the members' versions of it.
         self._classes = {runner.kind: MemberPrograms(SessionMachine(runner)) for runner in runners_of(machine)}
@@ -264,8 +271,8 @@ class MemberPrograms:
         self._descriptions[node] = description
         self._differing_programs.pop(node, None)
         self._other_machines.pop(node, None)
-        if description != self._own_description and (description or node not in self._non_members):
-            program = _decode_program(description)
+        if description != self._own_description and description != _digest(self._own_description):
+            program = decode_program(description)
             if program is not None and program.kind != self.kind:
                 self._other_machines[node] = program
             else:
@@ -274,18 +281,15 @@ class MemberPrograms:
         for name, versions in self._classes.items():
             versions.record_member_program(node, known.classes.get(name, b"") if known else b"")
 
-    def set_members(self, members: Collection[NodeId], non_members: Collection[NodeId] = ()) -> None:
-        """Note the members, and the `non_members` whose programs count too. Forget all other nodes."""
-        changed = set(non_members).symmetric_difference(self._non_members)
-        self._member_count, self._non_members = len(members), non_members
+    def set_members(self, members: Collection[NodeId]) -> None:
+        """Note who the members are, and forget nodes that are none any more."""
+        self._member_count = len(members)
         for versions in self._classes.values():
-            versions.set_members(members, non_members)
-        for node in self._descriptions.keys() - {*members, *non_members}:
+            versions.set_members(members)
+        for node in self._descriptions.keys() - set(members):
             del self._descriptions[node]
             self._differing_programs.pop(node, None)
             self._other_machines.pop(node, None)
-        for node in changed & self._descriptions.keys():  # an empty description counts only for a member
-            self.record_member_program(node, self._descriptions[node])
 
     def complete(self, command: bytes) -> bytes:
         """Return a checked command as it goes into the log: with defaults for the parameters that all members know.
@@ -335,12 +339,12 @@ class MemberPrograms:
         return _encode((session, sequence, floor, msgspec.Raw(mark_all_fields_required(call)) if is_exact else call))
 
     def _differing_positions(self, asked: Command) -> set[int]:
-        """Return the positions of the parameters of `asked` that have another type in some member's program."""
+        """Return the positions of the parameters that hold classes with fields, and have another type on a member."""
         return {
             position
             for program in filter(None, self._differing_programs.values())
             for position, other in enumerate(program.commands[asked.tag].parameters[: len(asked.parameters)])
-            if other.form != asked.parameters[position].form
+            if other.form != (own := asked.parameters[position].form) and record_forms_in(own)
         }
 
     def _require_known_fields(self, body: msgspec.Raw) -> None:
@@ -396,7 +400,7 @@ class MemberPrograms:
         if versions is None:
             raise InvalidCommand(f"{explain_missing(leader, name)}. Nothing was done")
         for node, program in self._differing_programs.items():
-            if program is not None and name not in program.classes and node not in self._non_members:
+            if program is not None and name not in program.classes:
                 raise InvalidCommand(f"{explain_missing(node, name)}. Nothing was done")
         if not isinstance(asked, CallInstance):
             return command
@@ -409,6 +413,12 @@ class MemberPrograms:
             return command
         body = CallInstance(name, asked.key, completed.removeprefix(_NO_SESSION_PREFIX))
         return _encode((*_COMMAND_DECODER.decode(command)[:3], body))
+
+    def tags_above_format(self, entry_format: int) -> set[str | int]:
+        """Return the tags of the commands that a group with this entry format never logs."""
+        formats = {tag: getattr(kind, "format_lowest", None) for tag, kind in self._command_types_by_tag.items()}
+        # The format of a batch is a property, because it depends on the operations.
+        return {tag for tag, lowest in formats.items() if isinstance(lowest, int) and lowest > entry_format}
 
     @property
     def user_classes(self) -> list[str]:

@@ -1,0 +1,53 @@
+"""The check that a node can read a shard's log before the shard moves to it.
+
+A leader logs only what all members can read, but the target of a move may still run an older program. Its replica would
+stop, and so would the shard once all of its replicas had moved to such nodes. The move waits for the update instead.
+"""
+
+from collections.abc import Collection
+
+from aegis_replication._core.consensus.peer_info import PeerInfo
+from aegis_replication._core.replica.replica import Replica
+from aegis_replication._core.sharding.merge_machine import merging_state_of
+from aegis_replication.state_machine._user.member_programs import Program, decode_program
+
+
+def find_missing(replica: Replica, target: PeerInfo) -> str:
+    """Name something that the log of `replica` may hold, and that `target` lacks. Return "" if nothing is known."""
+    configuration, infos = replica.raft.configuration, replica.raft.peer_infos
+    if target.format_highest < configuration.format:  # an earlier release may have switched before the cluster did
+        return f"entry format {configuration.format}"
+    descriptions = {infos[node].commands for node in configuration.voters if node in infos}
+    if target.commands in descriptions or (program := decode_program(target.commands)) is None:
+        return ""
+    unused_tags = replica.programs.tags_above_format(configuration.format)
+    classes = merging_state_of(replica.machine).instances.tables
+    missing = [
+        _missing_command(program, voter, unused_tags) or _missing_in_classes(program, voter, classes)
+        for voter in filter(None, map(decode_program, descriptions))
+    ]
+    return min(missing, default="")  # each voter reads the whole log, so it is enough to lack nothing of one
+
+
+def _missing_command(target: Program, voter: Program, unused_tags: Collection[str | int] = ()) -> str:
+    """Name a command of `voter` that `target` lacks, or return ""."""
+    for tag, command in voter.commands.items():
+        if tag not in target.commands and tag not in unused_tags:
+            return f"the command {voter.kind}.{command.name}"
+    return ""
+
+
+def _missing_in_classes(target: Program, voter: Program, classes: Collection[str]) -> str:
+    """Name one of `classes`, or a command or parameter of one, that `voter` has and `target` lacks, or return ""."""
+    for name in sorted(voter.classes.keys() & classes):
+        if name not in target.classes:
+            return f"the class {name}"
+        found, needed = decode_program(target.classes[name]), decode_program(voter.classes[name])
+        if found is None or needed is None:
+            continue
+        if missing := _missing_command(found, needed):
+            return missing
+        for tag, command in needed.commands.items():
+            if added := command.names[len(found.commands[tag].parameters) :]:
+                return f"the parameter `{added[0]}` of {name}.{command.name}"
+    return ""
