@@ -13,6 +13,7 @@ from aegis_replication.simulation.checkers.durability import check_published_sna
 from aegis_replication.simulation.cluster import CALM_CONFIG, GROUP
 from aegis_replication.simulation.faults.bit_rot import BitRot
 from aegis_replication.simulation.faults.churn import MembershipChurn
+from aegis_replication.simulation.faults.wrong_data import MountFaults
 from aegis_replication.simulation.shards.cluster import ShardedCluster
 from aegis_replication.simulation.store_engine import SimulatedEngine
 
@@ -31,6 +32,37 @@ def test_running_store_is_corrupted_only_if_the_other_nodes_are_a_majority(nodes
     cluster = settled_cluster(nodes)
 
     assert BitRot(cluster, Random(1)).claim_state(cluster.hosts[cluster.leader()]) is is_allowed
+
+
+def test_first_leader_is_corrupted_only_after_another_node_has_stored_its_entries() -> None:
+    cluster = Cluster(3, seed=1, config=CALM_CONFIG)
+    leader = cluster.hosts[cluster.leader()]
+    rot = BitRot(cluster, Random(1))
+    assert not rot.claim_state(leader)
+
+    cluster.put("key", "value")
+    assert rot.claim_state(leader)
+
+
+def test_empty_majority_waits_for_a_damaged_node_until_its_own_directories_return() -> None:
+    cluster = Cluster(3, seed=1, config=CALM_CONFIG)
+    for number in range(5):
+        cluster.put(f"key {number}", "acknowledged")
+    cluster.run(1_000)
+    rot, mounts = BitRot(cluster, Random(1)), MountFaults(cluster, Random(1))
+    entries = rot._locate_entry_payloads(cluster.hosts["a"], GROUP)
+    rot._corrupt_payloads(cluster.hosts["a"], entries, set(entries))
+    originals = [mounts._mount_empty(node) for node in "bc"]
+    for node in "abc":
+        cluster.start(node)
+
+    cluster.run(30_000)
+    assert cluster.hosts["a"].replica(GROUP).raft.repair.is_needed
+    assert cluster.current_leader(GROUP) is None
+
+    mounts._remount_originals(["b", "c"], originals)
+    cluster.recover()
+    assert cluster.get("key 0") == b"acknowledged"
 
 
 @pytest.mark.parametrize("needs_repair", [False, True])

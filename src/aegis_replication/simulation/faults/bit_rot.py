@@ -151,6 +151,9 @@ class BitRot(Injector):
             return True
         if all(host.settings.config.format_highest < FORMAT_NEEDED for host in others):
             return False  # no other node supports repair
+        durable = {host.node: self._cluster.watch.durability.model_of(host.node, group) for host in others}
+        if any(host.engine.has_log for host in hosts) and all(log.last_index <= 1 for log in durable.values()):
+            return False  # after a restart, the bootstrap guard makes the others wait for `hosts` to lead
         # Check both views: the newest configuration may exist only on the disks to be corrupted.
         configurations = [_newest_configuration(group, among) for among in ([*hosts, *others], others)]
         newest = configurations[0]
@@ -164,7 +167,7 @@ class BitRot(Injector):
             return False  # the others are no majority, and some node doesn't support repair
         last = max(host.replica(group).raft.log.last for host in hosts)
         whole = [node for node in _effective_voters(newest, others) if node in newest.voters]
-        shadows = [self._cluster.watch.durability.model_of(node, group) for node in whole]
+        shadows = [durable[node] for node in whole]
         return any(shadow.terms and (shadow.terms[-1], shadow.last_index) >= last for shadow in shadows)
 
     @property
