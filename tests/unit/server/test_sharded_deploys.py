@@ -1,4 +1,4 @@
-"""Upgrades and deploys of a sharded cluster, in which n1 holds the only replica of a shard, and n3 is the last node."""
+"""Upgrades and deploys of a sharded cluster, in which a shard moves to the node that is updated last."""
 
 import asyncio
 from contextlib import asynccontextmanager
@@ -8,9 +8,13 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication._core.consensus.raft import Raft
+from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication.cluster import Cluster
 from aegis_replication.errors import ChangeRefused, DeadlineExceeded, InvalidCommand, Unavailable
+from aegis_replication.log import FORMAT_INDEXES
 from aegis_replication.shard.catalog import Sharding
+from aegis_replication.state_machine._user.member_programs import describe_commands
+from aegis_replication.state_machine.base import wrapped_by
 from tests.support.stored_shards import _quick_disks, at_rest  # noqa: F401
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
@@ -64,6 +68,7 @@ class Nodes(dict):
 
 @asynccontextmanager
 async def all_new_but_last(directory, **old):
+    """Yield three nodes, of which n1 holds the only replica of a shard, and n3 has the options `old`."""
     nodes = Nodes(directory)
     try:
         await asyncio.gather(nodes.restart("n1"), nodes.restart("n2"), nodes.restart("n3", **old))
@@ -76,6 +81,25 @@ async def all_new_but_last(directory, **old):
 def test_shard_moves_to_a_node_that_is_not_upgraded_yet(tmp_path):
     async def main():
         async with all_new_but_last(tmp_path, **OLD_RELEASE) as nodes:
+            await nodes["n1"].put("key", "value")
+            await Cluster(nodes["n1"]).move(SHARD, "n1", "n3", timeout=10)
+            assert (await nodes["n3"].get("key")).value == b"value"
+
+    run(main())
+
+
+def test_shard_moves_to_a_node_that_lacks_only_commands_of_a_newer_format(tmp_path):
+    machine = shard_machine()
+    inner = wrapped_by(machine)
+    older_handlers = {kind: handler for kind, handler in inner.handlers.items() if kind.format_lowest != FORMAT_INDEXES}
+    assert older_handlers != inner.handlers
+    with patch.object(inner, "handlers", older_handlers):
+        older_commands = describe_commands(machine)
+
+    async def main():
+        async with all_new_but_last(tmp_path, **OLD_RELEASE) as nodes:
+            with patch("aegis_replication._server.assembly.shard_commands", return_value=older_commands):
+                await nodes.restart("n3", machines=[], **OLD_RELEASE)
             await nodes["n1"].put("key", "value")
             await Cluster(nodes["n1"]).move(SHARD, "n1", "n3", timeout=10)
             assert (await nodes["n3"].get("key")).value == b"value"
@@ -202,5 +226,50 @@ def test_shard_without_instances_moves_to_an_outdated_node_and_back_with_instanc
             assert await instance.add() == 1
             await cluster.move(SHARD, "n3", "n2", timeout=10)
             assert await instance.add() == 2
+
+    run(main())
+
+
+@asynccontextmanager
+async def four_nodes(directory, versions):
+    """Yield nodes with the default replication factor and rebalancing, and the options for restarting them."""
+    nodes, options = Nodes(directory), {"peers": list(versions), "shards": Sharding(shard_count=1)}
+    try:
+        await asyncio.gather(*[nodes.restart(name, machines=[each], **options) for name, each in versions.items()])
+        assert await voters(nodes["n2"]) == {"n1", "n2", "n3"}
+        yield nodes, options
+    finally:
+        await asyncio.gather(*[node.close() for node in nodes.values()])
+
+
+async def voters(db):
+    (shard,) = (await at_rest(db)).shards
+    return set(shard.voters)
+
+
+def test_shard_with_an_outdated_voter_moves_to_another_outdated_node(tmp_path):
+    async def main():
+        async with four_nodes(tmp_path, {"n1": New, "n2": New, "n3": Old, "n4": Old}) as (nodes, _):
+            instance = nodes["n4"].instance(Old, "key")
+            assert await instance.add() == 1
+            await Cluster(nodes["n2"]).move(SHARD, "n1", "n4", timeout=10)
+            await nodes["n3"].close()
+            assert await instance.add() == 2
+
+    run(main())
+
+
+def test_decommission_with_default_settings_waits_for_the_update_of_the_only_spare_node(tmp_path):
+    async def main():
+        async with four_nodes(tmp_path, {"n1": New, "n2": New, "n3": New, "n4": Old}) as (nodes, options):
+            instance = nodes["n2"].instance(New, "key")
+            assert await instance.add(5) == 5
+            with pytest.raises(DeadlineExceeded):
+                await Cluster(nodes["n2"]).decommission("n1", timeout=5)
+            assert await instance.add(5) == 10
+
+            await nodes.restart("n4", **options)
+            assert await voters(nodes["n2"]) == {"n2", "n3", "n4"}
+            assert await instance.add(5) == 15
 
     run(main())

@@ -13,7 +13,7 @@ from aegis_replication._base.ids import NodeId, parse_node_id
 from aegis_replication._core.consensus.configuration import Configuration
 from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication.errors import InvalidArgument, MemberExists, UnknownMember, WouldLoseQuorum
-from aegis_replication.log import FORMAT_COORDINATION
+from aegis_replication.log import FORMAT_COORDINATION, FORMAT_HIGHEST
 
 VOTERS_MAX = 25
 """More voters make every commit slower and none of them safer."""
@@ -129,15 +129,17 @@ def add_peer_infos(configuration: Configuration, peer_infos: dict[NodeId, PeerIn
     return draft.finish(joint=False) if is_newer else configuration
 
 
-def raise_format(configuration: Configuration, peer_infos: Mapping[NodeId, PeerInfo]) -> Configuration:
-    """Return `configuration` with the newest format that all members support, or itself if nothing changes.
+def raise_format(
+    configuration: Configuration, peer_infos: Mapping[NodeId, PeerInfo], limit: int = FORMAT_HIGHEST
+) -> Configuration:
+    """Return `configuration` with the newest format up to `limit` that all members support, or itself if it has that.
 
     A disconnected member blocks the upgrade, because it may return with an older version and the upgrade is
     irreversible.
     """
     assert not configuration.is_joint, f"a format raised in a joint configuration: {configuration}"
     told = [peer_infos.get(node) for node in configuration.members]
-    wanted = min(0 if each is None else each.format_highest for each in told)
+    wanted = min(limit, *(0 if each is None else each.format_highest for each in told))
     if wanted > configuration.format:
         return msgspec.structs.replace(configuration, format=wanted)
     return configuration

@@ -112,9 +112,9 @@ class Membership:
         told = add_peer_infos(now, state.peer_infos, state.node)
         if told is not now:
             return told
-        newer = min(raise_format(now, state.peer_infos).format, state.format_limit)
-        if newer > now.format:
-            return replace(now, format=newer)
+        newer = raise_format(now, state.peer_infos, state.format_limit)
+        if newer is not now:
+            return newer
         explicit = [each.settings for node, each in state.peer_infos.items() if each.settings and node in now.voters]
         if explicit and now.format >= FORMAT_COORDINATION:
             settings = adopt_majority_settings(now.settings, explicit, len(now.voters))

@@ -86,6 +86,16 @@ class ReplicaView:
         return self._state.origin
 
     @property
+    def format_limit(self) -> int:
+        """The highest entry format that this replica may switch to as leader."""
+        return self._state.format_limit
+
+    @property
+    def free_bytes(self) -> int | None:
+        """The bytes of entries that a full disk still accepts, or None if the disk is not full."""
+        return self._state.free_bytes
+
+    @property
     def applied_to(self) -> LogIndex:
         """The highest index that was released for applying."""
         return self._state.applied_to

@@ -253,7 +253,7 @@ def format_refusal(raft: Raft, command: Message) -> Failure | None:
         return None
     members, infos = sorted(raft.configuration.members), raft.peer_infos
     what = f"{_features_of(command)} need entry format {format_lowest} on all members"
-    is_limited = raft.current_role.state.format_limit < format_lowest  # a shard waits for all nodes of its cluster
+    is_limited = raft.format_limit < format_lowest  # a shard waits for all nodes of its cluster
     awaited = sorted(infos) if is_limited else members
     if old := [node for node in awaited if node in infos and infos[node].format_highest < format_lowest]:
         return Failure(wire.INVALID, f"{what}: upgrade {', '.join(old)}, or raise format_highest there")

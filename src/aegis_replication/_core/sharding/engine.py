@@ -280,7 +280,7 @@ class ShardedEngine(ReplicationEngine):
             may_lead=self.home.raft.config.priority > 0,
             is_full=bool(self.home.full),
             period_ms=self._period_ms,
-            room_bytes=self.home.raft.current_role.state.free_bytes,
+            room_bytes=self.home.raft.free_bytes,
         )
         self._reported_term = self.home.raft.term
         if leader == self.node:

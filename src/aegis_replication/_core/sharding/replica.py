@@ -56,7 +56,7 @@ class ShardReplica(Replica):
         self._trimmed: Knowledge | None = None  # the parent's `History.split_off`, until the keys are loaded
         self._released_at = 0  # the entry of a release that no snapshot was begun for yet; 0: none
         self.has_split = False  # since the engine looked last
-        self._move_warning = ""  # the last one logged
+        self.move_warning = ""  # the last one logged
 
     @property
     def _placement(self) -> Placement:
@@ -75,9 +75,9 @@ class ShardReplica(Replica):
             return False
         missing = move_targets.find_missing(self, target)
         warning = missing and f"waits to move a replica to {node}, which lacks {missing}: update {node}"
-        if warning and warning != self._move_warning:
-            self.raft.current_role.state.note_change(warning, is_alarming=True)
-        self._move_warning = warning
+        if warning and warning != self.move_warning:
+            self.raft.warn(warning)
+        self.move_warning = warning
         return not missing
 
     def report(self) -> ReplicaReport:

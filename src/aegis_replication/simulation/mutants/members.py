@@ -253,19 +253,23 @@ def founded_without_listening(has_asked: Any, bootstrap_guard: Bootstrap, now_ms
 
 
 @bugs.instead(changing, "raise_format")
-def format_raised_by_majority(configuration: Configuration, peer_infos: Mapping[NodeId, PeerInfo]) -> Configuration:
+def format_raised_by_majority(
+    configuration: Configuration, peer_infos: Mapping[NodeId, PeerInfo], limit: int
+) -> Configuration:
     """A leader turns to a format that a majority of the members knows, and not all."""
     wanted = configuration.format + 1
     able = [node for node, told in peer_infos.items() if told.format_highest >= wanted]
-    if 2 * len(configuration.members.intersection(able)) > len(configuration.members):
+    if wanted <= limit and 2 * len(configuration.members.intersection(able)) > len(configuration.members):
         return msgspec.structs.replace(configuration, format=wanted)
     return configuration
 
 
 @bugs.around(changing, "raise_format")
-def format_raised_without_absent(raise_format: Any, configuration: Configuration, peer_infos: Any) -> Configuration:
+def format_raised_without_absent(
+    raise_format: Any, configuration: Configuration, peer_infos: Any, limit: int
+) -> Configuration:
     """A leader raises the format without waiting for absent members."""
     members = tuple(node for node in configuration.members if node in peer_infos)
     here = msgspec.structs.replace(configuration, voters=members, outgoing=(), learners=())
-    wanted = raise_format(here, peer_infos).format
+    wanted = raise_format(here, peer_infos, limit).format
     return configuration if wanted == configuration.format else msgspec.structs.replace(configuration, format=wanted)

@@ -112,9 +112,12 @@ def _describe_classes(machine: Machine, bytes_max: int) -> bytes:
     """
     classes = {runner.kind: describe_commands(SessionMachine(runner)) for runner in runners_of(machine)}
     names = sorted(classes, key=lambda name: -len(classes[name]))
-    for name, shorter in [(name, _digest(classes[name])) for name in names] + [(name, b"") for name in names]:
+    for name in names:
         if len(_encode(classes)) > bytes_max:
-            classes[name] = shorter
+            classes[name] = _digest(classes[name])
+    for name in names:
+        if len(_encode(classes)) > bytes_max:
+            classes[name] = b""
     return _encode(classes) if classes else b""
 
 
