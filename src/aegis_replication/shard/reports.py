@@ -4,10 +4,13 @@ from typing import TypeAlias
 
 import msgspec
 
-from aegis_replication._base.ids import GroupId, LogIndex, Term
+from aegis_replication._base.ids import GroupId, LogIndex, NodeId, Term
 from aegis_replication.log import NOTHING, EntryId
 from aegis_replication.shard.map import Strategy
 from aegis_replication.shard.planning import Site
+
+OutdatedNodes: TypeAlias = tuple[str, tuple[NodeId, ...]]
+"""Something that a shard's log may hold, such as "the class Counter", and the nodes whose programs lack it."""
 
 
 class ReplicaReport(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -29,6 +32,7 @@ class ReplicaReport(msgspec.Struct, frozen=True, gc=False, array_like=True):
     busy_token: bytes | None = None  # from the leader of a busy shard: where a split divides its requests evenly
     history_bytes: int = 0
     has_long_history: bool = False  # whether a merge might trim it
+    outdated_nodes: tuple[OutdatedNodes, ...] = ()  # from a leader: the non-members that couldn't read its log
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True, tag=1):

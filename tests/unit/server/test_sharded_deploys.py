@@ -8,9 +8,11 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication._core.consensus.raft import Raft
+from aegis_replication._core.sharding import move_targets
 from aegis_replication._core.sharding.catalog_machine import shard_machine
+from aegis_replication._core.sharding.decisions import CONCURRENT_MOVES_MAX
 from aegis_replication.cluster import Cluster
-from aegis_replication.errors import ChangeRefused, DeadlineExceeded, InvalidCommand, Unavailable
+from aegis_replication.errors import ChangePending, ChangeRefused, DeadlineExceeded, InvalidCommand, Unavailable
 from aegis_replication.log import FORMAT_INDEXES
 from aegis_replication.shard.catalog import Sharding
 from aegis_replication.state_machine._user.member_programs import describe_commands
@@ -55,15 +57,15 @@ class Counter(aegis.StateMachine):
 
 
 class Nodes(dict):
-    def __init__(self, directory):
+    def __init__(self, directory, **options):
+        shards = Sharding(shard_count=1, replication_factor=1, auto_rebalance=False, replace_after_ms=10_000)
         self._directory = directory
+        self._options = {"peers": ["n1", "n2", "n3"], "shards": shards, "machines": [New], **options}
 
     async def restart(self, name, **options):
         if name in self:
             await self[name].close()
-        shards = Sharding(shard_count=1, replication_factor=1, auto_rebalance=False, replace_after_ms=10_000)
-        options = {"node_id": name, "peers": ["n1", "n2", "n3"], "shards": shards, "machines": [New], **options}
-        self[name] = await aegis.open(self._directory / name, **options).start()
+        self[name] = await aegis.open(self._directory / name, node_id=name, **self._options | options).start()
 
 
 @asynccontextmanager
@@ -76,6 +78,14 @@ async def all_new_but_last(directory, **old):
         yield nodes
     finally:
         await asyncio.gather(*[node.close() for node in nodes.values()])
+
+
+async def move_before_report(db, source, target, shard=SHARD):
+    """Begin a move before the manager has learned that its target is outdated."""
+    with patch.object(move_targets, "find_outdated_nodes", return_value=()):
+        await asyncio.sleep(2)
+        await Cluster(db).move(shard, source, target, wait=False)
+    await asyncio.sleep(3)
 
 
 def test_shard_moves_to_a_node_that_is_not_upgraded_yet(tmp_path):
@@ -149,8 +159,7 @@ def test_node_that_never_started_does_not_disable_features_of_other_shards(tmp_p
 def test_move_of_a_shard_with_a_newer_format_waits_for_the_upgrade_of_its_target(tmp_path):
     async def main():
         async with all_new_but_last(tmp_path, **OLD_RELEASE) as nodes:
-            with pytest.raises(DeadlineExceeded):
-                await Cluster(nodes["n1"]).move(SHARD, "n1", "n3", timeout=3)
+            await move_before_report(nodes["n1"], "n1", "n3")
             await nodes["n3"].put("key", "value")
 
             await nodes.restart("n3")
@@ -163,8 +172,7 @@ def test_move_of_a_shard_with_a_newer_format_waits_for_the_upgrade_of_its_target
 def test_move_of_a_shard_with_a_newer_format_does_not_stop_an_older_target_that_was_down(tmp_path):
     async def main():
         async with all_new_but_last(tmp_path, **OLD_RELEASE) as nodes:
-            await asyncio.sleep(2)
-            await Cluster(nodes["n1"]).move(SHARD, "n1", "n3", wait=False)
+            await move_before_report(nodes["n1"], "n1", "n3")
             await nodes["n3"].close()
             await asyncio.sleep(2)
             await nodes.restart("n3", **OLD_RELEASE)
@@ -201,15 +209,15 @@ def test_shard_does_not_merge_into_one_with_an_older_format(tmp_path):
         ([], "the class Counter"),
     ],
 )
-def test_move_of_instances_waits_for_the_update_of_its_target(tmp_path, caplog, machines, missing):
+def test_move_of_instances_waits_for_the_update_of_its_target(tmp_path, machines, missing):
     async def main():
         async with all_new_but_last(tmp_path, machines=machines) as nodes:
             instance = nodes["n1"].instance(New, "key")
             assert await instance.add(5) == 5
-            with pytest.raises(DeadlineExceeded):
-                await Cluster(nodes["n1"]).move(SHARD, "n1", "n3", timeout=3)
+            await move_before_report(nodes["n1"], "n1", "n3")
             assert await instance.add() == 6
-            assert caplog.text.count(f"n3, which lacks {missing}: update n3") == 1
+            overview = await Cluster(nodes["n1"]).shards()
+            assert f"n3 lacks {missing}, so some shards can't move there: update n3" in overview.notes
 
             await nodes.restart("n3")
             assert [shard.voters for shard in (await at_rest(nodes["n1"])).shards] == [("n3",)]
@@ -230,14 +238,48 @@ def test_shard_without_instances_moves_to_an_outdated_node_and_back_with_instanc
     run(main())
 
 
+def test_move_to_a_node_that_is_known_to_be_outdated_is_refused(tmp_path):
+    async def main():
+        async with all_new_but_last(tmp_path, machines=[]) as nodes:
+            await nodes["n1"].instance(New, "key").add()
+            await asyncio.sleep(2)
+            with pytest.raises(ChangePending, match="n3 lacks the class Counter"):
+                await Cluster(nodes["n1"]).move(SHARD, "n1", "n3")
+            assert await voters(nodes["n1"]) == {"n1"}
+
+    run(main())
+
+
+def test_merge_into_a_shard_on_an_outdated_node_is_refused(tmp_path):
+    async def main():
+        async with all_new_but_last(tmp_path, machines=[Old]) as nodes:
+            cluster = Cluster(nodes["n1"])
+            await cluster.split(SHARD, at="key")
+            await cluster.move(SHARD, "n1", "n3")
+            await nodes["n1"].instance(New, "key").add(5)
+            await asyncio.sleep(2)
+            with pytest.raises(ChangePending, match="n3 lacks the parameter"):
+                await cluster.merge(SHARD + 1, into=SHARD, timeout=10)
+
+    run(main())
+
+
+# --- with the default replication factor and rebalancing --------------------------------------------------------------
+
+
 @asynccontextmanager
-async def four_nodes(directory, versions):
-    """Yield nodes with the default replication factor and rebalancing, and the options for restarting them."""
-    nodes, options = Nodes(directory), {"peers": list(versions), "shards": Sharding(shard_count=1)}
+async def running(directory, *versions, shard_count=1):
+    """Yield a node for each version of the class, with instances in all shards. A single shard is on n1 to n3."""
+    names = [f"n{number + 1}" for number in range(len(versions))]
+    nodes = Nodes(directory, peers=names, shards=Sharding(shard_count=shard_count, replace_after_ms=10_000))
     try:
-        await asyncio.gather(*[nodes.restart(name, machines=[each], **options) for name, each in versions.items()])
-        assert await voters(nodes["n2"]) == {"n1", "n2", "n3"}
-        yield nodes, options
+        await asyncio.gather(
+            *[nodes.restart(name, machines=[each]) for name, each in zip(names, versions, strict=True)]
+        )
+        await at_rest(nodes["n1"])
+        for number in range(8 * shard_count):
+            await nodes["n1"].instance(Old, f"key {number}").add()
+        yield nodes
     finally:
         await asyncio.gather(*[node.close() for node in nodes.values()])
 
@@ -249,27 +291,67 @@ async def voters(db):
 
 def test_shard_with_an_outdated_voter_moves_to_another_outdated_node(tmp_path):
     async def main():
-        async with four_nodes(tmp_path, {"n1": New, "n2": New, "n3": Old, "n4": Old}) as (nodes, _):
-            instance = nodes["n4"].instance(Old, "key")
-            assert await instance.add() == 1
+        async with running(tmp_path, New, New, Old, Old) as nodes:
             await Cluster(nodes["n2"]).move(SHARD, "n1", "n4", timeout=10)
             await nodes["n3"].close()
-            assert await instance.add() == 2
+            assert await nodes["n4"].instance(Old, "key 0").add() == 2
 
     run(main())
 
 
-def test_decommission_with_default_settings_waits_for_the_update_of_the_only_spare_node(tmp_path):
+def test_decommission_waits_for_the_update_of_the_only_spare_node(tmp_path):
     async def main():
-        async with four_nodes(tmp_path, {"n1": New, "n2": New, "n3": New, "n4": Old}) as (nodes, options):
+        async with running(tmp_path, New, New, New, Old) as nodes:
             instance = nodes["n2"].instance(New, "key")
-            assert await instance.add(5) == 5
-            with pytest.raises(DeadlineExceeded):
+            with pytest.raises(DeadlineExceeded, match="update n4"):
                 await Cluster(nodes["n2"]).decommission("n1", timeout=5)
+            assert await instance.add(5) == 5
+
+            await nodes.restart("n4")
+            assert await voters(nodes["n2"]) == {"n2", "n3", "n4"}
             assert await instance.add(5) == 10
 
-            await nodes.restart("n4", **options)
-            assert await voters(nodes["n2"]) == {"n2", "n3", "n4"}
-            assert await instance.add(5) == 15
+    run(main())
+
+
+@pytest.mark.parametrize(
+    ("versions", "spare"),
+    [((New, New, Old, Old), "n4"), ((New, New, New, Old, New), "n5")],
+    ids=["as old as the lost voter", "the updated one of two"],
+)
+def test_repair_uses_a_spare_node_that_can_read_the_log(tmp_path, versions, spare):
+    async def main():
+        async with running(tmp_path, *versions) as nodes:
+            await nodes["n3"].close()
+            await asyncio.sleep(15)
+            assert await voters(nodes["n1"]) == {"n1", "n2", spare}
+
+    run(main())
+
+
+@pytest.mark.parametrize("target", ["n3", "n4"], ids=["back", "elsewhere"])
+def test_waiting_move_can_be_redirected(tmp_path, target):
+    async def main():
+        async with running(tmp_path, New, New, New, New, Old) as nodes:
+            await move_before_report(nodes["n1"], "n3", "n5")
+            await Cluster(nodes["n1"]).move(SHARD, "n5", target, timeout=10)
+            assert await voters(nodes["n1"]) == {"n1", "n2", target}
+
+    run(main())
+
+
+def test_waiting_moves_do_not_block_the_repair_of_other_shards(tmp_path):
+    async def main():
+        async with running(tmp_path, New, New, New, New, Old, shard_count=5) as nodes:
+            cluster = Cluster(nodes["n1"])
+            await cluster.set_policy(auto_rebalance=False)
+            waiting = {shard.id for shard in (await cluster.shards()).shards if "n5" not in shard.voters}
+            assert len(waiting) == CONCURRENT_MOVES_MAX
+            for shard in sorted(waiting):
+                await move_before_report(nodes["n1"], "n2", "n5", shard)
+
+            await nodes["n4"].close()
+            await asyncio.sleep(25)
+            assert set((await cluster.shards()).under_replicated) <= waiting
 
     run(main())

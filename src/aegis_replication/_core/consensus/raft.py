@@ -336,11 +336,7 @@ class Raft(ReplicaView):
         for stepping down.
         """
         self._decline_leadership(since)
-        self.warn(why)
-
-    def warn(self, text: str) -> None:
-        """Have the host log a warning about this replica for operators."""
-        self._state.note_change(text, is_alarming=True)
+        self._state.note_change(why, is_alarming=True)
 
     def _decline_leadership(self, why: str) -> None:
         """Stop leading or campaigning. A candidate stops too, because it could still win its election."""

@@ -103,6 +103,7 @@ def plan_moves(catalog: Catalog, node_reports: NodeReports) -> list[Move]:
     sites = {node: row.site for node, row in catalog.nodes.items()}
     balance = is_wanted and all(node in node_reports.reports for node in holding)
     avoid = {node for node in holding if catalog.nodes[node].state != "up" or not node_reports.has_capacity(node)}
+    avoid.update(*map(node_reports.outdated_nodes, catalog.placements.values()))
     by_usage = balance and _is_weighted(catalog, node_reports)
     arguments = (shards, states, factor, sites, balance, by_usage, avoid)
     if arguments != node_reports.last_plan[0]:
@@ -164,9 +165,8 @@ def _is_copying(placement: Placement, node_reports: NodeReports) -> bool:
     """Return whether a move is in progress and can continue. A stuck move doesn't block the others."""
     if placement.is_settled or 2 * len(node_reports.copies(placement)) <= len(placement.settled_voters):
         return False
-    return all(
-        node_reports.has_capacity(node) for node in placement.shard.voters if node not in placement.settled_voters
-    )
+    arriving = set(placement.shard.voters) - set(placement.settled_voters)
+    return all(node_reports.can_receive(node, placement) for node in arriving)
 
 
 def move_refusal(move: Move, catalog: Catalog, node_reports: NodeReports) -> str:
@@ -177,7 +177,8 @@ def move_refusal(move: Move, catalog: Catalog, node_reports: NodeReports) -> str
         return f"shard {move.shard} has no leader"
     arriving = set(before) - set(placement.settled_voters)
     is_called_off = any(
-        catalog.nodes[node].state not in HOLDING or (node not in move.voters and not node_reports.has_capacity(node))
+        catalog.nodes[node].state not in HOLDING
+        or (node not in move.voters and not node_reports.can_receive(node, placement))
         for node in arriving
     )
     # A repair waits for no earlier move, which may itself be waiting for the lost node.

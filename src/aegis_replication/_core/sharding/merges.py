@@ -41,6 +41,9 @@ def merge_refusal(catalog: Catalog, donor: GroupId, receiver: GroupId, node_repo
             return f"shard {shard} has no leader"
         if not placement.is_settled:
             return f"shard {shard} is moving"
+    for node, missing in node_reports.outdated_nodes(catalog.placements[donor]).items():
+        if node in catalog.placements[receiver].shard.voters:
+            return f"{node} lacks {missing}, and must be updated"
     unable = [node for node in catalog.placements[receiver].shard.voters if not node_reports.has_capacity(node)]
     return f"{unable[0]} is unreachable or has a full disk" if unable else ""
 

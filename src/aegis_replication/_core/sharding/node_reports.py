@@ -115,6 +115,15 @@ class NodeReports:
         """Return the settled voters that answer and hold the shard."""
         return tuple(node for node in placement.settled_voters if self.replica(node, placement.shard.id))
 
+    def outdated_nodes(self, placement: Placement) -> dict[NodeId, str]:
+        """Return the nodes that couldn't read the shard's log, each with something that it lacks."""
+        told = self.replica(self.leader(placement), placement.shard.id)
+        return {node: missing for missing, nodes in told.outdated_nodes for node in nodes} if told else {}
+
+    def can_receive(self, node: NodeId, placement: Placement) -> bool:
+        """Return whether `node` has capacity, and can read the shard's log."""
+        return self.has_capacity(node) and node not in self.outdated_nodes(placement)
+
     def placement_refusal(self, node: NodeId, placement: Placement, catalog: Catalog) -> str:
         """Return why the shard can't be placed on `node` now, or "".
 
@@ -123,6 +132,8 @@ class NodeReports:
         report, shard = self.reports.get(node), placement.shard.id
         if report is None:
             return f"{node} doesn't respond"
+        if missing := self.outdated_nodes(placement).get(node):
+            return f"{node} lacks {missing}, and must be updated"
         if node in placement.holders:
             return ""
         if report.is_full:

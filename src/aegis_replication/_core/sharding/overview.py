@@ -101,6 +101,7 @@ def _notes(catalog: Catalog, node_reports: NodeReports) -> Iterator[str]:
     for node, report in sorted(node_reports.reports.items()):
         if report.is_full:
             yield f"the disk of {node} is full, so no replica moves there: free some space, or decommission the node"
+    yield from _outdated_notes(catalog, node_reports)
     if catalog.sharding.is_adaptive and not node_reports.is_adaptive(catalog):
         yield (
             f"shards neither merge nor follow load until the cluster uses entry format {FORMAT_SHARDING}: start or "
@@ -123,6 +124,15 @@ def _notes(catalog: Catalog, node_reports: NodeReports) -> Iterator[str]:
             f"{factor} replicas of each shard are on {hosts} {'host' if hosts == 1 else 'hosts'}, and can fail "
             "together: add nodes on other hosts"
         )
+
+
+def _outdated_notes(catalog: Catalog, node_reports: NodeReports) -> Iterator[str]:
+    """Yield a note for each node whose program can't read some shard."""
+    outdated: dict[NodeId, str] = {}
+    for placement in catalog.placements.values():
+        outdated |= node_reports.outdated_nodes(placement)
+    for node, missing in sorted(outdated.items()):
+        yield f"{node} lacks {missing}, so some shards can't move there: update {node}"
 
 
 def _majority_notes(catalog: Catalog, node_reports: NodeReports) -> Iterator[str]:

@@ -56,7 +56,6 @@ class ShardReplica(Replica):
         self._trimmed: Knowledge | None = None  # the parent's `History.split_off`, until the keys are loaded
         self._released_at = 0  # the entry of a release that no snapshot was begun for yet; 0: none
         self.has_split = False  # since the engine looked last
-        self.move_warning = ""  # the last one logged
 
     @property
     def _placement(self) -> Placement:
@@ -70,15 +69,9 @@ class ShardReplica(Replica):
         return is_known and self.applied >= self.commands.held_until and self.state.split_off is None
 
     def may_move_to(self, node: NodeId) -> bool:
-        """Return whether `node` is connected and can read this shard's log. Warn operators once if it is outdated."""
-        if (target := self.raft.peer_infos.get(node)) is None:
-            return False
-        missing = move_targets.find_missing(self, target)
-        warning = missing and f"waits to move a replica to {node}, which lacks {missing}: update {node}"
-        if warning and warning != self.move_warning:
-            self.raft.warn(warning)
-        self.move_warning = warning
-        return not missing
+        """Return whether `node` is connected and can read this shard's log."""
+        target = self.raft.peer_infos.get(node)
+        return target is not None and not move_targets.find_missing(self, target)
 
     def report(self) -> ReplicaReport:
         """Return this replica's report for the catalog's leader."""
@@ -103,6 +96,7 @@ class ShardReplica(Replica):
             declined_merge=merges.declined,
             history_bytes=history.size_bytes if history else 0,
             has_long_history=history is not None and is_shortened_by_merge(history),
+            outdated_nodes=move_targets.find_outdated_nodes(self) if raft.is_leader else (),
         )
 
     # --- requests ---

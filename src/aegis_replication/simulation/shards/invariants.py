@@ -7,12 +7,10 @@ from typing import Any, Final, Literal, TypeAlias
 from msgspec.structs import replace
 
 from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP, GroupId, NodeId
-from aegis_replication._core.consensus.output import RoleChanged
 from aegis_replication._core.replica.effects import Effects, SaveSnapshot
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding.catalog_machine import catalog_machine, catalog_of
 from aegis_replication._core.sharding.merge_machine import Freeze, Stage, TakeOver
-from aegis_replication._core.sharding.replica import ShardReplica
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.log import Entry, RecoveredGroup
 from aegis_replication.shard.catalog import FIRST_ENTRY, Catalog
@@ -30,12 +28,6 @@ ShardChangeStep: TypeAlias = Literal["revising", "steering", "freeing", "splitti
 """A leader logs a revision, a shard's configuration or a step of a merge, or a node frees or splits a shard."""
 
 _MERGE_STEPS: Final[dict[type, ShardChangeStep]] = {Freeze: "freezing", Stage: "staging", TakeOver: "taking over"}
-
-
-def _is_move_warning(host: Host, change: RoleChanged) -> bool:
-    """Return whether `change` is a shard's warning that a move waits for an outdated node."""
-    replica = host.engine.replicas.get(change.group)
-    return change.is_alarming and isinstance(replica, ShardReplica) and change.why == replica.move_warning
 
 
 class ShardInvariantChecker(InvariantChecker):
@@ -155,8 +147,6 @@ class ShardInvariantChecker(InvariantChecker):
             changes = [
                 each for each in effects.changes if each.group != CATALOG_GROUP or managers.get(each.term) != host.node
             ]
-            if host.disk.faults["node_upgraded"]:  # a leader rightly warns that a move waits for an older node
-                changes = [each for each in changes if not _is_move_warning(host, each)]
             effects = replace(effects, writes=writes, changes=changes)
         super().on_effects(host, effects)
 

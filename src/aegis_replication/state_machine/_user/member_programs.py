@@ -231,7 +231,7 @@ class Program:
 
 @lru_cache(maxsize=64)
 def decode_program(description: bytes) -> Program | None:
-    """Return the program that a node describes, or None. Cached, because a waiting move asks in every period."""
+    """Return the program that a node describes, or None. Cached, because shards ask for every report."""
     try:
         return Program(description) if description else None
     except ValueError:
@@ -416,6 +416,10 @@ class MemberPrograms:
             return command
         body = CallInstance(name, asked.key, completed.removeprefix(_NO_SESSION_PREFIX))
         return _encode((*_COMMAND_DECODER.decode(command)[:3], body))
+
+    def descriptions_of(self, members: Collection[NodeId]) -> set[bytes]:
+        """Return this node's description, and the last one of each of `members`, even if it is disconnected."""
+        return {self._own_description, *(each for node, each in self._descriptions.items() if node in members)}
 
     def tags_above_format(self, entry_format: int) -> set[str | int]:
         """Return the tags of the commands that a group with this entry format never logs."""
