@@ -8,7 +8,7 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication._core.consensus.raft import Raft
-from aegis_replication._core.sharding import move_targets
+from aegis_replication._core.sharding import manager, move_targets
 from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication._core.sharding.decisions import CONCURRENT_MOVES_MAX
 from aegis_replication.cluster import Cluster
@@ -181,6 +181,27 @@ def test_move_of_a_shard_with_a_newer_format_does_not_stop_an_older_target_that_
 
     with patch.object(Raft, "limit_format"):
         run(main())
+
+
+def test_catalog_gets_no_adaptive_fields_until_the_last_node_is_upgraded(tmp_path):
+    async def split_and_turn_off_adaptive(cluster, shard):
+        with patch.object(manager, "revision_command", wraps=manager.revision_command) as revise:
+            await cluster.split(shard)
+            await cluster.set_policy(adaptive=False)
+        _, catalog = revise.call_args.args
+        return len(catalog.pinned), catalog.sharding.adaptive
+
+    async def main():
+        async with all_new_but_last(tmp_path, **OLD_RELEASE) as nodes:
+            for number in range(20):
+                await nodes["n1"].put(f"key {number}", "value")
+            assert await split_and_turn_off_adaptive(Cluster(nodes["n1"]), SHARD) == (0, None)
+
+            await nodes.restart("n3")
+            await asyncio.sleep(2)
+            assert await split_and_turn_off_adaptive(Cluster(nodes["n1"]), SHARD + 1) == (1, False)
+
+    run(main())
 
 
 def test_shard_does_not_merge_into_one_with_an_older_format(tmp_path):

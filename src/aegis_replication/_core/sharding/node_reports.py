@@ -74,6 +74,13 @@ class NodeReports:
         """Return whether the adaptive policy is enabled, and all nodes support it."""
         return catalog.sharding.is_adaptive and self.entry_format >= FORMAT_SHARDING
 
+    def may_store_adaptive_fields(self, catalog: Catalog) -> bool:
+        """Return whether all nodes know `adaptive` and pins. An older release would drop them, and diverge.
+
+        A new cluster has `adaptive` set before its entry format is raised.
+        """
+        return self.entry_format >= FORMAT_SHARDING or catalog.sharding.adaptive is not None
+
     @property
     def is_complete(self) -> bool:
         """Return whether all members have reported, or the wait for them has timed out."""

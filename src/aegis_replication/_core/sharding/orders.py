@@ -139,6 +139,8 @@ def _set_policy(request: SetPolicy, catalog: Catalog, node_reports: NodeReports)
         raise ChangeRefused(
             f"{min(adaptive)} needs entry format {FORMAT_SHARDING} on all nodes: upgrade them, or raise format_highest"
         )
+    if not node_reports.may_store_adaptive_fields(catalog):
+        given.pop("adaptive", None)  # it is already off
     sharding = replace(catalog.sharding, **given)
     if sharding.auto and request.adaptive is False:
         raise InvalidArgument("a cluster with an automatic number of shards is always adaptive: turn off auto too")
