@@ -83,6 +83,7 @@ def plan(
     sites: Mapping[NodeId, Site] | None = None,
     balance: bool = True,
     avoid: Collection[NodeId] = (),
+    outdated: Mapping[GroupId, Collection[NodeId]] | None = None,
 ) -> list[Move]:
     """Return the moves that give each shard `factor` replicas and balance replicas and leaders over the nodes.
 
@@ -92,6 +93,7 @@ def plan(
 
     With `sites`, the replicas of a shard are spread over hosts, then over zones, which takes precedence over balance.
     If `balance` is false, no move is made only for balance. A node in `avoid` gets a replica only if no other node can.
+    `outdated` maps a shard to the nodes that can't read it yet. They are its last choice, even after those in `avoid`.
 
     Raises InvalidArgument if fewer than `factor` nodes can hold replicas, or if a state is unknown.
     """
@@ -100,7 +102,7 @@ def plan(
     for node, state in nodes.items():
         if state not in _NODE_STATES:
             raise InvalidArgument(f"state {state!r} of node {node!r}: give one of {', '.join(map(repr, _NODE_STATES))}")
-    plan = _Plan(shards, nodes, sites or {}, frozenset(several("avoid", avoid)))
+    plan = _Plan(shards, nodes, sites or {}, frozenset(several("avoid", avoid)), outdated or {})
     _check_replication_factor(factor, len(plan.holds))
     plan.drop_surplus_replicas(factor)
     plan.add_missing_replicas(factor)
@@ -135,10 +137,12 @@ class _Plan:
         nodes: Mapping[NodeId, NodeState],
         sites: Mapping[NodeId, Site],
         avoid: frozenset[NodeId],
+        outdated: Mapping[GroupId, Collection[NodeId]],
     ) -> None:
         self.voters = {shard.id: shard.voters for shard in sorted(shards, key=lambda shard: shard.id)}
         self.initial_voters = dict(self.voters)
         self.nodes, self.avoided_nodes = nodes, avoid
+        self.outdated = {shard: frozenset(several("outdated", outdated.get(shard, ()))) for shard in self.voters}
         # The crowding of each two nodes as one number. A large plan asks for it a hundred thousand times.
         names = sorted(set(nodes).union(*self.voters.values()))
         self.colocation_penalty = {node: {node: 0} for node in names}
@@ -186,8 +190,9 @@ class _Plan:
 
     def spread_replicas(self) -> None:
         """Exchange replicas that share a host or a zone, as long as other nodes share less."""
-        free = [node for node in self.holds if node not in self.avoided_nodes]
-        for shard in self.voters:
+        usable = [node for node in self.holds if node not in self.avoided_nodes]
+        for shard, outdated in self.outdated.items():
+            free = [node for node in usable if node not in outdated]
             while exchange := self._best_spreading_swap(shard, free):
                 old, new = exchange
                 self._exchange(shard, old, new, f"{old} shares its host or zone with another replica")
@@ -252,7 +257,7 @@ class _Plan:
                 if empty in self.avoided_nodes or (full, empty) in searched:
                     continue
                 for shard in held[full]:
-                    is_free = empty not in self.voters[shard]
+                    is_free = empty not in self.voters[shard] and empty not in self.outdated[shard]
                     if is_free and self._crowding(shard, full, empty) <= self._crowding(shard, None, full):
                         return shard, full, empty
                 searched.add((full, empty))
@@ -321,6 +326,7 @@ class _Plan:
     def _best_node_for_replica(self, shard: GroupId, old: NodeId | None = None) -> NodeId:
         """Return the node for another replica, in the place of `old` if given: the best spread, then the emptiest."""
         free = [node for node in self.holds if node not in self.voters[shard]]
+        free = [node for node in free if node not in self.outdated[shard]] or free
         return min(
             free, key=lambda new: (new in self.avoided_nodes, self._crowding(shard, old, new), self.holds[new], new)
         )

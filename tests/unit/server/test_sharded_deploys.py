@@ -204,6 +204,18 @@ def test_catalog_gets_no_adaptive_fields_until_the_last_node_is_upgraded(tmp_pat
     run(main())
 
 
+def test_new_cluster_can_turn_off_adaptive_before_its_last_node_has_started(tmp_path):
+    async def main():
+        nodes = Nodes(tmp_path)
+        await asyncio.gather(nodes.restart("n1"), nodes.restart("n2"))
+        try:
+            assert (await Cluster(nodes["n1"]).set_policy(adaptive=False)).sharding.adaptive is False
+        finally:
+            await asyncio.gather(*[node.close() for node in nodes.values()])
+
+    run(main())
+
+
 def test_shard_does_not_merge_into_one_with_an_older_format(tmp_path):
     async def main():
         async with all_new_but_last(tmp_path, format_highest=6) as nodes:

@@ -103,16 +103,18 @@ def plan_moves(catalog: Catalog, node_reports: NodeReports) -> list[Move]:
     sites = {node: row.site for node, row in catalog.nodes.items()}
     balance = is_wanted and all(node in node_reports.reports for node in holding)
     avoid = {node for node in holding if catalog.nodes[node].state != "up" or not node_reports.has_capacity(node)}
-    avoid.update(*map(node_reports.outdated_nodes, catalog.placements.values()))
+    outdated = {shard: node_reports.outdated_nodes(each) for shard, each in catalog.placements.items()}
     by_usage = balance and _is_weighted(catalog, node_reports)
-    arguments = (shards, states, factor, sites, balance, by_usage, avoid)
+    arguments = (shards, states, factor, sites, balance, by_usage, avoid, outdated)
     if arguments != node_reports.last_plan[0]:
-        node_reports.last_plan = (
-            arguments,
-            plan(shards, states, factor=factor, sites=sites, balance=balance and not by_usage, avoid=avoid),
-        )
+        by_count = balance and not by_usage
+        moves = plan(shards, states, factor=factor, sites=sites, balance=by_count, avoid=avoid, outdated=outdated)
+        node_reports.last_plan = (arguments, moves)
     moves = node_reports.last_plan[1]
-    return balance_usage(catalog, node_reports.usage, states, avoid) if by_usage and not moves else moves
+    if moves or not by_usage:
+        return moves
+    # These moves are optional, so they can wait for a node that is outdated for any shard.
+    return balance_usage(catalog, node_reports.usage, states, avoid.union(*outdated.values()))
 
 
 def _is_weighted(catalog: Catalog, node_reports: NodeReports) -> bool:

@@ -42,7 +42,7 @@ def find_missing(replica: Replica, target: PeerInfo) -> str:
         _missing_command(program, voter, unused_tags) or _missing_in_classes(program, voter, classes)
         for voter in filter(None, map(decode_program, descriptions))
     ]
-    return min(missing, default="")  # the leader logs only what each voter reads, so matching one is enough
+    return min(missing, default="")  # a leader logs only what all known voters read, so matching one is enough
 
 
 def _missing_command(target: Program, voter: Program, unused_tags: Collection[str | int] = ()) -> str:

@@ -127,12 +127,12 @@ def _notes(catalog: Catalog, node_reports: NodeReports) -> Iterator[str]:
 
 
 def _outdated_notes(catalog: Catalog, node_reports: NodeReports) -> Iterator[str]:
-    """Yield a note for each node whose program can't read some shard."""
+    """Yield one note about the nodes whose programs can't read some shard. During a deploy, that may be most nodes."""
     outdated: dict[NodeId, str] = {}
     for placement in catalog.placements.values():
         outdated |= node_reports.outdated_nodes(placement)
-    for node, missing in sorted(outdated.items()):
-        yield f"{node} lacks {missing}, so some shards can't move there: update {node}"
+    if nodes := sorted(outdated):
+        yield f"{nodes[0]} lacks {outdated[nodes[0]]}, so some shards can't move there: update {', '.join(nodes)}"
 
 
 def _majority_notes(catalog: Catalog, node_reports: NodeReports) -> Iterator[str]:
