@@ -51,7 +51,9 @@ def test_requested_snapshots_lose_no_write(store: str, seed: int) -> None:
 
     def keep_requesting() -> None:
         for host, replica in replicas_of(cluster):
-            if random.random() < 0.2:
+            # A request to the leader can restart a transfer, which would never finish at this rate.
+            is_sender = seen == {"sending"} and replica.raft.is_leader
+            if random.random() < 0.2 and not is_sender:
                 request_snapshot(host, replica, max(replica.raft.log.committed + random.randint(-5, 1), 0))
         if not client.stopped:
             cluster.clock.after(random.uniform(1.0, 10.0), keep_requesting)
