@@ -10,7 +10,7 @@ import aegis_replication as aegis
 from tests.golden.make_nodes import WRITES, Seats
 from tests.golden.make_users import ROOT, SHOP
 
-WITH_SHARDS = ["nodes-3e86c43.tar.xz"]
+WITH_SHARDS = ["nodes-3e86c43.tar.xz", "nodes-b60b47f1.tar.xz"]
 
 
 def unpack(name: str, into: Path, *folders: str) -> None:

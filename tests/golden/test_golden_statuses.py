@@ -53,7 +53,7 @@ def test_diagnosis_finds_the_leader_of_released_nodes(reports):
     assert [row["python"] for row in found.rows] == [report.get("python") for report in reports]
 
 
-@pytest.mark.parametrize("released", [each["reports"][0] for each in CLUSTERS[-2:]], ids=["unsharded", "sharded"])
+@pytest.mark.parametrize("released", [pytest.param(each["reports"][0], id=each["release"]) for each in CLUSTERS[2:]])
 def test_a_node_sends_the_fields_that_released_clients_read(released):
     is_sharded = "0" in released["groups"]
 

@@ -165,7 +165,7 @@ def test_move_of_a_shard_with_a_newer_format_waits_for_the_upgrade_of_its_target
             await nodes.restart("n3")
             assert [shard.voters for shard in (await at_rest(nodes["n1"])).shards] == [("n3",)]
 
-    with patch.object(Raft, "limit_format"):  # as in release 0.2.0
+    with patch.object(Raft, "limit_format"):  # as in release 0.1.0
         run(main())
 
 
