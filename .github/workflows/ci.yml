@@ -17,7 +17,7 @@ jobs:
   all:
     name: .ci/run
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 120
     # .ci/run installs Debian's packages, as root. Ubuntu has Chromium only as a snap. The tests start PostgreSQL as nobody.
     container:
       image: python:3.12-trixie
@@ -62,17 +62,3 @@ jobs:
         run: ulimit -Sn 10240 && make test
         env:
           TMPDIR: /tmp # the default on macOS is too long for the paths of Unix sockets
-
-  variants:
-    name: the long tests that .ci/run leaves out
-    runs-on: ubuntu-24.04
-    timeout-minutes: 45
-    steps:
-      - uses: actions/checkout@v5
-        with:
-          fetch-depth: 0
-          persist-credentials: false
-      - uses: actions/setup-python@v6
-        with:
-          python-version: "3.14"
-      - run: make test-long MARKS=variant

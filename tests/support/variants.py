@@ -8,7 +8,7 @@ import pytest
 def long(*values: object) -> list[Any]:
     """Return `values` as parameters that `make test` leaves to `make test-long`. A tuple is several arguments.
 
-    `.ci/run` has no time for these either, and leaves them to a job of their own in the workflow.
+    They also get the mark `variant`, so `make test-long MARKS='long and not variant'` skips them.
     """
     marks = [pytest.mark.long, pytest.mark.variant]
     return [pytest.param(*each if isinstance(each, tuple) else [each], marks=marks) for each in values]
