@@ -3,20 +3,9 @@
 from pathlib import Path
 
 from aegis_replication.cli.main import make_app
+from tests.support.cli_flags import flags_by_command
 
 RELEASED = Path(__file__).parents[1] / "golden" / "released-commands.txt"
-
-
-def flags_by_command(app, command="aegis"):
-    """Return the flags of each command below `app`."""
-    found = {}
-    if app.default_command:
-        names = {name for argument in app.assemble_argument_collection() for name in argument.names}
-        found[command] = {name for name in names if name.startswith("-")}
-    for word in app:
-        if not word.startswith("-"):
-            found |= flags_by_command(app[word], f"{command} {word}")
-    return found
 
 
 def test_every_released_command_and_flag_exists():
