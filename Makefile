@@ -24,6 +24,10 @@ DOCS_INSTALLED := $(VENV)/.docs-installed
 UWSGI_INSTALLED := $(VENV)/.uwsgi-installed
 BENCH_INSTALLED := $(VENV)/.bench-installed
 
+# Each lock is complete, so pip needn't resolve it. If it does, older versions such as 23.2 take a dependency with an
+# extra, like anyio[trio], for another package than the pinned anyio, and refuse it as unpinned.
+INSTALL_LOCKED := $(BIN)/python -m pip install --quiet --disable-pip-version-check --require-hashes --no-deps
+
 # Pinned here because it writes the pins of everything else.
 LOCK_TOOL := uv==0.13.9
 LOCK_VENV := build/lock-venv
@@ -68,32 +72,32 @@ $(BIN)/python:
 	$(PYTHON) -m venv $(VENV)
 
 $(INSTALLED): requirements/dev.txt requirements/build.txt pyproject.toml | $(BIN)/python
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --require-hashes -r requirements/dev.txt -r requirements/build.txt
+	$(INSTALL_LOCKED) -r requirements/dev.txt -r requirements/build.txt
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-index --no-deps --no-build-isolation -e .
 	@touch $@
 
 $(BENCH_INSTALLED): requirements/bench.txt | $(INSTALLED)
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --require-hashes -r requirements/bench.txt
+	$(INSTALL_LOCKED) -r requirements/bench.txt
 	@touch $@
 
 install-extras: $(ACCEPTANCE_INSTALLED) $(DOCS_INSTALLED) $(POSTGRES_INSTALLED) $(UWSGI_INSTALLED) ## add the packages of the site and of the other test targets to .venv
 
 # --no-compile: only a small part of these packages is ever imported.
 $(ACCEPTANCE_INSTALLED): requirements/acceptance.txt | $(INSTALLED)
-	$(BIN)/python -m pip install --quiet --no-compile --disable-pip-version-check --require-hashes -r requirements/acceptance.txt
+	$(INSTALL_LOCKED) --no-compile -r requirements/acceptance.txt
 	@touch $@
 
 $(DOCS_INSTALLED): requirements/docs.txt | $(INSTALLED)
-	$(BIN)/python -m pip install --quiet --no-compile --disable-pip-version-check --require-hashes -r requirements/docs.txt
+	$(INSTALL_LOCKED) --no-compile -r requirements/docs.txt
 	@touch $@
 
 # uWSGI has no wheels. The tests need only its Python plugin, and no optimization.
 $(UWSGI_INSTALLED): requirements/uwsgi.txt | $(INSTALLED)
-	UWSGI_PROFILE=pyonly CFLAGS=-O0 $(BIN)/python -m pip install --quiet --no-cache-dir --disable-pip-version-check --require-hashes -r requirements/uwsgi.txt
+	UWSGI_PROFILE=pyonly CFLAGS=-O0 $(INSTALL_LOCKED) --no-cache-dir -r requirements/uwsgi.txt
 	@touch $@
 
 $(POSTGRES_INSTALLED): requirements/postgres.txt | $(INSTALLED)
-	$(BIN)/python -m pip install --quiet --no-compile --disable-pip-version-check --require-hashes -r requirements/postgres.txt
+	$(INSTALL_LOCKED) --no-compile -r requirements/postgres.txt
 	@touch $@
 
 demo: install ## three nodes, a real data set, the leader killed, nothing lost

@@ -76,6 +76,6 @@ if ! cmp -s requirements/interop.txt "$root/patroni/installed.txt"; then
     [[ $EUID -ne 0 || ! -x /usr/bin/python3 ]] || base=/usr/bin/python3
     "$base" -m venv --clear --without-pip "$root/patroni"
     "$python" -m pip --python "$root/patroni/bin/python" install --quiet --disable-pip-version-check \
-        --require-hashes -r requirements/interop.txt
+        --require-hashes --no-deps -r requirements/interop.txt
     cp requirements/interop.txt "$root/patroni/installed.txt"
 fi
