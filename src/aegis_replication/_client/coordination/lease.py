@@ -8,6 +8,7 @@ from typing import Any, Final, Self
 
 from aegis_replication._base import clock
 from aegis_replication._base.forks import is_inherited, require_own
+from aegis_replication._client.coordination.cancellation import BlockCancellation
 from aegis_replication._client.coordination.lease_requests import grant, new_lease_id, renew, revoke
 from aegis_replication._client.coordination.renewal import ENDED, Kept, Renewals
 from aegis_replication._client.rpc.calls import ShardSplit
@@ -27,8 +28,8 @@ _LATE: Final = "no renewal was acknowledged in time; the cluster was unreachable
 class Lease:
     """A lease that is renewed during its block and revoked at the end. Create one with `db.lease()`.
 
-    If the lease is lost, the event `lost` is set, the block is cancelled, and leaving it raises LeaseLost. If that
-    has interrupted a write, the error is also an OutcomeUnknown.
+    If the lease is lost, the event `lost` is set, the block is cancelled until it ends, and leaving it raises
+    LeaseLost. If that has interrupted a write, the error is also an OutcomeUnknown.
     """
 
     def __init__(self, connect: Connect, renewals: Renewals, ttl_ms: int, name: str = "") -> None:
@@ -46,7 +47,7 @@ class Lease:
         self._on_lost: Callable[[], object] = lambda: None
         self._last_write: Callable[[], Coroutine[Any, Any, object]] | None = None  # sent just before the revocation
         self._cleanup: Callable[[], Coroutine[Any, Any, object]] | None = None  # sent after the revocation
-        self._body: tuple[asyncio.Task[object], int] | None = None  # with its earlier cancellation requests
+        self._body: BlockCancellation | None = None
         self._interrupted = InterruptedWrites()
         self._revoking: asyncio.Task[None] | None = None
 
@@ -71,13 +72,9 @@ class Lease:
         body, self._body = self._body, None
         cancellation = error if isinstance(error, asyncio.CancelledError) else None
         if body is not None and self.lost.is_set():
-            if cancellation is None:
-                try:
-                    await asyncio.sleep(0)  # the cancellation may not have been delivered yet
-                except asyncio.CancelledError as late:
-                    cancellation = late
-            if body[0].uncancel() <= body[1]:  # nobody else has cancelled the task
-                error, cancellation = None if error is cancellation else error, None
+            cancellation = await body.withdraw(cancellation)
+            if cancellation is None and isinstance(error, asyncio.CancelledError):
+                error = None
         self._interrupted.is_over = True
         if not self.is_valid:
             self._lose(_LATE)
@@ -106,9 +103,7 @@ class Lease:
 
     def _guard_task(self) -> None:
         """Arrange for the current task to be cancelled if the lease is lost."""
-        task = asyncio.current_task()
-        assert task is not None, f"{self._name} is used outside of a task"
-        self._body = task, task.cancelling()
+        self._body = BlockCancellation(self._name)
         self._interrupted.begin()
 
     async def _grant_for_key(self, key: bytes) -> None:
@@ -165,7 +160,7 @@ class Lease:
             self.lost.set()
             self._on_lost()
             if self._body is not None:
-                self._body[0].cancel()
+                self._body.start()
 
     async def _end(self, seconds: float = _REVOKE_AFTER_ERROR_SECONDS) -> None:
         """Stop renewing, and revoke the lease. Wait for that at most `seconds`, and only while the lease is valid."""

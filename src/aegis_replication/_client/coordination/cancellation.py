@@ -1,0 +1,71 @@
+"""The cancellation of a block whose lease is lost.
+
+One cancellation isn't enough: `asyncio.wait_for` on Python 3.11 can swallow it, and so can the block's own code. It is
+therefore repeated until the block has ended.
+
+The end of the block turns it into LeaseLost, unless somebody else has cancelled the task too. `Task.cancelling` alone
+can't tell that, because a TaskGroup whose child has failed leaves the count raised before Python 3.13. Messages alone
+can't either, because requests in one iteration of the event loop share a single CancelledError.
+"""
+
+import asyncio
+from typing import Final
+
+REPEAT_SECONDS: Final = 2.0
+"""The time that a `finally` clause gets before the block is cancelled again."""
+
+
+class _Message(str):
+    """The message of a block's cancellations."""
+
+    is_withdrawn = False  # whether the block has ended
+
+
+class BlockCancellation:
+    """Cancels the block that the current task is entering, from `start` until `withdraw`."""
+
+    def __init__(self, name: str) -> None:
+        task = asyncio.current_task()
+        assert task is not None, f"{name} is used outside of a task"
+        self._task = task
+        self._message = _Message(f"{name} is lost")
+        self._requests = 0  # of this object
+        self._others_at_entry = self._others = task.cancelling()  # the other requests; `_others` as of the last own one
+        self._timer: asyncio.Handle | None = None
+
+    def start(self) -> None:
+        """Cancel the task now, and again every REPEAT_SECONDS."""
+        task = self._task
+        if (others := task.cancelling() - self._requests) != self._others:
+            # That request may not have been delivered yet, and this one would replace its message.
+            self._others = others
+            self._timer = task.get_loop().call_soon(self.start)
+        elif task.cancel(self._message):
+            self._requests += 1
+            self._timer = task.get_loop().call_later(REPEAT_SECONDS, self.start)
+
+    async def withdraw(self, cancellation: asyncio.CancelledError | None) -> asyncio.CancelledError | None:
+        """Undo `start`. Return the `cancellation` that has ended the block, or a pending one, if it must propagate."""
+        if self._timer is not None:
+            self._timer.cancel()
+        if cancellation is None:
+            try:
+                await asyncio.sleep(0)  # the last request may not have been delivered yet
+            except asyncio.CancelledError as late:
+                cancellation = late
+        self._message.is_withdrawn = True
+        for _ in range(self._requests):
+            self._task.uncancel()
+        others = self._task.cancelling()
+        if others <= self._others_at_entry:
+            return None
+        return cancellation if others > self._others or _has_other_cause(cancellation) else None
+
+
+def _has_other_cause(error: BaseException | None) -> bool:
+    """Return whether `error`, or a cancellation whose cleanup it has interrupted, is not that of an ended block."""
+    while isinstance(error, asyncio.CancelledError):
+        if not any(isinstance(each, _Message) and each.is_withdrawn for each in error.args):
+            return True
+        error = error.__context__
+    return False
