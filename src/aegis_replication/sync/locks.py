@@ -10,9 +10,9 @@ from aegis_replication._base.loop_thread import LoopThread
 from aegis_replication._client.arguments import Text
 from aegis_replication._client.coordination import election, lease, lock
 from aegis_replication._client.coordination.election import Leader
-from aegis_replication._client.coordination.statements import paired_entry, paired_exit
+from aegis_replication._client.coordination.statements import Statement, paired_entry, paired_exit
 from aegis_replication._client.guards import Ttl
-from aegis_replication.sync._blocks import Block
+from aegis_replication.sync._blocks import enter_block
 from aegis_replication.sync._twin import Twin
 
 
@@ -39,12 +39,10 @@ class Lease(Twin[lease.Lease]):
         """The seconds for which the lease can be trusted without another renewal."""
         return 0.0 if is_inherited(self._inner._process) else self._thread.call_function(lambda: self._inner.remaining)
 
-    @paired_entry
     def __enter__(self) -> Self:
-        Block(self).enter(self._thread, self._inner._start, self._inner._end)
+        enter_block(self._thread, self._inner._start, self._inner._end)
         return self
 
-    @paired_exit
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         self._thread.call_close(self._inner.__aexit__(kind, error, traceback))
 
@@ -71,13 +69,12 @@ class Lock(Twin[lock.Lock]):
 
     @paired_entry
     def __enter__(self) -> Held:
-        block = Block(self)
-        entry = lock.Entry(threading.current_thread(), block)
+        entry = lock.Entry(threading.current_thread(), Statement(self))
 
         async def acquire() -> Held:
             return Held(await self._inner._acquire(entry), self._thread)
 
-        return block.enter(self._thread, acquire, lambda: self._inner._release(entry, asyncio.CancelledError()))
+        return enter_block(self._thread, acquire, lambda: self._inner._release(entry, asyncio.CancelledError()))
 
     @paired_exit
     def __exit__(

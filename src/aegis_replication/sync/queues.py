@@ -4,17 +4,17 @@ import asyncio
 import sys
 import threading
 from collections.abc import Iterator
+from functools import partial
 from typing import Any, Generic, Self
 
 from aegis_replication._base.loop_thread import LoopThread
 from aegis_replication._client.arguments import async_form
 from aegis_replication._client.collections.codecs import T
-from aegis_replication._client.coordination.statements import paired_entry, paired_exit
 from aegis_replication._client.guards import Ttl
 from aegis_replication._client.queues import job, queue
 from aegis_replication._client.queues.failures import stops_worker
 from aegis_replication._client.queues.inspection import DeadLetter, JobInfo, JobPage, QueuedState, QueueStats
-from aegis_replication.sync._blocks import Block
+from aegis_replication.sync._blocks import enter_block
 from aegis_replication.sync._twin import Twin
 from aegis_replication.sync.transactions import Transaction
 
@@ -36,7 +36,6 @@ class Job(Twin[job.Job[T]], Generic[T]):
     def __init__(self, inner: job.Job[T], thread: LoopThread) -> None:
         super().__init__(inner, thread)
         self.value, self.id, self.attempt = inner.value, inner.id, inner.attempt
-        self._block: Block | None = None  # the latest one
         self.lost = threading.Event()
         inner._on_lost = self.lost.set
 
@@ -66,22 +65,11 @@ class Job(Twin[job.Job[T]], Generic[T]):
         """
         self._thread.call(self._inner.extend(visibility, timeout=timeout))
 
-    @paired_entry
     def __enter__(self) -> Self:
-        block, owner, earlier_error = Block(self), threading.current_thread(), sys.exception()
-
-        async def acquire() -> None:
-            await self._inner._enter(owner, earlier_error)
-            self._block = block
-
-        async def release() -> None:
-            if self._block is block:  # a transaction that is retried enters the job again
-                await self._inner._leave(asyncio.CancelledError(), is_stop=True)
-
-        block.enter(self._thread, acquire, release)
+        enter = partial(self._inner._enter, threading.current_thread(), sys.exception())
+        enter_block(self._thread, enter, lambda: self._inner._leave(asyncio.CancelledError(), is_stop=True))
         return self
 
-    @paired_exit
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
         is_stop = stops_worker(error, self._inner._earlier_error)
         self._thread.call_close(self._inner._leave(error, is_stop=is_stop))

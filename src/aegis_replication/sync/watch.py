@@ -6,9 +6,8 @@ from typing import Any, Self
 from aegis_replication._base.clock import system_time
 from aegis_replication._client.arguments import Text, seconds_of
 from aegis_replication._client.coordination import mirror, watch
-from aegis_replication._client.coordination.statements import paired_entry, paired_exit
 from aegis_replication._core.coordination.client.feed import Change
-from aegis_replication.sync._blocks import Block
+from aegis_replication.sync._blocks import enter_block
 from aegis_replication.sync._twin import Twin
 
 
@@ -93,11 +92,9 @@ class Mirror(Twin[mirror.Mirror], Mapping[Any, bytes]):
     def __len__(self) -> int:
         return len(self._inner)
 
-    @paired_entry
     def __enter__(self) -> Self:
-        Block(self).enter(self._thread, self._inner.__aenter__, self._inner.__aexit__)
+        enter_block(self._thread, self._inner.__aenter__, self._inner.__aexit__)
         return self
 
-    @paired_exit
     def __exit__(self, *error: object) -> None:
         self._thread.call_close(self._inner.__aexit__())

@@ -1,17 +1,18 @@
-"""An exception from a signal handler, at any point of a blocking `with` statement, leaves nothing held."""
+"""An exception from a signal handler leaves nothing held while a blocking `with` statement waits to enter or leave."""
 
 import gc
 import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from itertools import count
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 from aegis_replication import sync
-from aegis_replication.sync import _blocks
+from aegis_replication._base.loop_thread import _Job
 from tests.support.interruptions import DROPS_COROUTINES, Interrupted, interrupted_at
 
 # An interruption may drop a coroutine before it has been handed to the event loop.
@@ -19,22 +20,31 @@ pytestmark = DROPS_COROUTINES
 
 
 @pytest.fixture
-def db(monkeypatch: pytest.MonkeyPatch) -> Iterator[sync.Client]:
-    monkeypatch.setattr(_blocks, "CHECK_SECONDS", 0.005)
+def db() -> Iterator[sync.Client]:
     with sync.open(timeout=60) as client:
         yield client
 
 
 def interrupt_everywhere(statement: Callable[[], None]) -> Iterator[Interrupted]:
-    """Run `statement` once for each point, and yield the error, whose traceback keeps the frames alive."""
+    """Interrupt `statement` at the start and the end of each wait in turn, and yield the error with its frames."""
+    wait = _Job.wait
+
+    def interrupted_wait(job: _Job[Any]) -> None:
+        if next(points) == point:
+            raise Interrupted
+        wait(job)
+        if next(points) == point:
+            raise Interrupted
+
     for point in count():
+        points = count()
         try:
-            with interrupted_at(point):
+            with patch.object(_Job, "wait", interrupted_wait):
                 statement()
         except Interrupted as error:
             yield error
         else:
-            assert point > 20
+            assert point >= 4
             return
 
 
@@ -244,19 +254,18 @@ def test_exception_in_an_entry_or_exit_reaches_the_program(db: sync.Client, kind
     assert len(raised) > 20
 
 
-def test_check_of_a_jobs_first_block_does_not_end_its_second(db: sync.Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_blocks, "CHECK_SECONDS", 0.1)
-    queue = db.queue("mail", str)
+def test_job_returns_to_the_queue_if_its_entry_is_interrupted(db: sync.Client) -> None:
+    queue = db.queue("mail", str, visibility=600)
     queue.put("hello")
     job = queue.get(timeout=60)
-    assert job is not None
-    with suppress(LookupError), db.transaction() as transaction:
-        with job:
-            queue.within(transaction).ack(job)
-        raise LookupError
+    wait, errors = _Job.wait, [Interrupted()]
 
-    with job:
-        db.queue("empty", str).get(timeout=0.2)  # outlasts the check
-        stats = queue.stats()  # the block would suppress a failed assertion
+    def interrupted_wait(waiting: _Job[Any]) -> None:
+        wait(waiting)
+        if errors:
+            raise errors.pop()
 
-    assert stats.claimed == 1
+    with patch.object(_Job, "wait", interrupted_wait), pytest.raises(Interrupted), job:
+        pass
+
+    assert queue.get(timeout=60).attempt == 1

@@ -57,6 +57,11 @@ class Entry:
         self.may_have_left = False  # whether `owner` has made one of the lock's unmatched exits during this block
         self.is_doubtful = False  # whether another owner has made an unmatched exit through this block's statement
 
+    @property
+    def was_left_by_another(self) -> bool:
+        """Whether the doubtful exit has turned out to be this block's, because its statement makes no further one."""
+        return self.is_doubtful and not self.statement.is_pending
+
 
 class Held:
     """An acquired lock, semaphore slot or leadership.
@@ -114,7 +119,7 @@ class Lock:
         if earlier is not None and not is_inherited(self._holders[earlier].lease._process):
             if earlier.may_have_left:  # locks are not reentrant, so the unmatched exit was that of this block
                 self._unmatched_exits = max(self._unmatched_exits - 1, 0)
-            elif not earlier.statement.is_over:
+            elif not earlier.was_left_by_another:
                 raise InvalidArgument(f"locks are not reentrant: leave the block first; in a thread pool, {_OWN_LOCK}")
             await self._release(earlier, asyncio.CancelledError())
         now = asyncio.get_running_loop().time()
@@ -188,13 +193,13 @@ class Lock:
 
     def _candidates(self) -> list[Entry]:
         """Return the blocks to which an unmatched exit may belong."""
-        running = [each for each in self._holders if each.is_doubtful or not each.statement.is_over]
+        running = self._holders
         return [each for each in running if each.may_have_left or each.is_doubtful or not each.statement.is_pending]
 
     async def _release(self, entry: Entry, error: BaseException | None) -> None:
         """Release the slot of `entry`, unless that has been done."""
         if (held := self._holders.pop(entry, None)) is not None:
-            if entry.is_doubtful and entry.statement.is_over:  # so that exit was its own after all
+            if entry.was_left_by_another:
                 self._unmatched_exits = max(self._unmatched_exits - 1, 0)
             await held.lease.__aexit__(None, error, None)
 
@@ -287,7 +292,9 @@ class Lock:
 
     async def _write_with_lease(self, topology: Topology, batch: Batch, lease: Lease) -> Any:
         """Write `batch`, and return its result. If it needs a grant of `lease`, both usually share one log entry."""
-        key = next(operation.key for operation in batch.operations if isinstance(operation, Store))
+        key = next((operation.key for operation in batch.operations if isinstance(operation, Store)), None)
+        if key is None:
+            return await self._write(batch)
         # Both tasks start in one iteration of the event loop, so their requests leave together and in this order.
         granting, writing = map(topology.exchange.loop.create_task, (lease._grant_for_key(key), self._write(batch)))
         try:

@@ -12,8 +12,7 @@ import asyncio
 import threading
 import weakref
 from collections.abc import Callable
-from functools import lru_cache, partial
-from inspect import iscoroutinefunction
+from functools import partial
 from typing import Any, Final, TypeVar, cast
 
 from aegis_replication._base.short_paths import running_loop
@@ -36,32 +35,21 @@ def paired_exit(method: Method) -> Method:
 class Statement:
     """The `with` statement or exit stack that is entering `manager`. After an explicit call, it is never pending."""
 
-    __slots__ = ("_exit", "_method")
+    __slots__ = ("_exit",)
 
     def __init__(self, manager: object) -> None:
         self._exit: Callable[[], _Exit | None] = lambda: None
-        self._method: Callable[..., Any] | None = None
         found = vars(_latest).pop("exit", self._exit)()
         # Before Python 3.15, exit stacks look up both methods on the class. `stack.push(other)` looks up only the exit
         # there, and an explicit `manager.__enter__()` after it must not adopt that.
         target = type(manager) if getattr(_latest, "is_entry_from_class", False) else manager
-        if found is not None and found.target is target and found.owner is _owner() and not _was_called(found.func):
+        if found is not None and found.target is target and found.owner is _owner():
             self._exit = weakref.ref(found)
-            self._method = found.func
 
     @property
     def is_pending(self) -> bool:
         """Whether the statement still has the exit method, to call it later or because the call is running."""
         return self._exit() is not None
-
-    @property
-    def is_over(self) -> bool:
-        """Whether a blocking exit method has been called and has ended, even by an exception at its first instruction.
-
-        That the method was dropped proves nothing, so a finalizer can't tell this. `stack.pop_all()` drops it in order
-        to keep the lock, and the garbage collector clears weak references before it runs a generator's `finally`.
-        """
-        return not self.is_pending and _was_called(self._method)
 
     def pass_to_exit(self, **arguments: object) -> None:
         """Add keyword arguments to the statement's call of the exit method."""
@@ -92,22 +80,13 @@ class _ExitDescriptor:
 
     def __init__(self, method: Callable[..., Any]) -> None:
         self._method = method
-        self._is_blocking = not iscoroutinefunction(method)
 
     def __get__(self, manager: object, kind: type | None = None) -> _Exit:
-        # A signal handler can raise before the first line of a Python function, which then can't record its own call.
-        # A cache of size 0 stores nothing, but counts each call as a miss, in C, where no handler runs.
-        method = lru_cache(maxsize=0)(self._method) if self._is_blocking else self._method
-        found = _Exit(method) if manager is None else _Exit(method, manager)
+        found = _Exit(self._method) if manager is None else _Exit(self._method, manager)
         found.target = kind if manager is None else manager
         found.owner = _owner()
         _latest.exit = weakref.ref(found)
         return found
-
-
-def _was_called(method: Any) -> bool:
-    """Return whether `method` is the blocking method of an `_Exit`, and a call of it has begun."""
-    return hasattr(method, "cache_info") and method.cache_info().misses > 0
 
 
 def _owner() -> object:

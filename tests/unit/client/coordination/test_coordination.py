@@ -309,10 +309,10 @@ async def test_semaphore_keeps_its_slot_count_only_while_it_is_in_use(cluster: L
 @story()
 async def test_semaphore_counts_the_holders_of_an_earlier_release(cluster: LocalCluster, db: Client) -> None:
     size = await db.put("locks/{s}/slots", "2")  # such a client stores this first, and never deletes it
-    with pytest.raises(aegis.InvalidArgument, match="has 2 slots, not 3"):
-        await db.semaphore("s", 3).__aenter__()
     async with db.lease() as lease:
         await db.put("locks/{s}/holder/0", "", lease=lease)
+        with pytest.raises(aegis.InvalidArgument, match="has 2 slots, not 3"):
+            await db.semaphore("s", 3).__aenter__()
 
         async with db.semaphore("s", 2):
             with pytest.raises(aegis.NotAcquired):
@@ -416,3 +416,26 @@ async def test_invalid_ttl_lease_and_cursor_arguments_are_rejected(cluster: Loca
                 db.watch(since=cursor)
         with pytest.raises(aegis.InvalidArgument, match="another range"):
             db.watch("j", since=changes.cursor)
+
+
+@story()
+async def test_unused_semaphore_accepts_another_number_of_slots(cluster: LocalCluster, db: Client) -> None:
+    await db.put("locks/{s}/notes", "of the program")
+    for slots, is_contended in (3, False), (1, False), (1, True):
+        await db.put("locks/{s}/slots", "2")  # its last holder has died
+        lock = db.semaphore("s", slots, timeout=1)
+        lock._contended.extend([b"locks/{s}/"] * is_contended)
+
+        async with lock:
+            with pytest.raises(aegis.InvalidArgument, match=r"3 slots, not 2|held as a lock"):
+                await db.semaphore("s", 2).__aenter__()
+
+        assert await db.count() == 1
+
+
+@story()
+async def test_semaphore_with_only_a_waiter_refuses_another_number_of_slots(cluster: LocalCluster, db: Client) -> None:
+    await db.batch().put("locks/{s}/slots", "2").put("locks/{s}/waiting/1", "").commit()
+
+    with pytest.raises(aegis.InvalidArgument, match="has 2 slots, not 3"):
+        await db.semaphore("s", 3).__aenter__()

@@ -9,7 +9,7 @@ Each run starts actors, cancels them at any await, interrupts the threads of blo
 
 import asyncio
 import secrets
-from contextlib import aclosing, nullcontext
+from contextlib import aclosing
 from random import Random
 from typing import Any
 from unittest.mock import patch
@@ -20,7 +20,7 @@ import aegis_replication as aegis
 from aegis_replication import LocalCluster, sync
 from aegis_replication._base.loop_thread import RELAY_SECONDS
 from aegis_replication._client.coordination.lease_requests import lease_page
-from tests.support.interruptions import DROPS_COROUTINES, Interrupted, SteppedThreads, interrupted_at
+from tests.support.interruptions import DROPS_COROUTINES, Interrupted, SteppedThreads
 from tests.support.variants import long
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
@@ -45,7 +45,6 @@ class Actor:
         self.world, draw = world, world.random.choice
         self.db, self.kind = draw(world.clients), draw([*SLOTS, *TWINS, "observe"])
         self.is_blocking = self.kind in TWINS and draw([False, True])
-        self.point = draw([None, world.random.randrange(120)])  # at which a signal handler raises
         self.timeout = draw([None, None, 0.5, 2]) if self.kind in SLOTS else None
         self.ttl, self.pause = draw([1, 3, 600]), draw([0, 0.2, 1.5])
         self.keys = [f"{letter}/{number}" for letter in "ab"]
@@ -56,7 +55,7 @@ class Actor:
         self.task = asyncio.create_task(self.run())
 
     def __repr__(self) -> str:
-        return f"{self.keys[0]}: {self.kind}, blocking={self.is_blocking}, point={self.point}, timeout={self.timeout}"
+        return f"{self.keys[0]}: {self.kind}, blocking={self.is_blocking}, timeout={self.timeout}"
 
     def manager(self) -> Any:
         db, options = self.db, {"ttl": self.ttl, "timeout": self.timeout}
@@ -82,8 +81,8 @@ class Actor:
         except aegis.AegisError as error:
             self.check_failure(error)
         except (asyncio.CancelledError, Interrupted):
-            assert self.cancelled_at is not None or self.is_blocking, self
-        if self.cancelled_at is not None and self.point is None:
+            assert self.cancelled_at is not None, self
+        if self.cancelled_at is not None:
             assert now() <= self.cancelled_at + CLEANUP_SECONDS, self
 
     def check_failure(self, error: aegis.AegisError) -> None:
@@ -98,7 +97,7 @@ class Actor:
     def run_blocking(self) -> None:
         thread = self.world.threads
         manager = TWINS[self.kind](inner := self.manager(), thread)
-        with nullcontext() if self.point is None else interrupted_at(self.point), manager as entered:
+        with manager as entered:
             thread.call(self.body(entered if self.kind in SLOTS else inner))
 
     async def body(self, entered: Any) -> None:

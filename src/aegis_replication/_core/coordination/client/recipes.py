@@ -4,7 +4,8 @@ Safety rests on one key: the holder creates `holder/N` under its lease, and that
 The keys under `waiting/` only provide fairness. Revoking the lease releases the slot or leaves the queue.
 
 A semaphore's first holder also stores the number of slots, and whoever leaves last deletes it. Clients of earlier
-releases store it beforehand and never delete it. Every acquisition checks the version of that key.
+releases store it beforehand and never delete it. Every acquisition checks the version of that key. A leftover key with
+another number is deleted first.
 
 If the holder of a lock knows its successor, it hands the lock over before it revokes its lease: under its own fence, it
 writes `holder/0` with the successor's lease. The successor sees that in its watch, and writes nothing itself.
@@ -83,11 +84,14 @@ class Recipe:
         return b"%b%d" % (self._holders, slot)
 
     def cleanup(self) -> Batch | None:
-        """Return the batch that deletes a semaphore's number of slots if it is the only key left; None for a lock."""
-        if self.slots == 1:
-            return None
-        is_unused = CheckRange(0, 0, self.prefix, prefix_end(self.prefix), 1, REVISION_HIGHEST)
-        return Batch((is_unused, Delete(self._size)), (Condition(self._size, b"%d" % self.slots),))
+        """Return the batch that deletes a semaphore's number of slots if nobody uses it; None for a lock."""
+        return None if self.slots == 1 else self._delete_size(b"%d" % self.slots)
+
+    def _delete_size(self, value: bytes, waiter_count: int = 0) -> Batch:
+        """Return the batch that deletes the number of slots if it is `value`, and only `waiter_count` use the name."""
+        no_holders = CheckRange(0, 0, self._holders, prefix_end(self._holders), 0, 0)
+        no_waiters = CheckRange(0, 0, self._waiters, prefix_end(self._waiters), waiter_count, REVISION_HIGHEST)
+        return Batch((no_holders, no_waiters, Delete(self._size)), (Condition(self._size, value),))
 
     def acquire(
         self, lease: int, value: bytes, *, waits: bool, is_contended: bool = False, tried: set[bytes] | None = None
@@ -119,7 +123,10 @@ class Recipe:
             if not is_confirmed and (error or gives_up or len(pages) > 1):
                 continue  # no write would validate this Read
             if error:
-                raise error
+                if len(pages) > 1 or self._is_used_by_others(own, items):
+                    raise error
+                yield self._delete_size(items[self._size].value, int(own in items))  # its last user has died
+                continue
             if gives_up:
                 return None
             if ahead or not free:
@@ -193,6 +200,10 @@ class Recipe:
             queue = [each for each in queue if each < (items[own].version, own)]
         return max(queue)[1] if queue else None
 
+    def _is_used_by_others(self, own: bytes, items: Mapping[bytes, WholeItem]) -> bool:
+        """Return whether there is a holder, or another waiter than `own`."""
+        return any(key.startswith((self._holders, self._waiters)) for key in items if key != own)
+
     def _slot_count_error(self, items: Mapping[bytes, WholeItem]) -> InvalidArgument | None:
         """Return an error if the name is in use with another number of slots. A lock stores no number."""
         size = items.get(self._size)
@@ -201,6 +212,6 @@ class Recipe:
         if size is not None and size.value != b"%d" % self.slots:
             return InvalidArgument(
                 f"the semaphore has {size.value[:20].decode(errors='replace')} slots, not {self.slots}: give that "
-                f"number, or delete the key {self._size!r} while no slot is held"
+                f"number, or wait until it has no holders and waiters, and its key {self._size!r} can be deleted"
             )
         return None
