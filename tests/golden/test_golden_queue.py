@@ -35,3 +35,14 @@ async def test_hint_and_claim_time_keep_their_encoding(aegis_cluster):
     assert generated_id(job.key) == "018bcfe5680070726f6475636575"
     found = await db.queue("mail", str).find("a")
     assert (found.state, found.value, found.due_at, found.claimed_for > 0) == ("claimed", "ada", 1_700_000_000, True)
+
+
+async def test_ended_attempts_keep_their_encoding(aegis_cluster):
+    db = aegis_cluster.client()
+    ((key, value),) = json.loads(Path(__file__).with_name("queue-3.json").read_text()).items()
+    await db.put(bytes.fromhex(key), bytes.fromhex(value))
+    (job,) = await db.list()
+    body = Body("a", b'"ada"', False, "OSError: refused", ended_attempts=2)
+
+    assert (parse(job), body.stored(2)) == ((2, body), job.value)
+    assert (await db.queue("mail", str).get()).attempt == 3

@@ -20,15 +20,20 @@ class Body(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
     id: str
     data: bytes  # the encoded object
-    is_unique: bool = False  # whether the producer has chosen the id, which then has a key while the job is queued
+    is_unique: bool = False  # whether the id has a key while the job is queued, as it does if it was chosen
     error: str = ""  # of the last failed attempt
     returns: int = 0  # how often in a row a stopping worker has returned the job
     claimed_attempt: int = 0  # the attempt to which `claimed_at_ms` belongs, since a claim changes only the header
     claimed_at_ms: int = 0
+    ended_attempts: int = 0  # the attempts when a worker last queued the job again; the claims after them have lapsed
 
     def claimed_since_ms(self, attempt: int) -> int | None:
         """Return when `attempt` was claimed, or None if its claim has not been extended yet."""
         return self.claimed_at_ms if self.claimed_at_ms and self.claimed_attempt == attempt else None
+
+    def follows_lapse(self, attempt: int) -> bool:
+        """Return whether the attempt before `attempt` has ended with a lapse of its claim."""
+        return attempt - 1 > self.ended_attempts
 
     def bare(self) -> "Body":
         """Return the body as it was put, for a job that is too large for anything else."""
@@ -36,8 +41,9 @@ class Body(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
     def stored(self, attempt: int = 0, claimed_until_ms: int = 0) -> bytes:
         """Return the whole value. Unless a later field is set, it is no larger than in earlier releases."""
-        fields = self if self.returns or self.claimed_at_ms else (self.id, self.data, self.is_unique, self.error)
-        return encode_job(attempt, claimed_until_ms, msgspec.msgpack.encode(fields))
+        fields = msgspec.structs.astuple(self)
+        count = 8 if self.ended_attempts else 7 if self.returns or self.claimed_at_ms else 4
+        return encode_job(attempt, claimed_until_ms, msgspec.msgpack.encode(fields[:count]))
 
 
 def parse(found: KeyValue) -> tuple[int, Body]:

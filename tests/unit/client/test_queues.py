@@ -10,8 +10,9 @@ from unittest.mock import patch
 import pytest
 
 import aegis_replication as aegis
-from aegis_replication import ClaimLost, DeadLetter, QueueStats
+from aegis_replication import ClaimLost, Cluster, DeadLetter, QueueStats
 from aegis_replication._client.queues import settings
+from aegis_replication._client.queues.layout import Body
 from aegis_replication._client.rpc.leadership import Leadership
 from aegis_replication._client.rpc.writer import Writer
 from aegis_replication.state_machine.queues import Claim
@@ -564,3 +565,95 @@ async def test_job_stays_due_in_a_shard_that_splits_off_after_the_clock_was_set_
         await split(db, b"queues/")
 
         assert await queue.get(timeout=5)
+
+
+@story(layouts=RANGES)
+async def test_worker_waits_in_each_shard_although_a_withdrawn_claim_is_unanswered(cluster, db):
+    queue = db.queue("q", int)
+    for number in range(4):
+        await queue.put(number)
+    await Cluster(db).split(2)
+    for _ in range(4):
+        await (await queue.get()).ack()
+
+    async def work():
+        return [(await queue.get()).value for _ in range(5)]  # no pause, in which the other shard could answer
+
+    worker = asyncio.create_task(work())
+    for number in range(5):
+        await asyncio.sleep(0.5)
+        await cluster.client().queue("q", int).put(number)
+
+    assert await asyncio.wait_for(worker, 1) == [*range(5)]
+
+
+@story()
+async def test_get_that_tries_once_finds_a_job_right_after_a_cancelled_get(cluster, db):
+    queue = db.queue("q", int)
+    waiting = asyncio.create_task(queue.get())
+    await asyncio.sleep(1)
+    waiting.cancel()
+    await asyncio.wait([waiting])
+    putting = asyncio.create_task(db.put("queues/{q}/job/", Body("a", b"1").stored()))
+    await asyncio.sleep(0)
+
+    assert (await queue.get(timeout=0)).value == 1
+    await putting
+
+
+@story()
+async def test_job_with_the_generated_id_of_a_dead_letter_is_found_and_gets_no_twin(cluster, db):
+    queue = db.queue("q", str)
+    id = await queue.put("wrong")
+    await (await queue.get()).bury("refused")
+
+    await queue.put("right", id=id)
+
+    assert ((await queue.find(id)).value, await queue.retry_dead()) == ("right", 0)
+
+
+@story()
+async def test_retry_dead_queues_the_letter_that_find_returns(cluster, db):
+    queue = db.queue("q", str)
+    id = None
+    for value in "first", "second", "third":
+        id = await queue.put(value, id=id)
+        await (await queue.get()).bury("refused")
+        await asyncio.sleep(1)
+
+    for value in "third", "second", "first":
+        assert (await queue.find(id)).value == value
+        assert (await queue.retry_dead(id), await queue.retry_dead()) == (1, 0)
+        assert await queue.put("twin", id=id) is None
+        async with await queue.get() as job:
+            taken = job.value
+        assert taken == value
+
+
+@story(3)
+async def test_job_is_acknowledged_although_its_extension_can_no_longer_be_settled(cluster, db):
+    queue = db.queue("q", int)
+    for was_applied in False, True:
+        await queue.put(1)
+        job = await queue.get()
+        receipt = job._version
+        if was_applied:
+            await job.extend()
+        job._version, job._unsettled = receipt, aegis.OutcomeUnknown("extension", "the session has expired")
+
+        await job.ack()
+
+        assert await db.count() == 0
+
+
+@story(3, layouts={"all": {"consistency_level": "all"}})
+async def test_worker_goes_on_at_the_level_all_while_a_node_is_down(cluster, db):
+    await db.queue("q", str).put("another type")
+    await db.queue("q", int).put(1)
+    await cluster.stop(next(name for name in cluster.nodes if name != cluster.leader))
+    began = now()
+
+    async with await db.queue("q", int).get() as job:
+        pass
+
+    assert (job.value, job._is_ended, now() - began < 1) == (1, True, True)

@@ -15,9 +15,11 @@ from aegis_replication._client.outcomes import convert_settled
 from aegis_replication._client.queues.claimer import OUTAGE, ClientClosed, Delivery, log
 from aegis_replication._client.queues.layout import Body, parse
 from aegis_replication._client.queues.settings import QueueSettings
+from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS
 from aegis_replication._client.rpc.links import ignore_error
+from aegis_replication._client.rpc.timeouts import RETRY_SECONDS
 from aegis_replication.errors import AegisError, ClaimLost, LimitExceeded, NotEverywhere, OutcomeUnknown, Unavailable
-from aegis_replication.state_machine.commands import Batch, BatchResult, CompareAndSet, Put, Swap
+from aegis_replication.state_machine.commands import Batch, BatchResult, CompareAndSet, Get, Put, Swap
 
 # The parts of a claim after which it is extended: in a block, before `get` returns it, and before a block starts. The
 # last two differ, so that a block which follows `get` at once needs no request that could fail.
@@ -43,6 +45,8 @@ class JobClaim:
         self._renewed_at = delivery.requested_at  # the claim's present period began no earlier
         self._writing = asyncio.Lock()  # held by each write to the key, since an extension changes the version
         self._unsettled: OutcomeUnknown | None = None  # of an extension
+        self._is_bare = False  # whether the size limit has left no room for the record of an extension
+        self._last_value = b""  # that an extension has written, or tried to
         self._timer: asyncio.TimerHandle | None = None  # set while the claim is extended in the background
         self._was_entered = False
         self._is_ended = False
@@ -52,6 +56,14 @@ class JobClaim:
     def lost(self) -> asyncio.Event:
         """The event that is set when a write finds the job taken over or cancelled."""
         return asyncio.Event()
+
+    @property
+    def _is_held(self) -> bool:
+        """Whether the claim is being extended, or hasn't run out yet."""
+        if self._is_ended or self._is_lost or self._queue.client._exchange.is_closed:
+            return False
+        began_at = max(self._received_at, self._renewed_at)  # a claim that has waited began long after its request
+        return self._timer is not None or loop_time() < began_at + self._visibility_ms / 1000
 
     def _is_older_than(self, part: float) -> bool:
         """Return whether more than `part` of the claim may have passed."""
@@ -91,7 +103,7 @@ class JobClaim:
     async def _extend_again(self) -> None:
         """Extend the claim, and schedule the next extension unless the block or the claim has ended."""
         timer, client = self._timer, self._queue.client
-        earliest = deadline_in(self._visibility_ms / 10_000)  # a request may fail at once
+        earliest = deadline_in(min(self._visibility_ms / 10_000, RETRY_SECONDS))  # a request may fail at once
         try:
             now_ms, read_at = await self._read_clock(deadline := client._deadline(None))
             if timer is not None and self._timer is timer:
@@ -136,6 +148,7 @@ class JobClaim:
             try:
                 await self._swap(body.stored(attempt, claimed_until_ms), deadline)
             except LimitExceeded:
+                self._is_bare = True
                 await self._swap(body.bare().stored(attempt, claimed_until_ms), deadline)
         except OutcomeUnknown as error:
             self._unsettled = error
@@ -146,6 +159,7 @@ class JobClaim:
     async def _swap(self, value: bytes, deadline: float) -> None:
         """Write `value` if the receipt is current, and keep the new one."""
         swap, write = CompareAndSet(self._key, value, None, self._version), self._queue.client._write
+        self._last_value = value
         if self._is_ended or not (done := await write(swap, "quorum", seconds_until(deadline), name=self._label)):
             raise self._lose()
         self._version = done.version
@@ -159,15 +173,28 @@ class JobClaim:
             async with asyncio.timeout_at(deadline):
                 await self._writing.acquire()
                 try:
-                    settled = self._unsettled and await self._unsettled.settle(timeout=seconds_until(deadline))
-                    if settled and settled.result:  # a failed swap reports the version of the new owner
-                        self._version = settled.result.version
-                    self._unsettled = None
+                    if self._unsettled is not None:
+                        await self._settle(self._unsettled, deadline)
+                        self._unsettled = None
                 except BaseException:
                     self._writing.release()
                     raise
         except (TimeoutError, OutcomeUnknown):
             raise Unavailable(f"{self._label}: its extension got no reply; nothing was written: try again") from None
+
+    async def _settle(self, extension: OutcomeUnknown, deadline: float) -> None:
+        """Adopt the receipt of an `extension` that got no reply, if it was applied. Raises OutcomeUnknown."""
+        try:
+            settled = await extension.settle(timeout=seconds_until(deadline))
+            if settled and settled.result:  # a failed swap reports the version of the new owner
+                self._version = settled.result.version
+        except OutcomeUnknown as error:
+            if error.settler is not None:
+                raise
+            # The session can't tell any more, as after a long outage. No other worker writes the same value.
+            item = await self._queue.client._read(Get(self._key), READ_OPTIONS[QUORUM], seconds_until(deadline))
+            if item is not None and item.value == self._last_value:
+                self._version = item.version
 
     def _note_end(self, batch: Batch) -> None:
         """Record that `batch` has ended the claim, and log if it has made the job a dead letter."""

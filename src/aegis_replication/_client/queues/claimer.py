@@ -3,9 +3,10 @@
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import nullcontext
 from contextvars import Context
+from functools import partial
 from math import ceil, inf
 from typing import Any, Final, NamedTuple
 
@@ -49,17 +50,19 @@ class ClientClosed(Unavailable):
 class Claimer:
     """Claims jobs for the waiting callers, and serves those in their order of arrival.
 
-    One task runs rounds, each of which claims a job for every caller without waiting. If callers remain, each shard of
-    the queue gets one Claim that waits for a single job, and its reply starts the next round.
+    While there are callers, one task makes sure that each shard of the queue has a Claim that waits for a single job.
+    Whenever one lacks it, the task first runs a round, which claims a job for every caller without waiting.
     """
 
     def __init__(self, client: ClientBase, keys: QueueKeys, visibility_ms: int) -> None:
         self._client, self._keys, self._visibility_ms = client, keys, visibility_ms
         self._callers: dict[asyncio.Future[Delivery], float] = {}  # with their deadlines
         self._next_round: asyncio.Future[AegisError | None] | None = None  # ends with the outage that it met, if any
-        self._rounds: asyncio.Task[None] | None = None
+        self._server: asyncio.Task[None] | None = None
+        self._changed = asyncio.Event()  # makes `_serve` check the state again
+        self._shards: Sequence[Shard] = ()  # of the queue, as of the last round
         self._waits: dict[Shard, asyncio.Task[None]] = {}
-        self._held: dict[Call, Router] = {}  # the requests of `_waits`
+        self._held: dict[Shard, tuple[Call, Router]] = {}  # the requests of `_waits`, until they are withdrawn
         self._releases: set[asyncio.Task[None]] = set()
         self._outage_began_at: float | None = None
         self.running: dict[object, Callable[[], Coroutine[Any, Any, None]]] = {}  # the jobs in blocks, with refunds
@@ -71,11 +74,12 @@ class Claimer:
         caller: asyncio.Future[Delivery] = loop.create_future()
         self._callers[caller] = inf if seconds is None else loop.time() + seconds
         try:
+            self._wake_server()
             if seconds is None:
-                if not self._waits:
-                    self._request_round()
                 return await caller
-            either: list[asyncio.Future[Any]] = [caller, first_round := self._request_round()]
+            # A caller with a timeout may get None only if a round has found no job after this call began.
+            first_round = self._next_round = self._next_round or loop.create_future()
+            either: list[asyncio.Future[Any]] = [caller, first_round]
             limit = max(seconds, REQUEST_SECONDS_MIN) if seconds else None
             await asyncio.wait(either, timeout=limit, return_when=asyncio.FIRST_COMPLETED)
             if not caller.done() and (left := self._callers[caller] - loop.time()) > 0:
@@ -99,8 +103,8 @@ class Claimer:
             self.release_later(refund())
         self._fail(ClientClosed(_CLOSED))
         self._withdraw()
-        if self._rounds is not None:
-            await asyncio.wait([self._rounds, *self._waits.values()])
+        if self._server is not None:
+            await asyncio.wait([self._server, *self._waits.values()])
         while self._releases:
             await asyncio.wait(self._releases)
 
@@ -121,31 +125,40 @@ class Claimer:
         """Return the time until the last caller's deadline, which is not positive if nobody is going to wait."""
         return max(self._callers.values(), default=-inf) - asyncio.get_running_loop().time()
 
-    def _request_round(self) -> "asyncio.Future[AegisError | None]":
-        """Return the future of a round that begins after this call."""
-        if self._next_round is None:
-            self._next_round = asyncio.get_running_loop().create_future()
-        if self._rounds is None or self._rounds.done():
-            self._rounds = self._spawn(self._run_rounds())
-        return self._next_round
+    def _wake_server(self) -> None:
+        """Make `_serve` check the state, and start it unless it is running."""
+        self._changed.set()
+        if self._server is None or self._server.done():
+            self._server = self._spawn(self._serve())
 
-    async def _run_rounds(self) -> None:
-        """Run the requested rounds. After an outage, pause and request another."""
-        while (ended := self._next_round) is not None:
-            self._next_round, outage = None, None
-            try:
-                await self._round()
-            except OUTAGE as error:
-                outage = Unavailable(f"{error.what}: {error.why}") if isinstance(error, OutcomeUnknown) else error
-                self._note_outage(outage)
-            except Exception as error:
-                self._fail(error)
-            else:
-                self._note_outage(None)
-            ended.set_result(outage)
+    async def _serve(self) -> None:
+        """Run a round whenever one is requested, the last one has met an outage, or a shard has no waiting claim."""
+        outage = None
+        while self._next_round is not None or self._seconds_left() > 0:
+            is_waiting_everywhere = self._shards and all(shard in self._waits for shard in self._shards)
+            if is_waiting_everywhere and self._next_round is None and outage is None:
+                self._changed.clear()
+                await self._changed.wait()
+                continue
+            requested, self._next_round = self._next_round, None
+            outage = await self._try_round()
+            if requested is not None:
+                requested.set_result(outage)
             if outage and self._seconds_left() > 0:
                 await asyncio.sleep(RETRY_SECONDS)
-                self._request_round()
+
+    async def _try_round(self) -> AegisError | None:
+        """Run a round, and return the outage that it has met. Any other error is raised in the callers."""
+        outage = None
+        try:
+            await self._round()
+        except OUTAGE as error:
+            outage = Unavailable(f"{error.what}: {error.why}") if isinstance(error, OutcomeUnknown) else error
+        except Exception as error:
+            self._fail(error)
+            return None
+        self._note_outage(outage)
+        return outage
 
     def _note_outage(self, error: AegisError | None) -> None:
         """Log the first round that has failed while callers wait, and the first that succeeds after it."""
@@ -167,15 +180,17 @@ class Claimer:
             while shards and self._callers:
                 shard = shards.popleft()
                 try:
-                    count = min(len(self._callers) - (shard in self._waits), JOBS_PER_CLAIM_MAX)
+                    count = min(len(self._callers) - (shard in self._held), JOBS_PER_CLAIM_MAX)
                     if await self._claim(topology, shard, count):
                         shards.appendleft(shard)
                 except ShardSplit:
                     shards.extendleft(reversed(await topology.parts(shard, span_of(self._keys.jobs))))
         finally:
-            for shard in topology.shards(span_of(self._keys.jobs)):
+            self._shards = topology.shards(span_of(self._keys.jobs))
+            for shard in self._shards:
                 if shard not in self._waits and self._seconds_left() > 0 and not topology.exchange.is_closed:
                     self._waits[shard] = self._spawn(self._wait(topology, shard))
+                    self._waits[shard].add_done_callback(partial(self._on_wait_ended, shard))
 
     async def _wait(self, topology: Topology, shard: Shard) -> None:
         """Wait in `shard` until it has a job, or the callers' time is up. A round finds and handles any error again."""
@@ -188,10 +203,11 @@ class Claimer:
                     await asyncio.sleep(earliest - deadline_in(0))
         except AegisError:
             await asyncio.sleep(RETRY_SECONDS)
-        finally:
-            del self._waits[shard]
-        if self._seconds_left() > 0:
-            self._request_round()
+
+    def _on_wait_ended(self, shard: Shard, _: object) -> None:
+        """Record that `shard` has no waiting claim."""
+        del self._waits[shard]
+        self._changed.set()
 
     async def _claim(self, topology: Topology, shard: Shard, count: int, wait_ms: int = 0) -> bool:
         """Claim up to `count` jobs in `shard`, deliver them, and return whether there were any."""
@@ -203,14 +219,16 @@ class Claimer:
         requested_at = deadline_in(0)
         with group.spare_writer() if wait_ms else nullcontext(group.writer) as writer:
             call = writer.write(claim, seconds, topology.name)
-            self._held |= {call: group.router} if wait_ms else {}
+            if wait_ms:
+                self._held[shard] = call, group.router
             try:
                 reply = await call.future
             except asyncio.CancelledError:
                 await self._abandon(call, requested_at)
                 raise
             finally:
-                self._held.pop(call, None)
+                if wait_ms:
+                    self._held.pop(shard, None)
         return self._take_reply(reply, requested_at)
 
     def _take_reply(self, reply: bytes, requested_at: float) -> bool:
@@ -242,7 +260,7 @@ class Claimer:
     def _withdraw(self) -> None:
         """End the waiting claims: send each again with a count of 0. Its session applies only the first to arrive."""
         while self._held:
-            call, router = self._held.popitem()
+            _, (call, router) = self._held.popitem()
             call.request = replace(call.request, count=0, wait_ms=0)
             call.encode_again()
             if call.link is not None and not call.future.done():

@@ -18,6 +18,7 @@ from aegis_replication._client.queues.claimer import OUTAGE, RELEASE_SECONDS, De
 from aegis_replication._client.queues.failures import ERROR_CHARACTERS_MAX, error_text, stops_worker
 from aegis_replication._client.queues.layout import Body, parse
 from aegis_replication._client.queues.settings import VISIBILITY_MS_MIN, QueueSettings
+from aegis_replication._client.rpc.levels import QUORUM
 from aegis_replication._client.rpc.timeouts import RETRY_SECONDS
 from aegis_replication._client.transactions.enclosing import enclosing_transactions
 from aegis_replication._client.transactions.transaction import Transaction
@@ -100,7 +101,8 @@ class Job(JobClaim, Generic[T]):
 
         After its last attempt, the job becomes a dead letter instead.
         """
-        await self._fail(None, delay, self._queue.client._deadline(timeout))
+        deadline = self._queue.client._deadline(timeout)
+        await self._end(await self._retrial(None, delay, deadline), deadline)
 
     async def postpone(self, delay: Ttl, *, timeout: float | None = None) -> None:
         """Queue the job again after `delay` seconds, without using this attempt. Raises ClaimLost as `ack` does."""
@@ -127,6 +129,34 @@ class Job(JobClaim, Generic[T]):
         finally:
             if self._timer is not None:
                 self._start_extending()
+
+    # --- before `get` returns the job ---
+
+    async def _extend_or_return(self, deadline: float) -> None:
+        """Extend the claim. If that fails, return the job without using its attempt, and raise the error."""
+        try:
+            await self._extend(deadline)
+        except (*OUTAGE, asyncio.CancelledError):
+            if not (client := self._queue.client)._exchange.is_closed:
+                self._claimer.release_later(self._rewrite(self._body, self.attempt - 1, 0, client._deadline(None)))
+            self._is_lost = True
+            raise
+
+    async def _wait_for(self, rival: JobClaim, deadline: float) -> None:
+        """Undo the attempt, and hide the job for as long as `rival` has run so far, within limits."""
+        now_ms, read_at = await self._read_clock(deadline)
+        delay_ms = min(max(int((read_at - rival._received_at) * 1000), VISIBILITY_MS_MIN), self._visibility_ms)
+        await self._rewrite(self._body, self.attempt - 1, now_ms + delay_ms, deadline)
+
+    async def _bury_lapsed(self, attempts: int, deadline: float) -> None:
+        """Make the job a dead letter, because the claim of the last of its `attempts` has lapsed."""
+        error = (
+            f"attempt {attempts} was not finished: its claim lapsed, because the worker died, stalled, "
+            "couldn't reach the cluster, or didn't start the job in time"
+        )
+        if self._body.error:
+            error += f"; before that: {self._body.error}"
+        await self._end(self._burial(error, attempts), deadline, QUORUM)
 
     # --- the block ---
 
@@ -290,7 +320,8 @@ class Job(JobClaim, Generic[T]):
 
     async def _write_outcome(self, error: str | None, deadline: float) -> None:
         """Acknowledge the job, or fail its attempt with `error`."""
-        await self._end(self._removal() if error is None else await self._retrial(error, None, deadline), deadline)
+        writes = self._removal() if error is None else await self._retrial(error, None, deadline)
+        await self._end(writes, deadline, QUORUM)  # no caller could handle NotEverywhere
 
     async def _conclude_after_outage(self, error: str | None, failure: AegisError) -> None:
         """Repeat the write of `_conclude` until the cluster answers. The worker needn't wait, so it can be stopped."""
@@ -340,7 +371,7 @@ class Job(JobClaim, Generic[T]):
                 self._is_ended = True
                 advice = ""
             else:
-                await self._end(await self._move(body, self.attempt - 1, 0, deadline), deadline)
+                await self._end(await self._move(body, self.attempt - 1, 0, deadline), deadline, QUORUM)
                 advice = (
                     f". That has happened {body.returns} times: if the job is the cause, move the timeout into its "
                     "block, or catch SystemExit there"
@@ -370,7 +401,7 @@ class Job(JobClaim, Generic[T]):
         text = readable(error)[:ERROR_CHARACTERS_MAX] if isinstance(error, str) else error_text(error)
         key = self._queue.keys.dead(self.id) + self._key.removeprefix(self._queue.keys.jobs)
         self._letter = key, text
-        return [*self._removal(), Put(key, self._unclaimed(error=text, returns=0).stored(attempts))]
+        return [*self._removal(), Put(key, self._unclaimed(error=text, returns=0, ended_attempts=0).stored(attempts))]
 
     async def _retrial(self, error: str | None, delay: Ttl | None, deadline: float) -> Writes:
         """Return the writes that queue the job again, or bury it after its last attempt."""
@@ -389,25 +420,21 @@ class Job(JobClaim, Generic[T]):
     async def _move(self, body: Body, attempts: int, delay_ms: int, deadline: float) -> Writes:
         """Return the writes that give the job a new due time."""
         keys, key = self._queue.keys, await self._queue.clock.new_key(delay_ms, deadline)
-        put = Put(key, body.stored(attempts))
+        put = Put(key, replace(body, ended_attempts=attempts).stored(attempts))
         return [put, Put(keys.unique(self.id), keys.hint(key))] if body.is_unique else [put]
 
     def _unclaimed(self, **changes: Any) -> Body:
         """Return the job's body with `changes`, and without the time of a claim."""
         return replace(self._body, claimed_attempt=0, claimed_at_ms=0, **changes)
 
-    async def _fail(self, error: str | None, delay: Ttl | None, deadline: float) -> None:
-        """End a failed attempt."""
-        await self._end(await self._retrial(error, delay, deadline), deadline)
-
-    async def _end(self, writes: Writes, deadline: float) -> None:
+    async def _end(self, writes: Writes, deadline: float, level: str | None = None) -> None:
         """Delete the job's key together with `writes`. An error text that makes the value too large is left out."""
         commit = JobCommit(self._queue.client._write, [self])
         try:
             try:
-                await commit(Batch(tuple(writes)), None, seconds_until(deadline), name=self._label)
+                await commit(Batch(tuple(writes)), level, seconds_until(deadline), name=self._label)
             except LimitExceeded:
-                await commit(Batch(tuple(map(self._bare, writes))), None, seconds_until(deadline), name=self._label)
+                await commit(Batch(tuple(map(self._bare, writes))), level, seconds_until(deadline), name=self._label)
         except OutcomeUnknown as error:
             convert_settled(error, lambda result: None)
             raise

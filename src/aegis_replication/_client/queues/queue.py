@@ -29,6 +29,7 @@ from aegis_replication._client.queues.job import Job, note_progress
 from aegis_replication._client.queues.layout import Body, generated_id, names_prefix, parse, span_of
 from aegis_replication._client.queues.search import JobSearch
 from aegis_replication._client.queues.settings import QueueSettings
+from aegis_replication._client.queues.suspects import current_suspects
 from aegis_replication._client.spans import range_query, resumed, scan_query
 from aegis_replication._client.transactions.enclosing import enclosing_transactions
 from aegis_replication._client.transactions.transaction import Transaction
@@ -108,35 +109,37 @@ class Queue(Generic[T]):
         return None
 
     async def _prepare(self, job: Job[T], deadline: float | None) -> bool:
-        """Decode a claimed job and return True. If it can't run, bury or retry it instead."""
+        """Decode a claimed job and return True. If it can't run now, bury, retry or return it instead."""
 
         def limit() -> float:
             """Return the deadline of a write."""
             return self._client._deadline(deadline and max(seconds_until(deadline), REQUEST_SECONDS_MIN))
 
-        if job.attempt > self._settings.attempts:
-            error = (
-                f"attempt {job.attempt - 1} was not finished: its claim lapsed, because the worker died, stalled, "
-                "couldn't reach the cluster, or didn't start the job in time"
-            )
-            error += f"; before that: {job._body.error}" * bool(job._body.error)
-            await job._end(job._burial(error, job.attempt - 1), limit())
+        attempts, body = self._settings.attempts, job._body
+        # Whether the last attempt has lapsed without a record of its start; see suspects.py.
+        is_repeated = job.attempt > attempts > body.claimed_attempt and body.follows_lapse(attempts)
+        if is_repeated:
+            job.attempt = attempts
+        elif job.attempt > attempts:
+            await job._bury_lapsed(job.attempt - 1, limit())
+            return False
+        is_suspect, is_last = body.follows_lapse(job.attempt), job.attempt == attempts
+        if is_suspect and (rival := current_suspects().admit(job, is_last_attempt=is_last)):
+            await job._wait_for(rival, limit())
+            return False
+        # An old reply may have waited, as for a process that was suspended.
+        if (is_suspect and is_last) or job._is_older_than(AGE_AT_GET):
+            await job._extend_or_return(limit())
+        if is_repeated and job._is_bare:  # it has no room for the record, so the attempt may have run
+            await job._bury_lapsed(attempts, limit())
             return False
         try:
-            job.value = self._schema.decode(self._keys.prefix, job._body.data)
+            job.value = self._schema.decode(self._keys.prefix, body.data)
         except InvalidValue as invalid:  # a worker of another version may be able to decode it
             error = f"it can't be decoded: {error_text(invalid.__cause__ or invalid)}"
             log.error("%s has failed: %s", job._label, error)
-            await job._fail(error, None, limit())
+            await job._write_outcome(error, limit())
             return False
-        if job._is_older_than(AGE_AT_GET):  # the reply may have waited, as for a process that was suspended
-            try:
-                await job._extend(limit())
-            except (*OUTAGE, asyncio.CancelledError):
-                if not self._client._exchange.is_closed:
-                    undo = job._rewrite(job._body, job.attempt - 1, 0, self._client._deadline(None))
-                    job._claimer.release_later(undo)
-                raise
         return True
 
     def __aiter__(self) -> Self:
@@ -265,14 +268,16 @@ class Queue(Generic[T]):
     async def retry_dead(self, id: str | None = None, *, timeout: float | None = None) -> int:
         """Queue the dead letters with `id`, or all, with new attempts, and return how many were queued.
 
-        A letter stays if a job with its id is queued. `timeout` applies to each request. After an error, call it again.
+        A letter stays if a job with its id is queued, or if it isn't the latest one with its id. `timeout` applies to
+        each request. After an error, call it again.
         """
-        total, letters = 0, list[KeyValue]()
+        total, letters = 0, dict[str, KeyValue]()
         async for found in self._reader(timeout).scan(span_of(self._keys.dead(id))):
-            letters.append(found)
-            if len(letters) == _REVIVALS_MAX:
-                total, letters = total + await self._revive(letters, timeout), []
-        return total + await self._revive(letters, timeout)
+            letter_id = parse(found)[1].id
+            if len(letters) == _REVIVALS_MAX and letter_id not in letters:
+                total, letters = total + await self._revive([*letters.values()], timeout), {}
+            letters[letter_id] = found  # those of one id follow each other, the latest last
+        return total + await self._revive([*letters.values()], timeout)
 
     async def purge_dead(self, id: str | None = None, *, timeout: float | None = None) -> int:
         """Remove the dead letters with `id`, or all, and return their number. `timeout` applies to each request."""
@@ -316,11 +321,10 @@ class Queue(Generic[T]):
         async def revive(letter: KeyValue, body: Body, put: Put) -> bool:
             """Replace one dead letter with the job `put`, and return whether that was done."""
             removal = CompareAndSet(letter.key, None, None, letter.version)
-            if body.is_unique:
-                return await self._put_unique(body.id, put, (removal,), deadline, timeout)
-            return bool(await self._client._write(Batch((removal, put)), None, timeout))
+            return await self._put_unique(body.id, put, (removal,), deadline, timeout)
 
-        bodies = [replace(parse(each)[1], error="") for each in letters]
+        # Also a generated id gets its key, because the program knows it by now, and may have put a job with it.
+        bodies = [replace(parse(each)[1], is_unique=True, error="") for each in letters]
         puts = [(await self._new_job(body, 0, deadline))[1] for body in bodies]
         try:
             return sum(await asyncio.gather(*map(revive, letters, bodies, puts)))

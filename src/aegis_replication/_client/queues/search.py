@@ -66,7 +66,8 @@ class JobSearch:
         """Return the queued job, or else the latest dead letter with the id, or None. This writes nothing."""
         # The dead letters are read before and after the jobs, because a job can move between them in both directions.
         letter = await self._dead_letter()
-        if letter and not parse(letter)[1].is_unique:  # a generated id is not generated again
+        # A generated id is not generated again, so a later job with it has the id's key.
+        if letter and not parse(letter)[1].is_unique and await self.read(self.id_key) is None:
             return letter
         found = await self.queued() or await self._dead_letter()
         return await self.queued() if letter and not found else found

@@ -1,0 +1,43 @@
+"""The rule that keeps a job which crashes its process from taking other jobs to the dead letters.
+
+All claims of a crashed process lapse together, so its jobs are delivered together again, and nobody knows which one is
+the cause. A job whose previous claim has lapsed is a *suspect*. Its last attempt runs beside no other suspect, so only
+the cause fails in that attempt too. Earlier attempts run as usual: most lapses come from a kill, and running all of
+that process's jobs one at a time could take hours.
+
+A process can crash after it has claimed a suspect, and before it has handed it back. So a worker records the start of
+such a last attempt with an extension, and without that record the attempt doesn't count.
+
+The rule covers an event loop, which all blocking clients of a process share.
+"""
+
+import asyncio
+from itertools import chain
+from typing import Final
+from weakref import WeakKeyDictionary, WeakSet
+
+from aegis_replication._client.queues.claim import JobClaim
+
+
+class Suspects:
+    """The suspects that workers have been given. A job that the program has dropped doesn't count."""
+
+    def __init__(self) -> None:
+        self._in_last_attempt: WeakSet[JobClaim] = WeakSet()
+        self._in_earlier_attempt: WeakSet[JobClaim] = WeakSet()
+
+    def admit(self, job: JobClaim, *, is_last_attempt: bool) -> JobClaim | None:
+        """Add `job`, unless it has to wait for another suspect. Return that one, or None."""
+        rivals = chain(self._in_last_attempt, self._in_earlier_attempt if is_last_attempt else ())
+        running = next((each for each in rivals if each._is_held), None)
+        if running is None:
+            (self._in_last_attempt if is_last_attempt else self._in_earlier_attempt).add(job)
+        return running
+
+
+_BY_LOOP: Final = WeakKeyDictionary[asyncio.AbstractEventLoop, Suspects]()
+
+
+def current_suspects() -> Suspects:
+    """Return the suspects of the running event loop."""
+    return _BY_LOOP.setdefault(asyncio.get_running_loop(), Suspects())

@@ -1,0 +1,131 @@
+"""A job that crashes its process becomes a dead letter alone."""
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+
+from aegis_replication import LocalCluster, NodeFailed
+from aegis_replication.state_machine.limits import KeyValueLimits
+from tests.support.queue_stories import LAYOUTS, _nodes_in_virtual_time, _virtual_wall_clock, story  # noqa: F401
+from tests.support.virtual_time import run
+
+
+async def run_process(cluster, done, *, attempts, crash_seconds, queue_count, client_count):
+    """Run 8 workers until a broken job crashes them, or no job is left. Return whether they have crashed."""
+    clients = [cluster.client() for _ in range(client_count)]
+    crashed = asyncio.Event()
+
+    async def work(number):
+        queue = clients[number % client_count].queue(f"q{number % queue_count}", str, visibility=3, attempts=attempts)
+        async for job in queue:
+            async with job:
+                if job.value.startswith("broken"):
+                    if crash_seconds:
+                        await asyncio.sleep(crash_seconds)
+                    crashed.set()
+                    for client in clients:
+                        client._exchange.refuse(lambda: NodeFailed("the process has crashed"))
+                    await asyncio.Event().wait()
+                await asyncio.sleep(2 * crash_seconds + 0.1)
+                done.append(job.value)
+
+    workers = [asyncio.create_task(work(number)) for number in range(8)]
+    observer = cluster.client()
+    while not crashed.is_set() and any([await observer.count(prefix=f"queues/{{q{n}}}/job/") for n in range(2)]):
+        with suppress(TimeoutError):
+            await asyncio.wait_for(crashed.wait(), 1)
+    for worker in workers:
+        worker.cancel()
+    await asyncio.gather(*workers, return_exceptions=True)
+    for client in *clients, observer:
+        await client.close()
+    return crashed.is_set()
+
+
+@pytest.mark.parametrize(
+    ("attempts", "crash_seconds", "queue_count", "client_count", "broken"),
+    [
+        (5, 0.2, 1, 1, [3]),
+        (2, 0.2, 1, 1, [3]),
+        (3, 0, 1, 1, [0]),
+        (3, 5, 1, 1, [3]),
+        (3, 0, 2, 8, [3]),
+        (5, 0.2, 1, 1, [3, 9]),
+    ],
+    ids=["defaults", "two attempts", "at once", "long jobs", "two queues and many clients", "two broken jobs"],
+)
+def test_only_the_broken_jobs_become_dead_letters(attempts, crash_seconds, queue_count, client_count, broken):
+    values = [f"broken {number}" if number in broken else f"healthy {number}" for number in range(12)]
+    options = {"attempts": attempts, "crash_seconds": crash_seconds, "client_count": client_count}
+
+    async def main():
+        async with LocalCluster(1, seed=1) as cluster, asyncio.timeout(2_000):
+            queues = [cluster.client().queue(f"q{number}", str) for number in range(queue_count)]
+            for number, value in enumerate(values):
+                await queues[number % queue_count].put(value)
+            done, crashes = [], 0
+
+            while await run_process(cluster, done, queue_count=queue_count, **options):
+                crashes += 1
+
+            dead = [(each.value, each.attempts) for queue in queues async for each in queue.dead_letters()]
+            assert sorted(dead) == [(values[number], attempts) for number in broken]
+            assert {*done} == {each for each in values if each.startswith("healthy")}
+            assert crashes <= attempts * len(broken)
+
+    run(main())
+
+
+@story(layouts=LAYOUTS)
+async def test_jobs_of_a_killed_worker_run_together_until_their_last_attempt(cluster, db):
+    queue = db.queue("q", int, visibility=10, attempts=3)
+    for number in range(3):
+        await queue.put(number)
+    for attempt in 1, 2:
+        jobs = [await queue.get(timeout=0) for _ in range(3)]
+        assert [job.attempt for job in jobs] == [attempt] * 3
+        await asyncio.sleep(11)
+
+    for number in range(3):
+        job = await queue.get(timeout=1)
+        await queue.put(9)
+        fresh = await queue.get(timeout=0)
+
+        assert (job.value, job.attempt, fresh.value, await queue.get(timeout=0.2)) == (number, 3, 9, None)
+        await job.ack()
+        await fresh.ack()
+
+
+@story()
+async def test_last_attempts_of_jobs_that_have_raised_run_together(cluster, db):
+    queue = db.queue("q", int, attempts=2)
+    for number in range(2):
+        await queue.put(number)
+    for job in [await queue.get() for _ in range(2)]:
+        await job.retry(delay=0)
+
+    assert [(await queue.get(timeout=0)).attempt for _ in range(2)] == [2, 2]
+
+
+@story()
+async def test_last_attempt_counts_only_if_a_worker_has_begun_it(cluster, db):
+    queue = db.queue("q", int, visibility=1, attempts=2)
+    await queue.put(1)
+    for _ in range(3):  # each process crashes before `get` returns
+        await queue._settings.claimer.get(None)
+
+    assert (await queue.get(timeout=5)).attempt == 2
+    assert await queue.get(timeout=5) is None
+    assert [each.attempts async for each in queue.dead_letters()] == [2]
+
+
+@story()
+async def test_job_at_the_size_limit_runs_only_as_often_as_its_attempts_allow(cluster, db):
+    queue = db.queue("q", str, visibility=1, attempts=2)
+    await queue.put("x" * (KeyValueLimits().value_bytes - 26), id="a")
+
+    jobs = [await queue.get(timeout=5) for _ in range(3)]
+
+    assert [job and job.attempt for job in jobs] == [1, 2, None]
+    assert [each.attempts async for each in queue.dead_letters()] == [2]
