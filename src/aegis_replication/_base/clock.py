@@ -3,7 +3,9 @@
 import sys
 import time
 from collections.abc import Callable
-from functools import partial
+from contextlib import suppress
+from functools import cache, partial
+from pathlib import Path
 from typing import Final
 
 
@@ -40,3 +42,21 @@ after the test has restored the clock.
 def now_ms() -> float:
     """Return the milliseconds since the same moment as `now_seconds`."""
     return now_seconds() * 1000.0
+
+
+@cache
+def boot_id() -> str:
+    """Return a text that is equal in two processes only if their `now_seconds` agree; "" if the system has none."""
+    found = ""
+    if sys.platform == "darwin":
+        import ctypes
+
+        with suppress(OSError, AttributeError):
+            text = ctypes.create_string_buffer(64)
+            ctypes.CDLL(None).sysctlbyname(b"kern.bootsessionuuid", text, ctypes.byref(ctypes.c_size_t(64)), None, None)
+            found = text.value.decode()
+    else:
+        with suppress(OSError):
+            found = Path("/proc/sys/kernel/random/boot_id").read_text()
+            found += Path("/proc/self/timens_offsets").read_text()  # a container may shift the clock
+    return " ".join(found.split())

@@ -182,6 +182,7 @@ async def build_node(config: NodeConfig, parts: NodeParts, opened: contextlib.Ex
             joins=bool(config.cluster.join),
             checks_peers=parts.checks_peers,
             is_alone=peer_port is None and parts.transport is None,
+            has_remote_clients=bool(client_port or peer_port) or parts.transport is not None,
             rescue_digest=rescue_digest,
             shards=shards,
             store=config.storage.store,

@@ -75,7 +75,7 @@ def remember_address(config: NodeConfig, directory: str) -> None:
         replace_file(Path(directory, FILE_NAME), msgspec.json.encode(addresses))
 
 
-def replace_file(path: Path, line: bytes) -> None:
+def replace_file(path: Path, line: bytes, *, durable: bool = True) -> None:
     """Atomically replace an optional file of a data directory with one line. Disk errors are ignored."""
     temporary = path.with_suffix(".tmp")
     with contextlib.suppress(OSError):
@@ -83,8 +83,9 @@ def replace_file(path: Path, line: bytes) -> None:
         temporary.touch(0o600, exist_ok=False)
         with temporary.open("wb") as file:
             file.write(line + b"\n")
-            file.flush()
-            os.fsync(file.fileno())
+            if durable:
+                file.flush()
+                os.fsync(file.fileno())
         temporary.replace(path)
 
 

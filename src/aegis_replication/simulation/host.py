@@ -15,6 +15,7 @@ from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.engine.engine import ReplicationEngine
 from aegis_replication._core.protocol import wire
+from aegis_replication._core.replica.downtime import Downtime, Reading
 from aegis_replication._core.replica.events import (
     PeerCongested,
     PeerConnected,
@@ -97,6 +98,7 @@ class Host:
         self.is_retired = False  # whether it is switched off for good
         # The time that this machine shows. It differs from that of other machines, and runs at another rate.
         self.own_clock = drawn_clock(self.clock, self.node, self.settings.clock_error)
+        self.readings: dict[GroupId, Reading] = {}  # the contents of its file `clocks`
         self.stall_ms = 0.0  # for which the process stands still in its next turn, between peers and clients
 
         self.state: HostState = "down"
@@ -144,6 +146,7 @@ class Host:
     def renew(self, disk: SimulatedDisk, incarnation: int) -> None:
         """Replace the machine by one with another disk, a new data directory and the newest program."""
         self.disk, self.incarnation, self._had_log = disk, incarnation, False
+        self.readings = {}
         self.upgrade()
 
     # --- processes ---
@@ -181,7 +184,8 @@ class Host:
     def _make_engine(self, recovered: Mapping[GroupId, RecoveredGroup]) -> ReplicationEngine:
         """Return the engine of a process that has found `recovered` on its disk."""
         groups = {group: self._replica_spec(group, recovered.get(group)) for group in self.settings.groups}
-        return ReplicationEngine(node=self.node, groups=groups, random=self._random, now_ms=self.own_clock.now_ms)
+        now_ms, downtime = self.own_clock.now_ms, Downtime(self.readings)
+        return ReplicationEngine(node=self.node, groups=groups, random=self._random, now_ms=now_ms, downtime=downtime)
 
     def _replica_spec(self, group: GroupId, found: RecoveredGroup | None) -> GroupSpec:
         """Return what the replica of `group` starts from. `found` is what the disk holds of it."""

@@ -9,6 +9,7 @@ from typing import Any, Final
 from aegis_replication._base.ids import NodeId
 from aegis_replication._core.engine.turn import Turn
 from aegis_replication._core.protocol import wire
+from aegis_replication._core.replica.downtime import Downtime
 from aegis_replication._core.replica.effects import Effects, SaveSnapshot, SnapshotRequest, StoreChunk
 from aegis_replication._core.replica.events import (
     ChunkRead,
@@ -105,12 +106,19 @@ class Process(TurnDriver):
         self.on_peer_events(events)
 
     def request(self, request: Requested) -> None:
-        """Take a client's request. A turn that is stalled now still gets it, with the time at which that turn began."""
+        """Take a client's request. A turn that is stalled now still gets it, with the time at which that turn began.
+
+        That tests read leases beyond what can happen: a real node reads its sockets only between turns. A sole node's
+        lease clock relies on this, so its requests wait for the next turn.
+        """
         if request.kind == wire.BACKUP and request.body:
             self.loop.call_soon(self._send_backup_chunk, request)
+            return
+        if self.turn.engine.downtime.is_sole:
+            self.loop.call_soon(lambda: self.turn.from_clients.append(request))
         else:
             self.turn.from_clients.append(request)
-            self.loop.call_soon(self._read_from_clients)
+        self.loop.call_soon(self._read_from_clients)
 
     def _read_from_clients(self) -> None:
         if self.turn.from_clients:
@@ -223,6 +231,10 @@ class TurnHost:
         for change in effects.changes:
             why = f"{change.why} (group {change.group})"
             self._host.trace.note(self._host.node, f"becomes {change.role} of term {change.term}:", why)
+
+    def save_downtime(self, downtime: Downtime) -> None:
+        """Keep the readings of a sole node for its next start."""
+        self._host.readings = dict(downtime.readings)
 
     def send_replies(self, replies: Sequence[tuple[int, bytes]]) -> None:
         """Send replies, given as (connection, packet), to clients."""

@@ -51,16 +51,22 @@ class ReplicationRun(Run):
     """One seed on an unsharded cluster. Unless `variant` is given, the seed decides whether the run has a variant."""
 
     counted = FAULT_COUNTERS
+    is_sole = False  # whether every seed starts with a single node
 
     def __init__(
         self, seed: int, options: Options, subject: Subject | None = None, variant: Variant | None = None
     ) -> None:
         self.seed = seed
         base, size, comparison = draw_plan(Random(f"{seed}/plan")), Random(f"{seed}/size"), Random(f"{seed}/comparison")
-        if size.random() < 0.1:
+        if self.is_sole:
+            base = msgspec.structs.replace(base, nodes=1)
+        elif size.random() < 0.1:
             base = msgspec.structs.replace(base, nodes=size.choice((1, 6, 7)))
         if variant is None:
-            variant, plan = draw_variant(seed, base, has_user_machine=bool(subject or options.machine))
+            if self.is_sole:  # most variants need several nodes
+                plan = base
+            else:
+                variant, plan = draw_variant(seed, base, has_user_machine=bool(subject or options.machine))
             with_churn = churn.add_churn_to_plan(base, Random(f"{seed}/members"))
         else:
             plan, with_churn = variant.adjust(base, Random(f"{seed}/{variant.stream}")), base

@@ -9,7 +9,11 @@ from aegis_replication.shard.catalog import SHARDS_MAX
 from aegis_replication.simulation import mutants
 from aegis_replication.simulation.bandwidth import BandwidthRun, MixedBandwidthRun
 from aegis_replication.simulation.conversion import make_conversion_run
-from aegis_replication.simulation.coordination.scenario import CoordinationRun, ShardedCoordinationRun
+from aegis_replication.simulation.coordination.scenario import (
+    CoordinationRun,
+    ShardedCoordinationRun,
+    SoleCoordinationRun,
+)
 from aegis_replication.simulation.disk_store import DiskStoreRun
 from aegis_replication.simulation.driver import Options, Scenario
 from aegis_replication.simulation.full_disks import FullDiskRun, ShardedFullDiskRun
@@ -51,6 +55,7 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
     "instances": Scenario("instances of a class, spread over shards", InstanceRun, shards_min=1, accepts_machine=True),
     "disk-store-instances": Scenario("instances on the disk store", partial(DiskStoreRun, InstanceRun), shards_min=1),
     "coordination": Scenario("watches, expiring keys, leases and locks", CoordinationRun),
+    "coordination-sole": Scenario("leases and locks while a single node stops and starts", SoleCoordinationRun),
     "coordination-shards": Scenario(
         "watches, leases and locks while shards move and split", ShardedCoordinationRun, shards_min=2
     ),

@@ -120,7 +120,7 @@ from aegis_replication.state_machine.limits import REVISION_HIGHEST, KeyValueLim
 from aegis_replication.state_machine.memory_store import MemoryStore
 from aegis_replication.state_machine.message import Message
 from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES, misdirected
-from aegis_replication.state_machine.queues import Claim, apply_claim
+from aegis_replication.state_machine.queues import Claim, QueueRoots, apply_claim
 from aegis_replication.state_machine.store import BYTES_PER_KEY, Change, OrderedStore, Row, Stored
 from aegis_replication.state_machine.txn import Txn
 
@@ -170,6 +170,7 @@ class KeyValueMachine(MachineBase):
 
     def __init__(self, limits: KeyValueLimits | None = None, store: OrderedStore | None = None) -> None:
         self.kind = KEYS_AND_VALUES
+        self._queue_roots = QueueRoots()  # a node gives all its machines the same one
         self._limits = limits or KeyValueLimits()
         self.store: OrderedStore = MemoryStore() if store is None else as_ordered_store(store)
         if len(self.store):
@@ -210,7 +211,7 @@ class KeyValueMachine(MachineBase):
         }
         self._handlers |= TrackingCommands(self).handlers()
         self._handlers[Txn] = partial(apply_txn, self, partial(self._transact, may_fail=False))
-        self._handlers[Claim] = partial(apply_claim, self, self._transact)
+        self._handlers[Claim] = self._claim
         self._handlers |= self.instances.command_handlers()
         self.handlers: Mapping[type, Callable[[Any], Any]] = self._handlers
         self._queries: dict[type, Callable[[Any], Any]] = {
@@ -471,6 +472,11 @@ class KeyValueMachine(MachineBase):
         return NOT_TRACKED if self.tracked is None else (self.tracked.history.id, self._revision)
 
     # --- indexes ---
+
+    def _claim(self, command: Claim) -> Steps:
+        """Claim jobs, and note the root of their queue for the metrics."""
+        self._queue_roots.note(command)
+        return apply_claim(self, self._transact, command)
 
     def _stage_index_guard(self, command: IndexGuard) -> bool | Failure:
         """Check an operation on an index, which takes effect at the end of its command."""

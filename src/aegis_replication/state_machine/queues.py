@@ -4,6 +4,7 @@ A job is an ordinary key: a prefix, its due time, and a suffix. Its value is a h
 clients read. All times are Unix milliseconds of the entries' stamps.
 """
 
+import re
 from collections.abc import Callable, Iterable
 from math import inf
 from struct import Struct
@@ -25,6 +26,8 @@ CLAIM_COST_MAX: Final = 1_024
 _BYTES_PER_COST: Final = 1_024
 """A claim examines rows up to this cost: 1 per row, and 1 per KiB. Replicated state depends on both: never change."""
 
+ROOTS_MAX: Final = 16
+_JOBS_PREFIX: Final = re.compile(rb"(.{0,512}?)/\{[^}]{1,512}\}/job/", re.DOTALL)
 _LOCKED_RETRY_MS: Final = 100
 _HEADER: Final = Struct(">BIQ")  # format, attempt, claimed-until
 _JOB_FORMAT: Final = 1
@@ -145,6 +148,21 @@ class JobScan:
                 else:
                     jobs.append((key, attempt, body))
         return jobs
+
+
+class QueueRoots(dict[bytes, None]):
+    """The roots of the queues that were last used, the oldest first. Nothing in the keys tells metrics of them.
+
+    This is not replicated state. Every replica notes the roots in the claims that it applies, so that the next leader
+    knows them too. Producers send claims as well, to read the time.
+    """
+
+    def note(self, claim: Claim) -> None:
+        """Add the root of `claim`, and forget the oldest one beyond ROOTS_MAX."""
+        if found := _JOBS_PREFIX.fullmatch(claim.prefix):
+            self[found[1]] = self.pop(found[1], None)
+            if len(self) > ROOTS_MAX:
+                del self[next(iter(self))]
 
 
 def apply_claim(machine: TrackingMachine, transact: Callable[[Iterable[Put], int], Steps], command: Claim) -> Steps:

@@ -32,6 +32,7 @@ class MemoryStorage:
         self._live_records = LiveRecords()
         self._entries: dict[GroupId, list[Entry]] = {}
         self._failure_reason: str | None = None
+        self.clocks = b""  # what a data directory keeps in its file `clocks`
 
     notes: tuple[str, ...] = ()
     room_bytes: int | None = None  # memory never counts as full

@@ -20,6 +20,7 @@ from aegis_replication._core.engine.recorder import Recorder
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import reply_with
 from aegis_replication._core.replica.comparison import DigestRateLimiter
+from aegis_replication._core.replica.downtime import Downtime
 from aegis_replication._core.replica.effects import Effects
 from aegis_replication._core.replica.events import (
     ChunkRead,
@@ -50,6 +51,7 @@ from aegis_replication.log import NOTHING
 from aegis_replication.shard.reports import PrepareSplit, Report, Settle
 from aegis_replication.state_machine.base import Machine
 from aegis_replication.state_machine.key_value import key_value_of
+from aegis_replication.state_machine.queues import QueueRoots
 
 if TYPE_CHECKING:
     from aegis_replication._core.objects.service.service import ObjectService
@@ -64,12 +66,21 @@ class ReplicationEngine:
     is_sharded: ClassVar[bool] = False
 
     def __init__(
-        self, *, node: NodeId, groups: Mapping[GroupId, GroupSpec], random: Random, now_ms: float, remember: int = 0
+        self,
+        *,
+        node: NodeId,
+        groups: Mapping[GroupId, GroupSpec],
+        random: Random,
+        now_ms: float,
+        remember: int = 0,
+        downtime: Downtime | None = None,
     ) -> None:
         self.node = node
         self.now_ms = now_ms
+        self.downtime = downtime or Downtime()
         # Where the clients of each peer connect, as it said last.
         self.addresses: dict[NodeId, str] = {}
+        self.queue_roots = QueueRoots()  # of all groups, because queues move between them
         self.bootstrap_guard = _bootstrap_guard(node, groups, now_ms)
         self._random = random
         self._value_bytes: int | None = None  # None: each machine keeps the limit that it was made with
@@ -82,6 +93,7 @@ class ReplicationEngine:
         }
         # The replica of the group that says who belongs to the cluster: the one with the lowest id.
         self.home = self.replicas[min(groups)]
+        self._check_if_sole()
         # No replica but `home` is due before this time. The others are told the time when they have something to do.
         self._others_due_ms = now_ms if len(groups) > 1 else inf
         # Whether any log holds more than the bootstrap entry, which each initial voter creates itself. Sent to peers.
@@ -128,6 +140,8 @@ class ReplicationEngine:
     def _make_replica(self, group: GroupId, spec: GroupSpec, bootstrap_guard: Bootstrap | None) -> Replica:
         """Return a new replica of `group` on this node."""
         self._limit_values(spec.machine)
+        if (key_value := key_value_of(spec.machine)) is not None:
+            key_value._queue_roots = self.queue_roots
         return self._replica_type(group)(
             self.node,
             group,
@@ -138,7 +152,12 @@ class ReplicationEngine:
             pace=self._snapshot_rate_limiter,
             digest_pace=self._digest_rate_limiter,
             founding=bootstrap_guard,
+            downtime=self.downtime,
         )
+
+    def _check_if_sole(self) -> None:
+        """Tell the replicas whether this node is the only member of its cluster."""
+        self.downtime.set_sole(self.home.raft.configurations.members == {self.node})
 
     def set_value_limit(self, value_bytes: int | None) -> None:
         """Set the value size limit of all key-value replicas, including those that are opened later."""
@@ -173,7 +192,8 @@ class ReplicationEngine:
         return self.objects
 
     def succeed(self, previous: "ReplicationEngine") -> None:
-        """Take over the objects of the engine that this one replaces on a running node."""
+        """Take over the objects and queue roots of the engine that this one replaces on a running node."""
+        self.queue_roots.update(previous.queue_roots)
         self.objects, self.objects_seed = previous.objects, previous.objects_seed
         if self.objects is not None:
             self.objects.set_home(self.home, self.departure)
@@ -237,6 +257,7 @@ class ReplicationEngine:
                 self.origin = origin
                 has_new_members = True
             if has_new_members:
+                self._check_if_sole()
                 self._publish_peer_addresses(effects)
         if self.objects is not None:
             self.objects.collect(effects)

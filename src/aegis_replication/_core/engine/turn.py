@@ -10,6 +10,7 @@ from aegis_replication._base.ids import NodeId
 from aegis_replication._core.engine.engine import ReplicationEngine
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import reply_with
+from aegis_replication._core.replica.downtime import Downtime
 from aegis_replication._core.replica.effects import Effects, SnapshotRequest
 from aegis_replication._core.replica.events import Event, Persisted, Requested, Ticked
 from aegis_replication.log import LogWrite
@@ -33,6 +34,9 @@ class Host(Protocol):
 
     def tell(self, effects: Effects) -> None:
         """Report role changes, configuration changes and other notifications to observers and the log."""
+
+    def save_downtime(self, downtime: Downtime) -> None:
+        """Keep the readings for the next start."""
 
     def send_replies(self, replies: Sequence[tuple[int, bytes]]) -> None:
         """Send (connection, packet) to clients."""
@@ -125,6 +129,9 @@ class Turn:
                 host.set_peers(effects.peer_addresses)
             if effects.changes or effects.configurations or effects.events:
                 host.tell(effects)
+            if engine.downtime.is_unsaved:
+                engine.downtime.is_unsaved = False
+                host.save_downtime(engine.downtime)
             if effects.replies:
                 host.send_replies(effects.replies)
             for request in effects.snapshot_requests:

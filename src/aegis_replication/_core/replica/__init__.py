@@ -11,7 +11,7 @@ Reading order:
 4. `reads`: the read path, from confirmation to the answer.
 5. `snapshot_flow`, `snapshots`, `checkpoints`, `snapshot_sending`, `restoring`: saving, sending and loading state.
 6. `services`, `administration`, `backups`: requests to the leader that are neither commands nor queries.
-7. `key_services`, `ticking`, `watches`, `claims`, `outages`: what only a group that holds keys has.
+7. `key_services`, `ticking`, `watches`, `claims`, `outages`, `downtime`: what only a group that holds keys has.
 8. `comparison`, `lifting`: the detection of diverged replicas, and versions after a restore.
 
 Invariants:

@@ -7,7 +7,6 @@ After an outage, the leader also narrows the `end` or `count` of each claim, so 
 has had no time to extend its claim. See outages.py.
 """
 
-import re
 from collections.abc import Sequence
 from math import inf
 from typing import Final, TypeAlias
@@ -36,8 +35,6 @@ from aegis_replication.state_machine.store import Change
 
 CLAIMS_MAX: Final = 10_000  # waiting claims and their queues, in one replica
 _HELD_BYTES_MAX: Final = 4_096  # a larger claim doesn't wait
-ROOTS_MAX: Final = 16
-_JOBS_PREFIX: Final = re.compile(rb"(.{0,512}?)/\{[^}]{1,512}\}/job/", re.DOTALL)
 _IDLE_MS: Final = 1_000.0  # a queue is forgotten this long after its last claim
 
 _Jobs: TypeAlias = Sequence[tuple[bytes, int, bytes]]  # from `JobScan.take`
@@ -69,8 +66,6 @@ class Claims:
         self._replica, self._machine = replica, machine
         self._outages = outages
         self.waiters: dict[bytes, _Queue] = {}  # by prefix
-        # The roots of the queues that were last used, the oldest first. Nothing in the keys tells metrics of them.
-        self.roots: dict[bytes, None] = {}
         self._prefix_lengths: set[int] = set()
         self._changed: dict[_Queue, None] = {}  # the queues to serve next, in a deterministic order
         self._claim_count, self.due_ms, self._wake_ms = 0, inf, inf
@@ -78,7 +73,7 @@ class Claims:
     def hold_back(self, command: SessionCommand[Claim], body: bytes, caller: Caller, replies: list[Reply]) -> bool:
         """Queue, log or refuse a Claim, and return True. Claims ignore reservations."""
         replica, claim = self._replica, command.body
-        queue = self.waiters.get(claim.prefix) or self._new_queue(claim)
+        queue = self.waiters.get(claim.prefix) or _Queue(claim, replica.last_admitted)
         name, deadline_ms = command[:2] if command.session else caller, replica.now_ms + claim.wait_ms
         # A client withdraws a claim by sending it again with a count of 0, and expects one reply for both.
         if name in queue.claims and (earlier := self._remove(queue, name)[0]) != caller:
@@ -103,14 +98,6 @@ class Claims:
             # An earlier attempt of this claim may be in the entries up to the barrier.
             queue.review_ms = min(queue.review_ms, deadline_ms) if replica.applied >= queue.barrier else 0.0
         return True
-
-    def _new_queue(self, claim: Claim) -> _Queue:
-        """Return a queue for `claim`, and note its root. Producers send claims too, to read the time."""
-        if found := _JOBS_PREFIX.fullmatch(claim.prefix):
-            self.roots[found[1]] = self.roots.pop(found[1], None)
-            if len(self.roots) > ROOTS_MAX:
-                del self.roots[next(iter(self.roots))]
-        return _Queue(claim, self._replica.last_admitted)
 
     def _log_unusual(self, command: SessionCommand[Claim], body: bytes, caller: Caller, replies: list[Reply]) -> None:
         """Log a claim that can't wait. After an outage, confine it to the first run of available jobs."""

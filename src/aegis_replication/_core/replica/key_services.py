@@ -104,6 +104,8 @@ class KeyServices:
         self.due_ms = inf
         if self._replica.now_ms >= self.outages.sample_ms:
             self.outages.sample()
+            if self._replica.downtime.is_sole:
+                self.ticker.update_reading()
         for queue in self._queues:
             if queue.waiters:
                 for waiter in queue.take_ready(effects.replies):
@@ -128,6 +130,7 @@ class KeyServices:
         # Nothing is due in the middle of an entry. If a store stalls there, a past deadline would make the node spin.
         if self._replica.commands.unfinished_entry is None:
             ticker.advance()
+            reads.is_held = ticker.is_catching_up
             if watches.awaiting_tracking and (queries := watches.take_tracked()):
                 reads.confirm_by_round(queries)
             if watches.polls.parked and (queries := watches.take_polls()):
@@ -154,5 +157,6 @@ class KeyServices:
         return self.fail_pending(replies)
 
     def close(self, replies: list[Reply]) -> None:
-        """Remove the replies to the leader's own commands, because `after_apply` won't be called again."""
+        """Remove the replies to the leader's own commands, and the group's reading. `after_apply` won't follow."""
         self.ticker.discard_replies(replies)
+        self._replica.downtime.readings.pop(self._replica.group, None)

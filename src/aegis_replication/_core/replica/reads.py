@@ -78,6 +78,8 @@ class Reads:
         self._applied: LogIndex = 0  # as of the last `serve`
         # Whether there are reads that Raft doesn't know yet.
         self.is_waiting = False
+        # Whether confirmed reads wait because the state has leases that have ended. KeyServices sets this.
+        self.is_held = False
 
     # --- from clients to Raft ---
 
@@ -239,6 +241,8 @@ class Reads:
 
     def can_serve(self, applied: LogIndex) -> bool:
         """Whether there are confirmed reads whose entry is applied."""
+        if self.is_held:
+            return False
         ready, leased = self.ready, self.leased
         return bool(ready and ready[0][0] <= applied) or bool(leased and leased[0][0] <= applied)
 

@@ -21,6 +21,7 @@ from aegis_replication._core.replica.backups import Backups
 from aegis_replication._core.replica.checkpoints import Checkpoints, install_store
 from aegis_replication._core.replica.commands import Commands
 from aegis_replication._core.replica.comparison import DISK_STEP_COST, DigestRateLimiter, StateComparison
+from aegis_replication._core.replica.downtime import Downtime
 from aegis_replication._core.replica.effects import ConfigurationChanged, Effects, RoleChanged
 from aegis_replication._core.replica.events import Requested, SnapshotSaved
 from aegis_replication._core.replica.intake import COMMAND_BYTES_MAX
@@ -62,6 +63,7 @@ class Replica:
         pace: SnapshotRateLimiter,
         digest_pace: DigestRateLimiter | None = None,
         founding: Bootstrap | None = None,
+        downtime: Downtime | None = None,
     ) -> None:
         self.node, self.group = node, group
         self.machine = spec.machine
@@ -95,6 +97,7 @@ class Replica:
         self.wall_ms = 0
         # Where the clients of each node connect; shared by all replicas of the engine.
         self.addresses = addresses
+        self.downtime = downtime or Downtime()
         # Whether the nodes to speak with, or their addresses, may have changed since the engine told the host.
         self.has_new_members = True
         # The configuration in force, and the members of all configurations, when `collect` was called last.
@@ -478,7 +481,7 @@ class Replica:
             effects.replies.extend(reply_with(caller, wire.OVERLOADED, what) for caller in callers)
         if reads.unfinished:
             reads.advance_unfinished(effects)
-        if (reads.ready or reads.leased) and self.commands.unfinished_entry is None:
+        if (reads.ready or reads.leased) and self.commands.unfinished_entry is None and not reads.is_held:
             reads.serve(self.commands.applied, effects)
         if self.key_services is not None:
             self.key_services.after_reads(effects.replies)

@@ -8,7 +8,9 @@ from aegis_replication._core.coordination.server.lease_clock import LeaseClock
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import Reply
 from aegis_replication._core.replica.commands import Commands, format_refusal
+from aegis_replication._core.replica.downtime import Downtime, Reading
 from aegis_replication._core.replica.intake import Intake
+from aegis_replication._core.replica.stamps import LEAP_MS, SLEW_RATE
 from aegis_replication._core.transactions.participant import Participant
 from aegis_replication._core.transactions.reservations import Leader
 from aegis_replication.state_machine._coordination.state import TrackedState
@@ -34,6 +36,7 @@ class ReplicaView(Leader, Protocol):
     commands: Commands
     intake: Intake
     full: str
+    downtime: Downtime
 
     def leader_hint(self) -> tuple[NodeId | None, str | None]:
         """Return the detail of a NOT_LEADER reply."""
@@ -50,9 +53,32 @@ class Ticker:
         self.is_stopped = False  # whether the shard is frozen for a merge, so that nothing may expire
         self.pending = 0  # the number of own commands without a reply
         self.due_ms = inf  # when `advance` must be called at the latest
+        # Whether leases that ended while a sole node was stopped have yet to be expired. Reads wait meanwhile.
+        self.is_catching_up = False
+        self._resumed_ms = 0.0  # the value from which the lease clock has continued after a downtime
+        if reading := self._reading:
+            if reading.term < replica.raft.log.last.term:
+                del replica.downtime.readings[replica.group]
+            else:  # stamps continue too, in case the wall clock was set back
+                passed_ms = SLEW_RATE * (replica.now_ms - reading.at_ms)
+                replica.commands.stamp_ms(replica.now_ms, reading.stamp_ms + int(passed_ms))
+
+    @property
+    def _reading(self) -> Reading | None:
+        """The group's last recorded reading, if this is a sole node."""
+        return self._replica.downtime.readings.get(self._replica.group)
+
+    @property
+    def _is_replaying(self) -> bool:
+        """Whether the replica has yet to lead, and to apply an entry of its own term."""
+        raft = self._replica.raft
+        return not raft.is_leader or raft.log.term_at(self._replica.applied) != raft.term
 
     def admit(self, command: Message) -> Failure | None:
         """Queue the Track or Tick that must precede a command that needs tracking. Return a Failure if that fails."""
+        if self._clock is None and (reading := self._reading) and reading.lease_ms is not None and self._is_replaying:
+            # A grant or renewal would count from before the downtime, and so end early.
+            return Failure(wire.REFUSED, f"node {self._replica.node} is starting: send again")
         if self._machine.tracked is None:
             return self.start_tracking()
         # Without a clock, no Tick is needed: the clock will start later, from the reading that this command sees.
@@ -78,18 +104,50 @@ class Ticker:
         raft = replica.raft
         if state is None or not raft.is_leader:
             return None
+        is_new = False
         if clock is None or clock.term != raft.term:
-            if raft.log.term_at(replica.applied) != raft.term:
+            if self._is_replaying:
                 return None
-            clock = self._clock = LeaseClock(
-                raft.term,
-                state.leases.clock_ms,
-                replica.now_ms,
-                interval_ms=raft.config.heartbeat_interval_ms,
-                stall_ms_max=raft.config.election_timeout_min_ms,
-            )
-        clock.advance(replica.now_ms, takes_renewals=raft.may_propose and not self.is_paused)
+            clock, is_new = self._start_clock(state), True
+        is_sole = replica.downtime.is_sole
+        clock.advance(replica.now_ms, takes_renewals=raft.may_propose and not self.is_paused, is_sole=is_sole)
+        if is_new and is_sole:
+            self._record(clock.ms)
         return clock
+
+    def _start_clock(self, state: TrackedState) -> LeaseClock:
+        """Start the lease clock of this term from the replicated one, plus the downtime of a sole node."""
+        replica, config = self._replica, self._replica.raft.config
+        self._resumed_ms = (self._reading and self._reading.lease_at(replica.now_ms)) or 0.0
+        self.is_catching_up = self._resumed_ms > 0
+        self._clock = LeaseClock(
+            replica.raft.term,
+            max(state.leases.clock_ms, self._resumed_ms),
+            replica.now_ms,
+            interval_ms=config.heartbeat_interval_ms,
+            stall_ms_max=config.election_timeout_min_ms,
+        )
+        return self._clock
+
+    def update_reading(self) -> None:
+        """On a sole node, record a new reading unless the last one still predicts the group's clocks."""
+        replica, clock, last = self._replica, self.read_clock(), self._reading
+        lease_ms = None if clock is None else clock.ms
+        if last is not None and self._is_replaying:  # the start may yet fail, so the downtime is carried on
+            lease_ms = last.lease_at(replica.now_ms)
+        if (
+            last is None
+            or last.term != replica.raft.term
+            or (last.lease_ms is None) != (lease_ms is None)
+            or abs(replica.commands.stamp_ms(replica.now_ms, replica.wall_ms) - last.stamp_at(replica.now_ms)) > LEAP_MS
+        ):
+            self._record(lease_ms)
+
+    def _record(self, lease_ms: float | None) -> None:
+        """Record the present stamp together with `lease_ms`."""
+        replica = self._replica
+        stamp_ms = replica.commands.stamp_ms(replica.now_ms, replica.wall_ms)
+        replica.downtime.record(replica.group, Reading(replica.raft.term, replica.now_ms, stamp_ms, lease_ms))
 
     @property
     def is_paused(self) -> bool:
@@ -101,6 +159,9 @@ class Ticker:
         """Queue a Tick if one is due and the previous one has been applied, and set `due_ms`."""
         replica, state, clock = self._replica, self._machine.tracked, self.read_clock()
         self.due_ms = inf
+        if self.is_catching_up:
+            lease = state and state.leases.next_to_expire()
+            self.is_catching_up = bool(clock and clock.is_running and lease and lease.deadline_ms <= self._resumed_ms)
         if state is None or clock is None or (tick_ms := self._tick_due_ms(state, clock)) == inf:
             return
         self.due_ms = replica.now_ms + replica.raft.config.heartbeat_interval_ms  # a longer sleep would be a stall

@@ -12,6 +12,7 @@ from aegis_replication._core.consensus.messages import TimeoutNow
 from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.engine.engine import ReplicationEngine
 from aegis_replication._core.protocol import wire
+from aegis_replication._core.replica.downtime import Downtime
 from aegis_replication._core.replica.effects import Effects
 from aegis_replication._core.replica.events import (
     DiskSpaceChanged,
@@ -59,11 +60,18 @@ class ShardedEngine(ReplicationEngine):
     is_sharded = True
 
     def __init__(
-        self, *, node: NodeId, groups: Mapping[GroupId, GroupSpec], options: ShardOptions, random: Random, now_ms: float
+        self,
+        *,
+        node: NodeId,
+        groups: Mapping[GroupId, GroupSpec],
+        options: ShardOptions,
+        random: Random,
+        now_ms: float,
+        downtime: Downtime | None = None,
     ) -> None:
         """`groups` are the catalog's group and all shards on the disk, each with the settings of the whole node."""
         spec = groups[CATALOG_GROUP]
-        super().__init__(node=node, groups={CATALOG_GROUP: spec}, random=random, now_ms=now_ms)
+        super().__init__(node=node, groups={CATALOG_GROUP: spec}, random=random, now_ms=now_ms, downtime=downtime)
         self._options = options
         self._empty_spec = replace(
             spec, recovered=RecoveredGroup(HardState(), NOTHING, []), snapshot_pieces=None, snapshot_bytes=0

@@ -43,6 +43,7 @@ from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding.engine import ShardedEngine
 from aegis_replication._server.conversion import Conversion, Groups
 from aegis_replication._server.node.client_ports import open_tunnel, reply_all
+from aegis_replication._server.node.clock_file import load_downtime
 from aegis_replication._server.node.event_streams import BUFFERED_EVENTS_DEFAULT, EventStream
 from aegis_replication._server.node.guard import Guard
 from aegis_replication._server.node.notifications import STAYS_UNSHARDED_TEXT, CatalogNotifications, Notifications
@@ -190,7 +191,9 @@ class Node:
             state = await run_in_thread(open_store, self.options, self.storage, self._machines, pool=reader)
         for note in self.storage.notes:
             log.warning("%s", note)
-        self.engine = make_engine(self.options, self.storage, self._machines, recovered, self._random)
+        wall_ms = time.time_ns() // 1_000_000
+        downtime = load_downtime(self.storage, wall_ms, has_remote_clients=self.options.has_remote_clients)
+        self.engine = make_engine(self.options, self.storage, self._machines, recovered, self._random, downtime)
         if self.options.joins and not self.storage.identity.joins and self.engine.bootstrap_guard is not None:
             self.engine.bootstrap_guard.is_refused = True  # its former peers must not bootstrap with its vote
         load_objects(self.engine, self.storage, recovered)
@@ -236,6 +239,7 @@ class Node:
         self._settings = NodeSettings(self.options, self.engine, self.client_ports)
         self._host = TurnHost(
             self.engine,
+            storage=self.storage,
             peers=self.peer_transport,
             client_ports=self.client_ports,
             audit=self.guard.audit,
@@ -252,7 +256,8 @@ class Node:
         self.options = sharded_options(self.options, machine)
         ended = RoleChanged(DATA_GROUP, self.engine.home.raft.term, "follower", None, "the cluster is sharded now")
         self.notifications.tell(Effects(changes=[ended]))  # a program that acts while it leads must stop
-        self.engine = make_engine(self.options, self.storage, self._machines, groups, self._random)
+        downtime = self.engine.downtime
+        self.engine = make_engine(self.options, self.storage, self._machines, groups, self._random, downtime)
         self._attach_engine()
         self._driver.turn.replace_engine(self.engine, self._host)
         self._host.set_peers(self.engine.peer_addresses)

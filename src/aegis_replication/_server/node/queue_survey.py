@@ -76,7 +76,7 @@ class QueueSurvey:
             if replica.key_services is None or not replica.raft.is_leader:
                 continue
             try:
-                for root in sorted({ROOT.encode(), *replica.key_services.claims.roots}):
+                for root in sorted({ROOT.encode(), *self._node.engine.queue_roots}):
                     found += [(replica, root, name) async for name in self._names(replica, root)]
             except (_UnreadableError, CorruptRecord):
                 self._is_partial = True

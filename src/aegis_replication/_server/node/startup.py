@@ -16,6 +16,7 @@ from aegis_replication._core.consensus.peer_info import SINGLE_GROUP, PeerInfo
 from aegis_replication._core.consensus.recovery import is_unused
 from aegis_replication._core.engine.engine import ReplicationEngine
 from aegis_replication._core.replica.checkpoints import store_owner
+from aegis_replication._core.replica.downtime import Downtime
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.replica.spec import GroupSpec
 from aegis_replication._core.sharding.catalog_machine import catalog_machine, shard_machine
@@ -47,6 +48,7 @@ class NodeOptions(msgspec.Struct, frozen=True, kw_only=True):
     joins: bool = False  # whether the node asks to join a cluster, even if its directory was created to bootstrap one
     checks_peers: bool = True  # whether the node warns if its peers aren't the members that its directory knows
     is_alone: bool = False  # whether the node has neither a peer port nor peers in its process
+    has_remote_clients: bool = True  # False if each client either ends with the node, or starts it again
     rescue_digest: bytes = b""  # of a token that this node takes for an admin's, whatever the access rules say
     shards: ShardSettings = ShardSettings()
     store: StoreKind = "auto"
@@ -77,6 +79,7 @@ def make_engine(
     machines: Mapping[GroupId, Machine],
     found: Mapping[GroupId, RecoveredGroup],
     random: Random,
+    downtime: Downtime | None = None,
 ) -> ReplicationEngine:
     """Return the engine of a node whose disk holds `found`. Raises ConfigError for settings that can't work.
 
@@ -85,7 +88,7 @@ def make_engine(
     node = options.config.node_id
     if not storage.identity.is_sharded:
         groups = {group: group_spec(options, storage, group, machines[group], found.get(group)) for group in machines}
-        return ReplicationEngine(node=node, groups=groups, random=random, now_ms=now_ms())
+        return ReplicationEngine(node=node, groups=groups, random=random, now_ms=now_ms(), downtime=downtime)
     options.shards.check_values()
     classes = [cls for machine in machines.values() for cls in classes_of(machine)]
 
@@ -97,7 +100,7 @@ def make_engine(
     for shard in found.keys() - {CATALOG_GROUP, OWN_GROUP}:
         groups[shard] = _stored_spec(options, storage, shard, make_machine(), found[shard])
     shards = ShardOptions(bootstrap_settings(options.shards, storage.identity), options.shards.site, make_machine)
-    engine = ShardedEngine(node=node, groups=groups, options=shards, random=random, now_ms=now_ms())
+    engine = ShardedEngine(node=node, groups=groups, options=shards, random=random, now_ms=now_ms(), downtime=downtime)
     if storage.identity.is_half_recovered(engine.home.raft.configuration.incarnations):
         raise ConfigError(
             f"the recovery of node {node} was interrupted: stop all nodes, and repeat `aegis cluster recover --unsafe` "

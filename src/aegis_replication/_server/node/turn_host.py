@@ -7,13 +7,16 @@ from aegis_replication._base import clock
 from aegis_replication._base.ids import GroupId, NodeId
 from aegis_replication._core.engine.engine import ReplicationEngine
 from aegis_replication._core.protocol import wire
+from aegis_replication._core.replica.downtime import Downtime
 from aegis_replication._core.replica.effects import Effects, SnapshotRequest
 from aegis_replication._server.node.audit import Audit
 from aegis_replication._server.node.client_ports import reply_all
+from aegis_replication._server.node.clock_file import save_downtime
 from aegis_replication._server.node.notifications import Notifications
 from aegis_replication._server.runtime.log_work import LogWork
 from aegis_replication._server.runtime.snapshot_work import SnapshotWork
 from aegis_replication.log import LogWrite
+from aegis_replication.storage.base import Storage
 from aegis_replication.transport.base import ClientPort, PeerTransport, ReportsOrigin
 
 
@@ -24,6 +27,7 @@ class TurnHost:
         self,
         engine: ReplicationEngine,
         *,
+        storage: Storage,
         peers: PeerTransport,
         client_ports: Sequence[ClientPort],
         audit: Audit,
@@ -32,6 +36,7 @@ class TurnHost:
         snapshot_work: SnapshotWork,
     ) -> None:
         self._engine, self._peers, self._client_ports, self._notifications = engine, peers, client_ports, notifications
+        self._storage = storage
         self._audit = audit
         self._log_work, self._snapshot_work = log_work, snapshot_work
         self._report_origin()
@@ -74,6 +79,10 @@ class TurnHost:
     def tell(self, effects: Effects) -> None:
         """Report what has changed to observers, event streams and the log file."""
         self._notifications.tell(effects)
+
+    def save_downtime(self, downtime: Downtime) -> None:
+        """Keep the readings of a sole node for its next start."""
+        save_downtime(self._storage, downtime)
 
     def send_replies(self, replies: Sequence[tuple[int, bytes]]) -> None:
         """Send replies, given as (connection, packet), with one write to each connection."""

@@ -1,4 +1,4 @@
-"""The scenarios "coordination" and "coordination-shards": watchers and lock holders beside the usual faults."""
+"""The scenarios of coordination: watchers and lock holders beside the usual faults."""
 
 from collections.abc import Callable
 from contextlib import suppress
@@ -13,7 +13,7 @@ from aegis_replication.simulation import backups
 from aegis_replication.simulation.checkers.model import SessionModel
 from aegis_replication.simulation.checkers.transactions import TransactionLedger
 from aegis_replication.simulation.cluster import Cluster
-from aegis_replication.simulation.coordination import holder, watcher
+from aegis_replication.simulation.coordination import downtime, holder, watcher
 from aegis_replication.simulation.coordination.client import CoordinatingClient
 from aegis_replication.simulation.coordination.model import OVERDUE_MS, CoordinationModel
 from aegis_replication.simulation.driver import Options
@@ -63,6 +63,13 @@ class _CoordinationClients:
         self.stop()
         self._wait(lambda: not any(model.leases for model in self._models()), "end of all leases", _EXPIRY_TIMEOUT_MS)
         self._wait(lambda: not any(model.due_keys(OVERDUE_MS) for model in self._models()), "expiry of leased keys")
+
+    def check_downtime(self, witness: downtime.DowntimeWitness) -> None:
+        """In the healed cluster, let `witness` run its experiment."""
+        self._cluster.clients[witness.index] = witness
+        witness.is_patient = True
+        witness.begin()
+        self._wait(lambda: witness.stopped, "answer after a downtime")
 
     def stop(self) -> None:
         """Stop the clients, and wait until their scripts have ended."""
@@ -173,6 +180,24 @@ class CoordinationRun(ReplicationRun):
         super().check()
         if self.cluster.faults["backup_restored"] or self.cluster.faults["majority_lost"]:
             self._coordination.check_liveness()
+
+
+class SoleCoordinationRun(CoordinationRun):
+    """One seed that starts with a single node. Unless that has gained members, it is stopped for long in the end."""
+
+    counted = (*CoordinationRun.counted, *downtime.FAULT_COUNTERS)
+    is_sole = True
+
+    def heal(self) -> None:
+        """Heal the cluster, and check that a sole node counts its downtime."""
+        super().heal()
+        cluster = self.cluster
+        leader = cluster.hosts[cluster.leader()]
+        if leader.engine.downtime.is_sole and leader.settings.config.format_highest >= FORMAT_COORDINATION:
+            timeout_ms = 2.0 * self.plan.config().election_timeout_min_ms
+            witness = downtime.DowntimeWitness(max(cluster.clients) + 1, cluster, TransactionLedger(), timeout_ms)
+            self._coordination.check_downtime(witness)
+            cluster.recover()
 
 
 class ShardedCoordinationRun(TransactionRun):

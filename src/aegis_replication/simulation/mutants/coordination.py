@@ -9,6 +9,7 @@ from aegis_replication._core.coordination.client.recipes import Acquired, Recipe
 from aegis_replication._core.coordination.client.validity import Validity
 from aegis_replication._core.coordination.server.lease_clock import LeaseClock
 from aegis_replication._core.protocol import wire
+from aegis_replication._core.replica.downtime import Reading
 from aegis_replication._core.replica.reads import Reads
 from aegis_replication._core.replica.ticking import Ticker
 from aegis_replication._core.transactions.participant import Participant
@@ -98,6 +99,36 @@ bugs.add(
         LeaseClock, "__init__", lambda init, clock, term, _, now_ms, **limits: init(clock, term, 0, now_ms, **limits)
     ),
 )
+
+
+@bugs.instead(Reading, "lease_at", scenario="coordination-sole")
+def downtime_not_counted(reading: Reading, now_ms: float) -> float | None:
+    """Leases stand still while a sole node is stopped."""
+    return reading.lease_ms
+
+
+@bugs.around(Ticker, "_start_clock", scenario="coordination-sole")
+def downtime_by_wall_clock(start: Any, ticker: Ticker, state: TrackedState) -> Any:
+    """A sole node measures its downtime by the wall clock."""
+    replica = ticker._replica
+    if reading := ticker._reading:
+        at_ms = replica.now_ms - (replica.wall_ms - reading.stamp_ms)
+        replica.downtime.readings[replica.group] = replace(reading, at_ms=at_ms)
+    return start(ticker, state)
+
+
+@bugs.around(Ticker, "admit", scenario="coordination-sole")
+def grant_precedes_downtime(admit: Any, ticker: Ticker, command: Any) -> Any:
+    """A lease that is granted or renewed during a sole node's start loses the time of the downtime."""
+    refusal = admit(ticker, command)
+    return None if ticker._is_replaying else refusal
+
+
+@bugs.around(Ticker, "advance", scenario="coordination-sole")
+def read_precedes_downtime(advance: Any, ticker: Ticker) -> None:
+    """The first reads after a sole node's start show leases that have ended."""
+    advance(ticker)
+    ticker.is_catching_up = False
 
 
 @bugs.around(TrackedState, "reindex")

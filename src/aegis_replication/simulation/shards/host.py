@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from aegis_replication._base.ids import CATALOG_GROUP, GroupId, NodeId
 from aegis_replication._core.consensus.bootstrap import Bootstrap
 from aegis_replication._core.consensus.peer_info import PeerInfo
+from aegis_replication._core.replica.downtime import Downtime
 from aegis_replication._core.replica.effects import Effects
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.replica.spec import GroupSpec
@@ -60,6 +61,7 @@ class ShardedHost(Host):
             options=self.options,
             random=self._random,
             now_ms=self.own_clock.now_ms,
+            downtime=Downtime(self.readings),
         )
 
     def replica(self, group: GroupId) -> Replica:

@@ -1,18 +1,22 @@
 """Tests of change tracking, long polls, and the expiry of leases and keys on replicas."""
 
 from itertools import product
+from random import Random
 
 import msgspec
 import pytest
 
 from aegis_replication._core.consensus.peer_info import PeerInfo
+from aegis_replication._core.engine.engine import ReplicationEngine
 from aegis_replication._core.protocol import wire
-from aegis_replication._core.replica.events import PeerConnected
-from aegis_replication._core.replica.spec import ReplicaLimits
-from aegis_replication.log import ENTRY_FORMATS, FORMAT_HIGHEST
+from aegis_replication._core.replica.events import PeerConnected, Persisted
+from aegis_replication._core.replica.spec import GroupSpec, ReplicaLimits
+from aegis_replication.log import ENTRY_FORMATS, FORMAT_HIGHEST, NOTHING, HardState, RecoveredGroup
 from aegis_replication.state_machine import commands as kv
 from aegis_replication.state_machine import coordination as co
-from tests.support.engines import Engines
+from aegis_replication.state_machine.key_value import KeyValueMachine
+from aegis_replication.state_machine.sessions import SessionMachine
+from tests.support.engines import GROUP, Engines
 from tests.support.sharded_engines import SHARD, ShardedEngines
 
 encode = msgspec.msgpack.encode
@@ -361,3 +365,30 @@ def test_no_deadline_is_overdue_while_an_entry_is_partly_applied(leased):
     leased.pass_time(200)
 
     assert replica.deadline_ms > replica.now_ms
+
+
+def test_lease_granted_while_a_sole_node_replays_its_log_does_not_lose_the_downtime():
+    cluster = Cluster(names=["n1"])
+    cluster.do(co.Grant(5, 1000))
+    stopped, raft = cluster.engines["n1"], cluster.replica("n1").raft
+    entries = [entry for _, write in cluster.writes for entry in write.entries]
+    recovered = RecoveredGroup(HardState(raft.term), NOTHING, entries)
+    spec = GroupSpec(raft.config, SessionMachine(KeyValueMachine()), recovered, limits=ReplicaLimits(apply_commands=1))
+    cluster.now_ms += 60_000
+    engine = cluster.engines["n1"] = ReplicationEngine(
+        node="n1", groups={GROUP: spec}, random=Random(1), now_ms=cluster.now_ms, downtime=stopped.downtime
+    )
+    while not cluster.replica("n1").raft.is_leader:
+        cluster.held["n1"] = []
+        cluster.pass_time(10)
+        for write in cluster.held["n1"]:
+            cluster.tell("n1", Persisted(GROUP, write.number))
+    cluster.held["n1"] = []
+
+    early = cluster.send(co.Grant(6, 1000))
+    cluster.run()
+    cluster.finish_writes("n1")
+
+    assert (cluster.answer(early)[0], cluster.do(co.Grant(6, 1000))) == (wire.REFUSED, (wire.OK, True))
+    cluster.pass_time(500)
+    assert [each.id for each in engine.home.machine.inner.tracked.leases.since(0)] == [6]

@@ -19,6 +19,9 @@ class SlowHost:
     def send_messages(self, effects):
         self.ms, self.passes = self.ms + self.pass_ms, self.passes + 1
 
+    def save_downtime(self, downtime):
+        pass
+
     def send_replies(self, replies):
         pass
 

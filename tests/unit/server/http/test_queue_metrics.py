@@ -89,6 +89,29 @@ def test_names_are_escaped_and_other_roots_are_found():
     story(test)
 
 
+def test_other_root_is_still_found_after_a_change_of_leader():
+    async def test(cluster, db):
+        await db.queue("mail", str, root="shop").put("")
+        await cluster.kill(await cluster.wait_leader())
+        await db.put("new", "leader")
+
+        assert (await scrape(cluster))["shop", "mail"]["waiting_jobs"] == 1
+
+    story(test, 3)
+
+
+def test_other_root_is_still_found_after_a_split():
+    async def test(cluster, db):
+        await db.batch().put("a", "").put("b", "").put("c", "").commit()
+        await db.queue("mail", str, root="shop").put("")
+        await Cluster(db).split(2)
+        await db.count()
+
+        assert (await scrape(cluster))["shop", "mail"]["waiting_jobs"] == 1
+
+    story(test, shards=Sharding("range", replication_factor=1))
+
+
 def test_a_user_sees_only_the_names_of_queues_that_it_may_read():
     async def test(cluster, db):
         await db.add_user("root", "admin")
