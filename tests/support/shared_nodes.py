@@ -16,6 +16,11 @@ def node_processes(directory: Path) -> list[int]:
     return [pid for pid, command in _commands() if command.rstrip().endswith(f" aegis-shared-node {directory}")]
 
 
+def processes_naming(directory: Path) -> list[int]:
+    """Return the ids of all processes whose command line contains `directory`."""
+    return [pid for pid, command in _commands() if f" {directory}" in command]
+
+
 def node_of(directory: Path) -> int:
     """Return the process id of the only node of `directory`, once a node that was replaced has exited."""
 

@@ -1,4 +1,8 @@
-"""Finding, adopting and signalling the descendants of this process."""
+"""Finding, adopting and signalling the descendants of this process.
+
+The node of a shared directory is nobody's descendant here, even if it was adopted: it serves all users of its
+directory, and only happens to have been started by one of them.
+"""
 
 import ctypes
 import os
@@ -8,8 +12,11 @@ import sys
 from collections import defaultdict
 from collections.abc import Iterable
 from contextlib import suppress
+from itertools import filterfalse
 from pathlib import Path
 from typing import Final
+
+from aegis_replication.storage.sharing import PROCESS_NAME
 
 _PR_SET_PDEATHSIG: Final = 1
 _PR_SET_CHILD_SUBREAPER: Final = 36
@@ -27,14 +34,19 @@ def die_with_parent() -> None:
 
 def descendants() -> list[int]:
     """Return the ids of all descendants, parents first; none if the system doesn't list its processes."""
-    children = defaultdict(list)
-    with suppress(OSError):
-        for pid, parent in _parent_pids().items():
-            children[parent].append(pid)
-    found = children.pop(os.getpid(), [])
+    children = _children_by_parent()
+    found = [os.getpid()]
     for pid in found:
-        found.extend(children.pop(pid, ()))
-    return found
+        found.extend(filterfalse(_is_shared_node, children.pop(pid, ())))
+    return found[1:]
+
+
+def has_only_nodes() -> bool:
+    """Return whether this process has children, and all are nodes of shared directories.
+
+    No other descendant can slip through the listing: it descends from a child, which stays listed until it is reaped.
+    """
+    return {*map(_is_shared_node, _children_by_parent()[os.getpid()])} == {True}
 
 
 def send(number: int, pids: Iterable[int], *, except_group: int | None = None) -> None:
@@ -51,6 +63,22 @@ def kill_descendants() -> None:
     while found := [pid for pid in descendants() if pid not in killed]:
         send(signal.SIGKILL, found)
         killed.update(found)
+
+
+def _is_shared_node(pid: int) -> bool:
+    """Return whether a process is the node of a shared directory. Only Linux lets a process adopt one."""
+    with suppress(OSError):
+        return Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")[-3:-2] == [PROCESS_NAME.encode()]
+    return False
+
+
+def _children_by_parent() -> defaultdict[int, list[int]]:
+    """Return the children of each process; none if the system doesn't list its processes."""
+    children = defaultdict(list)
+    with suppress(OSError):
+        for pid, parent in _parent_pids().items():
+            children[parent].append(pid)
+    return children
 
 
 def _parent_pids() -> dict[int, int]:

@@ -12,7 +12,7 @@ from aegis_replication._base import clock
 from aegis_replication._client.coordination.lease import Lease
 from aegis_replication._client.coordination.lock import Held
 from aegis_replication._server.observability.writing import print_stderr
-from aegis_replication.cli.descendants import descendants, kill_descendants, send
+from aegis_replication.cli.descendants import descendants, has_only_nodes, kill_descendants, send
 from aegis_replication.cli.job_processes import Job
 from aegis_replication.errors import LeaseLost
 
@@ -36,6 +36,7 @@ class Supervisor:
         self._exit_status: int | None = None  # the command's, once it has ended
         self._received_signals: set[int] = set()
         self._is_terminating = self._is_lock_lost = self._is_suspended = False
+        self._has_only_nodes = False  # whether the job has ended, but has left nodes of shared directories
         self._ended_at = self._kill_at = math.inf
         self._next_daemon_scan_at = 0.0
 
@@ -79,16 +80,21 @@ class Supervisor:
                 await asyncio.sleep(_POLL_INTERVAL_SECONDS)
 
     def _reap(self) -> bool:
-        """Collect the children that have ended, note the state of the command, and return whether a child is left."""
-        with suppress(ChildProcessError):
+        """Collect the children that have ended, note the state of the command, and return whether a process is left."""
+        has_changed = False
+        try:
             while (change := os.waitpid(-1, os.WNOHANG | os.WUNTRACED | os.WCONTINUED))[0]:
                 pid, state = change
+                has_changed = True
                 if pid == self._job.pid and self._exit_status is None:
                     self._is_suspended = os.WIFSTOPPED(state)
                     if os.WIFEXITED(state) or os.WIFSIGNALED(state):
                         self._exit_status, self._ended_at = os.waitstatus_to_exitcode(state), clock.now_seconds()
-            return True
-        return False
+        except ChildProcessError:
+            return False
+        if has_changed and self._exit_status is not None:
+            self._has_only_nodes = has_only_nodes()
+        return not self._has_only_nodes
 
     def _forward_signal(self, number: int, to_group: bool) -> None:
         """Send SIGTERM to all processes, and another signal to the command, unless they got it with the group."""

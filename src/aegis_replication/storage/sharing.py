@@ -16,6 +16,9 @@ from aegis_replication._base.forks import close_socket_on_fork
 Request: TypeAlias = Literal["state", "connect", "stop", "stop-if-unused"]
 """A control request, which is sent as one line. "connect" announces a client, and also asks what the node runs."""
 
+PROCESS_NAME: Final = "aegis-shared-node"
+"""The last argument but one of a node's process, by which it is found. The directory follows."""
+
 _SOCKET_PATH_BYTES_MAX: Final = 100  # macOS allows 103, and Linux 107
 _ANSWER_SECONDS: Final = 2.0
 _ANSWER_BYTES_MAX: Final = 1024 * 1024

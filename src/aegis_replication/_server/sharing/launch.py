@@ -5,6 +5,7 @@ import contextlib
 import fcntl
 import json
 import os
+import posix
 import signal
 import socket
 import time
@@ -17,7 +18,7 @@ from aegis_replication._base.forks import close_socket_on_fork
 from aegis_replication._base.thread_pool import run_in_thread
 from aegis_replication._server.sharing.wishes import Wishes
 from aegis_replication.errors import AegisError, ConfigError, NodeFailed, StorageError, Unavailable
-from aegis_replication.storage.sharing import SharedFiles
+from aegis_replication.storage.sharing import PROCESS_NAME, SharedFiles
 
 ORDER_VARIABLE: Final = "AEGIS_SHARED_NODE"
 """In the node's process, the environment variable with its `Order`."""
@@ -27,10 +28,15 @@ REPORT_DESCRIPTOR, LOCK_DESCRIPTOR = 3, 4
 _TAKEOVER: Final = b"+"  # may precede the report's line
 
 # The first fork detaches the node, so that no server takes it for one of its workers. Such a server also lets its
-# children inherit its listening sockets, which the node must not keep open.
-_BOOTSTRAP: Final = f"""import json, os, sys
+# children inherit its listening sockets, which the node must not keep open. Start-up hooks, such as a debugger's, have
+# run by then. Most of their descriptors aren't inheritable. The owner of one that is must not find a data file in its
+# place, so the numbers stay taken.
+_BOOTSTRAP: Final = f"""import contextlib, json, os, sys
 os.fork() and os._exit(0)
-os.closerange({LOCK_DESCRIPTOR + 1}, max(map(int, os.listdir("/dev/fd"))) + 1)
+for each in map(int, os.listdir("/dev/fd")):
+    with contextlib.suppress(OSError):
+        if each > {LOCK_DESCRIPTOR} and os.get_inheritable(each):
+            os.dup2(0, each, inheritable=False)
 sys.path[:] = json.loads(os.environ["{ORDER_VARIABLE}"])["wishes"]["code"]["import_path"]
 from aegis_replication._server.shared_node import main
 main()"""
@@ -60,9 +66,11 @@ class Launch:
                 # A copy above the targets, so that no action overwrites the source of the next.
                 copies.callback(os.close, copy := fcntl.fcntl(source, fcntl.F_DUPFD_CLOEXEC, LOCK_DESCRIPTOR + 1))
                 actions.append((os.POSIX_SPAWN_DUP2, copy, target))
-            self._pid = os.posix_spawn(
+            # Debuggers replace `os.posix_spawn` to follow a program's children. The node isn't one: it would wait for a
+            # debugger to attach, and stop with it, while other processes need it.
+            self._pid = posix.posix_spawn(
                 python,
-                [python, "-P", "-c", _BOOTSTRAP, "aegis-shared-node", files.root],
+                [python, "-P", "-c", _BOOTSTRAP, PROCESS_NAME, files.root],
                 {**os.environ, ORDER_VARIABLE: json.dumps(msgspec.to_builtins(order))},
                 file_actions=[
                     *actions,
