@@ -1,7 +1,8 @@
 """The cancellation of a block whose lease is lost.
 
 One cancellation isn't enough: `asyncio.wait_for` on Python 3.11 can swallow it, and so can the block's own code. It is
-therefore repeated until the block has ended.
+therefore repeated until the block has ended. A TaskGroup passes on only the first one, so the repetitions also go to
+the tasks that the block has created, and that have survived a cancellation.
 
 The end of the block turns it into LeaseLost, unless somebody else has cancelled the task too. `Task.cancelling` alone
 can't tell that, because a TaskGroup whose child has failed leaves the count raised before Python 3.13. Messages alone
@@ -9,7 +10,12 @@ can't either, because requests in one iteration of the event loop share a single
 """
 
 import asyncio
-from typing import Final
+import gc
+import sys
+from contextvars import Context
+from typing import Any, Final
+
+from aegis_replication._client.rpc.interruptions import BLOCKS, InterruptedWrites
 
 REPEAT_SECONDS: Final = 2.0
 """The time that a `finally` clause gets before the block is cancelled again."""
@@ -24,25 +30,38 @@ class _Message(str):
 class BlockCancellation:
     """Cancels the block that the current task is entering, from `start` until `withdraw`."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, block: InterruptedWrites) -> None:
         task = asyncio.current_task()
         assert task is not None, f"{name} is used outside of a task"
         self._task = task
+        self._block = block  # in the context of each task that the block creates
         self._message = _Message(f"{name} is lost")
         self._requests = 0  # of this object
-        self._others_at_entry = self._others = task.cancelling()  # the other requests; `_others` as of the last own one
+        self._others_at_entry = task.cancelling()  # the requests of anyone else
+        self._others = self._others_at_entry  # the same before the first own request
         self._timer: asyncio.Handle | None = None
 
     def start(self) -> None:
         """Cancel the task now, and again every REPEAT_SECONDS."""
-        task = self._task
-        if (others := task.cancelling() - self._requests) != self._others:
+        if (others := self._task.cancelling()) != self._others:
             # That request may not have been delivered yet, and this one would replace its message.
             self._others = others
-            self._timer = task.get_loop().call_soon(self.start)
-        elif task.cancel(self._message):
+            self._timer = self._task.get_loop().call_soon(self.start)
+        else:
+            self._cancel()
+
+    def _cancel(self) -> None:
+        """Cancel the task, and schedule the repetition unless the task has ended."""
+        if self._task.cancel(self._message):
             self._requests += 1
-            self._timer = task.get_loop().call_later(REPEAT_SECONDS, self.start)
+            self._timer = self._task.get_loop().call_later(REPEAT_SECONDS, self._repeat)
+
+    def _repeat(self) -> None:
+        """Cancel the task again, together with the block's tasks that have survived a cancellation."""
+        for task in asyncio.all_tasks():
+            if task is not self._task and task.cancelling() and self._block in _context_of(task).get(BLOCKS, ()):
+                task.cancel()
+        self._cancel()
 
     async def withdraw(self, cancellation: asyncio.CancelledError | None) -> asyncio.CancelledError | None:
         """Undo `start`. Return the `cancellation` that has ended the block, or a pending one, if it must propagate."""
@@ -69,3 +88,10 @@ def _has_other_cause(error: BaseException | None) -> bool:
             return True
         error = error.__context__
     return False
+
+
+def _context_of(task: "asyncio.Task[Any]") -> Context:
+    """Return the context of `task`. Python 3.11 has no method for that."""
+    if sys.version_info >= (3, 12):
+        return task.get_context()
+    return next((each for each in gc.get_referents(task) if isinstance(each, Context)), Context())

@@ -103,7 +103,7 @@ class Lease:
 
     def _guard_task(self) -> None:
         """Arrange for the current task to be cancelled if the lease is lost."""
-        self._body = BlockCancellation(self._name)
+        self._body = BlockCancellation(self._name, self._interrupted)
         self._interrupted.begin()
 
     async def _grant_for_key(self, key: bytes) -> None:

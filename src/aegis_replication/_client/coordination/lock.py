@@ -58,6 +58,11 @@ class Entry:
         self.is_doubtful = False  # whether another owner has made an unmatched exit through this block's statement
 
     @property
+    def may_be_unmatched(self) -> bool:
+        """Whether an unmatched exit may belong to this block."""
+        return self.may_have_left or self.is_doubtful or not self.statement.is_pending
+
+    @property
     def was_left_by_another(self) -> bool:
         """Whether the doubtful exit has turned out to be this block's, because its statement makes no further one."""
         return self.is_doubtful and not self.statement.is_pending
@@ -193,8 +198,7 @@ class Lock:
 
     def _candidates(self) -> list[Entry]:
         """Return the blocks to which an unmatched exit may belong."""
-        running = self._holders
-        return [each for each in running if each.may_have_left or each.is_doubtful or not each.statement.is_pending]
+        return [each for each in self._holders if each.may_be_unmatched]
 
     async def _release(self, entry: Entry, error: BaseException | None) -> None:
         """Release the slot of `entry`, unless that has been done."""

@@ -122,3 +122,38 @@ async def test_cancellation_propagates_whenever_it_meets_a_loss(cluster, db):
                 await asyncio.sleep(0.5) if step == "-" else steps[step]()
 
             assert await outcome(task) == "cancelled", (order, has_failed_group)
+
+
+@story()
+async def test_child_of_a_task_group_is_cancelled_until_it_ends_and_other_tasks_are_not(cluster, db):
+    async def ignore_one_cancellation():
+        with suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+        await asyncio.Event().wait()
+
+    outside = asyncio.create_task(ignore_one_cancellation())
+    with pytest.raises(LeaseLost):  # noqa: PT012
+        async with db.lease() as lease, asyncio.TaskGroup() as group:
+            background = asyncio.create_task(asyncio.Event().wait())
+            group.create_task(ignore_one_cancellation())
+            outside.cancel()
+            lose_soon(lease)
+
+    assert [each.cancel() for each in (outside, background)] == [True, True]  # they still run
+
+
+@story()
+async def test_cancellation_between_two_repetitions_propagates(cluster, db):
+    async def lead():
+        async with db.lease() as lease:
+            lose_soon(lease)
+            for _ in range(2):  # a TaskGroup likewise raises only one of its cancellations
+                with suppress(asyncio.CancelledError):
+                    await asyncio.Event().wait()
+            await asyncio.Event().wait()
+
+    task = asyncio.create_task(lead())
+    await asyncio.sleep(1 + REPEAT_SECONDS / 2)
+    task.cancel()
+
+    assert await outcome(task) == "cancelled"
