@@ -1,5 +1,7 @@
 """The blocking API works under gevent: in gunicorn and Celery workers, beside Django's ORM, and across a fork."""
 
+import subprocess
+import sys
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 
@@ -7,6 +9,7 @@ import pytest
 
 from aegis_replication import sync
 from tests.support.free_ports import addresses
+from tests.support.shared_nodes import no_node_left
 from tests.support.waiting import until
 
 SHOP = """
@@ -205,3 +208,26 @@ except sync.ConfigError as error:
     print(error)
 """
     assert "gevent has patched this process: use TCP" in output_of(project, program)
+
+
+def test_shared_node_starts_although_the_module_of_a_class_patches_for_gevent(tmp_path):
+    module = """
+from gevent import monkey
+monkey.patch_all()
+import aegis_replication as aegis
+
+class Cart(aegis.StateMachine):
+    count: int = 0
+"""
+    program = """
+import shop
+from aegis_replication import sync
+with sync.open("data", shared=True, machines=[shop.Cart], timeout=120) as db:
+    print(db.increment("visits"))
+"""
+    (tmp_path / "shop.py").write_text(module)
+
+    with no_node_left(tmp_path / "data"):
+        done = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, capture_output=True, check=False)
+
+    assert done.stdout == b"1\n", done.stderr

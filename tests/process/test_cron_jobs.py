@@ -134,7 +134,7 @@ def test_live_holder_keeps_its_lock_when_the_node_is_killed(directory):
 
 
 def test_node_leaves_the_descriptors_of_a_startup_hook_alone_and_evades_a_debugger(directory, tmp_path, monkeypatch):
-    hook = "import os\nHOOKED = os.open(__file__, os.O_RDONLY)\n"
+    hook = "import faulthandler, os\nos.open(__file__, os.O_RDONLY)\nfaulthandler.dump_traceback_later(600)\n"
     (tmp_path / "sitecustomize.py").write_text(hook)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     monkeypatch.setattr(os, "posix_spawn", None)  # a debugger's replacement would make the node wait for it

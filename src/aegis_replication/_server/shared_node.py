@@ -21,6 +21,7 @@ import msgspec
 from msgspec.structs import replace
 
 from aegis_replication._base.forks import cancel_close_on_fork, close_file_on_fork
+from aegis_replication._base.greenlets import threads_are_greenlets
 from aegis_replication._base.thread_pool import run_in_thread
 from aegis_replication._server.assembly import NodeParts
 from aegis_replication._server.embedded import embed
@@ -228,11 +229,13 @@ def main() -> None:
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s", handlers=[handler])
     logging.captureWarnings(True)
     sys.stderr = sys.stdout  # discarded, since it would grow the log without a limit; a crash still writes there
-    factory = import_module("uvloop").new_event_loop if find_spec("uvloop") else None
     try:
         _end_if_hung()
         node = SharedNode(order)
         faulthandler.cancel_dump_traceback_later()  # a large state may need longer to load
+        # A class's module may have patched threads for gevent, after which uvloop no longer finds the main thread.
+        uses_uvloop = find_spec("uvloop") and not threads_are_greenlets()
+        factory = import_module("uvloop").new_event_loop if uses_uvloop else None
         with asyncio.Runner(loop_factory=factory) as runner:
             runner.run(node.run())
     except Exception as error:

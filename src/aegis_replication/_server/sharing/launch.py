@@ -30,8 +30,9 @@ _TAKEOVER: Final = b"+"  # may precede the report's line
 # The first fork detaches the node, so that no server takes it for one of its workers. Such a server also lets its
 # children inherit its listening sockets, which the node must not keep open. Start-up hooks, such as a debugger's, have
 # run by then. Most of their descriptors aren't inheritable. The owner of one that is must not find a data file in its
-# place, so the numbers stay taken.
-_BOOTSTRAP: Final = f"""import contextlib, json, os, sys
+# place, so the numbers stay taken. A hook's watchdog thread wouldn't survive the fork, and the node would wait for it.
+_BOOTSTRAP: Final = f"""import contextlib, faulthandler, json, os, sys
+faulthandler.cancel_dump_traceback_later()
 os.fork() and os._exit(0)
 for each in map(int, os.listdir("/dev/fd")):
     with contextlib.suppress(OSError):
