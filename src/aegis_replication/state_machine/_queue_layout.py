@@ -35,6 +35,10 @@ class Body(msgspec.Struct, frozen=True, gc=False, array_like=True):
         """Return whether the attempt before `attempt` has ended with a lapse of its claim."""
         return attempt - 1 > self.ended_attempts
 
+    def lacks_start_of(self, last_attempt: int) -> bool:
+        """Return whether a worker would have recorded the start of `last_attempt` with an extension, and none has."""
+        return self.follows_lapse(last_attempt) and self.claimed_attempt < last_attempt
+
     def bare(self) -> "Body":
         """Return the body as it was put, for a job that is too large for anything else."""
         return Body(self.id, self.data, self.is_unique)

@@ -170,7 +170,7 @@ class KeyValueMachine(MachineBase):
 
     def __init__(self, limits: KeyValueLimits | None = None, store: OrderedStore | None = None) -> None:
         self.kind = KEYS_AND_VALUES
-        self._queue_roots = QueueRoots()  # a node gives all its machines the same one
+        self.queue_roots = QueueRoots()  # not replicated; a node gives all its machines the same one
         self._limits = limits or KeyValueLimits()
         self.store: OrderedStore = MemoryStore() if store is None else as_ordered_store(store)
         if len(self.store):
@@ -475,7 +475,7 @@ class KeyValueMachine(MachineBase):
 
     def _claim(self, command: Claim) -> Steps:
         """Claim jobs, and note the root of their queue for the metrics."""
-        self._queue_roots.note(command)
+        self.queue_roots.note(command)
         return apply_claim(self, self._transact, command)
 
     def _stage_index_guard(self, command: IndexGuard) -> bool | Failure:

@@ -88,17 +88,15 @@ class Queue(Twin[queue.Queue[T]], Generic[T]):
 
     def get(self, *, timeout: float | None = None) -> Job[T] | None:
         """Claim the next job, or return None after `timeout` seconds. 0 tries once, and None waits indefinitely."""
-        job.note_progress(threading.current_thread())
-        claimed = self._thread.call(self._inner.get(timeout=timeout))
+        claimed = self._thread.call(self._inner._get(threading.current_thread(), timeout))
         return None if claimed is None else Job(claimed, self._thread)
 
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> Job[T]:
-        job.note_progress(threading.current_thread())
         try:
-            return Job(self._thread.call(self._inner.__anext__()), self._thread)
+            return Job(self._thread.call(self._inner._next(threading.current_thread())), self._thread)
         except StopAsyncIteration:
             raise StopIteration from None
 

@@ -2,13 +2,30 @@
 
 import asyncio
 from contextlib import suppress
+from unittest.mock import patch
 
 import pytest
 
-from aegis_replication import LocalCluster, NodeFailed
+from aegis_replication import LocalCluster, NodeFailed, sync
+from aegis_replication._client.queues import suspects
 from aegis_replication.state_machine.limits import KeyValueLimits
+from tests.support.interruptions import SteppedThreads
 from tests.support.queue_stories import LAYOUTS, _nodes_in_virtual_time, _virtual_wall_clock, story  # noqa: F401
 from tests.support.virtual_time import run
+
+
+async def queue_of_suspects(db):
+    """Return a queue of three jobs whose first claims have lapsed, and whose next attempt is the last."""
+    queue = db.queue("q", int, visibility=1, attempts=2)
+    for number in range(3):
+        await queue.put(number)
+        await queue.get()
+    await asyncio.sleep(2)
+    return queue
+
+
+def get_in_another_task(queue, timeout):
+    return asyncio.create_task(queue.get(timeout=timeout))
 
 
 async def run_process(cluster, done, *, attempts, crash_seconds, queue_count, client_count):
@@ -88,13 +105,64 @@ async def test_jobs_of_a_killed_worker_run_together_until_their_last_attempt(clu
         await asyncio.sleep(11)
 
     for number in range(3):
-        job = await queue.get(timeout=1)
+        job = await get_in_another_task(queue, 1)
         await queue.put(9)
         fresh = await queue.get(timeout=0)
 
         assert (job.value, job.attempt, fresh.value, await queue.get(timeout=0.2)) == (number, 3, 9, None)
         await job.ack()
         await fresh.ack()
+
+
+@story()
+async def test_suspects_of_one_task_do_not_wait_for_each_other(cluster, db):
+    queue = await queue_of_suspects(db)
+
+    batch = [await queue.get(timeout=0) for _ in range(2)]
+    async with batch[0], batch[1]:
+        nested = await queue.get(timeout=0)
+
+    assert [job.attempt for job in (*batch, nested)] == [2] * 3
+
+
+@story()
+async def test_suspects_of_one_thread_do_not_wait_for_each_other(cluster, db):
+    with SteppedThreads() as threads:
+        queue = sync.Queue(await queue_of_suspects(db), threads)
+
+        batch = await threads.run(lambda: [next(queue), queue.get(timeout=0)])
+        other = await threads.run(lambda: queue.get(timeout=0))
+
+    assert ([job.attempt for job in batch], other) == ([2, 2], None)
+
+
+@story()
+async def test_suspects_that_one_task_hands_to_others_run_one_at_a_time(cluster, db):
+    queue, running, counts = await queue_of_suspects(db), set(), []
+
+    async def handle(job):
+        async with job:
+            running.add(job)
+            await asyncio.sleep(5)
+            counts.append(len(running))
+            running.remove(job)
+
+    async with asyncio.TaskGroup() as group:
+        for _ in range(3):
+            group.create_task(handle(await queue.get()))
+
+    assert counts == [1, 1, 1]
+
+
+@story()
+async def test_suspect_waits_for_another_only_for_a_limited_time(cluster, db):
+    queue = await queue_of_suspects(db)
+
+    with patch.object(suspects, "ALONE_SECONDS_MAX", 5):
+        async with await queue.get():
+            inner = [await get_in_another_task(queue, seconds) for seconds in (4, 3)]
+
+    assert [job and job.attempt for job in inner] == [None, 2]
 
 
 @story()
@@ -105,7 +173,7 @@ async def test_last_attempts_of_jobs_that_have_raised_run_together(cluster, db):
     for job in [await queue.get() for _ in range(2)]:
         await job.retry(delay=0)
 
-    assert [(await queue.get(timeout=0)).attempt for _ in range(2)] == [2, 2]
+    assert [job.attempt for job in [await get_in_another_task(queue, 0) for _ in range(2)]] == [2, 2]
 
 
 @story()

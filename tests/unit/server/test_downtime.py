@@ -207,7 +207,8 @@ def test_worker_keeps_its_job_when_the_wall_clock_is_set_forward(machine, size):
         async with LocalCluster(size) as cluster:
             queue, other = (cluster.client().queue("q", str, visibility=TTL) for _ in range(2))
             await queue.put("job")
-            async with await queue.get():
+            async with await queue.get() as job:
+                await job.extend(20 * TTL)
                 machine.step = HOUR
                 taken = await other.get(timeout=100)
 

@@ -87,11 +87,16 @@ class JobClaim:
 
     # --- extension ---
 
+    @property
+    def _period_seconds(self) -> float:
+        """The visibility that paces the extensions. After an outage, other workers wait only for the queue's."""
+        return min(self._visibility_ms, self._queue.visibility_ms) / 1000
+
     def _start_extending(self, earliest: float = 0.0) -> None:
         """Extend the claim in the background from now on, but not before the loop's time `earliest`."""
         self._stop_extending()
         exchange = self._queue.client._exchange
-        due = max(self._renewed_at + AGE_IN_BLOCK * self._visibility_ms / 1000, earliest)
+        due = max(self._renewed_at + AGE_IN_BLOCK * self._period_seconds, earliest)
         self._timer = exchange.loop.call_at(due, lambda: exchange.spawn(self._extend_again()), context=Context())
 
     def _stop_extending(self) -> None:
@@ -103,7 +108,7 @@ class JobClaim:
     async def _extend_again(self) -> None:
         """Extend the claim, and schedule the next extension unless the block or the claim has ended."""
         timer, client = self._timer, self._queue.client
-        earliest = deadline_in(min(self._visibility_ms / 10_000, RETRY_SECONDS))  # a request may fail at once
+        earliest = deadline_in(min(self._period_seconds / 10, RETRY_SECONDS))  # a request may fail at once
         try:
             now_ms, read_at = await self._read_clock(deadline := client._deadline(None))
             if timer is not None and self._timer is timer:
@@ -130,7 +135,7 @@ class JobClaim:
 
     async def _read_clock(self, deadline: float) -> tuple[int, float]:
         """Return the cluster's time, and the loop's time at which it was no later than that."""
-        return await self._queue.clock.now_ms(deadline, self._visibility_ms / 6000), deadline_in(0)
+        return await self._queue.clock.now_ms(deadline, self._period_seconds / 6), deadline_in(0)
 
     async def _extend_from(self, now_ms: int, read_at: float, deadline: float) -> None:
         """Write an extension, which also tells operators since when the job has been claimed."""
@@ -160,7 +165,7 @@ class JobClaim:
         """Write `value` if the receipt is current, and keep the new one."""
         swap, write = CompareAndSet(self._key, value, None, self._version), self._queue.client._write
         self._last_value = value
-        if self._is_ended or not (done := await write(swap, "quorum", seconds_until(deadline), name=self._label)):
+        if self._is_ended or not (done := await write(swap, QUORUM, seconds_until(deadline), name=self._label)):
             raise self._lose()
         self._version = done.version
 

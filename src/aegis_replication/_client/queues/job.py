@@ -81,11 +81,11 @@ class Job(JobClaim, Generic[T]):
         self._claimer = delivery.claimer
         self._transaction: Transaction | None = None  # the last one that was told to end the job
         self._is_in_block = False
+        self._owner: object = None  # the task or thread of its block, and before that, the one that has got it
         # Of the latest block:
         self._process = 0  # not necessarily the one that has claimed the job
         self._enclosing: list[Transaction] = []
         self._cancellations = 0  # of its task, at the entry
-        self._owner: object = None  # its task or thread
         self._earlier_error: BaseException | None = None  # being handled at the entry
         self._inner_error: str | None = None  # suppressed by the block of another job inside it
 

@@ -90,15 +90,20 @@ class Queue(Generic[T]):
 
         A timeout of None waits indefinitely. 0 tries once, and raises Unavailable if the cluster doesn't answer.
         """
+        return await self._get(asyncio.current_task(), timeout)
+
+    async def _get(self, owner: object, timeout: float | None) -> Job[T] | None:
+        """Do as `get` for the task or thread `owner`."""
         seconds = None if timeout is None else as_real_number(timeout)
         if timeout is not None and (seconds is None or not seconds >= 0):
             raise InvalidArgument(f"timeout = {timeout!r}: give seconds, 0 to try once, or None to wait indefinitely")
         deadline = deadline_in(seconds) if seconds else None
-        note_progress(asyncio.current_task())
+        note_progress(owner)
         for transaction in enclosing_transactions():
             await transaction._confirm_early()  # a rerun would leave the job claimed
         while claimed := await self._settings.claimer.get(seconds_until(deadline) if deadline else seconds):
             job: Job[T] = Job(self._settings, claimed)
+            job._owner = owner
             try:
                 if await self._prepare(job, deadline):
                     return job
@@ -116,8 +121,7 @@ class Queue(Generic[T]):
             return self._client._deadline(deadline and max(seconds_until(deadline), REQUEST_SECONDS_MIN))
 
         attempts, body = self._settings.attempts, job._body
-        # Whether the last attempt has lapsed without a record of its start; see suspects.py.
-        is_repeated = job.attempt > attempts > body.claimed_attempt and body.follows_lapse(attempts)
+        is_repeated = job.attempt > attempts and body.lacks_start_of(attempts)  # see suspects.py
         if is_repeated:
             job.attempt = attempts
         elif job.attempt > attempts:
@@ -146,8 +150,12 @@ class Queue(Generic[T]):
         return self
 
     async def __anext__(self) -> Job[T]:
+        return await self._next(asyncio.current_task())
+
+    async def _next(self, owner: object) -> Job[T]:
+        """Return the next job of the iteration for the task or thread `owner`."""
         try:
-            job = await self.get()
+            job = await self._get(owner, None)
         except Unavailable as error:
             if isinstance(error, ClientClosed) or self._client._exchange.is_closed:
                 raise StopAsyncIteration from None

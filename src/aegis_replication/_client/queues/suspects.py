@@ -5,6 +5,9 @@ the cause. A job whose previous claim has lapsed is a *suspect*. Its last attemp
 the cause fails in that attempt too. Earlier attempts run as usual: most lapses come from a kill, and running all of
 that process's jobs one at a time could take hours.
 
+The wait must not become a deadlock. Jobs of one task or thread, such as a batch or nested blocks, therefore don't wait
+for each other, and no job waits for one that has run for longer than ALONE_SECONDS_MAX.
+
 A process can crash after it has claimed a suspect, and before it has handed it back. So a worker records the start of
 such a last attempt with an extension, and without that record the attempt doesn't count.
 
@@ -13,23 +16,30 @@ The rule covers an event loop, which all blocking clients of a process share.
 
 import asyncio
 from itertools import chain
-from typing import Final
+from typing import Any, Final
 from weakref import WeakKeyDictionary, WeakSet
 
-from aegis_replication._client.queues.claim import JobClaim
+from aegis_replication._base.short_paths import loop_time
+from aegis_replication._client.queues.job import Job
+
+ALONE_SECONDS_MAX: Final = 600.0
 
 
 class Suspects:
     """The suspects that workers have been given. A job that the program has dropped doesn't count."""
 
     def __init__(self) -> None:
-        self._in_last_attempt: WeakSet[JobClaim] = WeakSet()
-        self._in_earlier_attempt: WeakSet[JobClaim] = WeakSet()
+        self._in_last_attempt: WeakSet[Job[Any]] = WeakSet()
+        self._in_earlier_attempt: WeakSet[Job[Any]] = WeakSet()
 
-    def admit(self, job: JobClaim, *, is_last_attempt: bool) -> JobClaim | None:
+    def admit(self, job: Job[Any], *, is_last_attempt: bool) -> Job[Any] | None:
         """Add `job`, unless it has to wait for another suspect. Return that one, or None."""
         rivals = chain(self._in_last_attempt, self._in_earlier_attempt if is_last_attempt else ())
-        running = next((each for each in rivals if each._is_held), None)
+        since = loop_time() - ALONE_SECONDS_MAX
+        running = next(
+            (each for each in rivals if each._is_held and each._owner is not job._owner and each._received_at > since),
+            None,
+        )
         if running is None:
             (self._in_last_attempt if is_last_attempt else self._in_earlier_attempt).add(job)
         return running

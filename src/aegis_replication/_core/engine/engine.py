@@ -141,7 +141,7 @@ class ReplicationEngine:
         """Return a new replica of `group` on this node."""
         self._limit_values(spec.machine)
         if (key_value := key_value_of(spec.machine)) is not None:
-            key_value._queue_roots = self.queue_roots
+            key_value.queue_roots = self.queue_roots
         return self._replica_type(group)(
             self.node,
             group,

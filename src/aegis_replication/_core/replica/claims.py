@@ -73,7 +73,9 @@ class Claims:
     def hold_back(self, command: SessionCommand[Claim], body: bytes, caller: Caller, replies: list[Reply]) -> bool:
         """Queue, log or refuse a Claim, and return True. Claims ignore reservations."""
         replica, claim = self._replica, command.body
-        queue = self.waiters.get(claim.prefix) or _Queue(claim, replica.last_admitted)
+        if (queue := self.waiters.get(claim.prefix)) is None:
+            queue = _Queue(claim, replica.last_admitted)
+            self._machine.queue_roots.note(claim)  # a claim that only waits is never applied
         name, deadline_ms = command[:2] if command.session else caller, replica.now_ms + claim.wait_ms
         # A client withdraws a claim by sending it again with a count of 0, and expects one reply for both.
         if name in queue.claims and (earlier := self._remove(queue, name)[0]) != caller:

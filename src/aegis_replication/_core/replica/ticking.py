@@ -118,8 +118,9 @@ class Ticker:
     def _start_clock(self, state: TrackedState) -> LeaseClock:
         """Start the lease clock of this term from the replicated one, plus the downtime of a sole node."""
         replica, config = self._replica, self._replica.raft.config
-        self._resumed_ms = (self._reading and self._reading.lease_at(replica.now_ms)) or 0.0
-        self.is_catching_up = self._resumed_ms > 0
+        resumed_ms = None if self._reading is None else self._reading.lease_at(replica.now_ms)
+        self.is_catching_up = resumed_ms is not None
+        self._resumed_ms = resumed_ms or 0.0
         self._clock = LeaseClock(
             replica.raft.term,
             max(state.leases.clock_ms, self._resumed_ms),

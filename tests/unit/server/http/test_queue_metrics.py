@@ -100,6 +100,22 @@ def test_other_root_is_still_found_after_a_change_of_leader():
     story(test, 3)
 
 
+def test_other_root_is_found_through_a_worker_that_only_waits():
+    async def test(cluster, db):
+        queue = db.queue("mail", str, root="shop")
+        await queue.put("", delay=3_600)
+        waiting = asyncio.create_task(queue.get())
+        await asyncio.sleep(1)
+        cluster.nodes["n1"].engine.queue_roots.clear()  # as after a restart from a snapshot
+        cluster.nodes["n1"].engine.home.key_services.claims.take_all()
+        await asyncio.sleep(20)
+
+        assert (await scrape(cluster))["shop", "mail"]["waiting_jobs"] == 1
+        waiting.cancel()
+
+    story(test)
+
+
 def test_other_root_is_still_found_after_a_split():
     async def test(cluster, db):
         await db.batch().put("a", "").put("b", "").put("c", "").commit()
