@@ -218,6 +218,10 @@ import aegis_replication as aegis
 
 class Cart(aegis.StateMachine):
     count: int = 0
+
+    @aegis.command
+    def add(self) -> None:
+        self.count += 1
 """
     program = """
 import shop
