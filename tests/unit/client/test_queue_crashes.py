@@ -115,25 +115,27 @@ async def test_jobs_of_a_killed_worker_run_together_until_their_last_attempt(clu
 
 
 @story()
-async def test_suspects_of_one_task_do_not_wait_for_each_other(cluster, db):
+async def test_task_does_not_wait_for_a_suspect_whose_block_it_has_entered(cluster, db):
     queue = await queue_of_suspects(db)
 
-    batch = [await queue.get(timeout=0) for _ in range(2)]
-    async with batch[0], batch[1]:
-        nested = await queue.get(timeout=0)
+    async with db.transaction():
+        async with await queue.get(timeout=0) as outer, await queue.get(timeout=0) as inner:
+            pass
+        before_commit = await queue.get(timeout=0)
 
-    assert [job.attempt for job in (*batch, nested)] == [2] * 3
+    assert [job.attempt for job in (outer, inner, before_commit)] == [2] * 3
 
 
 @story()
-async def test_suspects_of_one_thread_do_not_wait_for_each_other(cluster, db):
+async def test_thread_does_not_wait_for_a_suspect_whose_block_it_has_entered(cluster, db):
+    def work():
+        with next(queue), next(queue):
+            return queue.get(timeout=0)
+
     with SteppedThreads() as threads:
         queue = sync.Queue(await queue_of_suspects(db), threads)
 
-        batch = await threads.run(lambda: [next(queue), queue.get(timeout=0)])
-        other = await threads.run(lambda: queue.get(timeout=0))
-
-    assert ([job.attempt for job in batch], other) == ([2, 2], None)
+        assert (await threads.run(work)).attempt == 2
 
 
 @story()
@@ -141,6 +143,7 @@ async def test_suspects_that_one_task_hands_to_others_run_one_at_a_time(cluster,
     queue, running, counts = await queue_of_suspects(db), set(), []
 
     async def handle(job):
+        await asyncio.sleep(0.05)
         async with job:
             running.add(job)
             await asyncio.sleep(5)

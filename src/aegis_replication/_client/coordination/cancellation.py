@@ -60,7 +60,7 @@ class BlockCancellation:
         """Cancel the task again, together with the block's tasks that have survived a cancellation."""
         for task in asyncio.all_tasks():
             if task is not self._task and task.cancelling() and self._block in _context_of(task).get(BLOCKS, ()):
-                task.cancel()
+                task.cancel(self._message)
         self._cancel()
 
     async def withdraw(self, cancellation: asyncio.CancelledError | None) -> asyncio.CancelledError | None:

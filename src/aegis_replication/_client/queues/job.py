@@ -81,11 +81,11 @@ class Job(JobClaim, Generic[T]):
         self._claimer = delivery.claimer
         self._transaction: Transaction | None = None  # the last one that was told to end the job
         self._is_in_block = False
-        self._owner: object = None  # the task or thread of its block, and before that, the one that has got it
         # Of the latest block:
         self._process = 0  # not necessarily the one that has claimed the job
         self._enclosing: list[Transaction] = []
         self._cancellations = 0  # of its task, at the entry
+        self._owner: object = None  # its task or thread, for as long as that holds the job
         self._earlier_error: BaseException | None = None  # being handled at the entry
         self._inner_error: str | None = None  # suppressed by the block of another job inside it
 
@@ -222,11 +222,14 @@ class Job(JobClaim, Generic[T]):
         if not self._is_in_block or is_inherited(self._process):
             return
         self._is_in_block = False
+        owner = self._owner
         outer = self._unnest()
         self._stop_holding()
         if error is None and self._inner_error is None:
             # Most jobs have no transaction, and save the calls of `_finish`.
             await (self._finish() if self._enclosing or self._transaction else self._conclude(None))
+            if self._timer is not None:  # it is held until a transaction around the block has ended
+                self._owner = owner
             return
         text = self._inner_error if error is None else error_text(error)
         if outer is not None and not is_stop:

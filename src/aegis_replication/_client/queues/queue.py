@@ -103,9 +103,8 @@ class Queue(Generic[T]):
             await transaction._confirm_early()  # a rerun would leave the job claimed
         while claimed := await self._settings.claimer.get(seconds_until(deadline) if deadline else seconds):
             job: Job[T] = Job(self._settings, claimed)
-            job._owner = owner
             try:
-                if await self._prepare(job, deadline):
+                if await self._prepare(job, owner, deadline):
                     return job
             except (ClaimLost, *OUTAGE):  # the next worker tries again
                 pass
@@ -113,7 +112,7 @@ class Queue(Generic[T]):
                 break
         return None
 
-    async def _prepare(self, job: Job[T], deadline: float | None) -> bool:
+    async def _prepare(self, job: Job[T], owner: object, deadline: float | None) -> bool:
         """Decode a claimed job and return True. If it can't run now, bury, retry or return it instead."""
 
         def limit() -> float:
@@ -128,7 +127,7 @@ class Queue(Generic[T]):
             await job._bury_lapsed(job.attempt - 1, limit())
             return False
         is_suspect, is_last = body.follows_lapse(job.attempt), job.attempt == attempts
-        if is_suspect and (rival := current_suspects().admit(job, is_last_attempt=is_last)):
+        if is_suspect and (rival := current_suspects().admit(job, owner, is_last_attempt=is_last)):
             await job._wait_for(rival, limit())
             return False
         # An old reply may have waited, as for a process that was suspended.

@@ -5,8 +5,8 @@ the cause. A job whose previous claim has lapsed is a *suspect*. Its last attemp
 the cause fails in that attempt too. Earlier attempts run as usual: most lapses come from a kill, and running all of
 that process's jobs one at a time could take hours.
 
-The wait must not become a deadlock. Jobs of one task or thread, such as a batch or nested blocks, therefore don't wait
-for each other, and no job waits for one that has run for longer than ALONE_SECONDS_MAX.
+The wait must not become a deadlock. A task or thread therefore never waits for a job whose block it has entered, and
+nobody waits for one that has run for longer than ALONE_SECONDS_MAX.
 
 A process can crash after it has claimed a suspect, and before it has handed it back. So a worker records the start of
 such a last attempt with an extension, and without that record the attempt doesn't count.
@@ -32,12 +32,12 @@ class Suspects:
         self._in_last_attempt: WeakSet[Job[Any]] = WeakSet()
         self._in_earlier_attempt: WeakSet[Job[Any]] = WeakSet()
 
-    def admit(self, job: Job[Any], *, is_last_attempt: bool) -> Job[Any] | None:
-        """Add `job`, unless it has to wait for another suspect. Return that one, or None."""
+    def admit(self, job: Job[Any], owner: object, *, is_last_attempt: bool) -> Job[Any] | None:
+        """Add the `job` that the task or thread `owner` gets, unless it has to wait. Return for which job, or None."""
         rivals = chain(self._in_last_attempt, self._in_earlier_attempt if is_last_attempt else ())
         since = loop_time() - ALONE_SECONDS_MAX
         running = next(
-            (each for each in rivals if each._is_held and each._owner is not job._owner and each._received_at > since),
+            (each for each in rivals if each._is_held and each._owner is not owner and each._received_at > since),
             None,
         )
         if running is None:

@@ -143,6 +143,20 @@ async def test_child_of_a_task_group_is_cancelled_until_it_ends_and_other_tasks_
 
 
 @story()
+async def test_block_that_awaits_a_slow_child_after_a_failed_task_group_ends_with_lease_lost(cluster, db):
+    async def child():
+        asyncio.get_running_loop().call_later(1, lease._lose, "test")
+        with suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+        await asyncio.Event().wait()
+
+    with pytest.raises(LeaseLost):  # noqa: PT012
+        async with db.lease() as lease:
+            await fail_in_a_task_group()
+            await asyncio.create_task(child())
+
+
+@story()
 async def test_cancellation_between_two_repetitions_propagates(cluster, db):
     async def lead():
         async with db.lease() as lease:
