@@ -59,6 +59,7 @@ class Accounts(DurableCommandMachine):
     """Accounts in one SQLite file."""
 
     kind = "accounts"
+    comparable_format = VERSION - 1  # nodes compare their states only if this is equal, because `freeze` depends on it
 
     def __init__(self, path: Path) -> None:
         self.handlers: Mapping[type, Callable[[Any], Any]] = {Deposit: self._deposit, Transfer: self._transfer}

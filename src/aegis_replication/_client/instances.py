@@ -2,7 +2,7 @@
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
-from typing import Any, Final, cast
+from typing import Any, cast
 
 from aegis_replication._base.options import ReadLevel, ReadReplica, WriteLevel
 from aegis_replication._base.short_paths import move_to_loop
@@ -12,19 +12,19 @@ from aegis_replication._client.machines import InstanceProxy, M, MachineProxy, c
 from aegis_replication._client.rpc.interruptions import unknown_if_interrupted
 from aegis_replication._client.rpc.levels import ReadOptions, read_options
 from aegis_replication._client.sharding.key_router import scan_range
+from aegis_replication._core.consensus.peer_info import READS_NAMED_ARGUMENTS
 from aegis_replication.errors import InvalidCommand
 from aegis_replication.state_machine._instances.messages import (
+    SOLE_KEY,
     CallInstance,
     DeleteInstance,
     ListInstances,
     QueryInstance,
+    SoleCall,
 )
 from aegis_replication.state_machine._user.api import COMMAND_KIND, QUERY_KIND, Method, StateMachine, call
 from aegis_replication.state_machine._user.signatures import AsyncProxy, MethodCall, R
 from aegis_replication.state_machine.commands import Range, encode_query, text_key
-
-_NO_KEY: Final = b""
-"""The key of the instance that `machine`, `call` and `query` address in a cluster with `machines`."""
 
 
 class InstancesClient(ClientBase):
@@ -136,25 +136,34 @@ class InstancesClient(ClientBase):
         """Run a method on the cluster's `state_machine`, or on the instance without a key if it has `machines`."""
         run = self._query_instance if kind == QUERY_KIND else self._call_instance
         if cls is not None and self._exchange.links.has_instances:
-            return await run(cls.__name__, _NO_KEY, method, *args, timeout=timeout, **kwargs)
+            return await run(cls.__name__, SOLE_KEY, method, *args, timeout=timeout, **kwargs)
         found, arguments = marked_method(method, kind=kind), dict(kwargs)
         options = _pop_read_options(arguments) if kind == QUERY_KIND else None
         asked = call(method, *args, **arguments)
         deadline = self._deadline(timeout)
         await self._route(asked, timeout)
-        links, home = self._exchange.links, self._unsharded
+        links = self._exchange.links
         if not links.has_instances:
             try:
                 if kind == QUERY_KIND:
-                    return await _send(found, asked, deadline, partial(self._query_machine, options))
+                    return await self._send_call(
+                        found, asked, args, arguments, deadline, partial(self._query_machine, options)
+                    )
                 await move_to_loop()
                 with unknown_if_interrupted(found.name):
-                    return await _send(found, asked, deadline, lambda each, left: home.writer.write(each, left).future)
+                    return await self._send_call(
+                        found, asked, args, arguments, deadline, partial(self._call_machine, found.name)
+                    )
             except InvalidCommand:
                 if not links.has_instances:  # else the nodes were restarted with classes since the last call
                     raise
         name = (cls or class_of(method)).__name__
-        return await run(name, _NO_KEY, method, *args, timeout=seconds_until(deadline), **kwargs)
+        return await run(name, SOLE_KEY, method, *args, timeout=seconds_until(deadline), **kwargs)
+
+    def _call_machine(self, name: str, command: Any, seconds: float) -> Awaitable[bytes]:
+        """Send a command of the cluster's `state_machine`, and return the future of the reply body."""
+        request = SoleCall(encode_query(command)) if type(command) is dict else command
+        return self._unsharded.writer.write(request, seconds, name).future
 
     async def _query_machine(self, options: ReadOptions | None, query: Any, seconds: float) -> bytes:
         """Run a query of the cluster's `state_machine`, and return the reply body."""
@@ -168,9 +177,11 @@ class InstancesClient(ClientBase):
         """Run a @command on an instance of the class `name`, and return its result."""
         found = marked_method(method, kind=COMMAND_KIND)
         asked, what = call(method, *args, **kwargs), f"{name}.{found.name} on {key[:60]!r}"
-        return await _send(
+        return await self._send_call(
             found,
             asked,
+            args,
+            kwargs,
             self._deadline(timeout),
             lambda each, left: self._write(CallInstance(name, key, encode_query(each)), None, left, name=what),
         )
@@ -181,23 +192,44 @@ class InstancesClient(ClientBase):
         """Run a @query on an instance of the class `name`, and return its result."""
         found, options = marked_method(method, kind=QUERY_KIND), _pop_read_options(kwargs)
         asked = call(method, *args, **kwargs)
-        return await _send(
+        return await self._send_call(
             found,
             asked,
+            args,
+            kwargs,
             self._deadline(timeout),
             lambda each, left: self._read(QueryInstance(name, key, encode_query(each)), options, left),
         )
 
+    async def _send_call(
+        self,
+        method: Method,
+        asked: Any,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        deadline: float,
+        send: Callable[[Any, float], Awaitable[bytes]],
+    ) -> Any:
+        """Send a call, and return its result. It names its arguments, unless a node's release reads only positions.
 
-async def _send(method: Method, asked: Any, deadline: float, send: Callable[[Any, float], Awaitable[bytes]]) -> Any:
-    """Send a call, and return its result. If an older node refuses fields that have their defaults, leave them out."""
-    try:
-        body = await send(asked, seconds_until(deadline))
-    except InvalidCommand as error:
-        if (shorter := method.without_refused_defaults(asked, str(error))) is None:
-            raise
-        body = await send(shorter, seconds_until(deadline))
-    return method.decode_result(body)
+        If a node with an older class refuses fields that have their defaults, the call is sent again without them.
+        """
+        links, is_shortened = self._exchange.links, False
+        is_named = links.all_support(READS_NAMED_ARGUMENTS)
+        while True:
+            try:
+                body = await send(
+                    method.by_name(asked, len(args), kwargs) if is_named else asked, seconds_until(deadline)
+                )
+            except InvalidCommand as error:
+                if is_named and not links.all_support(READS_NAMED_ARGUMENTS):  # such a node was found meanwhile
+                    is_named = False
+                elif is_shortened or (asked := method.without_refused_defaults(asked, str(error))) is None:
+                    raise
+                else:
+                    is_shortened = True
+            else:
+                return method.decode_result(body)
 
 
 def _pop_read_options(arguments: dict[str, Any]) -> ReadOptions | None:

@@ -33,12 +33,10 @@ from aegis_replication._server.observability.early_warnings import EarlyWarnings
 from aegis_replication._server.observability.memory_limit import MemoryLimit
 from aegis_replication._server.observability.metrics import MetricSample
 from aegis_replication.config.classes import import_classes
-from aegis_replication.config.initial_values import check_initial_values
 from aegis_replication.config.remembered import directory_of, stored_identity, with_stored_names
 from aegis_replication.config.settings import ARGUMENT, NodeConfig
 from aegis_replication.errors import ConfigError, StorageError
 from aegis_replication.state_machine._user.api import StateMachine
-from aegis_replication.state_machine._user.initial_values import digest_state_types
 from aegis_replication.state_machine._user.instance_classes import check_classes, classes_of, with_classes
 from aegis_replication.state_machine._user.machine import machine_for
 from aegis_replication.state_machine._user.member_programs import describe_commands
@@ -162,7 +160,6 @@ async def build_node(config: NodeConfig, parts: NodeParts, opened: contextlib.Ex
             f"{parts.storage} holds shards of keys and values: use aegis.open() without state_machine, or use another "
             "directory"
         )
-    check_initial_values(storage, machine)
     client_port, peer_port = ports or await _bind_ports(config, parts, opened)
     config = config.listening_at(
         clients=client_port.number if client_port else 0, peers=peer_port.number if peer_port else 0
@@ -488,5 +485,4 @@ def _make_peer_info(config: NodeConfig, storage: Storage, machine: Machine, *, a
         is_sharded=storage.identity.is_sharded,
         sharding=initial_sharding.describe() if initial_sharding else "",
         settings=config.explicit_settings(),
-        state_types=digest_state_types(machine) if classes else 0,
     )

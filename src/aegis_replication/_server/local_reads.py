@@ -30,9 +30,9 @@ from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding.replica import ShardReplica
 from aegis_replication._server.embedded import EmbeddedNode
 from aegis_replication._server.node import Node
+from aegis_replication.state_machine._instances.classes import IS_OTHER_THREAD, NEEDS_NODE
 from aegis_replication.state_machine._instances.messages import QueryInstance
-from aegis_replication.state_machine._user.journal import IS_OTHER_THREAD, ReadOnly
-from aegis_replication.state_machine._user.machine import NEEDS_NODE, UserMachine
+from aegis_replication.state_machine._user.journal import ReadOnly
 from aegis_replication.state_machine.base import REFUSED, Failure
 from aegis_replication.state_machine.commands import REPLY_BYTES_MAX, Get, GetMany, KeyValue, encode_query
 from aegis_replication.transport.base import IN_PROGRAM
@@ -196,8 +196,7 @@ class LocalReads(InstancesClient):
 
 def _query_from_other_thread(node: Node, turn: int, replica: Replica, query: bytes) -> Any:
     """Run the query of a user's class while the next turn waits. Return a Failure if that isn't possible now."""
-    has_classes = replica.key_services is not None or type(getattr(replica.machine, "inner", None)) is UserMachine
-    if not has_classes or node.query_lock.locked():  # this thread may hold it, if a signal handler is calling
+    if replica.calls is None or node.query_lock.locked():  # this thread may hold it, if a signal handler is calling
         return NEEDS_NODE
     context, thread = Context(), get_ident()
     context.run(IS_OTHER_THREAD.set, lambda: get_ident() == thread)

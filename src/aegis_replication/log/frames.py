@@ -20,6 +20,7 @@ FORMAT_QUEUES = 5
 FORMAT_SHARDING = 6
 FORMAT_INTERLEAVING = 7
 FORMAT_INDEXES = 8
+FORMAT_EFFECTS = 9
 
 ENTRY_FORMATS = {
     FORMAT_LOWEST: "commands and configurations",
@@ -30,6 +31,7 @@ ENTRY_FORMATS = {
     FORMAT_SHARDING: "changes to shards in a running cluster",
     FORMAT_INTERLEAVING: "merges that keep versions and histories",
     FORMAT_INDEXES: "indexes that notice bypassing writes",
+    FORMAT_EFFECTS: "effects of replicated classes in place of their calls",
 }
 """The entry formats that this release reads and writes, with what each adds, as error messages name it.
 

@@ -51,16 +51,6 @@ class Failure(NamedTuple):
     detail: Any  # what the client is told: anything that msgpack can hold
 
 
-class UnconfirmedFailure(NamedTuple):
-    """The result of a user's command that has raised an exception which may be a signal handler's.
-
-    The code that decoded the command must call `confirm` at once, with a function that decodes it anew: the command
-    may have changed its arguments. `confirm` returns the Failure, or raises the handler's exception.
-    """
-
-    confirm: Callable[[Callable[[], Any]], Failure]
-
-
 _Body = TypeVar("_Body")
 
 

@@ -27,7 +27,7 @@ from aegis_replication.errors import (
     ProtocolError,
     WrongIdentity,
 )
-from aegis_replication.log import Entry
+from aegis_replication.log import FORMAT_LOWEST, Entry
 from aegis_replication.state_machine._basic_store import as_ordered_store
 from aegis_replication.state_machine._coordination.ancestry import Ancestry
 from aegis_replication.state_machine._coordination.commands import TrackingCommands
@@ -184,6 +184,7 @@ class KeyValueMachine(MachineBase):
         self.instances = Instances(self)
         self.marks = IndexMarks()
         self.now_ms = self.term = 0  # the Unix time and the term of the last entry
+        self.entry_format = FORMAT_LOWEST  # of the entry that is being applied
         # What each operation does. A long one returns Steps.
         self._operation_handlers: dict[type, Callable[[Any], Any]] = {
             Put: self._put,
@@ -250,8 +251,8 @@ class KeyValueMachine(MachineBase):
         command.validate(self._limits)
 
     def begin(self, entry: Entry) -> None:
-        """Record the time and the term of the entry whose commands come next."""
-        self.now_ms, self.term = entry.stamp >> STAMP_LOGICAL_BITS, entry.term
+        """Record the time, the term and the format of the entry whose commands come next."""
+        self.now_ms, self.term, self.entry_format = entry.stamp >> STAMP_LOGICAL_BITS, entry.term, entry.format
 
     def prefetch(self, commands: Iterable[object]) -> None:
         """Let the store look up the keys of all puts among `commands`, which are about to be applied."""
@@ -713,7 +714,7 @@ class KeyValueMachine(MachineBase):
     def restore_in_steps(self, pieces: Iterable[bytes]) -> Iterator[None]:
         """Replace the state with the one that `freeze` wrote, in bounded steps (`base.restore_in_steps`)."""
         stream = iter(pieces)
-        instance_tables, encoded_head = yield from self.instances.read_tables(stream)
+        instance_tables, staged, encoded_head = yield from self.instances.read_tables(stream)
         marks, encoded_head = yield from IndexMarks.restore(encoded_head, stream)
         head = _HEAD_DECODER.decode(encoded_head)
         if head.kind != self.kind:
@@ -747,6 +748,7 @@ class KeyValueMachine(MachineBase):
         else:
             yield from self.store.restore(_check_row_count(map(decode, chain(first, stream)), head.keys))
         self.instances.replace_tables(instance_tables)
+        self.instances.staged = staged
         self._revision, self.tracked, self.now_ms, self.marks = head.revision, tracked, now_ms, marks
         self._rebuild_handlers()
         self._pending_writes = None  # a snapshot may replace a half-applied entry

@@ -28,11 +28,9 @@ from aegis_replication.state_machine.base import (
     MachineBase,
     SessionCommand,
     Steps,
-    UnconfirmedFailure,
     comparable_pieces,
     finish,
     restore_in_steps,
-    with_defaults,
 )
 from aegis_replication.state_machine.base import STAMP_LOGICAL_BITS as STAMP_LOGICAL_BITS
 from aegis_replication.state_machine.commands import SESSION_BYTES, BatchResult, join_commands
@@ -119,18 +117,21 @@ def insert_after_sessions(pieces: Iterator[bytes], inserted: bytes) -> Iterator[
     return chain([head], islice(pieces, _HEAD_DECODER.decode(head).pieces), [inserted], pieces)
 
 
-def has_result(machine: object, command: SessionCommand[Any]) -> bool:
-    """Return whether the SessionMachine that `machine` is or wraps remembers a result of `command`."""
+def sessions_of(machine: object) -> "SessionMachine":
+    """Return the SessionMachine that `machine` is or wraps."""
     while not isinstance(machine, SessionMachine):
         machine = machine.inner  # type: ignore[attr-defined]
-    session = machine._sessions.get(command.session)
+    return machine
+
+
+def has_result(machine: object, command: SessionCommand[Any]) -> bool:
+    """Return whether the SessionMachine that `machine` is or wraps remembers a result of `command`."""
+    session = sessions_of(machine)._sessions.get(command.session)
     return session is not None and command.sequence in session.results
 
 
 _HEAD_DECODER = msgspec.msgpack.Decoder(_Head)
 _PARTS_DECODER = msgspec.msgpack.Decoder(tuple[bytes, int, int, msgspec.Raw])
-_ALL_PARTS_DECODER = msgspec.msgpack.Decoder(list[tuple[bytes, int, int, msgspec.Raw]])
-_RAW_COMMANDS_DECODER = msgspec.msgpack.Decoder(list[msgspec.Raw])
 _SESSION_ROWS_DECODER = msgspec.msgpack.Decoder(list[_SessionRow])
 _SESSION_DECODER = msgspec.msgpack.Decoder(tuple[int, int, list[_ResultRow]])
 
@@ -223,9 +224,6 @@ class SessionMachine(MachineBase):
             self._decode_at_stack_depth = msgspec.msgpack.Decoder(deep).decode
         # Decodes all commands of an entry in one call.
         self._decode_commands = msgspec.msgpack.Decoder(list[command]).decode
-        # The check of a user's class that decoding has lost no field of a command, if its commands can have any.
-        complete = with_defaults(inner)
-        self._check_logged = complete.check_logged if complete.with_records else None
 
     @property
     def session_count(self) -> int:
@@ -265,6 +263,15 @@ class SessionMachine(MachineBase):
             return ""
         return misdirected(body, self.inner.handlers, self.inner.kind)
 
+    def would_run(self, name: SessionId, sequence: int, floor: int) -> bool:
+        """Return whether a command of a session would reach its handler if it were applied now."""
+        session = self._sessions.get(name)
+        if session is None or sequence in session.results:
+            return False
+        floor, bytes_max = max(floor, session.floor), self._result_bytes_max
+        is_full = session.bytes >= bytes_max and sequence > floor and session.result_bytes_from(floor) >= bytes_max
+        return floor <= sequence < floor + WINDOW and not is_full
+
     def join(self, commands: Sequence[bytes]) -> bytes:
         """Return the payload of one entry that holds these checked commands, in this order."""
         return join_commands(commands)
@@ -289,7 +296,6 @@ class SessionMachine(MachineBase):
         find, touch = self._sessions.get, self._sessions.move_to_end
         is_bounded, bytes_max = entry.format >= BOUNDED_BY_BYTES, self._result_bytes_max
         results: list[Any] = []
-        encoded: list[msgspec.Raw] = []  # filled by `_confirm`
         for name, sequence, floor, body in commands:
             if not name:
                 result = handlers[type(body)](body) if body is not None else _EMPTY_COMMAND_FAILURE
@@ -297,8 +303,6 @@ class SessionMachine(MachineBase):
                     result = yield from result
                 elif type(result) is BatchResult:
                     yield len(result.results)
-                elif type(result) is UnconfirmedFailure:
-                    result = self._confirm(result, entry, encoded, len(results))
                 results.append(result)
                 continue
             session = find(name)
@@ -326,8 +330,6 @@ class SessionMachine(MachineBase):
                         result = yield from result
                     elif type(result) is BatchResult:
                         yield len(result.results)
-                    elif type(result) is UnconfirmedFailure:
-                        result = self._confirm(result, entry, encoded, len(results))
                     if type(result) is Failure and result.status == REFUSED:
                         results.append(result)
                         continue
@@ -351,19 +353,10 @@ class SessionMachine(MachineBase):
                 self._evict_until_within_limit()
         return results
 
-    def _confirm(self, failure: UnconfirmedFailure, entry: Entry, encoded: list[msgspec.Raw], position: int) -> Failure:
-        """Confirm the failure of the command at `position`. `encoded` caches the entry's commands between calls."""
-        if not encoded:
-            encoded += _RAW_COMMANDS_DECODER.decode(entry.payload)
-        return failure.confirm(lambda: self._command_decoder.decode(encoded[position]).body)
-
     def _decode(self, entry: Entry) -> list[tuple[bytes, int, int, Any]]:
         """Return the commands of an entry. Raises IncompatibleVersion if one is unknown here."""
         try:
             commands = self._decode_commands(entry.payload)
-            if self._check_logged is not None:
-                for command, parts in zip(commands, _ALL_PARTS_DECODER.decode(entry.payload), strict=True):
-                    self._check_logged(command[3], parts[3])
         except UNDECODABLE as error:
             raise IncompatibleVersion(
                 f"entry {entry.term}:{entry.index} holds a command that this {self.inner.kind} machine doesn't know "

@@ -164,7 +164,7 @@ class StateDigest(msgspec.Struct, frozen=True, gc=False, array_like=True):
     index: LogIndex
     format: int  # only digests of one format can be compared
     digest: bytes = b""
-    initial_values: dict[str, tuple[int, int]] = {}  # of users' classes; earlier releases neither send nor read them
+    initial_values: dict[str, tuple[int, int]] = {}  # only release 0.2.0 sends and reads them
 
 
 RepairMessage: TypeAlias = EntriesWanted | EntryFound | EntriesLacked

@@ -23,6 +23,7 @@ REPORTS_CONGESTION: Final = 1 << 18  # knows CONGESTED
 OPENS_TUNNELS: Final = 1 << 19  # knows TUNNEL
 JOINS_RECORDS: Final = 1 << 22  # knows the queries of state_machine._lookups
 SELECTS_LOCKS: Final = 1 << 23  # knows SelectLock
+READS_NAMED_ARGUMENTS: Final = 1 << 24  # knows calls of users' classes with arguments by name
 
 
 class PeerInfo(msgspec.Struct, frozen=True, gc=False):

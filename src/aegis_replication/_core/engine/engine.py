@@ -483,7 +483,6 @@ class ReplicationEngine:
     def _pass_peer_info(self, replica: Replica, peer: NodeId, peer_info: PeerInfo) -> None:
         """Pass a peer's info to one replica."""
         replica.on_introduction(peer, peer_info)
-        replica.compare_python(peer, peer_info.python, self._effects)
 
     def _on_leaving_soon(self, event: LeavingSoon) -> None:
         """Transfer leadership of all groups that this node leads."""

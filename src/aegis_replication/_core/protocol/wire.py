@@ -36,6 +36,7 @@ from aegis_replication._core.consensus.peer_info import (
     COMPARES_STATES,
     JOINS_RECORDS,
     OPENS_TUNNELS,
+    READS_NAMED_ARGUMENTS,
     REPORTS_CONGESTION,
     TAKES_SNAPSHOTS,
     PeerInfo,
@@ -163,6 +164,7 @@ OBJECT_KINDS: Final = routed_to("objects")
 FEATURES: Final = (
     TRACKS_CHANGES
     | SELECTS_LOCKS
+    | READS_NAMED_ARGUMENTS
     | COMPARES_STATES
     | JOINS_RECORDS
     | REPORTS_CONGESTION

@@ -162,7 +162,7 @@ class Commands:
             self.proposals.failed += len(waiting.callers)
             effects.replies.extend(reply_with(caller, wire.UNKNOWN, why) for caller in waiting.callers)
         self._proposed_entries = {}
-        self.intake.accepted_count = 0
+        self.intake.finish(self.intake.accepted_count)
 
     # --- on every replica: out of the log ---
 
@@ -209,7 +209,7 @@ class Commands:
         If `entry` is of another term, a later leader has overwritten their entry. Their callers then get DROPPED, which
         tells them that the commands were not applied and can safely be sent again.
         """
-        self.intake.accepted_count -= len(waiting.callers)
+        self.intake.finish(len(waiting.callers))
         if waiting.term == entry.term:
             took_ms = now_ms - waiting.proposed_ms
             self._commit_ms += _SMOOTHING * (took_ms - self._commit_ms)

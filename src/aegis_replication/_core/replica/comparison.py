@@ -6,9 +6,6 @@ memory changes only one replica, and would otherwise go undetected.
 Every few seconds the leader announces its last log index. A replica that has applied exactly that entry freezes its
 state, hashes it incrementally between turns, and replies with the digest. A replica that is already past the entry
 reports this and skips the round. The leader compares the digests and tells all replicas which ones differ.
-
-A digest omits the attributes of a user's class that have their initial values, because other versions of the class may
-lack them. The leader therefore also compares the initial values of the attributes that it shares with each replica.
 """
 
 from collections import Counter
@@ -27,7 +24,6 @@ from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.replica.effects import Effects, RoleChanged
 from aegis_replication.errors import CorruptRecord
 from aegis_replication.events import StatesAgree, StatesDiffer
-from aegis_replication.state_machine._user.initial_values import InitialValues, differing_values, initial_values
 from aegis_replication.state_machine._user.member_programs import state_format
 from aegis_replication.state_machine.base import Machine, comparable_pieces
 
@@ -83,7 +79,7 @@ class StateComparison:
         # When the pause after this replica's last digest ends. If it becomes the leader, it starts none before.
         self._rested_ms = -inf
         self._raft, self._machine, self._every_ms = raft, machine, every_ms
-        self._format, self._initial_values = state_format(machine), initial_values(machine)
+        self._format = state_format(machine)
         # The last applied entry that `advance` has seen, and when it first saw that.
         self._applied: LogIndex = 0
         self._applied_ms = -inf
@@ -130,17 +126,7 @@ class StateComparison:
                     del named[self._raft.node]
                 self._set_differing(named, effects)
         elif self._current is not None and source in self._current.asked and message.index == self._current.index:
-            is_comparable = message.digest and message.format == self._format
-            digest = message.digest + self._compare_initial_values(message.initial_values, effects)
-            self._current.answers[source] = digest if is_comparable else b""
-
-    def _compare_initial_values(self, others: InitialValues, effects: Effects) -> bytes:
-        """Return the initial values of another replica that differ from this one's, as an extension of its digest."""
-        names = differing_values(self._initial_values, others)
-        if names:
-            why = "give all nodes the same value, and make __init__ deterministic"
-            self._warn_once(f"the initial value of {', '.join(names)} differs between replicas: {why}", effects)
-        return "".join(f"{name}{others[name]}" for name in names).encode()
+            self._current.answers[source] = message.digest if message.format == self._format else b""
 
     def _schedule_digest(self, index: LogIndex, asker: NodeId) -> None:
         """Schedule a digest of the state after entry `index` for `asker`, and cancel any digest in progress."""
@@ -228,7 +214,7 @@ class StateComparison:
         index, asker = self.requested_index, self._requester
         self.requested_index, self._pieces, self.resume_ms = 0, None, inf
         if asker != self._raft.node:
-            answer = StateDigest(index, self._format, digest, self._initial_values)
+            answer = StateDigest(index, self._format, digest)
             effects.messages.append((asker, self._raft.group, answer))
         elif self._current is not None and self._current.index == index:
             self._current.answers[asker] = digest

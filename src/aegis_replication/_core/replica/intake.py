@@ -32,6 +32,8 @@ class Intake:
         self.size_bytes = 0
         # How many commands have no answer yet: those here, and those in entries.
         self.accepted_count = 0
+        # How many commands have left `accepted_count` again. They do so in the order of their admission.
+        self.finished_count = 0
         # The number of commands rejected by backpressure since this replica started.
         self.refused = 0
         # What `size_bytes` may rise to. It is measured once a turn, when the first command comes.
@@ -39,7 +41,10 @@ class Intake:
         self.has_cached_capacity = False
 
     def add(self, command: bytes, caller: Caller, applied: LogIndex) -> str:
-        """Queue a command for the next entry and return "". If backpressure rejects it, return the reason."""
+        """Queue a command for the next entry and return "". If backpressure rejects it, return the reason.
+
+        Every write passes here, so `refusal` and `append` are inlined.
+        """
         if self.accepted_count >= self._limits.waiting_commands:
             return self._refuse(f"{self.accepted_count:,} commands are already pending")
         size_bytes = self.size_bytes + len(command)
@@ -52,6 +57,26 @@ class Intake:
         self.accepted_count += 1
         return ""
 
+    def refusal(self, size_bytes: int, applied: LogIndex) -> str:
+        """Return the reason for which `add` would reject a command of `size_bytes`; "" if it wouldn't."""
+        if self.accepted_count >= self._limits.waiting_commands:
+            return self._refuse(f"{self.accepted_count:,} commands are already pending")
+        fits = self.has_cached_capacity and self.size_bytes + size_bytes <= self._full_bytes
+        reason = "" if fits else self._exceeded_limit(size_bytes, applied)
+        return reason and self._refuse(reason)
+
+    def append(self, command: bytes, caller: Caller) -> None:
+        """Queue a command whose limits were checked."""
+        self.commands.append(command)
+        self.callers.append(caller)
+        self.size_bytes += len(command)
+        self.accepted_count += 1
+
+    def finish(self, count: int) -> None:
+        """Note that `count` accepted commands have their answers."""
+        self.accepted_count -= count
+        self.finished_count += count
+
     def add_reserved(self, command: bytes, caller: Caller, applied: LogIndex) -> str:
         """Queue a small command like `add`, but with higher limits, so that backpressure doesn't expire leases."""
         log, config = self._raft.log, self._raft.config
@@ -61,10 +86,7 @@ class Intake:
             or pending_bytes >= config.max_uncommitted_bytes + config.max_unapplied_bytes + _RESERVED_BYTES
         ):
             return self._refuse(f"{self.accepted_count:,} commands of {pending_bytes:,} bytes are pending")
-        self.commands.append(command)
-        self.callers.append(caller)
-        self.size_bytes += len(command)
-        self.accepted_count += 1
+        self.append(command, caller)
         return ""
 
     def _refuse(self, reason: str) -> str:
@@ -111,6 +133,6 @@ class Intake:
     def drop_all(self) -> list[Caller]:
         """Drop all queued commands, and return their callers."""
         callers = self.callers
-        self.accepted_count -= len(callers)
+        self.finish(len(callers))
         self.commands, self.callers, self.size_bytes = [], [], 0
         return callers

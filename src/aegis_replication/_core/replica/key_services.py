@@ -2,10 +2,11 @@
 
 from collections.abc import Callable, Sequence, Sized
 from math import inf
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Final, Protocol, TypeAlias
 
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import Caller, Reply, reply_with
+from aegis_replication._core.replica.calls import Calls
 from aegis_replication._core.replica.claims import Claims
 from aegis_replication._core.replica.commands import format_refusal
 from aegis_replication._core.replica.effects import Effects
@@ -19,11 +20,12 @@ from aegis_replication._core.transactions.participant import Participant
 from aegis_replication._core.transactions.reservations import Reservations
 from aegis_replication.log import FORMAT_LOWEST
 from aegis_replication.state_machine._instances.messages import CallInstance, DeleteInstance
-from aegis_replication.state_machine._user.member_programs import MemberPrograms
 from aegis_replication.state_machine.base import SessionCommand
 from aegis_replication.state_machine.coordination import Renew
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.queues import Claim
+
+_INSTANCE_COMMANDS: Final = frozenset((CallInstance, DeleteInstance))
 
 Gate: TypeAlias = Callable[[SessionCommand[Any], bytes, Caller, list[Reply]], bool]
 """Receives a new command, decoded and encoded. Returns True if it has answered the command or keeps it waiting."""
@@ -52,14 +54,13 @@ class Owner(ReplicaView, Protocol):
     """The part of a Replica that its KeyServices use."""
 
     reads: Reads
-    programs: MemberPrograms
 
 
 class KeyServices:
     """The features of keys in one replica. The replica calls it for new commands, after entries, and after reads."""
 
-    def __init__(self, replica: Owner, machine: KeyValueMachine) -> None:
-        self._replica, self.machine = replica, machine
+    def __init__(self, replica: Owner, machine: KeyValueMachine, calls: Calls) -> None:
+        self._replica, self.machine, self._calls = replica, machine, calls
         self.waits = LockWaits(machine.intents) if isinstance(machine, Participant) else None  # only shards have locks
         self.ticker = Ticker(replica, machine)
         self.watches = Watches(replica, machine, self.ticker)
@@ -84,8 +85,6 @@ class KeyServices:
     def admit(self, command: SessionCommand[Any], body: bytes, caller: Caller, replies: list[Reply]) -> None:
         """Queue a client's command for the log, keep it waiting, or refuse it. May raise InvalidCommand."""
         replica, message = self._replica, command.body
-        if type(message) in (CallInstance, DeleteInstance):
-            body = replica.programs.fill_in_instance_defaults(body, message, replica.node)
         if message is not None and message.format_lowest > FORMAT_LOWEST:
             refusal = format_refusal(replica.raft, message)
             if refusal or (message.needs_tracking and (refusal := self.ticker.admit(message))):
@@ -96,6 +95,8 @@ class KeyServices:
                 return
         if type(message) is Claim:
             self.claims.hold_back(command, body, caller, replies)
+        elif type(message) in _INSTANCE_COMMANDS:  # no transaction can reserve an instance
+            self._calls.add(command, body, caller, replies)
         elif not (self.reservations.active and self.reservations.hold_back(command, body, caller, replies)):
             replica.admit(body, caller, replies, is_urgent=type(message) is Renew)
 
@@ -148,7 +149,7 @@ class KeyServices:
     def fail_pending(self, replies: list[Reply]) -> Sequence[Caller]:
         """Remove the requests that wait on this leader, and return their callers. None of them has had an effect."""
         waiters = [waiter for queue in self._queues for waiter in queue.take_all()]
-        return [*self.reservations.fail_pending(replies), *(waiter.caller for waiter in waiters)]
+        return [*self.reservations.fail_pending(replies), *(each.caller for each in waiters), *self._calls.take_all()]
 
     def drop_held(self, replies: list[Reply]) -> Sequence[Caller]:
         """Like `fail_pending`, but also keep the commands that are on their way through the log from waiting later."""

@@ -18,11 +18,12 @@ from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import Caller, Reply, reply_invalid, reply_with
 from aegis_replication._core.replica.administration import Administration
 from aegis_replication._core.replica.backups import Backups
+from aegis_replication._core.replica.calls import Calls
 from aegis_replication._core.replica.checkpoints import Checkpoints, install_store
 from aegis_replication._core.replica.commands import Commands
 from aegis_replication._core.replica.comparison import DISK_STEP_COST, DigestRateLimiter, StateComparison
 from aegis_replication._core.replica.downtime import Downtime
-from aegis_replication._core.replica.effects import ConfigurationChanged, Effects, RoleChanged
+from aegis_replication._core.replica.effects import ConfigurationChanged, Effects
 from aegis_replication._core.replica.events import Requested, SnapshotSaved
 from aegis_replication._core.replica.intake import COMMAND_BYTES_MAX
 from aegis_replication._core.replica.key_services import KeyServices
@@ -42,8 +43,9 @@ from aegis_replication.errors import (
     InvalidCommand,
     LimitExceeded,
 )
-from aegis_replication.log import NOTHING
-from aegis_replication.state_machine._user.member_programs import MIXED_PYTHON_WARNING, MemberPrograms, minor_version
+from aegis_replication.log import FORMAT_EFFECTS, NOTHING
+from aegis_replication.state_machine._user.machine import user_machine_of
+from aegis_replication.state_machine._user.member_programs import MemberPrograms
 from aegis_replication.state_machine.commands import encode_query
 from aegis_replication.state_machine.key_value import key_value_of
 
@@ -106,8 +108,6 @@ class Replica:
         self.programs = MemberPrograms(self.machine)
         # Whether most members replicate another machine, so that this replica doesn't lead.
         self._has_machine_mismatch = False
-        # The other version of Python on each node that was warned of.
-        self._warned_pythons: dict[NodeId, str] = {}
         self.on_introduction(node, spec.peer_info)
         self.reads = Reads(self.raft, self.machine, spec.limits, self.store)
         # Why this node's disk takes no writes of clients; "" while it does.
@@ -143,7 +143,13 @@ class Replica:
         self.administration = Administration(self.raft, addresses)
         self.backups = Backups(self.raft, self.snapshots)
         key_value = key_value_of(self.machine)
-        self.key_services = None if key_value is None else KeyServices(self, key_value)
+        self.key_services: KeyServices | None = None
+        self.calls: Calls | None = None  # None if the machine can't hold users' classes
+        if key_value is not None:
+            self.calls = Calls(self, key_value.instances, command_limits)
+            self.key_services = KeyServices(self, key_value, self.calls)
+        elif (sole := user_machine_of(self.machine)) is not None:
+            self.calls = Calls(self, sole.instances, command_limits, sole.kind)
         # The service for each kind of request, in polling order.
         self._services: dict[int, Service] = {
             wire.BACKUP: self.backups,
@@ -235,14 +241,15 @@ class Replica:
             command = self.machine.check(body)
         except InvalidCommand as error:
             raise InvalidCommand(self.programs.explain_unknown_command(body, self.node) or str(error)) from None
-        body = self.programs.complete(body)
         if self.full:
             self.proposals.refused += 1
             replies.append(self._disk_full_reply(caller))
-        elif self.key_services is None:
-            self.admit(body, caller, replies)
+        elif self.key_services is not None:
+            self.key_services.admit(command, self.programs.complete(body), caller, replies)
+        elif self.calls is not None and command.body is not None:
+            self.calls.add(command, body, caller, replies)
         else:
-            self.key_services.admit(command, body, caller, replies)
+            self.admit(self.programs.complete(body), caller, replies)
 
     def admit(self, body: bytes, caller: Caller, replies: list[Reply], *, is_urgent: bool = False) -> None:
         """Queue a checked command for the next entry, or refuse it. An urgent one may use the intake's reserve."""
@@ -300,17 +307,6 @@ class Replica:
             self.raft.resume_candidacy()
         self._has_machine_mismatch = bool(mistake)
 
-    def compare_python(self, peer: NodeId, python: str, effects: Effects) -> None:
-        """Warn operators if `peer` runs a user's commands on another minor version of Python; once for each version."""
-        own = self.raft.peer_infos[self.node].python
-        is_mixed = bool(own and python) and minor_version(own) != minor_version(python)
-        if is_mixed and self.programs.user_classes and self._warned_pythons.get(peer) != python:
-            self._warned_pythons[peer] = python
-            classes = ", ".join(self.programs.user_classes)
-            why = f"{peer} runs {classes} on Python {python}, {self.node} on {own}: {MIXED_PYTHON_WARNING}"
-            raft = self.raft
-            effects.changes.append(RoleChanged(self.group, raft.term, raft.role, raft.leader, why, is_alarming=True))
-
     def hand_over(self, unreachable: frozenset[NodeId] = frozenset()) -> None:
         """Start a leadership transfer if this replica leads and another one is eligible."""
         if self.raft.is_leader:
@@ -329,6 +325,8 @@ class Replica:
         if was_full or not self.full:
             return
         self.commands.refuse_waiting(self._disk_full_reply, effects)
+        if self.calls is not None:
+            effects.replies.extend(map(self._disk_full_reply, self.calls.take_all()))
         if self.snapshots.applied_bytes:
             self.snapshot_flow.save(effects)
 
@@ -410,13 +408,26 @@ class Replica:
         configurations = raft.configurations
         if configurations.members is not self._members or configurations.current is not self._configuration:
             self._report_members(effects)
+        if self.snapshots.last_logged_call:
+            self._discard_logged_calls()
         if self.key_services is not None:
             self.key_services.after_apply(effects)
+        calls = self.calls
+        if calls is not None and calls.is_busy and raft.is_leader:
+            calls.advance(effects.replies)
         if reads.count or reads.unfinished:
             self._serve_reads(output, effects)
         if configurations.current.needs_lift and self._lift_revision(effects):
             return True
-        return self._has_more()
+        return (calls is not None and calls.is_ready) or self._has_more()
+
+    def _discard_logged_calls(self) -> None:
+        """Replace the calls in the log by a snapshot after the switch to effects, so that no later class runs them."""
+        snapshots = self.snapshots
+        if self.applied >= snapshots.last_logged_call and not snapshots.is_saving and self.calls is not None:
+            index, snapshots.last_logged_call = snapshots.last_logged_call, 0
+            if self.calls.instances.has_run_calls or snapshots.newest is not None:
+                snapshots.discard_for_good(index)
 
     def _lift_revision(self, effects: Effects) -> bool:
         """Append the revision lift if this replica can do so now, and return whether it did."""
@@ -466,6 +477,8 @@ class Replica:
             for node in configuration.members & self.raft.peer_infos.keys() - {self.node}:
                 self.programs.record_member_program(node, self.raft.peer_infos[node].commands)
             self._compare_machines()
+            if configuration.format >= FORMAT_EFFECTS and self.calls is not None and self.calls.instances.classes:
+                self.snapshots.find_logged_calls()
             effects.configurations.append(
                 ConfigurationChanged(self.group, self.raft.configuration_index, configuration)
             )
@@ -522,6 +535,8 @@ class Replica:
         replies.extend(self.not_leader(caller) for caller in self.reads.drop_leader_reads())
         if self.key_services is not None:
             replies.extend(map(self.not_leader, self.key_services.fail_pending(replies)))
+        elif self.calls is not None:
+            replies.extend(map(self.not_leader, self.calls.take_all()))
         self.sending.stop()
 
     def close(self, effects: Effects) -> None:

@@ -101,6 +101,8 @@ class SnapshotFlow:
 
     def is_saving_overdue(self) -> bool:
         """Whether an overdue snapshot is being saved, or will be once the committed entries are applied."""
+        if self.snapshots.is_discarding and self.is_saving_or_requested:
+            return True
         is_applying = bool(self._commands.unapplied) and not self._is_blocked
         return (self.snapshots.is_saving or is_applying) and self.snapshots.is_overdue()
 

@@ -123,7 +123,7 @@ class MergingState(ShardState):
         self.merges = replace(self.merges, is_frozen=True)
         if self.tracked is not None:
             history = self.tracked.history
-            is_old = self._entry_format < FORMAT_INTERLEAVING
+            is_old = self.entry_format < FORMAT_INTERLEAVING
             yield from history.shorten(
                 *(history.rows_max, _FORMAT_6_HISTORY_BYTES) if is_old else donor_limits(history)
             )
@@ -200,7 +200,7 @@ class MergingState(ShardState):
         theirs = donor.tracked.history if donor.tracked else History(MemoryRowQueue(), own.id, donor.revision, 0, 0)
         receiver = Merging(own, tokens[not command.is_left], self._revision)
         given, id = Merging(theirs, tokens[command.is_left], donor.revision), make_history_id(own.id, command.donor)
-        if self._entry_format < FORMAT_INTERLEAVING and not (own.ancestry.parts or theirs.ancestry.parts):
+        if self.entry_format < FORMAT_INTERLEAVING and not (own.ancestry.parts or theirs.ancestry.parts):
             yield from theirs.shorten(own.rows_max // 2, own.bytes_max // 2)  # so that own rows survive
             # Beyond this bound, every replica of an earlier release stopped before it could answer a write.
             if shifted_revision(self, donor) <= REVISION_HIGHEST:

@@ -90,10 +90,6 @@ class Merger(Splitter):
         revision_max = self._replica.wall_ms * 1_000  # a restore lifts the revision to this, which must be higher
         if is_shifted and shifted_revision(merging_state_of(receiver.machine), self._state) > revision_max:
             return f"its versions would grow too large before entry format {FORMAT_INTERLEAVING}; upgrade all nodes"
-        voters = [info for node, info in raft.peer_infos.items() if node in raft.configuration.voters]
-        commands, state_types = {info.commands for info in voters} - {b""}, {info.state_types for info in voters} - {0}
-        if self._state.instances.tables and (len(commands) > 1 or len(state_types) > 1):
-            return "its nodes run different versions of a class"  # an older one might not read the copy
         return ""
 
     def _receive(self, own: Shard, other: Shard, donor: Replica) -> bool:

@@ -13,6 +13,7 @@ from aegis_replication._base.ids import NodeId
 from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding.merge_machine import merging_state_of
+from aegis_replication.log import FORMAT_EFFECTS
 from aegis_replication.shard.reports import OutdatedNodes
 from aegis_replication.state_machine._user.member_programs import Program, decode_program
 
@@ -37,7 +38,8 @@ def find_missing(replica: Replica, target: PeerInfo) -> str:
     if target.commands in descriptions or (program := decode_program(target.commands)) is None:
         return ""
     unused_tags = replica.programs.tags_above_format(configuration.format)
-    classes = merging_state_of(replica.machine).instances.tables
+    # Any node can apply effects, but it needs a class to run logged calls.
+    classes = merging_state_of(replica.machine).instances.tables if configuration.format < FORMAT_EFFECTS else {}
     missing = [
         _missing_command(program, voter, unused_tags) or _missing_in_classes(program, voter, classes)
         for voter in filter(None, map(decode_program, descriptions))

@@ -137,10 +137,12 @@ class ShardState(Participant):
 
     def measure_key_runs(self) -> Iterator[tuple[bytes, int, int]]:
         """Yield runs of keys: the first key, how many there are, and their bytes with values. Writes may go on."""
-        for store in _stores(self):
+        for store, table in [(self.store, None), *[(each.rows, each) for each in self.instances.tables.values()]]:
             start, length = b"", min(max(len(store) // _RUNS, 1), STEP_KEYS)
             while run := list(islice(store.items(start), length)):
-                yield run[0][0], len(run), sum([len(key) + len(item[0]) for key, item in run])
+                residents = [] if table is None else [table.resident(key) for key, item in run if not item[0]]
+                resident_bytes = sum([each.size_bytes for each in residents if each is not None])
+                yield run[0][0], len(run), resident_bytes + sum([len(key) + len(item[0]) for key, item in run])
                 start = run[-1][0] + b"\0"
 
     def ignore_releases(self) -> None:
@@ -164,7 +166,7 @@ class ShardState(Participant):
         self.generation += 1
         head = self._encode_head(count - len(self))
         # In earlier formats, a member may run a release that begins each new shard with the lowest format.
-        inherited = self._entry_format if self._entry_format >= FORMAT_COORDINATION else FORMAT_LOWEST
+        inherited = self.entry_format if self.entry_format >= FORMAT_COORDINATION else FORMAT_LOWEST
         pieces, is_delimited = (*instances, *moved.freeze(), head, *tracked), totals is not None
         self.split_off = SplitOff(command.at, self.generation, pieces, inherited, is_delimited=is_delimited, rows=rows)
         return True

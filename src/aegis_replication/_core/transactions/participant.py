@@ -28,7 +28,7 @@ from aegis_replication._core.transactions.commands import (
 from aegis_replication._core.transactions.intents import Intent, Intents, Record
 from aegis_replication._core.transactions.message_sets import AnyQuery
 from aegis_replication.errors import UNDECODABLE
-from aegis_replication.log import FORMAT_INTERLEAVING, FORMAT_LOWEST, Entry
+from aegis_replication.log import FORMAT_INTERLEAVING
 from aegis_replication.state_machine._coordination.items import OVERDUE_EXPIRES_MS, expiry_of
 from aegis_replication.state_machine._coordination.state import TrackedState
 from aegis_replication.state_machine._snapshot_formats import SnapshotFormat
@@ -79,7 +79,6 @@ class Participant(KeyValueMachine):
     ) -> None:
         super().__init__(limits, store)
         self._close = close
-        self._entry_format = FORMAT_LOWEST  # of the entry that is being applied
         self.intents = Intents()
         self._lock_checking_handlers = dict.fromkeys(self._handlers_by_write_type, self._write_unless_locked)
         self._handlers |= {
@@ -93,11 +92,6 @@ class Participant(KeyValueMachine):
         self._queries[Unsettled] = self._unsettled
         del self._handlers[Txn]
         self._queries[Txn] = lambda _: Failure(INVALID, "a Txn needs a cluster without shards: use a transaction")
-
-    def begin(self, entry: Entry) -> None:
-        """Note the time and the format of the entry whose commands come next."""
-        super().begin(entry)
-        self._entry_format = entry.format
 
     def is_key_locked(self, key: bytes) -> bool:
         """Return whether a prepared transaction holds a lock on `key`, shared or exclusive."""
@@ -225,7 +219,7 @@ class Participant(KeyValueMachine):
                 yield from self._transact(intent.prepare.part.operations, intent.version, is_decided=True)
             if self.tracked is not None and (due := self._expired_keys_in(locks)):
                 yield from self.remove_keys([key for key in due if not self.is_key_locked(key)], EXPIRY)
-            if self.tracked is not None and locks.read_ranges and self._entry_format >= FORMAT_INTERLEAVING:
+            if self.tracked is not None and locks.read_ranges and self.entry_format >= FORMAT_INTERLEAVING:
                 yield from self._remove_overdue(self.tracked, locks.read_ranges)
             yield len(intent.prepare.part.operations)
         self._update_handlers_in_place()

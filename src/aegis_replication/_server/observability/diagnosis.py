@@ -30,8 +30,6 @@ from aegis_replication._server.observability.rows import (
 )
 from aegis_replication._server.observability.survey import SurveyedNode
 from aegis_replication.log import FORMAT_COORDINATION
-from aegis_replication.state_machine._user.member_programs import MIXED_PYTHON_WARNING, minor_version
-from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES
 
 _NO_CATALOG_LEADER: Final = (
     "the catalog has no leader: shards that have a leader still serve requests, but no replicas move"
@@ -79,7 +77,6 @@ def diagnose(nodes: list[SurveyedNode], shards: ShardOverview | Exception | None
         *differences,
         _describe_format_blockers(nodes),
         _describe_gc_blockers(nodes),
-        "" if is_sharded else _mixed_python_warning(nodes),
     )
     return Diagnosis(leader or reported, rows, is_sharded, overview, problems, differences, [*filter(None, notes)])
 
@@ -254,16 +251,6 @@ def _describe_gc_blockers(nodes: list[SurveyedNode]) -> str:
     if not absent:
         return ""
     return f"garbage collection of objects waits for {', '.join(sorted(absent))}: reconnect or remove absent members"
-
-
-def _mixed_python_warning(nodes: list[SurveyedNode]) -> str:
-    """Return a warning if a replicated class runs on several minor versions of Python; else ""."""
-    reports = [node.report for node in nodes if node.report.home.machine != KEYS_AND_VALUES]
-    running = {report.node: report.python for report in reports if report.python}
-    if len({minor_version(version) for version in running.values()}) < 2:
-        return ""
-    named = ", ".join(f"{node} on {version}" for node, version in running.items())
-    return f"a replicated class runs on several versions of Python ({named}): {MIXED_PYTHON_WARNING}"
 
 
 def _unreachable_message(node: SurveyedNode) -> str:

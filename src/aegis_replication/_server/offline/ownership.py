@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Final
 
-from aegis_replication.config import initial_values, remembered
+from aegis_replication.config import remembered
 from aegis_replication.errors import StorageError
 from aegis_replication.storage._disk_store.opening import EXPORTS_NAME, STORE_NAME
 from aegis_replication.storage.directory import IDENTITY_NAME, LOCK_NAME, LOG_NAME, SNAPSHOTS_NAME
@@ -24,7 +24,6 @@ _NODE_NAMES: Final = frozenset(
         STORE_NAME,
         EXPORTS_NAME,
         remembered.FILE_NAME,
-        initial_values.FILE_NAME,
     )
 )
 

@@ -72,7 +72,7 @@ bugs.add(
 @bugs.around(MergingState, "_join_history", scenario="coordination-shards", shards=0)
 def merge_shifts_revisions(join: Any, state: MergingState, *arguments: Any) -> Steps:
     """A merge raises the donor's revisions above the receiver's, as in entry format 6."""
-    state._entry_format = FORMAT_SHARDING
+    state.entry_format = FORMAT_SHARDING
     yield from join(state, *arguments)
 
 

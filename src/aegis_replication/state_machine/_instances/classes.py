@@ -1,51 +1,75 @@
-"""The interface through which the key-value machine uses a user's class."""
+"""The interface through which the tables of instances, and a leader, use a user's class."""
 
-from collections.abc import Collection, Generator, Iterator
-from typing import Any, Protocol, TypeAlias
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextvars import ContextVar
+from typing import Any, Final, Protocol, TypeAlias
 
 import msgspec
 
-EncodedParts: TypeAlias = Iterator[tuple[str, bytes]]
-"""An instance in bounded parts: the name of an attribute and a part of its encoded value."""
+from aegis_replication.errors import AegisError
+from aegis_replication.state_machine._instances.encoded import EncodedInstance
+from aegis_replication.state_machine._instances.messages import AnyEdit, Change, Meanings
+from aegis_replication.state_machine.base import REFUSED, Failure
+
+IS_OTHER_THREAD = ContextVar[Callable[[], bool]]("aegis_is_other_thread", default=bool)
+"""Returns True for a query outside the node's thread. It must not write, even while the journal is that of a command.
+
+It isn't a flag, because the node inherits the context of a call that the query or a signal handler makes.
+"""
+
+NEEDS_NODE: Final = Failure(REFUSED, "not answered locally")
+"""The answer to a query on a caller's thread, if only the node's thread can run it."""
 
 
-class Instance(msgspec.Struct):
-    """The decoded state of one instance."""
+class Unreadable(AegisError):
+    """This node's version of a class can't read an instance. The text names the attribute and the cause."""
 
-    clock_ms: int  # of its last command
-    values: dict[str, Any]  # by attribute; a machine without the class keeps the list of encoded parts instead
+
+Instance: TypeAlias = dict[str, Any]
+"""The decoded state of one instance: the `__dict__` of an object of the class."""
+
+
+class Draft(msgspec.Struct):
+    """An instance on which commands run before their effects are applied."""
+
+    instance: Instance
+    encoded: EncodedInstance  # the same state as bytes, from which the next effect is the difference
+    index: int  # the number of its last command
+    unlogged: list[Change]  # what loading has changed in `encoded`, such as the initial values of new attributes
 
 
 class InstanceClass(Protocol):
-    """Runs and encodes the instances of one class. Data that the class can't read raises IncompatibleVersion."""
+    """Decodes the instances of one class, and runs its methods."""
 
     kind: str
     """The name of the class."""
 
-    @property
-    def attribute_names(self) -> Collection[str]:
-        """The names of the attributes that make up the state."""
+    meanings: Meanings
+    """What the enum values and positions in its attributes stand for."""
 
-    def create(self) -> Instance:
-        """Return an instance in the initial state."""
+    def decode(self, encoded: EncodedInstance) -> Generator[int, None, Instance]:
+        """Decode an instance in steps. An attribute that it lacks gets the initial value. Raises Unreadable."""
 
-    def run_command(self, instance: Instance, index: int, call: bytes) -> Any:
-        """Apply an encoded command to `instance`, and return its result or a Failure."""
+    def update(self, view: Instance, encoded: EncodedInstance, changes: Sequence[Change]) -> Iterator[int]:
+        """Repeat in `view` the changes that `encoded` has just had, in steps. Raises Unreadable."""
+
+    def make_draft(self, encoded: EncodedInstance, index: int, *, is_old: bool = False) -> Generator[int, None, Draft]:
+        """Return a draft that takes over `encoded` and its view, in steps. Raises Unreadable.
+
+        With `is_old`, attributes keep the forms that releases without effects read.
+        """
+
+    def decode_command(self, call: bytes) -> Any:
+        """Return an encoded call of a command for `run_command`. Raises InvalidCommand."""
+
+    def run_command(self, draft: Draft, command: Any) -> tuple[Any, list[AnyEdit]]:
+        """Run a command on `draft.instance`. Return its result or a Failure, and the changes for `draft.encoded`.
+
+        Raises Unreadable if a failed command can't be undone. The draft is then unusable.
+        """
+
+    def replay(self, draft: Draft, call: Any) -> tuple[Any, list[AnyEdit]]:
+        """Do as `run_command` for a logged call, which every replica runs. Raises IncompatibleVersion."""
 
     def run_query(self, instance: Instance, index: int, call: bytes) -> Any:
-        """Return the result of an encoded query on `instance`, or a Failure."""
-
-    def encode_row(self, instance: Instance) -> bytes:
-        """Return `instance` as the value of a row."""
-
-    def decode_row(self, row: bytes) -> Instance:
-        """Return the instance that `encode_row` wrote."""
-
-    def encode_parts(self, instance: Instance, *, omit_initial: bool = False) -> EncodedParts:
-        """Return `instance` as of this call, in parts that are built on demand."""
-
-    def normalize_row(self, row: bytes) -> list[Any]:
-        """Return the clock of a row's instance, followed by what `encode_parts` returns with `omit_initial`."""
-
-    def decode_parts(self, parts: dict[str, list[bytes]]) -> Generator[None, None, dict[str, Any]]:
-        """Return the values that `encode_parts` wrote, in steps."""
+        """Return the result of an encoded query on `instance`, or a Failure. Raises Unreadable likewise."""

@@ -3,29 +3,39 @@
 Footprints name the instance's key, so routing and roles apply as for keys. Transactions never lock an instance.
 """
 
-from typing import TypeAlias
+from typing import Final, TypeAlias
 
 import msgspec
 
-from aegis_replication.log import FORMAT_COORDINATION
+from aegis_replication.errors import InvalidCommand
+from aegis_replication.log import FORMAT_COORDINATION, FORMAT_EFFECTS
+from aegis_replication.state_machine._instances.patches import Patch
 from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX, Page
 from aegis_replication.state_machine.limits import KeyValueLimits, check_between
 from aegis_replication.state_machine.message import (
     Message,
+    StrictArray,
     accept_any,
     check_key,
+    no_keys,
     reads_key,
     reads_range,
     writes_key,
 )
 
+SOLE_KEY: Final = b""
+"""The key of the instance that `db.machine` addresses, and of the only one of a `state_machine`."""
+
 
 class CallInstance(Message, frozen=True, tag=60):
-    """Run a @command on an instance, creating the instance if it is absent. Result: that of the method."""
+    """Run a @command on an instance, creating the instance if it is absent. Result: that of the method.
+
+    From FORMAT_EFFECTS on, a leader runs the command and logs an Effect in its place.
+    """
 
     class_name: str
     key: bytes
-    call: bytes  # the encoded array [method name, arguments...]
+    call: bytes  # encodes [method name, arguments...], or {"": method name, parameter: argument...}
 
     result = msgspec.Raw
     format_lowest = FORMAT_COORDINATION
@@ -73,6 +83,89 @@ class ListInstances(Message, frozen=True, tag=63):
     def validate(self, limits: KeyValueLimits) -> None:
         """Check the page size."""
         check_between("limit", self.limit, 1, KEYS_PER_REPLY_MAX)
+
+
+# --- effects ---
+
+
+class Replace(StrictArray, frozen=True, tag=0):
+    """Set or add an attribute."""
+
+    attribute: str
+    parts: list[bytes]  # see `encoded.parts_of`
+
+
+class Edit(StrictArray, frozen=True, tag=1):
+    """Change the bytes of an attribute."""
+
+    attribute: str
+    patch: Patch
+
+
+class EditItems(StrictArray, frozen=True, tag=2):
+    """Remove keys from a dict attribute, and then write others. A key that is absent is added at the end."""
+
+    attribute: str
+    removed: list[bytes]
+    written: list[tuple[bytes, Patch]]
+
+
+AnyEdit: TypeAlias = Edit | EditItems
+Change: TypeAlias = Replace | AnyEdit
+
+Meanings: TypeAlias = dict[str, dict[str, str]]
+"""For each enum in a class's attributes, the value of each member; for each record that is stored as an array, the
+position of each field. The keys are paths such as "Shop.orders[*].status", and the values are written as by `repr`."""
+
+
+class Effect(Message, frozen=True, tag=86):
+    """What a @command did on the leader. It is REFUSED unless the instance still has the token `base`. Leaders only."""
+
+    class_name: str
+    key: bytes
+    base: int
+    token: int  # ABSENT_TOKEN if the instance's first command has failed
+    index: int
+    clock_ms: int
+    outcome: bytes  # the encoded result; of a failed command, the type and the message of its exception
+    changes: list[Change] = []  # noqa: RUF012 - msgspec copies it
+    has_failed: bool = False
+    meanings: Meanings = {}  # noqa: RUF012 - those of the leader's class, if the table may lack some
+
+    result = msgspec.Raw
+    format_lowest = FORMAT_EFFECTS
+    footprint = writes_key
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Refuse the command from any client."""
+        raise InvalidCommand("only a leader logs an effect: call a command of the class")
+
+
+class EffectPart(Message, frozen=True, tag=87):
+    """Keep a slice of an encoded Effect, and drop any later ones. The last one applies the effect. Leaders only."""
+
+    number: int
+    data: bytes
+    is_last: bool
+
+    result = msgspec.Raw
+    format_lowest = FORMAT_EFFECTS
+    footprint = no_keys  # the call was checked with its key
+    validate = Effect.validate
+
+
+class SoleEffect(Effect, frozen=True, tag="="):
+    """An Effect for the group's `state_machine`, whose other commands have text as their tags."""
+
+
+class SoleEffectPart(EffectPart, frozen=True, tag="+"):
+    """An EffectPart for the group's `state_machine`."""
+
+
+class SoleCall(StrictArray, frozen=True, tag="*"):
+    """A call of the group's `state_machine` with its arguments by name; see `CallInstance.call`. Never logged."""
+
+    call: bytes
 
 
 InstanceCommand: TypeAlias = CallInstance | DeleteInstance

@@ -1,13 +1,20 @@
 """The pieces that hold one table of instances in a snapshot: a head, deferred commands, residents, then rows."""
 
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from itertools import chain
 from typing import Any, Final
 
 import msgspec
 
 from aegis_replication.errors import ProtocolError
-from aegis_replication.state_machine._instances.classes import EncodedParts, Instance, InstanceClass
+from aegis_replication.state_machine._instances.encoded import (
+    CALLS_TOKEN,
+    EncodedInstance,
+    join_parts,
+    parts_of,
+    stream_of,
+)
+from aegis_replication.state_machine._instances.messages import Meanings
 from aegis_replication.state_machine._instances.table import DeferredCommand, InstanceTable
 from aegis_replication.state_machine._references import decode_reference
 from aegis_replication.state_machine.base import STEP_KEYS, Steps
@@ -24,7 +31,7 @@ _ABSENT_PARTS: Final = [b"\x90", b"\x90"]
 
 
 class TableHead(msgspec.Struct, frozen=True, array_like=True):
-    """The first piece of a table."""
+    """The first piece of a table. Empty `meanings` are left out."""
 
     class_name: str
     attribute_names: tuple[str, ...]
@@ -32,12 +39,21 @@ class TableHead(msgspec.Struct, frozen=True, array_like=True):
     oversized: int
     active: int
     rows: int
+    meanings: Meanings = {}
+
+
+class _ResidentHead(msgspec.Struct, frozen=True, array_like=True):
+    """The first piece of a resident. CALLS_TOKEN is left out. The parts of its attributes and a nil follow."""
+
+    key: bytes
+    clock_ms: int
+    token: int = CALLS_TOKEN
 
 
 _encode = msgspec.msgpack.Encoder().encode
 decode_head = msgspec.msgpack.Decoder(TableHead).decode
 _DEFERRED_DECODER: Final[msgspec.msgpack.Decoder[DeferredCommand]] = msgspec.msgpack.Decoder(DeferredCommand)
-_RESIDENT_DECODER: Final = msgspec.msgpack.Decoder(tuple[bytes, int])  # key, clock_ms; its parts and a nil follow
+_RESIDENT_DECODER: Final = msgspec.msgpack.Decoder(_ResidentHead)
 _PART_DECODER: Final[msgspec.msgpack.Decoder[tuple[str, bytes] | None]] = msgspec.msgpack.Decoder(
     tuple[str, bytes] | None
 )
@@ -51,70 +67,77 @@ def freeze_table(name: str, table: InstanceTable) -> Iterator[bytes]:
 
 def _freeze_before_rows(name: str, table: InstanceTable, row_count: int) -> Iterator[bytes]:
     """Return the head, the deferred commands and the residents of a table as of this call."""
+    names = tuple(table.attribute_names)
     counts = (len(table.deferred_commands), len(table.oversized), len(table.active), row_count)
-    pieces: list[Iterable[Any]] = [[TableHead(name, table.attribute_names, *counts), *table.deferred_commands]]
+    head = (name, names, *counts, table.meanings) if table.meanings else (name, names, *counts)
+    pieces: list[Iterable[Any]] = [[head, *table.deferred_commands]]
     for key, instance in table.residents():
-        parts = _undecoded_resident_parts(table, instance) if table.cls is None else table.cls.encode_parts(instance)
-        pieces += [[(key, instance.clock_ms)], parts, [None]]
+        first = (key, instance.clock_ms, instance.token)[: 2 if instance.token == CALLS_TOKEN else 3]
+        pieces += [[first], named_parts(instance.copy(), names), [None]]
     return map(_encode, chain(*pieces))
 
 
-def _undecoded_resident_parts(table: InstanceTable, instance: Instance) -> EncodedParts:
-    """Return the parts of a resident that was restored without its class.
+def named_parts(instance: EncodedInstance, names: Iterable[str]) -> Iterator[tuple[str, bytes]]:
+    """Yield the parts of these attributes of an instance, each with the name of its attribute."""
+    for name in names:
+        for part in parts_of(instance.values[name]) if name in instance.values else _ABSENT_PARTS:
+            yield name, part
 
-    After a merge, the table may list attributes from a later version of the class than the resident's.
-    """
-    return ((name, part) for name in table.attribute_names for part in instance.values.get(name, _ABSENT_PARTS))
 
-
-def comparable_table(cls: InstanceClass, table: InstanceTable) -> Iterator[bytes]:
-    """Return the pieces by which replicas compare a table, as of this call.
-
-    Each instance is encoded again, because different versions of the class may have written its row on each replica.
-    """
-
-    def normalize(instance: Instance) -> Iterator[Any]:
-        """Return the clock of an instance and the attributes that have changed."""
-        return chain([instance.clock_ms], cls.encode_parts(instance, omit_initial=True))
-
-    residents = {key: normalize(instance) for key, instance in table.residents()}
-    return (
-        _encode((cls.kind, row[0], row[2], part))
-        for row in chain.from_iterable(table.rows.snapshot(_COMPARISON_PIECE_BYTES))
-        for part in (cls.normalize_row(row[1]) if row[1] else residents.pop(row[0]))
+def comparable_table(name: str, table: InstanceTable) -> Iterator[bytes]:
+    """Return the pieces by which replicas compare a table, as of this call. Residency doesn't affect their bytes."""
+    residents = {key: instance.copy() for key, instance in table.residents()}
+    rows = chain.from_iterable(table.rows.snapshot(_COMPARISON_PIECE_BYTES))
+    instances = (
+        _comparable(row, EncodedInstance.from_row(row[1]) if row[1] else residents.pop(row[0])) for row in rows
     )
+    return chain([_encode(name)], chain.from_iterable(instances))
 
 
-def restore_table(table: InstanceTable, head: TableHead, stream: Iterator[bytes]) -> Iterator[None]:
-    """Read the pieces after `head` into an empty table, in steps. With the class, run the deferred commands."""
+def _comparable(row: Row, instance: EncodedInstance) -> Iterator[bytes]:
+    """Yield the bytes of an instance. Of one that logged calls have written, only the key is equal on all replicas."""
+    if instance.token == CALLS_TOKEN:
+        yield _encode(row[0])
+        return
+    yield _encode((row[0], row[2], instance.token, instance.clock_ms, names := sorted(instance.values)))
+    for name in names:
+        yield from stream_of(instance.values[name])
+
+
+def restore_table(table: InstanceTable, head: TableHead, stream: Iterator[bytes]) -> Iterator[object]:
+    """Read the pieces after `head` into an empty table, in steps."""
+    table.attribute_names = dict.fromkeys(head.attribute_names)
+    table.add_meanings(head.meanings)
     for count in range(head.deferred):
         table.deferred_commands.append(_DEFERRED_DECODER.decode(next(stream, b"")))
         if not count % STEP_KEYS:
-            yield
+            yield None
     for residents, count in ((table.oversized, head.oversized), (table.active, head.active)):
         for _ in range(count):
-            key, clock_ms = _RESIDENT_DECODER.decode(next(stream, b""))
-            residents[key] = Instance(clock_ms, (yield from _restore_values(table, head, stream)))
+            first = _RESIDENT_DECODER.decode(next(stream, b""))
+            instance = residents[first.key] = EncodedInstance(first.token, first.clock_ms, {})
+            parts = iter(lambda: _PART_DECODER.decode(next(stream, b"")), None)
+            yield from restore_values(instance, head.attribute_names, parts)
+            yield from table.prepare_view(instance)
     if head.rows > 0:
         yield from _restore_rows(table.rows, head.rows, stream)
     if len(table.rows) != head.rows:
         raise ProtocolError(f"a snapshot of {head.rows} instances of {head.class_name} has {len(table.rows)}")
-    if table.cls is not None:
-        yield from _run_deferred_commands(table)
 
 
-def _restore_values(
-    table: InstanceTable, head: TableHead, stream: Iterator[bytes]
-) -> Generator[None, None, dict[str, Any]]:
-    """Read the parts of one resident, and return its values."""
-    parts: dict[str, list[bytes]] = {name: [] for name in head.attribute_names}
-    while part := _PART_DECODER.decode(next(stream, b"")):
-        if part[0] not in parts:
-            raise ProtocolError(f"a snapshot of {head.class_name} has a piece of the unlisted attribute {part[0]!r}")
-        parts[part[0]].append(part[1])
-        yield
-    parts = {name: each for name, each in parts.items() if each != _ABSENT_PARTS}
-    return parts if table.cls is None else (yield from table.cls.decode_parts(parts))
+def restore_values(
+    instance: EncodedInstance, names: Sequence[str], stream: Iterable[Any]
+) -> Generator[int, None, None]:
+    """Give an instance the attributes whose parts `named_parts` has yielded, in steps."""
+    parts: dict[str, list[bytes]] = {name: [] for name in names}
+    for name, part in stream:
+        if name not in parts:
+            raise ProtocolError(f"a snapshot has a piece of the unlisted attribute {name!r}")
+        parts[name].append(part)
+        yield 1
+    for name in names:
+        if (own := parts.pop(name)) != _ABSENT_PARTS:
+            instance.set(name, (yield from join_parts(own)))
 
 
 def _restore_rows(store: OrderedStore, count: int, stream: Iterator[bytes]) -> Iterator[None]:
@@ -133,21 +156,12 @@ def _decode_rows(stream: Iterator[bytes], count: int) -> Iterator[list[Row]]:
         yield rows
 
 
-def _run_deferred_commands(table: InstanceTable) -> Iterator[None]:
-    """Run and remove the deferred commands, in steps."""
-    for now_ms, command in table.deferred_commands:
-        table.apply(now_ms, command)
-        if table.work >= STEP_KEYS:
-            table.work = 0
-            yield
-    table.deferred_commands = []
-
-
 def split_table(name: str, table: InstanceTable, cut: Cut) -> Steps:
     """Remove the instances that `cut` moves. Return them as the pieces of a table, or no pieces if there are none."""
     count = len(table.rows)
     rows = yield from table.rows.split_off(cut, _PIECE_BYTES)
-    moved = InstanceTable(table.rows, table.cls, table.residency, table.attribute_names)
+    moved = InstanceTable(table.rows, None, table.residency)
+    moved.attribute_names, moved.meanings = table.attribute_names, table.meanings
     for source, target in ((table.oversized, moved.oversized), (table.active, moved.active)):
         for key in list(filter(cut.moves, source)):
             target[key] = source.pop(key)

@@ -1,27 +1,34 @@
 """The instances of one class in one group.
 
-Each instance has a row in an ordered store: its encoded state and the number of its commands. A command decodes and
-rewrites a small instance. A larger one becomes *resident*: it stays decoded, its row has an empty value, and a command
-costs only what it touches. Which instances are resident follows from the log, and is part of each snapshot.
+Each instance has a row in an ordered store: its encoded state and the number of its commands. An effect rewrites the
+row of a small instance. A larger one becomes *resident*: it stays in memory, its row has an empty value, and an effect
+costs only what it changes. Which instances are resident follows from the log, and is part of each snapshot.
 """
 
-from collections.abc import Collection, Iterator
-from functools import lru_cache
-from itertools import accumulate, chain, islice
-from typing import Any, Final, NamedTuple, TypeAlias
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from itertools import chain, islice
+from typing import Final, NamedTuple, TypeAlias
 
-from aegis_replication.state_machine._instances.classes import Instance, InstanceClass
-from aegis_replication.state_machine._instances.messages import CallInstance, InstanceCommand, ListInstances
-from aegis_replication.state_machine.base import Failure, Steps
+from aegis_replication.state_machine._instances.classes import InstanceClass, Unreadable
+from aegis_replication.state_machine._instances.encoded import ABSENT_TOKEN, CALLS_TOKEN, EncodedInstance
+from aegis_replication.state_machine._instances.messages import (
+    Change,
+    Effect,
+    InstanceCommand,
+    ListInstances,
+    Meanings,
+    Replace,
+)
+from aegis_replication.state_machine.base import Steps
 from aegis_replication.state_machine.commands import REPLY_BYTES_MAX, KeyValue, Page
 from aegis_replication.state_machine.store import OrderedStore, copy_items
 
-_DECODE_CACHE_ROWS_MAX: Final = 8
-_BYTES_PER_KEY: Final = 64
-"""Decoding or encoding this many bytes counts as one key of a step."""
+_BYTES_PER_KEY: Final = 256
+"""Dividing or joining this many bytes of an instance counts as one key of a step."""
 
-DeferredCommand: TypeAlias = tuple[int, InstanceCommand]
-"""The time in ms and the command that a recovery found in the log, but couldn't run without the class."""
+DeferredCommand: TypeAlias = tuple[int, InstanceCommand | Effect]
+"""The time in ms and a command that a recovery found in the log, but couldn't apply without the class."""
 
 
 class ResidencyLimits(NamedTuple):
@@ -33,117 +40,127 @@ class ResidencyLimits(NamedTuple):
 
 
 class InstanceTable:
-    """The rows and residents of one class. Without `cls`, the table can only be restored, split and frozen."""
+    """The rows and residents of one class. `cls` is None on a node that lacks the class."""
 
-    def __init__(
-        self,
-        rows: OrderedStore,
-        cls: InstanceClass | None,
-        residency: ResidencyLimits,
-        attribute_names: Collection[str] = (),
-    ) -> None:
+    def __init__(self, rows: OrderedStore, cls: InstanceClass | None, residency: ResidencyLimits) -> None:
         self.rows, self.cls, self.residency = rows, cls, residency
-        self.attribute_names = tuple(attribute_names if cls is None else cls.attribute_names)
+        self.attribute_names: dict[str, None] = {}  # all that were ever stored, in that order
+        self.meanings: Meanings = {}
+        self.conflict = ""  # why `cls` would misread the stored enum values or positions
+        self.lacks_meanings = cls is not None and bool(cls.meanings)  # whether `cls` has more than `meanings`
         # The residents. Invariant: exactly their rows have empty values.
-        self.active: dict[bytes, Instance] = {}  # the least recently written first
-        self.oversized: dict[bytes, Instance] = {}
+        self.active: dict[bytes, EncodedInstance] = {}  # the least recently written first
+        self.oversized: dict[bytes, EncodedInstance] = {}
         self.deferred_commands: list[DeferredCommand] = []
-        self.work = 0  # since the caller last reset it, in keys as Steps count them
-        # Queries can't make an instance resident. Their cache is keyed by the row's bytes, so it is never stale.
-        self._decode_cached = None if cls is None else lru_cache(_DECODE_CACHE_ROWS_MAX)(cls.decode_row)
 
     @property
     def is_empty(self) -> bool:
         """Whether the table has neither instances nor deferred commands."""
         return not (len(self.rows) or self.deferred_commands)
 
-    def residents(self) -> Iterator[tuple[bytes, Instance]]:
+    def residents(self) -> Iterator[tuple[bytes, EncodedInstance]]:
         """Iterate over the keys and states of the residents."""
         return chain(self.oversized.items(), self.active.items())
 
-    # --- commands ---
+    def resident(self, key: bytes) -> EncodedInstance | None:
+        """Return the state of `key` if it is resident."""
+        return self.active.get(key) or self.oversized.get(key)
 
-    def apply(self, now_ms: int, command: InstanceCommand) -> Any:
-        """Run a command at the time `now_ms`, and return its result."""
-        self.work += 1
-        if isinstance(command, CallInstance):
-            return self._run_command(command.key, command.call, now_ms)
-        self._pop_resident(command.key)
-        return self.rows.delete(command.key) is not None
+    def find(self, key: bytes) -> tuple[EncodedInstance, int]:
+        """Return an instance, and the number of its commands. An absent one has ABSENT_TOKEN and no attributes."""
+        item = self.rows.get(key)
+        if item is None:
+            return EncodedInstance(ABSENT_TOKEN, 0, {}), 0
+        return EncodedInstance.from_row(item[0]) if item[0] else self.active.get(key) or self.oversized[key], item[1]
 
-    def _run_command(self, key: bytes, call: bytes, now_ms: int) -> Any:
-        """Run a user's command. If the first command of an instance fails, the instance isn't created."""
-        cls = self.cls
-        assert cls is not None, "a command for a table without its class"
-        row, count = (self.rows.get(key) or (b"", 0))[:2]
-        is_resident = count and not row
-        instance = self._resident_state(key) if is_resident else cls.decode_row(row) if row else cls.create()
-        if now_ms > instance.clock_ms:  # the clock of a shard that was split off may be behind its parent's
-            instance.clock_ms = now_ms
-        result = cls.run_command(instance, count + 1, call)
-        if not count and type(result) is Failure:
-            return result
-        # A failed command is stored too: its rollback may reorder a dict, and rows must behave like residents.
-        if not is_resident and len(row) <= self.residency.small_bytes:
-            row = cls.encode_row(instance)
-        row_bytes = len(row)
-        self.work += row_bytes // _BYTES_PER_KEY
-        if is_resident or row_bytes > self.residency.small_bytes:
-            self._activate(cls, key, instance)
-            row = b""
-        self.rows.put(key, (row, count + 1))
-        return result
+    # --- changes ---
 
-    def _resident_state(self, key: bytes) -> Instance:
-        """Return the state of a resident."""
-        return self.active.get(key) or self.oversized[key]
+    def apply(self, effect: Effect) -> Steps:
+        """Apply an effect in steps, and return True. Return False unless the instance is in the effect's base state."""
+        instance, _ = self.find(effect.key)
+        if instance.token != effect.base:
+            return False
+        if effect.token == ABSENT_TOKEN:  # the first command has failed
+            return True
+        if effect.base == CALLS_TOKEN:  # replicas may hold different bytes, so the effect has all attributes
+            instance = EncodedInstance(CALLS_TOKEN, 0, {})
+        if effect.meanings:
+            self.add_meanings(effect.meanings)
+        yield from instance.apply(effect.changes)
+        instance.token, instance.clock_ms = effect.token, effect.clock_ms
+        if instance.draft is not None and instance.draft.encoded.token != effect.token:
+            instance.draft = None
+        if instance.view is not None:
+            yield from self._update_view(instance, effect.changes)
+        yield from self.store(effect.key, instance, effect.index, effect.changes)
+        return True
 
-    def _pop_resident(self, key: bytes) -> None:
-        """Remove `key` from the residents, if it is among them."""
+    def store(self, key: bytes, instance: EncodedInstance, index: int, changes: Iterable[Change]) -> Iterator[int]:
+        """Store an instance that has had `changes`, in its row or as a resident."""
+        for change in changes:
+            if type(change) is Replace:
+                self.attribute_names[change.attribute] = None
+        before = self.active.pop(key, None) or self.oversized.pop(key, None)
+        if before is None and instance.size_bytes <= self.residency.small_bytes:
+            self.rows.put(key, (instance.to_row(), index))
+            return
+        self.active[key] = instance
+        self.rows.put(key, (b"", index))
+        if instance.view is None:
+            yield from self.prepare_view(instance)
+        if len(self.active) > self.residency.active_max:
+            yield self._evict()
+
+    def delete(self, key: bytes) -> bool:
+        """Remove an instance, and return whether it existed."""
         self.active.pop(key, None)
         self.oversized.pop(key, None)
+        return self.rows.delete(key) is not None
 
-    def _activate(self, cls: InstanceClass, key: bytes, instance: Instance) -> None:
-        """Make `instance` the most recently written resident, and evict another one if there are too many."""
-        self._pop_resident(key)
-        self.active[key] = instance
-        if len(self.active) > self.residency.active_max:
-            self._evict(cls, next(iter(self.active)))
-
-    def _evict(self, cls: InstanceClass, key: bytes) -> None:
-        """Write an active resident back to its row, unless it is too large for a row."""
+    def _evict(self) -> int:
+        """Write the oldest active resident back to its row unless it is too large for one. Return the work in keys."""
+        key = next(iter(self.active))
         instance, item = self.active.pop(key), self.rows.get(key)
         assert item is not None, f"resident {key!r:.80} has no row"
-        size = 0
-        for size in accumulate(len(part) for _, part in cls.encode_parts(instance)):
-            if size > self.residency.row_bytes_max:
-                self.oversized[key] = instance
-                break
-        else:
-            self.rows.put(key, (cls.encode_row(instance), item[1]))
-        self.work += size // _BYTES_PER_KEY
+        if instance.size_bytes > self.residency.row_bytes_max:
+            self.oversized[key] = instance
+            return 1
+        self.rows.put(key, (instance.to_row(), item[1]))
+        return 1 + instance.size_bytes // _BYTES_PER_KEY
 
     def absorb(self, source: "InstanceTable") -> Steps:
         """Add the instances of a table with other keys, in steps."""
         yield from copy_items(source.rows, self.rows)
-        self.attribute_names = tuple(dict.fromkeys(self.attribute_names + source.attribute_names))
+        self.attribute_names |= source.attribute_names
+        self.add_meanings(source.meanings)
         self.active |= source.active
         self.oversized |= source.oversized
         self.deferred_commands += source.deferred_commands
-        while self.cls is not None and len(self.active) > self.residency.active_max:
-            self._evict(self.cls, next(iter(self.active)))
-            work, self.work = self.work, 0
-            yield work
+        while len(self.active) > self.residency.active_max:
+            yield self._evict()
 
-    # --- queries ---
+    def add_meanings(self, meanings: Meanings) -> None:
+        """Record the enum members and fields that are new, and compare all with those of this node's class."""
+        self.meanings = self.meanings | {path: each | self.meanings.get(path, {}) for path, each in meanings.items()}
+        own = {} if self.cls is None else self.cls.meanings
+        self.conflict = _find_conflict(self.meanings, own)
+        self.lacks_meanings = any(each.keys() - self.meanings.get(path, ()) for path, each in own.items())
 
-    def find(self, key: bytes) -> tuple[Instance, int] | None:
-        """Return an instance for a query, and the number of its commands. Return None if it is absent."""
-        assert self._decode_cached is not None, "a query for a table without its class"
-        item = self.rows.get(key)
-        if item is None:
-            return None
-        return self._decode_cached(item[0]) if item[0] else self._resident_state(key), item[1]
+    # --- decoded copies for queries ---
+
+    def prepare_view(self, instance: EncodedInstance) -> Iterator[int]:
+        """Decode a resident in steps if it is so large that decoding it for a query would delay heartbeats."""
+        if self.cls is not None and not self.conflict and instance.size_bytes > self.residency.row_bytes_max:
+            with suppress(Unreadable):  # each call that needs the instance reports it
+                instance.view = yield from self.cls.decode(instance)
+
+    def _update_view(self, instance: EncodedInstance, changes: Sequence[Change]) -> Iterator[int]:
+        """Repeat changes in the view of a resident. Drop the view if this node's class can't read them."""
+        assert self.cls is not None, "a view without a class"
+        view, instance.view = instance.view, None
+        with suppress(Unreadable):
+            yield from self.cls.update(view, instance, changes)
+            instance.view = view
 
     def list_keys(self, query: ListInstances) -> Page:
         """Return a page of keys. Values count toward its size, because a store on disk has to read them."""
@@ -155,3 +172,17 @@ class InstanceTable:
             items.append(KeyValue(key, b"", 0))
             size += len(key) + len(item[0])
         return Page(tuple(items), None)
+
+
+def _find_conflict(stored: Meanings, own: Meanings) -> str:
+    """Say how a class with the meanings `own` would misread data that has the meanings `stored`; "" if it wouldn't."""
+    for path in sorted(stored.keys() & own):
+        members = own[path]
+        for name, value in stored[path].items():
+            if name in members and members[name] != value:
+                return f"{path} was stored with {name} = {value}, which this class makes {members[name]}: restore that"
+            # Text says what it means, so a member may be renamed. A number that has another name may have been reused.
+            if name not in members and value.lstrip("-").isdigit() and value in members.values():
+                other = next(each for each in members if members[each] == value)
+                return f"{path} was stored with {name} = {value}, which this class calls {other}: keep the name {name}"
+    return ""

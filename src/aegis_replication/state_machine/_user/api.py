@@ -17,9 +17,8 @@
         def available(self, sku: str) -> int:
             return self.stock.get(sku, 0)
 
-Replicas agree because each runs the same commands in the same order. So a command may depend on nothing but the state,
-its arguments, and `self.clock_ms` and `self.index`: not on time, randomness (pass it in as an argument), files, the
-network, globals, `id()`, `hash()`, or the order of a set that it makes itself (use `sorted`).
+The leader runs each command, and the log holds what it changed. So a command may use the clock, random numbers and
+libraries, and a later version of the class may do something else.
 """
 
 import copy
@@ -34,24 +33,25 @@ from typing import Any, ClassVar, Concatenate, Self, cast, get_origin, get_type_
 
 import msgspec
 
-from aegis_replication._base.interruptions import raise_unless_own, raise_unless_repeated
+from aegis_replication._base.interruptions import raise_unless_own
 from aegis_replication.errors import UNDECODABLE, InvalidArgument, InvalidCommand, UnreadableResult
 from aegis_replication.state_machine._user.containers import set_defaults
-from aegis_replication.state_machine._user.fields import fill_in_factories, keep_fields, unknown_fields
+from aegis_replication.state_machine._user.fields import keep_fields, unknown_fields
 from aegis_replication.state_machine._user.journal import LOG, CallMode, Journal
 from aegis_replication.state_machine._user.shapes import ChangedByLoading, Codec, Unsupported, shape_of
 from aegis_replication.state_machine._user.signatures import MarkedMethod, P, ProxyCall, R
 from aegis_replication.state_machine._user.type_forms import form_with_records
 from aegis_replication.state_machine.commands import encode_query
-from aegis_replication.state_machine.limits import VALUE_BYTES_HIGHEST
 
 _DECODE_ERRORS = (*UNDECODABLE, UnicodeEncodeError, TypeError, OverflowError)
 """The errors that encoding and decoding raise for arguments of the wrong type."""
 
-_FILLED_BYTES_MAX = VALUE_BYTES_HIGHEST
-"""How large default factories may make a call: as large as the largest value, which always fits into an entry."""
+_METHOD_FIELD = ""
+"""The key of the method's name in a call with arguments by name. No parameter can have it."""
 
 _elements_of = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
+_fields_of = msgspec.msgpack.Decoder(dict[str, msgspec.Raw]).decode
+_astuple = msgspec.structs.astuple
 
 _POST_INIT_ADVICE = "move that change to where the object is created"
 
@@ -63,7 +63,9 @@ _CALL_OPTION_NAMES = {COMMAND_KIND: {"timeout"}, QUERY_KIND: {"timeout", "consis
 
 
 def command(method: Callable[Concatenate[Any, P], R]) -> MarkedMethod[P, R]:
-    """Mark a method that changes the state. Each call is written to the log and runs on every replica.
+    """Mark a method that changes the state. It runs on the leader, and its changes are replicated.
+
+    Each call takes effect once, but may run again if the leader changes, so it should have no other side effects.
 
     If the method raises, its changes are rolled back, and the caller gets CommandFailed with the exception's type and
     message.
@@ -97,13 +99,10 @@ class StateMachine:
     """Declared for type checkers, which see a proxy as this class. Only proxies have the attribute."""
 
     clock_ms: int = 0
-    """The time of the running command in ms since 1970, by the leader's clock: equal on every replica, never falls."""
+    """The time of the running command in ms since 1970, by the leader's clock. It never falls."""
 
     index: int = 0
-    """The position in the log of the running command's entry. Commands of one batch share it.
-
-    In an instance, which may change shards and logs, it is the number of the instance's commands, counted from 1.
-    """
+    """The number of the running command. It rises by one with each command of this object, also with a failed one."""
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
@@ -151,6 +150,9 @@ class StateMachine:
             )
         object.__setattr__(self, name, value)
 
+
+set_state: Callable[[StateMachine, dict[str, Any]], None] = vars(StateMachine)["__dict__"].__set__
+"""Makes a dict the `__dict__` of an object, which `StateMachine.__setattr__` would refuse."""
 
 _NO_DEFAULT: Any = object()
 
@@ -275,17 +277,15 @@ class Method:
         # The type of this method's messages: arrays [name, arguments...].
         self.arguments: type[msgspec.Struct] = _make_message_type(self.name, fields)
         self._decode = msgspec.msgpack.Decoder(self.arguments).decode
+        # The same as maps, which name their arguments.
+        self.named_arguments: type[msgspec.Struct] = msgspec.defstruct(
+            self.name, fields, tag=self.name, tag_field=_METHOD_FIELD, frozen=True, gc=False, forbid_unknown_fields=True
+        )
         # The name of each parameter, and its form if it holds classes with fields.
         self._parameter_forms = [(field[0], form_with_records(field[1])) for field in fields]
         self.has_records = any(form for _, form in self._parameter_forms)
         # The codecs of the parameters that hold classes with __post_init__.
         self._post_init_codecs = {name: Codec(hint) for name, hint, *_ in fields if shape_of(hint).has_post_init}
-        # The type and codec of each parameter that holds fields with their own default factory, by position.
-        self._factory_parameters = {
-            position: (msgspec.inspect.type_info(hint), Codec(hint))
-            for position, (_, hint, *_) in enumerate(fields)
-            if shape_of(hint).has_factories
-        }
         # How many positional arguments a call may have.
         self.positional_count_range = range(sum(len(field) == 2 for field in fields), len(fields) + 1)
         # The types of messages without the last parameters, by how many they have.
@@ -315,32 +315,36 @@ class Method:
     def unknown_fields(self, decoded: Any, call: bytes | msgspec.Raw) -> set[str]:
         """Return the paths of the fields in an encoded call that the types of the parameters lack."""
         found: set[str] = set()
-        arguments = zip(self._parameter_forms, _elements_of(call)[1:], msgspec.structs.astuple(decoded), strict=False)
+        arguments = zip(self._parameter_forms, self._arguments_in(call), _astuple(decoded), strict=False)
         for (name, form), argument, value in arguments:
+            if argument is None:
+                continue
             with suppress(*_DECODE_ERRORS):  # __post_init__ may have set a field to anything
                 if not form or encode_query(value) == bytes(argument):
                     continue
             found |= unknown_fields(form, argument, name)
         return found
 
-    def fill_in_fields(self, arguments: list[msgspec.Raw], *, without: Container[int]) -> list[msgspec.Raw]:
-        """Return encoded arguments with the omitted fields that each replica would take from a default factory.
+    def by_name(self, called: msgspec.Struct, positional_count: int, keywords: Container[str]) -> dict[str, Any]:
+        """Return a message of `build_message` with only the arguments that its caller gave, each under its name."""
+        named = {_METHOD_FIELD: self.name}
+        for position, (name, value) in enumerate(zip(called.__struct_fields__, _astuple(called), strict=True)):
+            if position < positional_count or name in keywords:
+                named[name] = value
+        return named
 
-        An argument stays as it is if its position is in `without`, or if the result would be unreadable or too large
-        for an entry.
-        """
-        filled = arguments.copy()
-        for position, (info, codec) in self._factory_parameters.items():
-            if position >= len(arguments) or position in without:
-                continue
-            given = bytes(arguments[position])
-            bytes_max = _FILLED_BYTES_MAX - sum(map(len, filled)) + len(given)
-            try:
-                filled[position] = msgspec.Raw(_fill_in_argument(info, codec, given, bytes_max))
-            except Exception as error:  # a default may be usable, although its type or __post_init__ rejects its copy
-                raise_unless_repeated(error, _fill_in_argument, info, codec, given, bytes_max)
-                codec.decode(given)  # raises if the factory itself fails, which would stop the replicas
-        return filled
+    def by_position(self, decoded: Any, call: bytes) -> bytes:
+        """Return a call that names its arguments as an array. Omitted ones before the last have their defaults."""
+        given = self._arguments_in(call)
+        count = max((position for position, each in enumerate(given, 1) if each is not None), default=0)
+        pairs = zip(given[:count], _astuple(decoded), strict=False)
+        return encode_query([self.name, *[default if each is None else each for each, default in pairs]])
+
+    def _arguments_in(self, call: bytes | msgspec.Raw) -> Sequence[msgspec.Raw | None]:
+        """Return the arguments of an encoded call in the order of the parameters; None for an omitted one."""
+        if names_arguments(call):
+            return list(map(_fields_of(call).get, self.arguments.__struct_fields__))
+        return _elements_of(call)[1:]
 
     def without_refused_defaults(self, called: msgspec.Struct, refusal: str) -> msgspec.Struct | None:
         """Return a call without the fields that an older node's refusal names, or None unless these have defaults.
@@ -389,7 +393,7 @@ class Method:
     def _decode_result(self, body: bytes) -> Any:
         """Return the result in the body of a reply. Raises the errors of its type."""
         value = self.result.decode(body)
-        # Checked here, because a node that failed the command instead would diverge from older nodes.
+        # Checked here, because a node that failed a logged call instead would diverge from older nodes.
         return self.result.require_stable(value) if self.result.shape.has_post_init else value
 
 
@@ -431,13 +435,19 @@ def resolve_type_hints(annotated: Any, where: str) -> dict[str, Any]:
         raise InvalidArgument(f"{where}: {error}; define the types it uses at the top of its module") from None
 
 
-def _fill_in_argument(info: msgspec.inspect.Type, codec: Codec, given: bytes, bytes_max: int) -> bytes:
-    """Return `given` with its factories' values, if that fits into `bytes_max`. Raises the errors of its type."""
-    again = encode_query(codec.decode(given))
-    if again == given or len(again) > bytes_max:
-        return given
-    codec.decode(complete := fill_in_factories(info, given))
-    return complete if len(complete) <= bytes_max else given
+def names_arguments(call: bytes | msgspec.Raw) -> bool:
+    """Return whether an encoded call is a map, with its arguments by name, and not an array."""
+    first = (call if type(call) is bytes else bytes(memoryview(call)[:1]))[:1]
+    return b"\x80" <= first <= b"\x8f" or first in (b"\xde", b"\xdf")
+
+
+def method_name_in(call: bytes) -> str | None:
+    """Return the name of the method in an encoded call; None if the call is malformed."""
+    try:
+        name = _fields_of(call)[_METHOD_FIELD] if names_arguments(call) else _elements_of(call)[0]
+        return msgspec.msgpack.decode(name, type=str)
+    except (*UNDECODABLE, LookupError):
+        return None
 
 
 def _make_message_type(name: str, fields: list[Any]) -> type[msgspec.Struct]:

@@ -1,7 +1,8 @@
 """The results of users' methods that raise, and the check that such an exception is the method's own.
 
-On the main thread, the exception may come from a signal handler (see `_base.interruptions`). As a command's result, it
-would roll the command back on this replica alone. So a method that has failed runs again, and must fail alike.
+On the main thread, the exception may come from a signal handler (see `_base.interruptions`). A SystemExit must then end
+the program, and no such exception may fail a logged call on one replica alone. So in these two cases, the method runs
+again, and must fail alike.
 """
 
 import re
@@ -77,7 +78,7 @@ def _require_alike(trial: Trial, repetition: Trial) -> None:
         assert error is not None, "two runs that returned are alike"
         error.add_note(
             "This exception did not recur when the command was run again, so a signal handler raised it, or the "
-            "command is not deterministic. The node stopped, and applies the command at its next start."
+            "command is not deterministic. The node has stopped, and has lost nothing that it acknowledged."
         )
         raise error
 

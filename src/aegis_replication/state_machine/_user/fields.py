@@ -1,4 +1,4 @@
-"""Fields in encoded values that are unknown or missing, because another version of the class wrote them.
+"""Fields in encoded values that are unknown, because another version of the class wrote them.
 
 Decoding ignores unknown fields, so they would be lost. A path names a field, such as `lines[*].note` or `point[2]`.
 """
@@ -8,14 +8,13 @@ from itertools import cycle, repeat
 from typing import Any, Final
 
 import msgspec
-from msgspec import NODEFAULT, Raw, inspect
+from msgspec import Raw
 
-from aegis_replication.state_machine._user.type_forms import TypeForm, form_of, record_forms_in
+from aegis_replication.state_machine._user.type_forms import TypeForm, record_forms_in
 
 _PATHS_SHOWN_MAX: Final = 20
 _ARRAY_32, _MAP_32 = b"\xdd", b"\xdf"  # msgpack's headers with a count of four bytes
 _decode_array = msgspec.msgpack.Decoder(list[Raw]).decode
-_encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder().decode
 
 
@@ -53,20 +52,15 @@ def keep_fields(
 ) -> bytes:
     """Return `data` with only those fields for which `keeps(path, whether form has the field)` is true."""
     data = bytes(data)
-    is_map, parts = _split_container(data) if record_forms_in(form) else (False, [])
+    is_map, parts = split_container(data) if record_forms_in(form) else (False, [])
     if not parts:
         return data
-    members: Sequence[Any] = form[1:] if form[0] == "union" else [form]
-    member: Any = next((each for each in members if _form_matches(each, is_map, parts)), None)
-    if member is None:
+    if (member := matching_form(form, is_map, parts)) is None:
         return data
     if member[0] != "fields":  # the keys and values of a dict alternate
         within = zip(cycle(member[1:]), parts, repeat(f"{path}[*]"))
-        return _join_container(
-            is_map, [keep_fields(*each, keeps, checks_forbidden=checks_forbidden) for each in within]
-        )
-    is_strict, tag, tag_field, *fields = member[2:]
-    forms = ({} if tag is None else {tag_field: "tag"}) | {name: each for name, each, _ in fields}
+        return join_container(is_map, [keep_fields(*each, keeps, checks_forbidden=checks_forbidden) for each in within])
+    is_strict, forms = member[2], field_forms(member)
     if is_map:
         pairs = zip(parts[::2], map(_decode, parts[::2]), parts[1::2], strict=True)
         found = [([key], f"{path}.{name}", forms.get(name), part) for key, name, part in pairs]
@@ -79,80 +73,22 @@ def keep_fields(
             raise ValueError(f"the unknown field {field} is forbidden")
         if keeps(field, own is not None):
             kept += [*key, keep_fields(own or "", part, field, keeps, checks_forbidden=checks_forbidden)]
-    return _join_container(is_map, kept)
+    return join_container(is_map, kept)
 
 
-def has_own_factory(field: inspect.Field) -> bool:
-    """Return whether a field's default comes from a function that may give each replica another value."""
-    return field.default_factory not in (NODEFAULT, list, dict, set, frozenset, tuple, bytearray)
+def matching_form(form: TypeForm, is_map: bool, parts: Sequence[bytes | Raw]) -> Any:
+    """Return `form`, or the member of that union, which reads a map or an array with these parts; None if none does."""
+    members: Sequence[Any] = form[1:] if form[0] == "union" else [form]
+    return next((each for each in members if _form_matches(each, is_map, parts)), None)
 
 
-def fill_in_factories(info: inspect.Type, data: bytes | Raw) -> bytes:
-    """Return `data`, a valid value of the type `info`, with a value for each missing field that `has_own_factory`."""
-    is_map, parts = _split_container(data := bytes(data))
-    if not (is_map or parts or data == b"\x90"):  # no container, not even an empty array
-        return data
-    types: Iterable[inspect.Type]
-    match info:
-        case inspect.Metadata(type=inner):
-            return fill_in_factories(inner, data)
-        case inspect.UnionType(types=members):
-            member = next((each for each in members if _form_matches(form_of(each), is_map, parts)), None)
-            return data if member is None else fill_in_factories(member, data)
-        case inspect.CollectionType() | inspect.DictType() if not record_forms_in(form_of(info)):
-            return data
-        case inspect.CollectionType(item_type=item):
-            types = repeat(item)
-        case inspect.TupleType():
-            types = info.item_types
-        case inspect.DictType():
-            types = cycle((info.key_type, info.value_type))
-        case inspect.StructType() | inspect.DataclassType() | inspect.NamedTupleType() | inspect.TypedDictType():
-            return _fill_in_record(info.fields, is_map, parts, has_tag=getattr(info, "tag", None) is not None)
-        case _:
-            return data
-    return _join_container(is_map, list(map(fill_in_factories, types, parts)))
+def field_forms(record: Any) -> dict[Any, TypeForm]:
+    """Return the form of each field in the form of a class, in order. A tag counts as the first field."""
+    tag, tag_field, *fields = record[3:]
+    return ({} if tag is None else {tag_field: "tag"}) | {name: each for name, each, _ in fields}
 
 
-def _fill_in_record(fields: Sequence[inspect.Field], is_map: bool, parts: list[Raw], *, has_tag: bool) -> bytes:
-    """Do what `fill_in_factories` does for the parts of one object with these fields."""
-    names = map(_decode, parts[::2]) if is_map else [None] * has_tag + [field.encode_name for field in fields]
-    values: dict[Any, bytes | Raw] = dict(zip(names, parts[1::2] if is_map else parts, strict=False))
-    for position, field in enumerate(fields):
-        if field.encode_name in values:
-            values[field.encode_name] = fill_in_factories(field.type, values[field.encode_name])
-        elif any(map(has_own_factory, [field] if is_map else fields[position:])):  # an array can't have gaps
-            default = field.default if field.default_factory is NODEFAULT else field.default_factory()
-            values[field.encode_name] = strip_unknown_fields(form_of(field.type), _encode(default))
-    if is_map:
-        return _join_container(True, [part for name, value in values.items() for part in (_encode(name), value)])
-    return _join_container(False, list(values.values()))
-
-
-def sort_map_items(data: bytes | Raw) -> bytes:
-    """Return `data` with the items of each map sorted, so that equal dicts give equal bytes."""
-    is_map, parts = _split_container(data := bytes(data))
-    inner = list(map(sort_map_items, parts))
-    if is_map:
-        inner = [part for item in sorted(zip(inner[::2], inner[1::2], strict=True)) for part in item]
-    return _join_container(is_map, inner) if parts else data
-
-
-def mark_all_fields_required(call: Sequence[bytes | Raw]) -> bytes:
-    """Return the call with these elements as a log holds it if no replica may ignore a field of its arguments.
-
-    The mark is the longest form of the array's header, which decodes like the usual one. Calls without it may hold
-    fields that are meant to be ignored: defaults in a rolling update, and whatever earlier releases have logged.
-    """
-    return _join_container(False, call)
-
-
-def requires_all_fields(call: bytes | Raw) -> bool:
-    """Return whether `mark_all_fields_required` wrote a call."""
-    return memoryview(call)[0] == _ARRAY_32[0]
-
-
-def _form_matches(form: Any, is_map: bool, parts: list[Raw]) -> bool:
+def _form_matches(form: Any, is_map: bool, parts: Sequence[bytes | Raw]) -> bool:
     """Return whether `form` is the type that reads a map or an array with these parts."""
     if form[0] != "fields":
         return form[0] in (("dict",) if is_map else ("list", "tuple"))
@@ -164,7 +100,7 @@ def _form_matches(form: Any, is_map: bool, parts: list[Raw]) -> bool:
     return not tags or bool(_decode(tags[0]) == tag)
 
 
-def _split_container(data: bytes) -> tuple[bool, list[Raw]]:
+def split_container(data: bytes) -> tuple[bool, list[Raw]]:
     """Return whether `data` is a map, and its keys and values or its elements. Other values have no parts."""
     first = data[0]
     if 0x90 <= first <= 0x9F or first in (0xDC, 0xDD):
@@ -177,7 +113,7 @@ def _split_container(data: bytes) -> tuple[bool, list[Raw]]:
     return True, _decode_array(_ARRAY_32 + (2 * count).to_bytes(4) + data[start:])
 
 
-def _join_container(is_map: bool, parts: Sequence[bytes | Raw]) -> bytes:
-    """Return the map or array that `_split_container` would divide into `parts`."""
+def join_container(is_map: bool, parts: Sequence[bytes | Raw]) -> bytes:
+    """Return the map or array that `split_container` would divide into `parts`."""
     header = _MAP_32 + (len(parts) // 2).to_bytes(4) if is_map else _ARRAY_32 + len(parts).to_bytes(4)
     return b"".join((header, *parts))

@@ -1,4 +1,4 @@
-"""The undo journal, which rolls back the changes of a user's command if the command raises.
+"""The undo journal, which tells what a user's command has changed, and rolls that back if the command raises.
 
 While a command runs, the journal keeps the old value of each key of a dict attribute that the command wrote (or got a
 mutable value of), and of each other attribute that it wrote (or got, if its value is mutable). When the command
@@ -8,13 +8,12 @@ snapshot. So each state can be saved, and a replica that restores it has the sam
 
 import logging
 from collections.abc import Callable, Iterable, Iterator
-from contextvars import ContextVar
 from enum import Enum
 from functools import cache
 from typing import Any, NamedTuple
-from weakref import ref
 
 from aegis_replication._base.interruptions import raise_unless_repeated
+from aegis_replication.state_machine._instances.classes import IS_OTHER_THREAD
 from aegis_replication.state_machine._user.containers import ManagedDict, find_unpreserved_type, instead_of
 from aegis_replication.state_machine._user.ordered_sets import OrderedKeys
 from aegis_replication.state_machine._user.shapes import Codec
@@ -23,12 +22,6 @@ LOG = logging.getLogger("aegis.state_machine")
 
 ABSENT = object()
 """In place of the old value of a key that wasn't there."""
-
-IS_OTHER_THREAD = ContextVar[Callable[[], bool]]("aegis_is_other_thread", default=bool)
-"""Returns True for a query outside the node's thread. It must not write, even while the journal is that of a command.
-
-It isn't a flag, because the node inherits the context of a call that the query or a signal handler makes.
-"""
 
 
 class CallMode(Enum):
@@ -46,14 +39,13 @@ class ReadOnly(TypeError):
 class Journal:
     """The changes that the running command has made to one machine."""
 
-    __slots__ = ("tracked_dicts", "attributes", "mode", "can_repeat")
+    __slots__ = ("tracked_dicts", "attributes", "mode")
 
     def __init__(self) -> None:
         self.mode = CallMode.NOTHING
-        self.can_repeat = True  # False if a rollback would leave a change behind, which a repetition would double
         # Attributes that were or may have been changed. The first function of each puts the old value back, the second
-        # one settles the new value and returns whether it differs.
-        self.attributes: dict[str, tuple[Callable[[], Any], Callable[[], bool]]] = {}
+        # one settles the new value and returns whether it differs. Then follows the old value, encoded if mutable.
+        self.attributes: dict[str, tuple[Callable[[], Any], Callable[[], bool], Any]] = {}
         # Dict attributes of which single keys were or may have been changed.
         self.tracked_dicts: list[TrackedDict] = []
 
@@ -78,17 +70,21 @@ class Journal:
         is_changed = False
         for changed in self.tracked_dicts:
             is_changed |= changed.settle()
-        for _, settle in self.attributes.values():
+        for _, settle, _ in self.attributes.values():
             is_changed |= settle()
         return is_changed
 
     def rollback(self) -> None:
-        """Undo all changes."""
+        """Undo all changes, and end."""
+        self.undo()
+        self.end()
+
+    def undo(self) -> None:
+        """Undo all changes. The records stay until `end`."""
         for changed in self.tracked_dicts:
             changed.undo()
-        for undo, _ in self.attributes.values():
+        for undo, _, _ in self.attributes.values():
             undo()
-        self.end()
 
     def removals(self) -> "list[Removal]":
         """Return the keys that the running command has removed from each dict."""
@@ -106,7 +102,6 @@ class Journal:
                 changed.insertions = None  # most of its keys are gone, and it would keep them alive
         self.tracked_dicts, self.attributes = [], {}
         self.mode = CallMode.NOTHING
-        self.can_repeat = True
 
 
 class Removal(NamedTuple):
@@ -144,22 +139,6 @@ def warn_of_unpreserved_type(where: str, value: Any, *, has_parts: bool) -> None
 def _warn_once(where: str, name: str) -> None:
     """Log the warning once for each attribute and type."""
     LOG.warning("%s was given a %s, which becomes a builtin type after the command: %s", where, name, instead_of(name))
-
-
-class FrozenItems:
-    """The items of a dict as they were when this object was made, while commands go on changing values in place.
-
-    Nothing is encoded in advance. Before a value changes, its bytes are made anyway, to put it back if the command
-    raises. They are kept here too.
-    """
-
-    __slots__ = ("__weakref__", "before", "keys", "values")
-
-    def __init__(self, items: dict[Any, Any]) -> None:
-        self.keys, self.values = list(dict.keys(items)), list(dict.values(items))
-        # The former bytes of values that may have changed since, by `id` of the value. `values` keeps these alive, so
-        # that no other value gets the same `id`.
-        self.before: dict[int, bytes] = {}
 
 
 class TrackedDict(ManagedDict):
@@ -247,11 +226,21 @@ class TrackedDict(ManagedDict):
             type(settled) is not type(self._keys.in_order(key)) or self._keys.encode(settled) != self._keys.encode(key)
         ):
             raise TypeError(f"{self._name}[{key!r}]: this key would come back as {settled!r}")
+        if settled != key and settled != self._keys.normalized(settled):
+            raise TypeError(f"{self._name}[{key!r}]: a key must be equal to its copy, and a NaN isn't")
         return settled
 
     def _make_undo_record(self, value: Any) -> Any:
         """Return the undo record for `_value_from_undo_record`. An immutable value is its own record."""
         return value
+
+    def encoded(self, saved: Any) -> bytes:
+        """Return the bytes of the value that `_make_undo_record` was given."""
+        return self._value_codec.encode(saved)
+
+    def stored_key(self, key: Any) -> Any:
+        """Return the key of this dict that equals `key`, and may have other bytes."""
+        return key if type(key) is self._keys.exact_type is not float else _find_equal_key(self, key)
 
     def _value_from_undo_record(self, saved: Any) -> Any:
         """Return the value that `_make_undo_record` was given, or an equal one."""
@@ -269,9 +258,7 @@ class TrackedDict(ManagedDict):
     def __setitem__(self, key: Any, value: Any) -> None:
         self.touch(key)
         if key not in self:
-            given, key = key, self._normalize_key(key)
-            if key is not given and key != given:  # a NaN, which `undo` won't find
-                self.journal.can_repeat = False
+            key = self._normalize_key(key)
             if self.insertions is not None:
                 self.insertions.append(key)
         dict.__setitem__(self, key, value)
@@ -283,7 +270,7 @@ class TrackedDict(ManagedDict):
         """Remove a key and return its value, as a dict does."""
         self.touch(key)
         if self.undo_records[key] is not ABSENT and key not in self.removed_keys:
-            self._note_removal(key, _find_equal_key(self, key))
+            self._note_removal(key, self.stored_key(key))
         return dict.pop(self, key, *default)
 
     def popitem(self) -> tuple[Any, Any]:
@@ -317,10 +304,6 @@ class TrackedDict(ManagedDict):
             self.popitem()
 
     # --- methods that return copies ---
-
-    def freeze(self) -> FrozenItems:
-        """Return the items as they are now, for a snapshot."""
-        return FrozenItems(self)
 
     def keys(self) -> Any:
         """Return the keys. Sets made of them have the same order on all replicas."""
@@ -380,26 +363,16 @@ class TrackedDictOfMutables(TrackedDict):
     It has an `__iter__` of its own, since C code otherwise copies a dict subclass without calling its methods.
     """
 
-    __slots__ = ("_frozen_views",)
-
-    def __init__(self, *arguments: Any) -> None:
-        super().__init__(*arguments)
-        # The copies that are still being written to snapshots.
-        self._frozen_views: list[ref[FrozenItems]] = []
-
-    def freeze(self) -> FrozenItems:
-        """Return the items as they are now, and keep the bytes of values that change before these are written."""
-        frozen = super().freeze()
-        self._frozen_views.append(ref(frozen, self._frozen_views.remove))
-        return frozen
+    __slots__ = ()
 
     def _make_undo_record(self, value: Any) -> Any:
         """Return the value, to recognise it, and its bytes."""
-        encoded = self._value_codec.encode(value)
-        for each in self._frozen_views:
-            if (frozen := each()) is not None:
-                frozen.before.setdefault(id(value), encoded)
-        return value, encoded
+        return value, self._value_codec.encode(value)
+
+    def encoded(self, saved: Any) -> bytes:
+        """Return the bytes of the value that `_make_undo_record` was given."""
+        data: bytes = saved[1]
+        return data
 
     def _value_from_undo_record(self, saved: Any) -> Any:
         """Return a value equal to the one that `_make_undo_record` was given."""

@@ -1,14 +1,15 @@
 """The programs of a group's members. A leader logs only commands that all of them can read.
 
-In a rolling update, two versions of a replicated class run at the same time. A command that one of them can't read
-would stop that replica. So each node describes in its handshakes which commands its program reads. A leader refuses a
-command that some member can't read before it is in the log, and names the member.
+In a rolling update, two versions of a machine run at the same time. A command that one of them can't read would stop
+that replica. So each node describes in its handshakes which commands its program reads. A leader refuses a command that
+some member can't read before it is in the log, and names the member.
 
 The leader also completes commands. Callers leave out parameters that they give no value for. The entry holds the
 leader's defaults for these, so that all replicas use the same. A parameter that some member doesn't know yet stays out,
-and the other members use their own default for it. Likewise, a member may ignore a field of an argument that has its
-default. If no member needs to, the leader marks the command as exact, and a class that lacks one of its fields stops.
-It then also logs the omitted fields that have a default factory, such as `uuid4`.
+and the other members use their own default for it.
+
+This concerns commands that every replica runs: those of a machine with its own handlers, and the logged calls of users'
+classes before FORMAT_EFFECTS. Any member can apply an effect.
 
 The description of a key-value machine is followed by those of its classes. Earlier releases ignore that part.
 """
@@ -27,19 +28,16 @@ from aegis_replication._base.interruptions import report_to_program
 from aegis_replication.errors import UNDECODABLE, InvalidCommand
 from aegis_replication.state_machine._instances.messages import CallInstance, InstanceCommand
 from aegis_replication.state_machine._instances.state import explain_missing
-from aegis_replication.state_machine._user.api import StateMachine, resolve_type_hints
 from aegis_replication.state_machine._user.containers import set_defaults
 from aegis_replication.state_machine._user.fields import (
-    mark_all_fields_required,
     strip_ignored_fields,
     strip_unknown_fields,
 )
-from aegis_replication.state_machine._user.instance_classes import classes_of, runners_of
-from aegis_replication.state_machine._user.machine import UPDATE_NODES_FIRST_ADVICE, UserMachine
-from aegis_replication.state_machine._user.shapes import encoding_mark
-from aegis_replication.state_machine._user.type_forms import TypeForm, form_of, record_forms_in, type_from_form
-from aegis_replication.state_machine.base import COMPARABLE_FORMAT, Machine, wrapped_by
-from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES
+from aegis_replication.state_machine._user.instance_classes import runners_of
+from aegis_replication.state_machine._user.machine import UserMachine
+from aegis_replication.state_machine._user.runner import UPDATE_NODES_FIRST_ADVICE, ClassRunner
+from aegis_replication.state_machine._user.type_forms import TypeForm, form_of, type_from_form
+from aegis_replication.state_machine.base import COMPARABLE_FORMAT, Machine, MachineBase, wrapped_by
 from aegis_replication.state_machine.sessions import SessionMachine
 
 _DECOMPRESSED_BYTES_MAX: Final = 256 * 1024
@@ -47,12 +45,6 @@ _DECOMPRESSED_BYTES_MAX: Final = 256 * 1024
 
 _DESCRIPTION_BYTES_MAX: Final = 3_000
 """The space in a handshake for the descriptions of a key-value machine and its classes."""
-
-MIXED_PYTHON_WARNING: Final = (
-    "a command may give different results, such as sums of floats, and make the replicas diverge; upgrade all nodes "
-    "soon"
-)
-"""Why one class should not run on several minor versions of Python for long."""
 
 _encode = msgspec.msgpack.Encoder(order="deterministic").encode
 _decode_untyped = msgspec.msgpack.Decoder().decode
@@ -93,7 +85,7 @@ _DESCRIPTION_DECODER: Final = msgspec.msgpack.Decoder(tuple[str, list[Command]])
 
 def describe_commands(machine: Machine) -> bytes:
     """Describe the commands that `machine` reads, for handshakes; b"" if they can't be described."""
-    inner = wrapped_by(machine)
+    inner = _logged_by(machine)
     try:
         commands = [_describe_command(kind) for kind in inner.handlers]
     except (TypeError, RecursionError, AttributeError):
@@ -110,7 +102,7 @@ def _describe_classes(machine: Machine, bytes_max: int) -> bytes:
 
     If they exceed `bytes_max`, the largest ones are replaced by digests, and if that isn't enough, they are only named.
     """
-    classes = {runner.kind: describe_commands(SessionMachine(runner)) for runner in runners_of(machine)}
+    classes = {runner.kind: describe_commands(_machine_of_calls(runner)) for runner in runners_of(machine)}
     names = sorted(classes, key=lambda name: -len(classes[name]))
     for name in names:
         if len(_encode(classes)) > bytes_max:
@@ -135,30 +127,36 @@ def machine_names(description: bytes) -> tuple[str, ...]:
 def state_format(machine: Machine) -> int:
     """Return a number for the way in which `comparable_pieces` writes the state of `machine`.
 
-    Only replicas with the same number can be compared. The state of a user's class begins with the name of the class.
-    An object in it is written with all fields that its class has, and a later version of the class may have more.
+    Only replicas with the same number can be compared. Releases without effects compare users' classes differently.
     """
     inner = wrapped_by(machine)
     if version := inner.comparable_format:
         return COMPARABLE_FORMAT + (version << 8)
-    if isinstance(inner, UserMachine):
-        state = inner.machine
-        filled = b"defaults" if inner.has_defaults else b""  # earlier releases compare without filling them in
-        return COMPARABLE_FORMAT + (crc32(type(state).__name__.encode() + _record_forms_of(type(state)) + filled) << 8)
-    return COMPARABLE_FORMAT + (crc32(b"".join(map(_record_forms_of, classes_of(machine)))) << 8)
+    has_classes = isinstance(inner, UserMachine) or runners_of(machine)
+    return COMPARABLE_FORMAT + (crc32(f"effects of {inner.kind}".encode()) << 8 if has_classes else 0)
 
 
-def _record_forms_of(cls: type[StateMachine]) -> bytes:
-    """Return the encoded forms of all classes with fields that the state of `cls` holds."""
-    hints = resolve_type_hints(cls, cls.__qualname__)
-    forms = [form_of(msgspec.inspect.type_info(hints[name])) for name in cls._aegis_attributes]
-    marks = {encoding_mark(hints[name]) for name in cls._aegis_attributes}
-    return b"".join(sorted({_encode(record) for form in forms for record in record_forms_in(form)} | marks))
+class _LoggedCalls(MachineBase):
+    """The calls of a user's class that a log may hold, as a machine that can only decode them."""
+
+    def __init__(self, runner: ClassRunner) -> None:
+        self.kind, self.runner = runner.kind, runner
+        self.handlers = {method.arguments: self.check for method in runner.commands}
+
+    def check(self, command: Any) -> None:
+        """Check nothing: decoding has checked the types."""
 
 
-def minor_version(python: str) -> str:
-    """Return the minor version of a version of Python, such as "3.12" for "3.12.4"."""
-    return ".".join(python.split(".")[:2])
+def _machine_of_calls(runner: ClassRunner) -> Machine:
+    """Return a machine that reads the logged calls of a class."""
+    calls: Any = _LoggedCalls(runner)
+    return SessionMachine(calls)
+
+
+def _logged_by(machine: Machine) -> MachineBase:
+    """Return the part of `machine` whose handlers are the commands that every member must read."""
+    inner = wrapped_by(machine)
+    return _LoggedCalls(inner.runner) if isinstance(inner, UserMachine) else inner
 
 
 @lru_cache(maxsize=1024)
@@ -242,7 +240,7 @@ class MemberPrograms:
     """The commands that each member of a group can decode. A leader checks them before logging a command."""
 
     def __init__(self, machine: Machine) -> None:
-        inner = wrapped_by(machine)
+        inner = _logged_by(machine)
         # The kind of this node's machine: the name of a user's class, or "key-value".
         self.kind: str = inner.kind or type(machine).__name__
         # The description of this node's own program, and what that says; b"" and None if it can't be described.
@@ -256,8 +254,8 @@ class MemberPrograms:
         commands = self._own_program.commands.values() if self._own_program is not None else ()
         optional = [each for each in commands if not all(parameter.is_required for parameter in each.parameters)]
         self._has_defaults = any(type(command.tag) is str for command in optional)
-        # The user's class, if its parameters hold classes with fields.
-        self._user_machine = inner if isinstance(inner, UserMachine) and inner.with_records else None
+        # The user's class, if the commands are its calls.
+        self._runner = inner.runner if isinstance(inner, _LoggedCalls) else None
         # The description that each other member sent last. It holds while the member is away: it may return unchanged.
         self._descriptions: dict[NodeId, bytes] = {}
         # Members whose program reads other commands than this one; None if it doesn't say which.
@@ -267,7 +265,7 @@ class MemberPrograms:
         self._member_count = 1
         self._machine = machine
         # For each class of a key-value machine, the members' versions of it.
-        self._classes = {runner.kind: MemberPrograms(SessionMachine(runner)) for runner in runners_of(machine)}
+        self._classes = {runner.kind: MemberPrograms(_machine_of_calls(runner)) for runner in runners_of(machine)}
 
     def record_member_program(self, node: NodeId, description: bytes) -> None:
         """Note which commands another member's program reads, as it describes them itself."""
@@ -297,40 +295,28 @@ class MemberPrograms:
     def complete(self, command: bytes) -> bytes:
         """Return a checked command as it goes into the log: with defaults for the parameters that all members know.
 
-        Raises InvalidCommand if some member can't read it, and says what that member's program lacks. Members that were
-        started with another machine don't matter, and stop applying, if most members are known to have this leader's
-        machine. Else the mistake may be this leader's. Then it refuses the command, which would stop the others.
+        Raises InvalidCommand if some member can't read it, and says what that member's program lacks.
         """
         if not (
             self._own_program
-            and (self._has_defaults or self._user_machine or self._differing_programs or self._other_machines)
+            and (self._has_defaults or self._runner or self._differing_programs or self._other_machines)
         ):
             return command
         session, sequence, floor, body = _COMMAND_DECODER.decode(command)
         if bytes(body) == _NIL:
             return command
-        alike = 1 + len(self._descriptions) - len(self._other_machines)
-        if self._other_machines and 2 * alike <= self._member_count:
-            other = min(self._other_machines)
-            raise InvalidCommand(f"{self._describe_wrong_machine(other, 'the leader')}. Nothing was done")
+        self.require_same_machine()
         try:
             tag, *given = _PARTS_DECODER.decode(body)
         except msgspec.ValidationError:  # a struct without `array_like`, whose fields have no positions to compare
             return command
         asked = self._own_program.commands[msgspec.msgpack.decode(tag)]
-        method = (
-            self._user_machine.with_records.get(self._command_types_by_tag[asked.tag]) if self._user_machine else None
-        )
         try:
-            if method is not None:
+            if self._runner is not None:
                 self._require_known_fields(body)
-            elif len(given) == len(asked.parameters) and not self._differing_programs:
+            if len(given) == len(asked.parameters) and not self._differing_programs:
                 return command
             arguments = self._agree_on_arguments(asked, body, given)
-            differing = self._differing_positions(asked) if method is not None else ()
-            is_exact = method is not None and not differing
-            if method is not None and None not in self._differing_programs.values():
-                arguments = method.fill_in_fields(arguments, without=differing)
         except InvalidCommand:
             raise
         except Exception as error:  # a default factory or __post_init__ may raise now, although it didn't in the check
@@ -338,23 +324,22 @@ class MemberPrograms:
             raise InvalidCommand(
                 f"{self.kind}.{asked.name}: building its arguments raised {error!r}. Nothing was done"
             ) from None
-        call = [tag, *arguments]
-        return _encode((session, sequence, floor, msgspec.Raw(mark_all_fields_required(call)) if is_exact else call))
+        return _encode((session, sequence, floor, [tag, *arguments]))
 
-    def _differing_positions(self, asked: Command) -> set[int]:
-        """Return the positions of the parameters that hold classes with fields, and have another type on a member."""
-        return {
-            position
-            for program in filter(None, self._differing_programs.values())
-            for position, other in enumerate(program.commands[asked.tag].parameters[: len(asked.parameters)])
-            if other.form != (own := asked.parameters[position].form) and record_forms_in(own)
-        }
+    def require_same_machine(self) -> None:
+        """Raise InvalidCommand if a member has another machine, unless most members are known to have this leader's.
+
+        In that case the others stop applying. Else the mistake may be this leader's, whose commands would stop them.
+        """
+        if self._other_machines and 2 * (1 + len(self._descriptions) - len(self._other_machines)) <= self._member_count:
+            other = min(self._other_machines)
+            raise InvalidCommand(f"{self._describe_wrong_machine(other, 'the leader')}. Nothing was done")
 
     def _require_known_fields(self, body: msgspec.Raw) -> None:
         """Raise InvalidCommand if the arguments of a call have fields that this node's class would ignore."""
-        assert self._user_machine is not None, "only the calls of a user's class are checked"
+        assert self._runner is not None, "only the calls of a user's class are checked"
         try:
-            why = self._user_machine.explain_unknown_fields(self._decode.decode(body), body)
+            why = self._runner.explain_unknown_fields(self._decode.decode(body), body)
         except UNDECODABLE as error:
             raise InvalidCommand(f"not a command of {self.kind}: {error}") from None
         if why:
@@ -394,28 +379,27 @@ class MemberPrograms:
             ) from None
         return msgspec.Raw(strip_unknown_fields(parameter.form, encoded))  # such as those of a subclass
 
-    def fill_in_instance_defaults(self, command: bytes, asked: InstanceCommand, leader: NodeId) -> bytes:
-        """Check and complete the call within a command whose decoded body is `asked`, as `complete` does for others.
+    def complete_call(self, asked: InstanceCommand, leader: NodeId) -> Any:
+        """Return a call of a user's class, or a deletion, as a log without effects holds it; see `complete`.
 
         Raises InvalidCommand if the call is malformed, or if a member lacks the class or can't read the call.
         """
-        name, versions = asked.class_name, self._classes.get(asked.class_name)
-        if versions is None:
+        name, is_sole = asked.class_name, self._runner is not None
+        versions = self if is_sole else self._classes.get(name)
+        if versions is None or versions._runner is None:
             raise InvalidCommand(f"{explain_missing(leader, name)}. Nothing was done")
-        for node, program in self._differing_programs.items():
+        for node, program in () if is_sole else self._differing_programs.items():
             if program is not None and name not in program.classes:
                 raise InvalidCommand(f"{explain_missing(node, name)}. Nothing was done")
         if not isinstance(asked, CallInstance):
-            return command
-        call = _NO_SESSION_PREFIX + asked.call
+            return asked
+        command = _NO_SESSION_PREFIX + versions._runner.by_position(asked.call)
         try:
-            versions._machine.check(call)
+            versions._machine.check(command)
         except InvalidCommand as error:
-            raise InvalidCommand(versions.explain_unknown_command(call, leader) or str(error)) from None
-        if (completed := versions.complete(call)) is call:
-            return command
-        body = CallInstance(name, asked.key, completed.removeprefix(_NO_SESSION_PREFIX))
-        return _encode((*_COMMAND_DECODER.decode(command)[:3], body))
+            raise InvalidCommand(versions.explain_unknown_command(command, leader) or str(error)) from None
+        call = versions.complete(command).removeprefix(_NO_SESSION_PREFIX)
+        return msgspec.Raw(call) if is_sole else CallInstance(name, asked.key, call)
 
     def descriptions_of(self, members: Collection[NodeId]) -> set[bytes]:
         """Return this node's description, and the last one of each of `members`, even if it is disconnected."""
@@ -426,11 +410,6 @@ class MemberPrograms:
         formats = {tag: getattr(kind, "format_lowest", None) for tag, kind in self._command_types_by_tag.items()}
         # The format of a batch is a property, because it depends on the operations.
         return {tag for tag, lowest in formats.items() if isinstance(lowest, int) and lowest > entry_format}
-
-    @property
-    def user_classes(self) -> list[str]:
-        """The names of the users' classes that this node runs in the group."""
-        return list(self._classes) if self.kind == KEYS_AND_VALUES else [self.kind]
 
     def explain_own_wrong_machine(self) -> str:
         """Say, for operators, that most members replicate one other machine than this node; "" if they don't.

@@ -4,11 +4,9 @@ msgspec encodes and decodes all values by their annotation. Types that it would 
 bare `dict`, `Any`, a class that it doesn't know) are refused before anything is stored.
 """
 
-import logging
 from collections.abc import Callable
-from functools import cache
 from operator import or_
-from typing import Annotated, Any, NamedTuple, get_args, get_origin
+from typing import Annotated, Any, Final, NamedTuple, get_args, get_origin
 
 import msgspec
 from msgspec import inspect
@@ -21,9 +19,7 @@ from aegis_replication.state_machine._user.containers import (
     needs_copy,
     set_defaults,
 )
-from aegis_replication.state_machine._user.default_filling import make_default_filler
-from aegis_replication.state_machine._user.fields import format_field_paths, has_own_factory, unknown_fields
-from aegis_replication.state_machine._user.type_forms import form_with_records
+from aegis_replication.state_machine._user.type_forms import form_of, form_with_records
 
 INT64_RANGE = range(-(2**63), 2**63)
 
@@ -31,6 +27,7 @@ RESULT_BYTES_MAX = 8 * 1024 * 1024
 """How many bytes of a result one packet to a client can hold."""
 
 _FIXED_SIZE_TYPES = frozenset((bool, int, float, type(None)))
+_CONSTANT_FACTORIES: Final = (msgspec.NODEFAULT, list, dict, set, frozenset, tuple, bytearray)
 
 
 class Shape(NamedTuple):
@@ -105,14 +102,6 @@ def shape_of_call(arguments: type) -> Shape:
     return _ShapeVisitor().visit(_type_info(arguments))
 
 
-def encoding_mark(hint: Any) -> bytes:
-    """Return a suffix for digests of the type `hint`, which is empty unless earlier releases encode it differently.
-
-    They share a mutable default among values, and msgspec may omit a field that holds the default, but not a copy.
-    """
-    return b"copies" if _ShapeVisitor().visit(_type_info(hint)).shared_default_ids else b""
-
-
 def key_and_value(hint: Any) -> tuple[Any, Any] | None:
     """Return the types of keys and values of a plain dict[...]; None for any other type. Raises Unsupported."""
     info = _type_info(hint)
@@ -121,6 +110,36 @@ def key_and_value(hint: Any) -> tuple[Any, Any] | None:
     if not plain or len(arguments) != 2:
         return None
     return key_and_value(arguments[0]) if get_origin(hint) is Annotated else (arguments[0], arguments[1])
+
+
+def without_aliases(hint: Any) -> Any:
+    """Return the type that `hint` names, if it is a NewType, a `type` alias, Final, or Annotated without limits."""
+    origin = get_origin(hint)
+    if hasattr(hint, "__supertype__"):
+        return without_aliases(hint.__supertype__)
+    if origin is Final or (origin is Annotated and _is_unlimited_dict(_type_info(hint))):
+        return without_aliases(get_args(hint)[0])
+    if type(alias := origin or hint).__name__ == "TypeAliasType":
+        given = dict(zip(alias.__type_params__, get_args(hint), strict=False))
+        parameters = getattr(alias.__value__, "__parameters__", ())
+        return without_aliases(
+            alias.__value__[tuple(map(given.get, parameters))] if given and parameters else alias.__value__
+        )
+    return hint
+
+
+def _is_unlimited_dict(info: inspect.Type) -> bool:
+    """Return whether a type is a dict of any length."""
+    if isinstance(info, inspect.Metadata):
+        return _is_unlimited_dict(info.type)
+    return isinstance(info, inspect.DictType) and info.min_length is None and info.max_length is None
+
+
+def is_dict_only_as_container(hint: Any) -> bool:
+    """Return whether a type admits a dict, but nothing that is encoded as an array, as `dict[str, int] | None` does."""
+    form = form_of(_type_info(hint))
+    members: list[Any] = list(form[1:]) if form[0] == "union" else [form]
+    return [each[0] for each in members if not isinstance(each, str) and each[0] != "values"] == ["dict"]
 
 
 def _type_info(hint: Any) -> inspect.Type:
@@ -194,7 +213,7 @@ class _ShapeVisitor:
         shape = self._visit_all(tuple(field.type for field in fields)).as_container(
             mutable=not frozen,
             has_post_init=hasattr(get_origin(cls) or cls, "__post_init__"),
-            has_factories=any(map(has_own_factory, fields)),
+            has_factories=any(field.default_factory not in _CONSTANT_FACTORIES for field in fields),
             shared_default_ids=frozenset(
                 id(field.default) for field in fields if needs_copy(field.default) and self.visit(field.type).mutable
             ),
@@ -228,20 +247,10 @@ def _has_randomized_hash(item: inspect.Type) -> bool:
     return isinstance(item, (inspect.StrType, inspect.BytesType, inspect.DateType))
 
 
-@cache
-def _warn_of_varying_default(type_name: str) -> None:
-    """Log, once for each type, that loading the same stored value twice has given different values."""
-    logging.getLogger("aegis.state_machine").warning(
-        "a stored %s lacks a field whose default_factory gives another value each time, so the replicas will diverge: "
-        "give the field a constant default, and set it in a command",
-        type_name,
-    )
-
-
 class Codec:
     """Encodes and decodes values of one annotated type. Raises TypeError for values that aren't of this type."""
 
-    __slots__ = ("_decode", "_encode", "_exact_scalar_type", "_fill", "_form", "_hint", "shape")
+    __slots__ = ("_decode", "_encode", "exact_type", "form", "shape")
 
     def __init__(self, hint: Any, *, beside_set: bool = False) -> None:
         """`beside_set` says that snapshots keep each value together with a set, which sorts the dicts in it too."""
@@ -253,10 +262,8 @@ class Codec:
             decode = self._decode
             self._decode = lambda data: copy_defaults(decode(data), default_ids)
         # The annotation if it is a builtin type whose values come back from a snapshot as they are, else None.
-        self._exact_scalar_type: Any = hint if hint in (int, str, bytes, bool, float) else None
-        self._form = form_with_records(hint)
-        self._hint = hint
-        self._fill: Callable[[bytes], bytes] | None = None
+        self.exact_type: Any = hint if hint in (int, str, bytes, bool, float) else None
+        self.form = form_with_records(hint)
 
     def encode(self, value: Any) -> bytes:
         """Return a value as bytes. Equal values give equal bytes.
@@ -282,30 +289,13 @@ class Codec:
         """Return the value that `encode` wrote, for use in a state: its sets have the same order on all replicas."""
         return self.in_order(self.decode(data))
 
-    def decode_all_fields(self, data: bytes) -> Any:
-        """Return the same as `decode_for_state`. Raises TypeError if `data` has fields that the value would lose."""
-        value = self.decode_for_state(data)
-        if self._form and (again := self.encode(value)) != data:  # another version of the class wrote it
-            lost = unknown_fields(self._form, data, "$")
-            if lost and (lost := lost - unknown_fields(self._form, again, "$")):  # which __post_init__ may add
-                raise TypeError(f"its type has no field {format_field_paths(lost)}")
-            if self.shape.has_factories and self.encode(self.decode_for_state(data)) != again:
-                _warn_of_varying_default(str(self._hint))
-        return value
-
-    def with_defaults(self, data: bytes) -> bytes:
-        """Return what `encode` wrote, with the fields that it omits from dataclasses loaded from an older version."""
-        if self._fill is None:  # most codecs never need it
-            self._fill = make_default_filler(self._hint, self._encode)
-        return self._fill(data)
-
     def in_order(self, value: Any) -> Any:
         """Return `value` with the same order on all replicas for its sets, as `decode_for_state` does."""
         return in_order(value) if self.shape.has_text_set else value
 
     def normalized(self, value: Any) -> Any:
         """Return `value` as it would come back from a snapshot. It shares nothing that can change with `value`."""
-        exact = self._exact_scalar_type
+        exact = self.exact_type
         plain = type(value) is exact and (exact is not int or value in INT64_RANGE) and value == value
         if plain and (exact is not str or value.isascii()):  # other text may hold half a surrogate pair
             return value
@@ -334,10 +324,10 @@ class Codec:
         return msgspec.msgpack.decode(self.encode(settled)) if self.shape.has_set else settled
 
 
-class DefaultFillingCodec(Codec):
-    """A Codec whose restored values encode to the same bytes, whichever version of their dataclasses wrote them.
+class StateCodec(Codec):
+    """A Codec for attributes. It sets the fields that a decoded dataclass leaves to the defaults on its class.
 
-    Otherwise a field that an earlier version lacked would stay absent from the encoding.
+    Otherwise such a field would stay absent from the encoding, and a later default would change the stored value.
     """
 
     __slots__ = ()

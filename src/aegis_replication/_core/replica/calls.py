@@ -1,0 +1,338 @@
+"""The leader's part in replicating users' classes: it runs each command, and logs the effect in place of the call.
+
+Commands run in the order of their admission, on drafts: decoded copies of instances that are ahead of the log. So a
+command needn't wait until the one before it is committed. Callers are answered only when the effect is applied, so
+nobody sees an outcome that rests on uncommitted state.
+
+Safety doesn't depend on anything here. A replica applies an effect only to the state that its command ran on, and only
+once for each session and sequence. This module merely avoids making effects that would be refused.
+"""
+
+from collections import deque
+from collections.abc import Generator
+from typing import Any, Final, NamedTuple, Protocol, TypeAlias
+
+import msgspec
+
+from aegis_replication._base.ids import GroupId, NodeId, SessionId
+from aegis_replication._core.consensus.changes import raise_format
+from aegis_replication._core.consensus.raft import Raft
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.replies import Caller, Reply, reply_invalid, reply_with
+from aegis_replication._core.replica.commands import Commands
+from aegis_replication._core.replica.spec import ReplicaLimits
+from aegis_replication.errors import InvalidArgument, InvalidCommand
+from aegis_replication.log import FORMAT_EFFECTS
+from aegis_replication.state_machine._instances.classes import Draft, InstanceClass, Unreadable
+from aegis_replication.state_machine._instances.encoded import ABSENT_TOKEN, CALLS_TOKEN, EncodedInstance
+from aegis_replication.state_machine._instances.messages import (
+    SOLE_KEY,
+    CallInstance,
+    Change,
+    DeleteInstance,
+    Effect,
+    EffectPart,
+    InstanceCommand,
+    SoleCall,
+    SoleEffect,
+    SoleEffectPart,
+)
+from aegis_replication.state_machine._instances.state import Instances, explain_missing
+from aegis_replication.state_machine._user.member_programs import MemberPrograms
+from aegis_replication.state_machine.base import Failure, Machine, SessionCommand
+from aegis_replication.state_machine.commands import encode_command, encode_query
+from aegis_replication.state_machine.key_value import make_history_id
+from aegis_replication.state_machine.sessions import sessions_of
+
+_CALLS_PER_TURN: Final = 64  # of those that have waited. Others run as they arrive, within the time of a turn.
+_NO_STATE: Final = -1  # a token that no instance has
+
+_WAIT: Final = 0
+"""The step of a call that can't go on before another event. Any other step only lets the turn end."""
+
+_Work: TypeAlias = Generator[int, None, Reply | None]
+_Address: TypeAlias = tuple[str, bytes]  # a class name and a key
+
+_split_command = msgspec.msgpack.Decoder(tuple[bytes, int, int, msgspec.Raw]).decode
+
+
+class Leader(Protocol):
+    """The part of a replica that its calls use."""
+
+    node: NodeId
+    group: GroupId
+    raft: Raft
+    machine: Machine
+    commands: Commands
+    programs: MemberPrograms
+    now_ms: float
+    wall_ms: int
+
+    def admit(self, body: bytes, caller: Caller, replies: list[Reply], *, is_urgent: bool = False) -> None:
+        """Queue a checked command for the log, or refuse it."""
+
+
+class _Call(NamedTuple):
+    """A client's command that waits to be run."""
+
+    session: SessionId
+    sequence: int
+    floor: int
+    message: InstanceCommand
+    size_bytes: int
+    caller: Caller
+
+
+class _Logged(NamedTuple):
+    """An effect or a deletion that is on its way through the log."""
+
+    position: int  # it is applied or lost once `Intake.finished_count` has reached this
+    command: tuple[SessionId, int]
+    address: _Address
+    draft: Draft | None  # None after a deletion
+
+
+class Calls:
+    """The calls of users' classes on one replica while it leads. `sole` names the group's `state_machine`, if any."""
+
+    def __init__(self, leader: Leader, instances: Instances, limits: ReplicaLimits, sole: str = "") -> None:
+        self._leader, self.instances, self._limits, self.sole = leader, instances, limits, sole
+        self._intake, self._sessions = leader.commands.intake, sessions_of(leader.machine)
+        self._waiting: deque[_Call] = deque()
+        self._waiting_bytes = 0
+        self._work: _Work | None = None  # what is left of the first waiting call
+        self.is_ready = False  # whether `advance` has work without a further event
+        self._logged: deque[_Logged] = deque()
+        self._logged_commands: set[tuple[SessionId, int]] = set()
+        self._newest: dict[_Address, _Logged] = {}  # the last of `_logged` for each instance
+        self._token = 0  # the last one that was drawn
+        # Whether the applied state and `_logged` together tell the state of each instance at the end of the log.
+        self._is_current = False
+        self._refused_count = 0  # `Instances.refused_count` when that was checked last
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether `advance` must be called after entries were applied."""
+        return bool(self._waiting or self._logged)
+
+    def add(self, command: SessionCommand[Any], body: bytes, caller: Caller, replies: list[Reply]) -> None:
+        """Run a client's command, or queue it behind others. Raises InvalidCommand."""
+        session, sequence, floor, message = command
+        if self.sole:
+            self._leader.programs.require_same_machine()
+            call = message.call if type(message) is SoleCall else bytes(_split_command(body)[3])
+            message = CallInstance(self.sole, SOLE_KEY, call)
+        bytes_max = self._leader.raft.config.max_uncommitted_bytes
+        if len(self._waiting) >= self._limits.waiting_commands or self._waiting_bytes >= bytes_max:
+            replies.append(reply_with(caller, wire.OVERLOADED, f"{len(self._waiting):,} calls wait: try again later"))
+            return
+        self._waiting.append(_Call(session, sequence, floor, message, len(body), caller))
+        self._waiting_bytes += len(body)
+        if len(self._waiting) == 1:
+            self._run_waiting(replies)
+
+    def advance(self, replies: list[Reply]) -> None:
+        """Forget the effects that have been applied, and run waiting calls."""
+        self.is_ready = False
+        if self._leader.commands.unfinished_entry is None:
+            self._forget_finished()
+            self._run_waiting(replies)
+
+    def take_all(self) -> list[Caller]:
+        """Forget all drafts, and remove the waiting calls, none of which has had an effect. Return their callers."""
+        callers = [each.caller for each in self._waiting]
+        self._waiting, self._logged, self._logged_commands, self._newest = deque(), deque(), set(), {}
+        self._waiting_bytes, self._work, self._is_current, self.is_ready = 0, None, False, False
+        return callers
+
+    def _run_waiting(self, replies: list[Reply]) -> None:
+        """Run a bounded number of waiting calls."""
+        waiting = self._waiting
+        if self._leader.commands.unfinished_entry is not None:
+            return
+        for _ in range(min(len(waiting), _CALLS_PER_TURN)):
+            call = waiting[0]
+            self._work = self._work or self._process(call)
+            try:
+                self.is_ready = next(self._work) != _WAIT
+                return
+            except StopIteration as end:
+                reply = end.value
+            except InvalidArgument as error:
+                reply = reply_invalid(call.caller, error)
+            self._work = None
+            self._waiting_bytes -= waiting.popleft().size_bytes
+            if reply is not None:
+                replies.append(reply)
+        self.is_ready = bool(waiting)
+
+    def _forget_finished(self) -> None:
+        """Drop the drafts whose effects are applied or lost. After a refusal, no draft can be trusted."""
+        logged, finished = self._logged, self._intake.finished_count
+        while logged and logged[0].position <= finished:
+            done = logged.popleft()
+            self._logged_commands.discard(done.command)
+            if self._newest.get(done.address) is done:
+                del self._newest[done.address]
+                table = self.instances.tables.get(done.address[0])
+                if table is not None and (resident := table.resident(done.address[1])) is not None:
+                    resident.draft = done.draft  # decoding it again would take too long
+        if self.instances.refused_count != self._refused_count:
+            self._refused_count, self._is_current = self.instances.refused_count, False
+
+    # --- one call ---
+
+    def _process(self, call: _Call) -> _Work:
+        """Turn a call into a command of the log, or return its refusal. Raises InvalidArgument."""
+        raft, message = self._leader.raft, call.message
+        while raft.configurations.current.format < FORMAT_EFFECTS:
+            if not self._is_about_to_switch():
+                return self._log_call(call)
+            yield _WAIT
+        if not self._is_current:
+            yield from self._wait_for_log()
+            # Tokens count on from a hash, so that those of different leaders and shards don't meet.
+            self._token = (
+                CALLS_TOKEN + make_history_id(self._leader.group, raft.term, raft.log.last_stamp, self._token) // 2
+            )
+            self._is_current = True
+        if reason := self._intake.refusal(call.size_bytes, self._leader.commands.applied):
+            return reply_with(call.caller, wire.OVERLOADED, reason)
+        if not self._is_new(call):
+            # Through the log, the session answers with the result of the earlier attempt, or with its refusal.
+            self._append(
+                call, (SoleEffect if self.sole else Effect)(message.class_name, message.key, _NO_STATE, 0, 0, 0, b"")
+            )
+        elif isinstance(message, DeleteInstance):
+            self._append(call, message)
+            self._remember(call, None)
+        else:
+            try:
+                yield from self._run(call, message)
+            except Unreadable as error:
+                raise InvalidCommand(f"{error}. Nothing was done") from None
+        return None
+
+    def _is_new(self, call: _Call) -> bool:
+        """Return whether the session of a call would let its effect be applied."""
+        return not call.session or (
+            (call.session, call.sequence) not in self._logged_commands
+            and self._sessions.would_run(call.session, call.sequence, call.floor)
+        )
+
+    def _run(self, call: _Call, message: CallInstance) -> Generator[int, None, None]:
+        """Run a command, and log its effect. Raises InvalidCommand or Unreadable."""
+        leader, name = self._leader, message.class_name
+        cls, table = self.instances.classes.get(name), self.instances.tables.get(name)
+        if cls is None:
+            raise InvalidCommand(f"{explain_missing(leader.node, name)}. Nothing was done")
+        if table is not None and table.conflict:
+            raise Unreadable(table.conflict)
+        command = cls.decode_command(message.call)
+        newest = self._newest.get((name, message.key))
+        draft = (newest and newest.draft) or (yield from self._load(cls, message.key, is_deleted=newest is not None))
+        state, base = draft.encoded, draft.encoded.token
+        # The clock of a shard that was split off may be behind its parent's.
+        clock_ms = max(state.clock_ms, leader.commands.stamp_ms(leader.now_ms, leader.wall_ms))
+        draft.index, draft.instance["clock_ms"] = draft.index + 1, clock_ms
+        try:
+            result, edits = cls.run_command(draft, command)
+        except Unreadable:
+            state.token, self._is_current = _NO_STATE, False
+            raise
+        has_failed = type(result) is Failure
+        if has_failed and base == ABSENT_TOKEN:  # the instance isn't created
+            token, changes = ABSENT_TOKEN, list[Change]()
+        else:
+            self._token = state.token = token = self._token + 1
+            state.clock_ms = clock_ms
+            for edit in edits:
+                state.edit(edit)
+            changes, draft.unlogged = [*draft.unlogged, *edits], []
+        fields = (
+            name,
+            message.key,
+            base,
+            token,
+            draft.index,
+            clock_ms,
+            encode_query(result.detail if has_failed else result),
+        )
+        meanings = cls.meanings if table is None or table.lacks_meanings or base == ABSENT_TOKEN else {}
+        effect = (SoleEffect if self.sole else Effect)(*fields, changes, has_failed, meanings)
+        body = encode_command(call.session, call.sequence, call.floor, effect)
+        if len(body) > self._limits.frame_bytes:
+            yield from self._log_in_parts(call, encode_query(Effect(*msgspec.structs.astuple(effect))))
+        else:
+            self._intake.append(body, call.caller)
+        self._remember(call, None if token == ABSENT_TOKEN else draft)
+
+    def _load(self, cls: InstanceClass, key: bytes, *, is_deleted: bool) -> Generator[int, None, Draft]:
+        """Return a draft of an instance's applied state, or of an absent instance, in steps. Raises Unreadable."""
+        table = self.instances.tables.get(cls.kind)
+        if table is None or is_deleted:
+            return (yield from cls.make_draft(EncodedInstance(ABSENT_TOKEN, 0, {}), 0))
+        stored, index = table.find(key)
+        kept, stored.draft = stored.draft, None
+        if kept is not None and kept.encoded.token == stored.token != CALLS_TOKEN:
+            draft: Draft = kept
+            return draft
+        return (yield from cls.make_draft(stored if table.resident(key) is None else stored.copy(), index))
+
+    def _log_in_parts(self, call: _Call, effect: bytes) -> Generator[int, None, None]:
+        """Log an effect that is larger than an entry, one part at a time. Other commands are logged in between."""
+        leader, size = self._leader, self._limits.frame_bytes
+        kind = SoleEffectPart if self.sole else EffectPart
+        last = (len(effect) - 1) // size
+        yield from self._wait_for_intake()  # its last command may be the last part of another effect
+        for number in range(last):
+            while not leader.commands.may_propose():
+                yield _WAIT
+            part = kind(number, effect[number * size : (number + 1) * size], False)
+            index = leader.commands.propose_own(encode_command(b"", 0, 0, part), leader.now_ms, leader.wall_ms)
+            yield 1
+            while leader.commands.applied < index:
+                yield _WAIT
+        self._append(call, kind(last, effect[last * size :], True))
+
+    def _append(self, call: _Call, command: Any) -> None:
+        """Queue a command for the log in place of a call."""
+        self._intake.append(encode_command(call.session, call.sequence, call.floor, command), call.caller)
+
+    def _remember(self, call: _Call, draft: Draft | None) -> None:
+        """Note that the command which was queued last leaves its instance as `draft`, or absent."""
+        address, command = (call.message.class_name, call.message.key), (call.session, call.sequence)
+        position = self._intake.finished_count + self._intake.accepted_count
+        self._logged.append(logged := _Logged(position, command, address, draft))
+        self._logged_commands.add(command)
+        self._newest[address] = logged
+
+    def _wait_for_intake(self) -> Generator[int, None, None]:
+        """Wait until the commands that were admitted so far are applied or lost."""
+        position = self._intake.finished_count + self._intake.accepted_count
+        while self._intake.finished_count < position:
+            yield _WAIT
+
+    def _wait_for_log(self) -> Generator[int, None, None]:
+        """Wait until the applied state has all changes of instances, including those of earlier leaders."""
+        yield from self._wait_for_intake()
+        last_index = self._leader.raft.log.last_index
+        while self._leader.commands.applied < last_index:
+            yield _WAIT
+        self._forget_finished()
+
+    # --- before FORMAT_EFFECTS; see `logged_calls` ---
+
+    def _is_about_to_switch(self) -> bool:
+        """Return whether all members support effects, so that the leader raises the entry format next."""
+        raft = self._leader.raft
+        if raft.configuration.is_joint:
+            return False
+        return raise_format(raft.configuration, raft.peer_infos, raft.format_limit).format >= FORMAT_EFFECTS
+
+    def _log_call(self, call: _Call) -> Reply | None:
+        """Log the call itself, or return its refusal. Raises InvalidCommand if some member couldn't read it."""
+        leader, replies = self._leader, list[Reply]()
+        command = leader.programs.complete_call(call.message, leader.node)
+        leader.admit(encode_command(call.session, call.sequence, call.floor, command), call.caller, replies)
+        return replies[0] if replies else None

@@ -1,0 +1,450 @@
+"""The runner of a user's class: it decodes instances, runs methods on them, and finds the changes of a command."""
+
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextvars import Context
+from copy import copy
+from functools import partial
+from inspect import getattr_static, signature
+from typing import Any, Final, NamedTuple, Union
+
+import msgspec
+
+from aegis_replication._base.interruptions import (
+    can_be_interrupted,
+    is_same_kind,
+    raise_unless_repeated,
+    report_to_program,
+)
+from aegis_replication.errors import UNDECODABLE, IncompatibleVersion, InvalidArgument, InvalidCommand
+from aegis_replication.state_machine._instances.classes import IS_OTHER_THREAD, NEEDS_NODE, Draft, Instance, Unreadable
+from aegis_replication.state_machine._instances.encoded import CALLS_TOKEN, EncodedInstance, Value, parts_of
+from aegis_replication.state_machine._instances.messages import AnyEdit, Change, Edit, EditItems, Meanings, Replace
+from aegis_replication.state_machine._user.api import (
+    COMMAND_KIND,
+    MARK,
+    QUERY_KIND,
+    REPLICATION_ATTRIBUTE,
+    Method,
+    ReplicationState,
+    StateMachine,
+    method_name_in,
+    method_of,
+    names_arguments,
+    set_state,
+)
+from aegis_replication.state_machine._user.attributes import DictAttribute, ValueAttribute, attributes_of
+from aegis_replication.state_machine._user.containers import copy_defaults, find_unpreserved_type, in_order, instead_of
+from aegis_replication.state_machine._user.failures import (
+    Trial,
+    confirm_failure,
+    failure_from_exception,
+    run_with_full_stack,
+)
+from aegis_replication.state_machine._user.fields import format_field_paths
+from aegis_replication.state_machine._user.journal import LOG, CallMode, Journal, TrackedDictOfMutables
+from aegis_replication.state_machine._user.newer_fields import NewerFields
+from aegis_replication.state_machine._user.shapes import shape_of_call
+from aegis_replication.state_machine.base import INVALID, STEP_KEYS, Failure
+from aegis_replication.state_machine.commands import encode_query
+from aegis_replication.state_machine.misdirected import misdirected
+
+UPDATE_NODES_FIRST_ADVICE: Final = "update the nodes before their callers"
+
+_CURE: Final = "run the version that wrote it, or a newer one"
+_READ_ONLY: Final = ReplicationState(Journal(), frozenset(), lambda name: None)
+
+
+class _Target(NamedTuple):
+    """What a type of decoded calls runs."""
+
+    method: Method
+    attribute: str  # the method's name in the class
+    bound: Callable[..., Any]
+    arguments_of: Callable[[Any], tuple[Any, ...]]
+
+
+class _Raised(NamedTuple):
+    """The outcome of a query that has raised."""
+
+    error: BaseException
+
+
+class ClassRunner:
+    """The InstanceClass for a user's class. One object runs all calls, with each instance as its `__dict__`.
+
+    `model` is a class, or an object in the initial state. Raises InvalidArgument if it can't be replicated.
+    """
+
+    def __init__(self, model: type[StateMachine] | StateMachine) -> None:
+        model = instantiate(model) if isinstance(model, type) else model
+        self.cls, self.kind = type(model), type(model).__name__
+        self._journal = Journal()
+        self._attributes = attributes_of(self.cls, self._journal)
+        self.meanings: Meanings = {
+            path: each for attribute in self._attributes.values() for path, each in attribute.meanings.items()
+        }
+        initial = {name: _initial_value(model, each) for name, each in self._attributes.items()}
+        self._initial = EncodedInstance(
+            0, 0, {name: self._attributes[name].encode(each) for name, each in initial.items()}
+        )
+        watched = frozenset(name for name, each in self._attributes.items() if each.is_watched)
+        # What the `__dict__` of each instance has besides its state.
+        self._constants = {name: each for name, each in vars(model).items() if name not in self._attributes}
+        self._constants[REPLICATION_ATTRIBUTE] = ReplicationState(self._journal, watched, self._on_touch)
+        # Whether a query could change a value in place, which only the journal notices.
+        self._has_mutables = bool(watched) or TrackedDictOfMutables in map(type, initial.values())
+        self._object = object.__new__(self.cls)
+        methods = _marked_methods(self.cls)
+        self.commands = [each for each in methods.values() if each.kind == COMMAND_KIND]
+        if not self.commands:
+            raise InvalidArgument(f"{self.kind} has no @command: nothing could ever change its state")
+        self._methods = {(each.kind, each.name): each for each in methods.values()}
+        self._targets = {
+            kind: _Target(each, name, getattr(self._object, name), _make_argument_getter(each))
+            for name, each in methods.items()
+            for kind in (each.arguments, each.named_arguments)
+        }
+        self._decoders = {kind: _make_decoders(self._methods_of(kind)) for kind in (COMMAND_KIND, QUERY_KIND)}
+
+    def _methods_of(self, kind: str) -> list[Method]:
+        """Return the commands or the queries."""
+        return [each for each in self._methods.values() if each.kind == kind]
+
+    def _on_touch(self, name: str) -> None:
+        """Have the journal remember attribute `name`, which may change from now on."""
+        if name not in self._journal.attributes:
+            self._attributes[name].touch(self._object.__dict__)
+
+    # --- instances ---
+
+    def decode(self, encoded: EncodedInstance) -> Generator[int, None, Instance]:
+        """Decode an instance in steps. An attribute that it lacks gets the initial value. Raises Unreadable."""
+        instance, stored = {**self._constants, "clock_ms": encoded.clock_ms}, encoded.values
+        for name, attribute in self._attributes.items():
+            value = stored[name] if name in stored else self._initial.values[name]
+            if isinstance(attribute, ValueAttribute):
+                instance[name] = attribute.decode_whole(value)
+            else:
+                instance[name] = yield from attribute.decode(value)
+        return instance
+
+    def update(self, view: Instance, encoded: EncodedInstance, changes: Sequence[Change]) -> Iterator[int]:
+        """Repeat in `view` the changes that `encoded` has just had, in steps. Raises Unreadable."""
+        view["clock_ms"] = encoded.clock_ms
+        replaced = {each.attribute for each in changes if type(each) is not EditItems}
+        for change in changes:
+            name = change.attribute
+            if (attribute := self._attributes.get(name)) is None:
+                continue
+            if isinstance(change, EditItems) and isinstance(attribute, DictAttribute) and name not in replaced:
+                yield from attribute.update(view[name], encoded.items_of(name), change)
+            else:
+                view[name] = yield from attribute.decode(encoded.values[name])
+
+    def make_draft(self, encoded: EncodedInstance, index: int, *, is_old: bool = False) -> Generator[int, None, Draft]:
+        """Return a draft that takes over `encoded` and its view, in steps. Raises Unreadable.
+
+        With `is_old`, attributes keep the forms that releases without effects read.
+        """
+        draft = Draft(encoded.view or (yield from self.decode(encoded)), encoded, index, [])
+        rewritten = list(encoded.values) if encoded.token == CALLS_TOKEN and not is_old else []
+        for name, attribute in self._attributes.items():
+            old_dict = attribute if is_old and isinstance(attribute, DictAttribute) else None
+            value: Value | None = None
+            if old_dict is not None and old_dict.was_map:
+                value = None if name in encoded.values else old_dict.encode_as_map(draft.instance[name])
+            elif name not in encoded.values:
+                value = copy(self._initial.values[name])
+            elif attribute.may_need_rewrite(encoded.values[name]):
+                value = yield from attribute.reconcile(draft.instance[name], encoded)
+            if value is not None:
+                encoded.set(name, value)
+                rewritten.append(name)
+            if old_dict is not None and not old_dict.was_map:
+                encoded.items_of(name)  # those releases read no slices of a dict
+        for name in dict.fromkeys(rewritten):
+            draft.unlogged.append(Replace(name, parts := list[bytes]()))
+            for part in parts_of(encoded.values[name]):
+                if parts:
+                    yield STEP_KEYS
+                parts.append(part)
+        return draft
+
+    # --- calls ---
+
+    def decode_command(self, call: bytes) -> Any:
+        """Return an encoded call of a command for `run_command`. Raises InvalidCommand."""
+        return self._decode_call(COMMAND_KIND, call)
+
+    def _decode_call(self, kind: str, call: bytes) -> Any:
+        """Return a call of a command or query decoded. Raises InvalidCommand unless all of it can be read."""
+        decode = self._decoders[kind][names_arguments(call)]
+        try:
+            decoded = decode(call)
+            if decoded is None:
+                raise InvalidCommand(f"not a {kind} of {self.kind}: nil")
+            why = self._targets[type(decoded)].method.has_records and self.explain_unknown_fields(decoded, call)
+        except InvalidCommand:
+            raise
+        except Exception as error:  # of a user's types, too
+            raise_unless_repeated(error, decode, call)
+            raise InvalidCommand(self._explain_bad_call(kind, call, error)) from None
+        if why:
+            raise InvalidCommand(f"{why}: {UPDATE_NODES_FIRST_ADVICE}")
+        return decoded
+
+    def _explain_bad_call(self, kind: str, call: bytes, error: Exception) -> str:
+        """Say why a call can't be decoded."""
+        name = method_name_in(call)
+        if (kind, name) in self._methods:
+            return f"this node's {self.kind}.{name} can't take these arguments ({error}): {UPDATE_NODES_FIRST_ADVICE}"
+        known = [each.arguments for each in self._methods_of(kind)]
+        why = misdirected(call if name is None else encode_query([name]), known, self.kind)
+        return why or f"not a {kind} of {self.kind}: {error}"
+
+    def explain_unknown_fields(self, decoded: Any, call: bytes | msgspec.Raw) -> str:
+        """Name the fields in the arguments of an encoded call that `decoded` has lost; "" if there are none."""
+        target = self._targets.get(type(decoded))
+        if target is None or not (target.method.has_records and (lost := target.method.unknown_fields(decoded, call))):
+            return ""
+        return f"this node's {self.kind}.{target.method.name} takes no field {format_field_paths(lost)}"
+
+    # --- commands ---
+
+    def run_command(self, draft: Draft, command: Any) -> tuple[Any, list[AnyEdit]]:
+        """Run a command on `draft.instance`. Return its result or a Failure, and the changes for `draft.encoded`.
+
+        Raises Unreadable if a failed command can't be undone. The draft is then unusable.
+        """
+        set_state(self._object, draft.instance)
+        draft.instance["index"] = draft.index
+        try:
+            outcome = self._attempt(command), self._find_changes(draft)
+        except KeyboardInterrupt:  # meant for the program, not raised by the command
+            raise
+        except BaseException as error:
+            # The SystemExit of a signal handler must end the program. Its other exceptions just fail the call.
+            return self._fail(draft, error, None if isinstance(error, Exception) else lambda: command)
+        self._journal.end()
+        return outcome
+
+    def _attempt(self, command: Any) -> Any:
+        """Run a command and return its result. Its changes stay in the journal."""
+        method, _, bound, arguments_of = self._targets[type(command)]
+        self._journal.mode = CallMode.COMMAND
+        result = method.answer(Context().run(bound, *arguments_of(command)))
+        self._journal.settle()  # after `answer` has copied the result, which may be a part of the state
+        return result
+
+    def _find_changes(self, draft: Draft, *, is_old: bool = False) -> list[AnyEdit]:
+        """Return the changes that the journal has recorded. Raises TypeError if they would lose stored fields."""
+        changes: list[AnyEdit] = []
+        newer = NewerFields()
+        for name, attribute in self._attributes.items():
+            value = draft.instance[name]
+            if is_old and isinstance(attribute, DictAttribute) and attribute.was_map:
+                changes += [Edit(name, attribute.encode_as_map(value))] if attribute.is_touched(value) else []
+            elif (change := attribute.find_change(value, draft.encoded, newer)) is not None:
+                changes.append(change)
+        newer.require_kept()
+        return changes
+
+    def _fail(
+        self, draft: Draft, error: BaseException, decode: Callable[[], Any] | None, *, is_old: bool = False
+    ) -> tuple[Failure, list[AnyEdit]]:
+        """Undo a command that has raised, which may reorder dicts. With `decode`, check that the error is its own."""
+        first = Trial(error, self._journal.removals())
+        try:
+            self._undo()
+            changes = self._find_changes(draft, is_old=is_old)
+        finally:
+            self._journal.end()
+        if decode is None or not can_be_interrupted():
+            return failure_from_exception(error), changes
+        return confirm_failure(self._journal, first, lambda: self._attempt(decode())), changes
+
+    def _undo(self) -> None:
+        """Undo the running method. Raises Unreadable if a `__post_init__` now rejects a value that it had accepted."""
+        try:
+            self._journal.undo()
+        except Exception as error:
+            self._journal.end()
+            raise Unreadable(f"this node's {self.kind} can no longer read a stored value ({error!r})") from None
+
+    # --- logged calls, which each replica runs; see `logged_calls` ---
+
+    def by_position(self, call: bytes) -> bytes:
+        """Return a call of a command as the log holds it. Raises InvalidCommand."""
+        if not names_arguments(call):
+            return call
+        return self._targets[type(decoded := self.decode_command(call))].method.by_position(decoded, call)
+
+    def replay(self, draft: Draft, call: Any, *, has_full_stack: bool = False) -> tuple[Any, list[AnyEdit]]:
+        """Do as `run_command` for a logged call, encoded or not. Raises IncompatibleVersion.
+
+        Whatever could fail the call on this replica alone stops the replica instead.
+        """
+        is_encoded = isinstance(call, bytes)
+        encoded = call if is_encoded else encode_query(call)  # now, because the command may change its arguments
+        decode = partial(self._decoders[COMMAND_KIND][False], encoded)
+        try:
+            command = decode() if is_encoded else call
+        except UNDECODABLE as error:
+            raise IncompatibleVersion(
+                f"the log holds a command that this {self.kind} doesn't know ({error}): {_CURE}"
+            ) from None
+        set_state(self._object, draft.instance)
+        draft.instance["index"] = draft.index
+        try:
+            result = self._attempt(command)
+        except KeyboardInterrupt:
+            raise
+        except MemoryError:
+            raise MemoryError(
+                f"{type(command).__name__} ran out of memory on this node. If it stops every node, change it to reject "
+                "such arguments by raising an error, and restart the nodes: the command was not applied anywhere"
+            ) from None
+        except RecursionError as error:
+            failure, changes = self._fail(draft, error, None, is_old=True)
+            if has_full_stack:
+                return failure, changes
+            # How much of the stack was left for this call differs between nodes, and from start to start.
+            for _ in draft.encoded.apply(changes):
+                pass
+            outcome: tuple[Any, list[AnyEdit]] = run_with_full_stack(
+                lambda: self.replay(draft, encoded, has_full_stack=True)
+            )
+            return outcome
+        except BaseException as error:
+            return self._fail(draft, error, decode, is_old=True)
+        try:
+            return result, self._find_changes(draft, is_old=True)
+        except TypeError as error:
+            raise IncompatibleVersion(str(error)) from None
+        finally:
+            self._journal.end()
+
+    # --- queries ---
+
+    def run_query(self, instance: Instance, index: int, call: bytes) -> Any:
+        """Return the result of an encoded query on `instance`, or a Failure. Raises Unreadable likewise."""
+        if IS_OTHER_THREAD.get()():
+            return self._query_copy(instance, index, call)
+        try:
+            asked = self._decode_call(QUERY_KIND, call)
+        except InvalidCommand as error:
+            return Failure(INVALID, str(error))
+        set_state(self._object, instance)
+        instance["index"] = index
+        result = self._query(asked)
+        return self._answer_failed_query(result, call) if type(result) is _Raised else result
+
+    def _query(self, asked: Any) -> Any:
+        """Return the result of a query, or a _Raised if it raises or changes the state."""
+        method, _, bound, arguments_of = self._targets[type(asked)]
+        journal = self._journal
+        journal.mode = CallMode.QUERY
+        try:
+            result = method.answer(Context().run(bound, *arguments_of(asked)))
+            journal.require_unchanged(method.name)
+        except BaseException as error:
+            self._undo()
+            journal.end()
+            if isinstance(error, KeyboardInterrupt):
+                raise
+            return _Raised(error)
+        return result
+
+    def _answer_failed_query(self, first: _Raised, call: bytes) -> Any:
+        """Return the answer to a query that has raised. If a signal handler may have done that, the query runs again.
+
+        A query need not be deterministic and leaves the state intact. So an exception that doesn't recur is only
+        reported, unless it is meant to end the program.
+        """
+        decode = partial(self._decoders[QUERY_KIND][names_arguments(call)], call)
+        outcome = self._query(decode()) if can_be_interrupted() else first
+        if type(outcome) is _Raised and is_same_kind(outcome.error, first.error):
+            return failure_from_exception(outcome.error)
+        errors = [first.error, outcome.error] if type(outcome) is _Raised else [first.error]
+        if type(outcome) is _Raised:  # a third run tells which of the two was interrupted
+            outcome = self._query(decode())
+        for error in errors:
+            if type(outcome) is not _Raised or not is_same_kind(outcome.error, error):
+                if not isinstance(error, Exception):
+                    raise error
+                LOG.warning("a query of %s raised %r, but not when it was run again", self.kind, error)
+                report_to_program(error, f"a query of {self.kind} was interrupted")
+        return failure_from_exception(outcome.error) if type(outcome) is _Raised else outcome
+
+    def _query_copy(self, instance: Instance, index: int, call: bytes) -> Any:
+        """Run a query on a read-only copy of an instance. Raises its errors. NEEDS_NODE: it needs the journal."""
+        asked = self._decoders[QUERY_KIND][names_arguments(call)](call)
+        target = self._targets.get(type(asked))
+        if target is None or self._has_mutables or target.method.has_records:
+            return NEEDS_NODE
+        twin = object.__new__(self.cls)
+        set_state(twin, {**instance, "index": index, REPLICATION_ATTRIBUTE: _READ_ONLY})
+        return target.method.answer(getattr(twin, target.attribute)(*target.arguments_of(asked)))
+
+
+def _initial_value(model: StateMachine, attribute: ValueAttribute | DictAttribute) -> Any:
+    """Return the value of an attribute of a new object. Raises InvalidArgument if it can't be stored."""
+    where = f"{type(model).__qualname__}.{attribute.name}"
+    if attribute.name not in vars(model):
+        raise InvalidArgument(f"{where} has no value: set it in __init__ or in the class body")
+    if lost := find_unpreserved_type(value := vars(model)[attribute.name]):
+        raise InvalidArgument(
+            f"{where} is initialized with a {lost}, whose type a snapshot doesn't preserve: {instead_of(lost)}"
+        )
+    try:
+        return attribute.normalized(value)
+    except TypeError as error:
+        raise InvalidArgument(f"{where} has an initial value that doesn't match its type: {error}") from None
+
+
+def _make_decoders(methods: list[Method]) -> tuple[Callable[[bytes], Any], ...]:
+    """Return the decoders for the calls of `methods`: with arguments by position, and by name."""
+    unions = [each.arguments for each in methods], [each.named_arguments for each in methods]
+    return tuple(msgspec.msgpack.Decoder(Union[(*types, None)]).decode for types in unions)
+
+
+def _make_argument_getter(method: Method) -> Callable[[Any], tuple[Any, ...]]:
+    """Return a function that returns the arguments of a call, with ordered sets and without shared defaults."""
+    shape = shape_of_call(method.arguments)
+
+    def arguments_of(call: Any) -> tuple[Any, ...]:
+        """Return the arguments as the method receives them."""
+        if shape.shared_default_ids:
+            call = copy_defaults(call, shape.shared_default_ids)
+        return msgspec.structs.astuple(in_order(call) if shape.has_text_set else call)
+
+    return arguments_of if shape.shared_default_ids or shape.has_text_set else msgspec.structs.astuple
+
+
+def _marked_methods(cls: type) -> dict[str, Method]:
+    """Return the methods of a class that are marked @command or @query, by name."""
+    found: dict[str, Method] = {}
+    first_names: dict[tuple[str, str], str] = {}
+    for name in dir(cls):
+        function = getattr_static(cls, name)
+        if callable(function) and hasattr(function, MARK):
+            found[name] = method = method_of(function)
+            first = first_names.setdefault((method.kind, method.name), name)
+            if found[first] is not method:
+                raise InvalidArgument(
+                    f"{cls.__qualname__}.{first} and {name} are both functions named {method.name}, and a call names "
+                    "its function: give each its own __name__, or use functools.wraps in their decorator"
+                )
+    return found
+
+
+def instantiate(cls: type[StateMachine]) -> StateMachine:
+    """Make an instance of a user's class. Raises InvalidArgument if its `__init__` needs arguments."""
+    try:
+        signature(cls).bind()
+    except TypeError as error:
+        raise InvalidArgument(
+            f"{cls.__qualname__}: {error}: every replica creates its own instance, so all parameters of __init__ need "
+            "defaults"
+        ) from None
+    return cls()
