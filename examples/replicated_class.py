@@ -9,7 +9,7 @@ import aegis_replication as aegis
 
 
 class Inventory(aegis.StateMachine):
-    """The annotated attributes are the state. Commands use nothing else: no clock, no randomness, no files."""
+    """The annotated attributes are the state. The leader runs each command, and replicates its changes."""
 
     stock: dict[str, int]
 

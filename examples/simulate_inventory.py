@@ -54,7 +54,7 @@ def tell_a_story() -> None:
 
 
 def play_many(seeds: int) -> None:
-    """Play many clusters with random faults; each seed twice, in two processes."""
+    """Play many clusters with random faults."""
     report = run_many(range(seeds), machine=f"{__file__}:Inventory")
     print("seeds:", report.seeds)
     print("promises broken:", len(report.failures))

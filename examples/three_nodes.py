@@ -41,7 +41,7 @@ MEMBERS = ("n1", "n2", "n3")  # begin the cluster; others join it
 
 
 class Seats(aegis.StateMachine):
-    """The shared object. Every node runs every command, so a command must do the same everywhere."""
+    """The shared object. Its commands are deterministic, as they must be until all members have connected once."""
 
     taken: dict[str, str]
 
