@@ -17,10 +17,9 @@ def misdirected(asked: bytes, known: Iterable[Any], kind: str) -> str:
     Returns "" if the machine has it, or if `asked` is malformed, so that nothing can be said.
     """
     try:
-        decoded: Any = msgspec.msgpack.decode(asked)
+        tag = _tag_of(asked)
     except UNDECODABLE:
         return ""
-    tag = decoded[0] if isinstance(decoded, list) and decoded else None
     if tag in [each.__struct_config__.tag for each in known]:
         return ""
     if kind == KEYS_AND_VALUES:
@@ -38,3 +37,14 @@ def misdirected(asked: bytes, known: Iterable[Any], kind: str) -> str:
             "update the nodes before their callers"
         )
     return ""
+
+
+def _tag_of(asked: bytes) -> Any:
+    """Return the tag of an encoded message; for a call of a user's class in any form, the name of its method."""
+    match msgspec.msgpack.decode(asked):
+        case ["*", bytes(call)]:  # a SoleCall
+            named = msgspec.msgpack.decode(call)
+            return named.get("") if isinstance(named, dict) else None
+        case [tag, *_] | {"": tag}:
+            return tag
+    return None

@@ -61,8 +61,8 @@ class EncodedInstance(msgspec.Struct):
         return cls(found.token, found.clock_ms, found.values, sum(map(len, found.values.values())))
 
     def to_row(self) -> bytes:
-        """Return the instance as the value of a row."""
-        values = {name: each if type(each) is bytes else as_bytes(each) for name, each in self.values.items()}
+        """Return the instance as the value of a row. Attributes are sorted, because a restore may reorder them."""
+        values = {name: each if type(each) is bytes else as_bytes(each) for name, each in sorted(self.values.items())}
         return _encode((self.clock_ms, values) if self.token == CALLS_TOKEN else (self.clock_ms, values, self.token))
 
     def copy(self) -> "EncodedInstance":

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from functools import lru_cache
-from itertools import chain, islice
+from itertools import chain
 from typing import Any, Final, Protocol, TypeAlias
 
 import msgspec
@@ -17,7 +17,7 @@ from aegis_replication.state_machine._instances.classes import (
     InstanceClass,
     Unreadable,
 )
-from aegis_replication.state_machine._instances.encoded import ABSENT_TOKEN, EncodedInstance
+from aegis_replication.state_machine._instances.encoded import ABSENT_TOKEN, CALLS_TOKEN, EncodedInstance
 from aegis_replication.state_machine._instances.logged_calls import run_logged_call
 from aegis_replication.state_machine._instances.messages import (
     CallInstance,
@@ -75,6 +75,7 @@ class Instances:
         self.requires_classes = False
         # Whether logged calls are kept for the node that restores the next snapshot. Only for an offline recovery.
         self.defers_commands = False
+        self.is_sole = False  # whether the only class is the group's `state_machine`
         self.has_run_calls = False  # whether this process has run a logged call
         self.refused_count = 0  # of the stale effects that this process has met
         self.residency = ResidencyLimits()
@@ -106,6 +107,8 @@ class Instances:
     def _apply(self, command: InstanceCommand | Effect) -> Steps:
         """Apply a command in steps."""
         name = command.class_name
+        if self.is_sole and name not in self.classes:
+            raise IncompatibleVersion(f"the log holds a command of {name}: start this node with that state machine")
         if type(command) is CallInstance:
             if self._owner.entry_format >= FORMAT_EFFECTS:
                 return CALL_AFTER_SWITCH
@@ -113,6 +116,8 @@ class Instances:
                 raise IncompatibleVersion(f"the log holds a call of {name}, and {explain_missing('this node', name)}")
         table = self.tables.get(name) or self.add_table(name)
         if self.defers_commands and (table.deferred_commands or type(command) is CallInstance):
+            if isinstance(command, Effect) and command.base not in _tokens_after_deferred(table, command.key):
+                return STALE_EFFECT  # any other result would make its session skip the effect of the next attempt
             table.deferred_commands.append((self._owner.now_ms, command))
             return _RESULT_LOST
         result = yield from self._apply_to(table, self._owner.now_ms, command)
@@ -136,6 +141,7 @@ class Instances:
     def stage(self, part: EffectPart) -> Any:
         """Keep a part of an effect. After the last one, apply the effect and return its result."""
         if part.number > len(self.staged):
+            self.refused_count += 1
             return STALE_EFFECT
         self.staged[part.number :] = [part.data]
         if not part.is_last:
@@ -226,7 +232,7 @@ class Instances:
                 snapshots.restore_table(table, head, stream), self._run_deferred(head.class_name, table)
             ):
                 yield
-        staged = [msgspec.msgpack.decode(piece, type=bytes) for piece in islice(stream, staged_count)]
+        staged = [msgspec.msgpack.decode(next(stream, b""), type=bytes) for _ in range(staged_count)]
         return tables, staged, next(stream, b"")
 
     def _run_deferred(self, name: str, table: InstanceTable) -> Iterator[int]:
@@ -255,6 +261,16 @@ class Instances:
         """Add the instances of a shard that merges into this one, in steps."""
         for name, source in sorted(donor.tables.items()):
             yield from (self.tables.get(name) or self.add_table(name)).absorb(source)
+
+
+def _tokens_after_deferred(table: InstanceTable, key: bytes) -> tuple[int, ...]:
+    """Return the tokens that an instance may have once the deferred commands of its table are applied."""
+    last = next((command for _, command in reversed(table.deferred_commands) if command.key == key), None)
+    if last is None:
+        return (table.find(key)[0].token,)
+    if isinstance(last, Effect):
+        return (last.token,)
+    return (ABSENT_TOKEN,) if isinstance(last, DeleteInstance) else (CALLS_TOKEN, ABSENT_TOKEN)  # the call may fail
 
 
 def _decode_row(cls: InstanceClass, row: bytes) -> Instance:

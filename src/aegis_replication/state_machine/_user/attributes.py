@@ -1,6 +1,7 @@
 """The attributes of a user's class: how each is decoded, tracked during a command, and compared with its bytes."""
 
 from collections.abc import Callable, Generator, Iterator
+from contextlib import suppress
 from functools import partial
 from itertools import islice
 from operator import setitem
@@ -168,8 +169,6 @@ class DictAttribute(_Attribute):
         super().__init__(name, hint, where, journal)
         self._dict_class = TrackedDictOfMutables if self._values.shape.mutable else TrackedDict
         self._has_plain_keys = key in (str, bytes, int)  # each has one encoding in every version of the class
-        # Whether releases without effects store it as a whole map, because its annotation is an alias.
-        self.was_map = key_and_value(hint) is None
 
     def normalized(self, value: Any) -> TrackedDict:
         """Return a dict as it would come back from a snapshot. Raises TypeError if it is not of its type."""
@@ -179,15 +178,14 @@ class DictAttribute(_Attribute):
             items = {self._keys.normalized(key): self._values.normalized(each) for key, each in dict.items(value)}
         except TypeError as error:
             raise TypeError(f"{self.where}: {error}") from None
-        return self._dict_class(items, self.where, self._keys, self._values, self._journal)
+        tracked = self._dict_class(items, self.where, self._keys, self._values, self._journal)
+        for key in () if self._has_plain_keys else items:
+            tracked.require_findable(key)
+        return tracked
 
     def encode(self, value: TrackedDict) -> Items:
         """Return the items of a dict as bytes."""
         return dict(self._encode_items(value))
-
-    def encode_as_map(self, value: TrackedDict) -> bytes:
-        """Return a dict in the form that `was_map` describes."""
-        return _as_map(self.encode(value))
 
     def _encode_items(self, value: TrackedDict) -> Iterator[tuple[bytes, bytes]]:
         """Iterate over the encoded keys and values of a dict."""
@@ -258,10 +256,6 @@ class DictAttribute(_Attribute):
             return True
 
         self._journal.attributes[name] = partial(setitem, state, name, before), settle, before
-
-    def is_touched(self, value: TrackedDict) -> bool:
-        """Return whether the running command may have changed the attribute to `value`."""
-        return bool(value.undo_records) or self.name in self._journal.attributes
 
     def find_change(self, value: TrackedDict, encoded: EncodedInstance, newer: NewerFields) -> AnyEdit | None:
         """Return how the running command has changed the attribute to `value`, or None."""
@@ -345,6 +339,17 @@ def attributes_of(cls: type[StateMachine], journal: Journal) -> dict[str, Attrib
             found[name] = DictAttribute(*common, *pair) if pair else ValueAttribute(*common)
         except Unsupported as error:
             raise InvalidArgument(f"{cls.__qualname__}.{name} {error}") from None
+    return found
+
+
+def whole_dicts_of(cls: type[StateMachine], journal: Journal) -> dict[str, ValueAttribute]:
+    """Return the dict attributes that releases without effects handle as a whole, because their type is an alias."""
+    hints = resolve_type_hints(cls, cls.__qualname__)
+    found = {}
+    for name in cls._aegis_attributes:
+        if key_and_value(hints[name]) is None and key_and_value(without_aliases(hints[name])):
+            with suppress(Unsupported):  # those releases refuse the class
+                found[name] = ValueAttribute(name, hints[name], f"{cls.__name__}.{name}", journal)
     return found
 
 

@@ -57,13 +57,13 @@ class Journal:
             raise ReadOnly(f"{what} is replicated: change it by a @command that is proposed, not on one replica")
 
     def require_unchanged(self, query: str) -> None:
-        """Raise ReadOnly if `query` changed a value that it got. `rollback` can then still undo all changes."""
+        """Raise ReadOnly if `query` changed a value that it got. `undo` can then still undo all changes."""
         if self.settle():
             raise ReadOnly(f"{query} is a @query and changed what it got: make it a @command, or change a copy")
         self.end()
 
     def settle(self) -> bool:
-        """Settle all remembered values, and return whether any was changed. `rollback` can still undo all changes.
+        """Settle all remembered values, and return whether any was changed. `undo` can still undo all changes.
 
         Raises TypeError for a value of the wrong type.
         """
@@ -226,9 +226,14 @@ class TrackedDict(ManagedDict):
             type(settled) is not type(self._keys.in_order(key)) or self._keys.encode(settled) != self._keys.encode(key)
         ):
             raise TypeError(f"{self._name}[{key!r}]: this key would come back as {settled!r}")
-        if settled != key and settled != self._keys.normalized(settled):
-            raise TypeError(f"{self._name}[{key!r}]: a key must be equal to its copy, and a NaN isn't")
+        if settled != key:
+            self.require_findable(settled)
         return settled
+
+    def require_findable(self, key: Any) -> None:
+        """Raise TypeError unless a normalized key is equal to its copy. A replica couldn't find its item otherwise."""
+        if not key == self._keys.normalized(key):
+            raise TypeError(f"{self._name}[{key!r}]: a key must be equal to its copy, and a NaN isn't")
 
     def _make_undo_record(self, value: Any) -> Any:
         """Return the undo record for `_value_from_undo_record`. An immutable value is its own record."""

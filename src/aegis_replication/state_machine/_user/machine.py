@@ -62,15 +62,16 @@ class UserMachine(MachineBase):
     The program may keep `machine` and read its attributes. They show the state that this replica has applied.
     """
 
-    def __init__(self, machine: StateMachine) -> None:
+    def __init__(self, machine: StateMachine, make_runner: Callable[[StateMachine], ClassRunner] = ClassRunner) -> None:
         self.kind, self.machine = type(machine).__name__, machine
         if REPLICATION_ATTRIBUTE in machine.__dict__:
             raise InvalidArgument(f"this {self.kind} is already replicated: give each node its own instance")
-        self.runner = ClassRunner(machine)
+        self.runner = make_runner(machine)
         self.store: OrderedStore = MemoryStore()
         self.now_ms, self.entry_format, self._entry_index = 0, FORMAT_LOWEST, 0
         self.instances = Instances(self)
         self.instances.classes, self.instances.residency = {self.kind: self.runner}, _ALWAYS_DECODED
+        self.instances.is_sole = True
         self.handlers: Mapping[type, Callable[[Any], Any]] = {
             **{method.arguments: self._run_logged_call for method in self.runner.commands},
             SoleCall: lambda call: CALL_AFTER_SWITCH,
@@ -102,9 +103,6 @@ class UserMachine(MachineBase):
         """Let `machine` show the state once a command has ended, and return the command's result or Steps."""
         if type(result) is GeneratorType:
             return self._show_after_steps(result)
-        if len(self.instances.tables) > 1:
-            others = ", ".join(self.instances.tables.keys() - {self.kind})
-            raise IncompatibleVersion(f"the log holds a command of {others}: start this node with that state machine")
         instance, index = self.instances.tables[self.kind].find(SOLE_KEY)
         if instance.view is not None:  # otherwise this version of the class can't read the state
             instance.view["index"] = index
@@ -147,9 +145,9 @@ class UserMachine(MachineBase):
                 f"a snapshot of {head.kind} can't be restored into {self.kind}: start this node with {head.kind}"
             )
         if head.format_version == FORMAT_OF_EFFECTS:
-            tables, staged, _ = yield from self.instances.read_tables(stream)
-            if tables.keys() != {self.kind}:
-                raise ProtocolError(f"a snapshot of {self.kind} lacks its state")
+            tables, staged, surplus = yield from self.instances.read_tables(stream)
+            if tables.keys() != {self.kind} or surplus:
+                raise ProtocolError(f"a snapshot of {self.kind} lacks its state, or has pieces after it")
         elif head.format_version == FORMAT_OF_CALLS:
             instance = EncodedInstance(CALLS_TOKEN, head.clock_ms, {})
             tables, staged = {self.kind: (table := self.instances.new_table(self.kind))}, []

@@ -4,12 +4,13 @@ The rule is that of an SQL UPDATE: such a field stays with its place, which is a
 element of a list has no place of its own. It keeps its fields if it is unchanged, or the only one that has changed.
 
 An object that a command removes takes its fields with it. But if the command also stores another object, that may be a
-copy, which would lack them. Such a command fails.
+copy, which would lack them. Such a command fails. So does one that removes some of several elements which differ only
+in such fields.
 """
 
 from collections import defaultdict, deque
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
@@ -22,6 +23,8 @@ from aegis_replication.state_machine._user.fields import (
     unknown_fields,
 )
 from aegis_replication.state_machine._user.type_forms import TypeForm, record_forms_in
+
+_EMPTY_CONTAINERS: Final = (b"\x80", b"\x90")  # a map and an array
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -62,9 +65,10 @@ class NewerFields:
             return new
         (is_map, olds), (_, knowns), (is_new_map, news) = map(_parts_of, (stored, known, new))
         member = matching_form(form, is_map, olds)
-        if member is None or new == b"\xc0" or not news or member is not matching_form(form, is_new_map, news):
+        is_container = bool(news) or new in _EMPTY_CONTAINERS
+        if member is None or not is_container or member is not matching_form(form, is_new_map, news):
             self.note_removed(form, stored, path)
-            if news:
+            if is_container:
                 self.note_added(form)
             return new
         if member[0] == "list":
@@ -113,7 +117,13 @@ class NewerFields:
             sources[left.pop()] = sources.index(None)
         for position in left:
             self.note_removed(form, olds[position], path)
-        if None in sources:
+        # Of elements that differ only in unknown fields, nothing tells which one the command has removed.
+        kept = set(news)
+        gone = {knowns[position]: olds[position] for position in left if knowns[position] in kept}
+        doubtful = [old for known, old in zip(knowns, olds, strict=True) if gone.get(known, old) != old]
+        for old in doubtful:
+            self.note_removed(form, old, path)
+        if None in sources or doubtful:
             self.note_added(form)
         return [
             new if at is None else self.merge(form, olds[at], knowns[at], new, path)

@@ -18,7 +18,7 @@ from aegis_replication._base.interruptions import (
 from aegis_replication.errors import UNDECODABLE, IncompatibleVersion, InvalidArgument, InvalidCommand
 from aegis_replication.state_machine._instances.classes import IS_OTHER_THREAD, NEEDS_NODE, Draft, Instance, Unreadable
 from aegis_replication.state_machine._instances.encoded import CALLS_TOKEN, EncodedInstance, Value, parts_of
-from aegis_replication.state_machine._instances.messages import AnyEdit, Change, Edit, EditItems, Meanings, Replace
+from aegis_replication.state_machine._instances.messages import AnyEdit, Change, EditItems, Meanings, Replace
 from aegis_replication.state_machine._user.api import (
     COMMAND_KIND,
     MARK,
@@ -32,7 +32,13 @@ from aegis_replication.state_machine._user.api import (
     names_arguments,
     set_state,
 )
-from aegis_replication.state_machine._user.attributes import DictAttribute, ValueAttribute, attributes_of
+from aegis_replication.state_machine._user.attributes import (
+    Attribute,
+    DictAttribute,
+    ValueAttribute,
+    attributes_of,
+    whole_dicts_of,
+)
 from aegis_replication.state_machine._user.containers import copy_defaults, find_unpreserved_type, in_order, instead_of
 from aegis_replication.state_machine._user.failures import (
     Trial,
@@ -87,12 +93,14 @@ class ClassRunner:
         self._initial = EncodedInstance(
             0, 0, {name: self._attributes[name].encode(each) for name, each in initial.items()}
         )
-        watched = frozenset(name for name, each in self._attributes.items() if each.is_watched)
         # What the `__dict__` of each instance has besides its state.
         self._constants = {name: each for name, each in vars(model).items() if name not in self._attributes}
-        self._constants[REPLICATION_ATTRIBUTE] = ReplicationState(self._journal, watched, self._on_touch)
-        # Whether a query could change a value in place, which only the journal notices.
-        self._has_mutables = bool(watched) or TrackedDictOfMutables in map(type, initial.values())
+        self._constants[REPLICATION_ATTRIBUTE] = self._replication_state(self._attributes)
+        # Logged calls handle some dicts as a whole, which affects their stored form, their order and their keys.
+        self._whole_dicts = whole_dicts_of(self.cls, self._journal)
+        self._old_attributes = self._attributes | self._whole_dicts
+        self._old_state = self._replication_state(self._old_attributes)
+        self._has_dict_of_mutables = TrackedDictOfMutables in map(type, initial.values())
         self._object = object.__new__(self.cls)
         methods = _marked_methods(self.cls)
         self.commands = [each for each in methods.values() if each.kind == COMMAND_KIND]
@@ -110,10 +118,15 @@ class ClassRunner:
         """Return the commands or the queries."""
         return [each for each in self._methods.values() if each.kind == kind]
 
-    def _on_touch(self, name: str) -> None:
+    def _replication_state(self, attributes: dict[str, Attribute]) -> ReplicationState:
+        """Return the ReplicationState of instances whose values these attributes handle."""
+        watched = frozenset(name for name, each in attributes.items() if each.is_watched)
+        return ReplicationState(self._journal, watched, partial(self._on_touch, attributes))
+
+    def _on_touch(self, attributes: dict[str, Attribute], name: str) -> None:
         """Have the journal remember attribute `name`, which may change from now on."""
         if name not in self._journal.attributes:
-            self._attributes[name].touch(self._object.__dict__)
+            attributes[name].touch(self._object.__dict__)
 
     # --- instances ---
 
@@ -148,19 +161,21 @@ class ClassRunner:
         """
         draft = Draft(encoded.view or (yield from self.decode(encoded)), encoded, index, [])
         rewritten = list(encoded.values) if encoded.token == CALLS_TOKEN and not is_old else []
-        for name, attribute in self._attributes.items():
-            old_dict = attribute if is_old and isinstance(attribute, DictAttribute) else None
+        if is_old:
+            draft.instance[REPLICATION_ATTRIBUTE] = self._old_state
+            for name, whole in self._whole_dicts.items():
+                draft.instance[name] = whole.normalized(dict(dict.items(draft.instance[name])))
+        for name, attribute in (self._old_attributes if is_old else self._attributes).items():
             value: Value | None = None
-            if old_dict is not None and old_dict.was_map:
-                value = None if name in encoded.values else old_dict.encode_as_map(draft.instance[name])
-            elif name not in encoded.values:
-                value = copy(self._initial.values[name])
+            if name not in encoded.values:
+                is_whole = attribute is not self._attributes[name]
+                value = attribute.encode(draft.instance[name]) if is_whole else copy(self._initial.values[name])
             elif attribute.may_need_rewrite(encoded.values[name]):
                 value = yield from attribute.reconcile(draft.instance[name], encoded)
             if value is not None:
                 encoded.set(name, value)
                 rewritten.append(name)
-            if old_dict is not None and not old_dict.was_map:
+            if is_old and isinstance(attribute, DictAttribute):
                 encoded.items_of(name)  # those releases read no slices of a dict
         for name in dict.fromkeys(rewritten):
             draft.unlogged.append(Replace(name, parts := list[bytes]()))
@@ -240,11 +255,8 @@ class ClassRunner:
         """Return the changes that the journal has recorded. Raises TypeError if they would lose stored fields."""
         changes: list[AnyEdit] = []
         newer = NewerFields()
-        for name, attribute in self._attributes.items():
-            value = draft.instance[name]
-            if is_old and isinstance(attribute, DictAttribute) and attribute.was_map:
-                changes += [Edit(name, attribute.encode_as_map(value))] if attribute.is_touched(value) else []
-            elif (change := attribute.find_change(value, draft.encoded, newer)) is not None:
+        for name, attribute in (self._old_attributes if is_old else self._attributes).items():
+            if (change := attribute.find_change(draft.instance[name], draft.encoded, newer)) is not None:
                 changes.append(change)
         newer.require_kept()
         return changes
@@ -380,14 +392,16 @@ class ClassRunner:
         """Run a query on a read-only copy of an instance. Raises its errors. NEEDS_NODE: it needs the journal."""
         asked = self._decoders[QUERY_KIND][names_arguments(call)](call)
         target = self._targets.get(type(asked))
-        if target is None or self._has_mutables or target.method.has_records:
+        # Only the journal notices that a query changes a value in place.
+        has_mutables = self._has_dict_of_mutables or instance[REPLICATION_ATTRIBUTE].mutable_attributes
+        if target is None or has_mutables or target.method.has_records:
             return NEEDS_NODE
         twin = object.__new__(self.cls)
         set_state(twin, {**instance, "index": index, REPLICATION_ATTRIBUTE: _READ_ONLY})
         return target.method.answer(getattr(twin, target.attribute)(*target.arguments_of(asked)))
 
 
-def _initial_value(model: StateMachine, attribute: ValueAttribute | DictAttribute) -> Any:
+def _initial_value(model: StateMachine, attribute: Attribute) -> Any:
     """Return the value of an attribute of a new object. Raises InvalidArgument if it can't be stored."""
     where = f"{type(model).__qualname__}.{attribute.name}"
     if attribute.name not in vars(model):
