@@ -8,13 +8,14 @@ from typing import Any
 import msgspec
 import pytest
 
-from aegis_replication.log import Entry, Kind, make_entry
+from aegis_replication.log import FORMAT_EFFECTS, Entry, Kind, make_entry
 from aegis_replication.state_machine import commands
 from aegis_replication.state_machine._user.api import StateMachine, call, command, query
 from aegis_replication.state_machine._user.machine import machine_for
 from aegis_replication.state_machine.base import Failure, Machine
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
+from tests.support.instance_lab import EffectNode
 
 ENTRIES = 120
 
@@ -132,13 +133,33 @@ class Kit:
         return entries
 
 
+class EffectKit(Kit):
+    """A user's machine whose log holds effects. All effects of an entry have one base, so most of them are stale."""
+
+    def entries(self, seed: int) -> list[Entry]:
+        leader, entries = EffectNode(Bank), []
+        for entry in super().entries(seed):
+            batch = []
+            for *session, body in msgspec.msgpack.decode(entry.payload):
+                leader.leader.drafts.clear()
+                effect = body and leader.effect(getattr(Bank, body[0]), *body[1:], at_ms=entry.stamp >> 16)
+                batch.append(commands.encode_command(*session, effect))
+            payload, count, stamp = commands.join_commands(batch), entry.count, entry.stamp
+            entries.append(
+                make_entry(1, 1, entry.index, Kind.COMMANDS, payload, count=count, stamp=stamp, format=FORMAT_EFFECTS)
+            )
+            leader.machine.apply(entries[-1])
+        return entries
+
+
 KITS = {
     "key-value": Kit(
         lambda: SessionMachine(KeyValueMachine(), sessions_max=4),
         key_value_commands,
         commands.encode_query(commands.Range()),
     ),
-    "user's": Kit(lambda: machine_for(Bank), bank_commands, commands.encode_query(call(Bank.total))),
+    "effects": EffectKit(lambda: machine_for(Bank), bank_commands, commands.encode_query(call(Bank.total))),
+    "logged calls": Kit(lambda: machine_for(Bank), bank_commands, commands.encode_query(call(Bank.total))),
 }
 
 
@@ -220,6 +241,7 @@ def test_query_does_not_change_state(kit: Kit, seed: int) -> None:
     assert list(machine.freeze()) == before
 
 
+@pytest.mark.parametrize("kit", ["key-value", "effects"], indirect=True)  # what logged calls write isn't compared
 def test_different_states_have_different_digests(kit: Kit, seed: int) -> None:
     machine = kit.make()
     digests = {machine.digest()}

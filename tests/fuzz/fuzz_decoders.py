@@ -44,7 +44,7 @@ from aegis_replication.log import FRAME_HEADER_BYTES, EntryId, Kind, SnapshotMet
 from aegis_replication.shard.backups import BackupRequest, decode_backup_request
 from aegis_replication.shard.catalog import Catalog
 from aegis_replication.state_machine import commands, coordination, txn
-from aegis_replication.state_machine._instances.messages import InstanceCommand, InstanceQuery
+from aegis_replication.state_machine._instances.messages import Effect, EffectPart, InstanceCommand, InstanceQuery
 from aegis_replication.state_machine._user.member_programs import Program, describe_commands
 from aegis_replication.state_machine.queues import Claim
 from aegis_replication.storage import records
@@ -95,10 +95,14 @@ MESSAGES = [
     for sample in samples_of(kind)
 ]
 PEER_PACKETS = [wire.encode_message(1, message) for message in (*FRAMED, *MESSAGES)]
-COMMANDS = samples_of(
-    tuple[bytes, int, int, commands.Command | two_phase.Prepare | two_phase.Commit | two_phase.Resolution | Claim]
-) + samples_of(
-    tuple[bytes, int, int, coordination.LeaseCommand | coordination.HistoryCommand | InstanceCommand | txn.Txn]
+COMMANDS = (
+    samples_of(
+        tuple[bytes, int, int, commands.Command | two_phase.Prepare | two_phase.Commit | two_phase.Resolution | Claim]
+    )
+    + samples_of(
+        tuple[bytes, int, int, coordination.LeaseCommand | coordination.HistoryCommand | InstanceCommand | txn.Txn]
+    )
+    + samples_of(tuple[bytes, int, int, Effect | EffectPart])
 )
 QUERIES = samples_of(commands.Query | coordination.TrackingQuery | InstanceQuery | txn.Txn | two_phase.Unsettled)
 ORDERS = {

@@ -36,7 +36,7 @@ from aegis_replication.state_machine._instances.messages import CallInstance, Qu
 from aegis_replication.state_machine._user.api import call, decode_method_result
 from aegis_replication.state_machine.base import Failure
 from aegis_replication.state_machine.commands import encode_query
-from tests.support.instance_lab import Lab
+from tests.support.instance_lab import EffectLab, EffectNode, Lab, apply_command
 from tests.support.stores import Node
 from tests.support.typed_values import PARIS, SECRET, Kind, Kinds, contents
 from tests.support.variants import long
@@ -213,7 +213,32 @@ class Instances:
         return self.lab.machine.query(encode_query(QueryInstance("Holder", b"key", encode_query(call(method)))))
 
     def restart(self) -> None:
-        self.lab = Lab(self.cls, pieces=self.lab.freeze())
+        self.lab = type(self.lab)(self.cls, pieces=self.lab.freeze())
+
+
+class SingleByEffects(Single):
+    """A replica of a class without instances, whose log holds effects."""
+
+    def __init__(self, cls: Any) -> None:
+        self.cls, self.node = cls, EffectNode(cls)
+
+    def call(self, method: Any, *arguments: Any) -> Any:
+        return apply_command(self.node.machine, self.node.effect(method, *arguments))
+
+    def restart(self) -> None:
+        self.node = self.node.restarted()
+
+
+class InstancesByEffects(Instances):
+    """A replica with one instance of a class, whose log holds effects."""
+
+    def __init__(self, cls: Any) -> None:
+        self.cls, self.lab = cls, EffectLab(cls)
+
+    def call(self, method: Any, *arguments: Any) -> Any:
+        return self.lab.apply(
+            self.lab.leader.run(CallInstance("Holder", b"key", encode_query(call(method, *arguments))), 1)
+        )
 
 
 def received(method: Any, result: Any) -> Any:
@@ -223,7 +248,7 @@ def received(method: Any, result: Any) -> Any:
 
 
 @pytest.mark.parametrize("seeds", seed_ranges(80))
-@pytest.mark.parametrize("replica_of", [Single, Instances])
+@pytest.mark.parametrize("replica_of", [Single, Instances, SingleByEffects, InstancesByEffects])
 def test_replicated_class_round_trips_value_or_rejects_call(replica_of: Any, seeds: range) -> None:
     outcomes = Counter[str]()
     for seed in seeds:

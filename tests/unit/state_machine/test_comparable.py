@@ -11,7 +11,7 @@ from aegis_replication.state_machine._user.machine import UserMachine, machine_f
 from aegis_replication.state_machine.base import FAILED, REFUSED, comparable_pieces
 from aegis_replication.state_machine.commands import SESSION_BYTES, encode_command, join_commands
 from aegis_replication.state_machine.sessions import SessionMachine
-from tests.support.stores import Node
+from tests.support.instance_lab import EffectNode, apply_command
 
 SESSION = b"s" * SESSION_BYTES
 
@@ -100,21 +100,19 @@ def bounded(each: Entry) -> Entry:
     )
 
 
-def test_new_attribute_affects_digest_only_after_it_is_written() -> None:
-    """During a rolling update, versions with and without the attribute run side by side."""
-    old, new = Node(votes()), Node(later_votes())
+def test_replicas_with_different_versions_of_a_class_have_equal_digests() -> None:
+    old, new = EffectNode(votes()), EffectNode(later_votes())
 
-    for node in (old, new):
-        node(votes().vote, "ada")
-    before = old.machine.digest(), new.machine.digest()
-    new(later_votes().close, 18)
+    for leader, *called in [(old, votes().vote, "ada"), (new, later_votes().close, 18), (old, votes().vote, "bob")]:
+        before, effect = old.machine.digest(), leader.effect(*called)
+        for node in (old, new):
+            apply_command(node.machine, effect)
 
-    assert before[0] == before[1]
-    assert new.machine.digest() != before[1]
+        assert old.machine.digest() == new.machine.digest() != before
 
 
 def test_different_states_have_different_digests() -> None:
-    one, other = Node(votes()), Node(votes())
+    one, other = EffectNode(votes()), EffectNode(votes())
 
     one(votes().vote, "ada")
     other(votes().vote, "bob")

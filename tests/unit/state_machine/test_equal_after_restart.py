@@ -11,10 +11,11 @@ import msgspec
 import pytest
 
 from aegis_replication.errors import InvalidArgument, InvalidCommand
-from aegis_replication.log import Kind, make_entry
+from aegis_replication.log import FORMAT_EFFECTS, Kind, make_entry
 from aegis_replication.state_machine._user.api import StateMachine, call, command, query
 from aegis_replication.state_machine.base import FAILED, Failure
 from aegis_replication.state_machine.commands import NO_SESSION, encode_command
+from tests.support.instance_lab import EffectNode, apply_command, as_received
 from tests.support.stores import Node
 
 
@@ -99,6 +100,12 @@ class Queue(StateMachine):
         self.cells[x, y] = 1
 
     @command
+    def mark_nowhere(self, replaces_dict: bool) -> None:
+        if replaces_dict:
+            self.cells = {}
+        self.cells[float("nan"), 0.0] = 1
+
+    @command
     def sort(self, number: int, wrong: str = "") -> None:
         self.groups[number % 2 == 1].append(number)
         self.groups.pop(False)
@@ -173,8 +180,8 @@ _FAILURES: dict[str, BaseException] = {
 
 
 @pytest.fixture
-def node() -> Node:
-    node = Node(Queue)
+def node(new_node: type[Node]) -> Node:
+    node = new_node(Queue)
     for job in ("a", "b", "c"):
         node(Queue.submit, job)
     return node
@@ -182,7 +189,7 @@ def node() -> Node:
 
 def again(node: Node) -> Node:
     """Return the same replica, restarted from its snapshot."""
-    other = Node(Queue)
+    other = type(node)(Queue)
     other.machine.restore(list(node.machine.freeze()))
     other.index = node.index
     return other
@@ -207,6 +214,11 @@ def test_dict_key_that_would_change_type_on_restore_is_rejected(node: Node) -> N
     result: Any = node(Queue.mark, 1, 2)
 
     assert result == Failure(FAILED, ["TypeError", "Queue.cells[(1, 2)]: this key would come back as (1.0, 2.0)"])
+
+
+@pytest.mark.parametrize("replaces_dict", [False, True])
+def test_nan_key_fails_the_command(node: Node, replaces_dict: bool) -> None:
+    assert "a NaN isn't" in node(Queue.mark_nowhere, replaces_dict).detail[1]
 
 
 def test_key_order_after_rolled_back_removal_survives_restart(node: Node) -> None:
@@ -261,11 +273,15 @@ def test_command_ignores_callers_decimal_context(node: Node) -> None:
 
 def test_cached_result_that_needs_typed_decoding_survives_snapshot(node: Node) -> None:
     session = b"s" * 16
-    node.machine.apply(entry_of(node, session, 0, None))
-    first = node.machine.apply(entry_of(node, session, 1, call(Queue.places)))
+    logged, format = (
+        (node.effect(Queue.places), FORMAT_EFFECTS) if type(node) is EffectNode else (call(Queue.places), 1)
+    )
+    apply_command(node.machine, None, 1, format, (session, 0, 0))
+    first = apply_command(node.machine, logged, 1, format, (session, 1, 0))
 
-    second = again(node).machine.apply(entry_of(node, session, 1, call(Queue.places)))
+    second = apply_command(again(node).machine, logged, 1, format, (session, 1, 0))
 
+    assert as_received(Queue.places, second) == {Place(1): 2}
     assert msgspec.msgpack.encode(first) == msgspec.msgpack.encode(second)
 
 
@@ -302,12 +318,6 @@ def test_unannotated_mutable_class_attribute_is_rejected() -> None:
 
         class Log(StateMachine):
             lines = []  # noqa: RUF012
-
-
-def entry_of(node: Node, session: bytes, sequence: int, body: Any) -> Any:
-    node.index += 1
-    packed = node.machine.join([encode_command(session, sequence, 0, body)])
-    return make_entry(1, 1, node.index, Kind.COMMANDS, packed, count=1, stamp=1 << 16)
 
 
 def test_keyboard_interrupt_propagates_out_of_a_command(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,19 +12,20 @@ from aegis_replication.errors import IncompatibleVersion, InvalidCommand, Protoc
 from aegis_replication.shard.map import token_of
 from aegis_replication.simulation.instances import Wallet
 from aegis_replication.simulation.store_engine import SimulatedEngine
-from aegis_replication.state_machine._instances import snapshots
+from aegis_replication.state_machine._instances.encoded import EncodedInstance
 from aegis_replication.state_machine._instances.messages import CallInstance, DeleteInstance
-from aegis_replication.state_machine._instances.table import InstanceTable, ResidencyLimits
+from aegis_replication.state_machine._instances.table import ResidencyLimits
 from aegis_replication.state_machine._user import member_programs
-from aegis_replication.state_machine._user.instance_classes import ClassRunner
+from aegis_replication.state_machine._user.attributes import DictAttribute
 from aegis_replication.state_machine._user.member_programs import MemberPrograms, describe_commands
+from aegis_replication.state_machine._user.runner import ClassRunner
 from aegis_replication.state_machine.base import finish
-from aegis_replication.state_machine.commands import encode_command
 from aegis_replication.storage._disk_store.disk_store import DiskStore
 from aegis_replication.storage._disk_store.table_space import TableSpace
 from tests.support.instance_lab import Account, Lab, Notes, message
 
 KEYS = [bytes([byte]) for byte in range(0, 256, 32)]
+MIXED = ResidencyLimits(small_bytes=25, active_max=2, row_bytes_max=30)
 
 
 def work(lab, seed=0, keys=KEYS, count=150):
@@ -39,16 +40,16 @@ def work(lab, seed=0, keys=KEYS, count=150):
     return results
 
 
-def worked(**options):
-    work(lab := Lab(Wallet, **options))
+def worked(new_lab=Lab, **options):
+    work(lab := new_lab(Wallet, residency=MIXED, **options))
     return lab
 
 
-def test_residency_affects_neither_results_nor_digests():
+def test_residency_affects_neither_results_nor_digests(new_lab):
     rows, residents, mixed = (
-        Lab(Wallet, residency=ResidencyLimits()),
-        Lab(Wallet, residency=ResidencyLimits(small_bytes=0)),
-        Lab(Wallet),
+        new_lab(Wallet, residency=ResidencyLimits()),
+        new_lab(Wallet, residency=ResidencyLimits(small_bytes=0)),
+        new_lab(Wallet, residency=MIXED),
     )
 
     assert work(rows) == work(residents) == work(mixed)
@@ -57,48 +58,51 @@ def test_residency_affects_neither_results_nor_digests():
     assert 0 < len(table.oversized) < len(table.rows) - len(table.active)
 
 
-def test_point_in_time_snapshot_restores_an_equal_replica():
-    lab = worked()
+def test_point_in_time_snapshot_restores_an_equal_replica(new_lab):
+    lab = worked(new_lab)
 
     pieces = lab.machine.freeze()
     results = work(lab, seed=1)
-    restored = Lab(Wallet, pieces=pieces)
+    restored = new_lab(Wallet, residency=MIXED, pieces=pieces)
 
-    assert restored.machine.digest() != lab.machine.digest()
+    assert restored.freeze() != lab.freeze()
     assert work(restored, seed=1) == results
     assert restored.freeze() == lab.freeze()
 
 
-def test_a_command_on_a_large_instance_does_not_encode_it():
-    lab = Lab(Notes, residency=ResidencyLimits())
+def test_a_command_on_a_large_instance_does_not_encode_it(new_lab):
+    lab = new_lab(Notes, residency=ResidencyLimits())
     lab.call(b"k", Notes.write, "long", "x" * 2000)
 
-    with patch.multiple(ClassRunner, encode_row=None, decode_row=None, encode_parts=None):
+    with (
+        patch.multiple(EncodedInstance, to_row=None, from_row=None),
+        patch.multiple(DictAttribute, encode=None, decode=None),
+    ):
         assert lab.call(b"k", Notes.write, "short", "y") == 2
 
 
-def test_instance_clock_never_goes_backwards():
-    lab = Lab(Wallet)
+def test_instance_clock_never_goes_backwards(new_lab):
+    lab = new_lab(Wallet)
 
     assert [lab.call(b"k", Wallet.add, "a", 1, now_ms=ms) for ms in (9, 5)] == [(1, 1, 9), (2, 2, 9)]
 
 
-def test_snapshot_without_instances_keeps_the_earlier_format():
-    lab = Lab(Account)
+def test_snapshot_without_instances_keeps_the_earlier_format(new_lab):
+    lab = new_lab(Account)
     lab.call(b"k", Account.deposit)
 
     lab.apply(DeleteInstance("Account", b"k"))
     lab.call(b"failed", Account.deposit, -1)
 
-    assert lab.freeze() == Lab().freeze()
+    assert lab.freeze() == new_lab().freeze()
 
 
 @pytest.mark.parametrize("strategy", ["hash", "range"])
-def test_a_split_moves_instances_with_their_keys(strategy):
-    whole, low = worked(), worked()
+def test_a_split_moves_instances_with_their_keys(new_lab, strategy):
+    whole, low = worked(new_lab), worked(new_lab)
 
     low.apply(Split(strategy, b"\x80"))
-    high = Lab(Wallet, pieces=low.state.split_off.first_snapshot())
+    high = new_lab(Wallet, pieces=low.state.split_off.first_snapshot())
 
     for key in KEYS:
         owner, other = (high, low) if token_of(strategy, key) >= b"\x80" else (low, high)
@@ -117,56 +121,58 @@ def test_commands_replayed_without_the_class_run_at_next_restore():
         lab.apply(Split("range", b"\x80"))
 
     assert offline.instances.counts() == live.instances.counts()
-    assert Lab(Wallet, pieces=offline.freeze()).machine.digest() == live.machine.digest()
+    recovered = Lab(Wallet, pieces=offline.freeze())
+    assert work(recovered, 2, KEYS[:4]) == work(live, 2, KEYS[:4])
     heirs = [Lab(Wallet, pieces=lab.state.split_off.first_snapshot()) for lab in (live, offline)]
-    assert heirs[0].machine.digest() == heirs[1].machine.digest()
+    assert [heirs[0].query(key, Wallet.contents) for key in KEYS] == [
+        heirs[1].query(key, Wallet.contents) for key in KEYS
+    ]
 
 
 @pytest.mark.parametrize("is_donor_older", [False, True])
 @pytest.mark.parametrize(("hint", "initial"), [(int, 10), (dict[str, int], {"daily": 10})])
-def test_added_attribute_has_its_initial_value_after_a_merge_without_the_class(hint, initial, is_donor_older):
+def test_added_attribute_has_its_initial_value_after_a_merge_without_the_class(new_lab, hint, initial, is_donor_older):
     new = type("Account", (Account,), {"__annotations__": {"limit": hint}, "limit": initial})
-    shards = [Lab(cls, residency=ResidencyLimits(small_bytes=0)) for cls in (Account, new)]
+    shards = [new_lab(cls, residency=ResidencyLimits(small_bytes=0)) for cls in (Account, new)]
     for lab, key in zip(shards, (b"old", b"new"), strict=True):
         lab.call(key, Account.deposit)
-    receiver, donor = (Lab(pieces=lab.freeze()) for lab in (shards[::-1] if is_donor_older else shards))
+    receiver, donor = (new_lab(pieces=lab.freeze()) for lab in (shards[::-1] if is_donor_older else shards))
 
     finish(receiver.instances.absorb(donor.instances))
 
-    restored = Lab(new, pieces=Lab(pieces=receiver.freeze()).freeze())
-    assert restored.instances.tables["Account"].find(b"old")[0].values["limit"] == initial
+    restored = new_lab(new, pieces=new_lab(pieces=receiver.freeze()).freeze())
+    assert restored.decoded("Account", b"old")["limit"] == initial
 
 
-def test_restore_runs_deferred_commands_in_steps(monkeypatch):
-    monkeypatch.setattr(snapshots, "STEP_KEYS", 3)
+def test_restore_runs_deferred_commands_in_steps():
     offline, restored = Lab(), Lab(Account)
     offline.instances.defers_commands = True
-    for _ in range(10):
+    for _ in range(250):
         offline.call(b"k", Account.deposit)
 
-    with patch.object(InstanceTable, "apply", autospec=True, side_effect=InstanceTable.apply) as apply:
-        applied = {apply.call_count for _ in restored.machine.restore_in_steps(offline.freeze())}
+    with patch.object(ClassRunner, "replay", autospec=True, side_effect=ClassRunner.replay) as replay:
+        applied = {replay.call_count for _ in restored.machine.restore_in_steps(offline.freeze())}
 
-    assert applied - {0, 10} == {3, 6, 9}
-    assert restored.query(b"k", Account.total) == 10
+    assert applied - {0, 250} == {100, 200}
+    assert restored.query(b"k", Account.total) == 250
 
 
-def test_restore_rejects_more_instances_than_the_snapshot_declares():
-    one, two = Lab(Account), Lab(Account)
+def test_restore_rejects_more_instances_than_the_snapshot_declares(new_lab):
+    one, two = new_lab(Account), new_lab(Account)
     for lab, key in ((one, b"first"), (two, b"first"), (two, b"second")):
         lab.call(key, Account.deposit)
     pieces = [other if b"second" in other else own for own, other in zip(one.freeze(), two.freeze(), strict=True)]
 
     with pytest.raises(ProtocolError, match="1 instances of Account has 2"):
-        Lab(Account, pieces=pieces)
+        new_lab(Account, pieces=pieces)
 
 
 @pytest.mark.parametrize("strategy", ["hash", "range"])
 @pytest.mark.parametrize("absorbs", [False, True])
-def test_disk_rows_revert_to_checkpoint_after_split_and_crash(strategy, absorbs):
+def test_disk_rows_revert_to_checkpoint_after_split_and_crash(new_lab, strategy, absorbs):
     engine, kept = SimulatedEngine(), [key for key in KEYS if token_of(strategy, key) < b"\x80"]
     store = DiskStore(space := TableSpace(engine, Random(0)), 2, batch_bytes=3000)
-    memory, disk = worked(), worked(store=store)
+    memory, disk = worked(new_lab), worked(new_lab, store=store)
     for lab in (memory, disk):
         lab.apply(Split(strategy, b"\x80"))
     while absorbs and store.absorb_layers():
@@ -180,7 +186,7 @@ def test_disk_rows_revert_to_checkpoint_after_split_and_crash(strategy, absorbs)
     work(disk, 2, kept, 50)
     engine.flush()
     engine.reopen()
-    restarted = Lab(Wallet, store=DiskStore(TableSpace(engine, Random(1)), 2), pieces=checkpoint)
+    restarted = new_lab(Wallet, store=DiskStore(TableSpace(engine, Random(1)), 2), pieces=checkpoint)
 
     assert isinstance(restarted.instances.tables["Wallet"].rows, DiskStore)
     assert checkpoint != restarted.freeze() == memory.freeze()
@@ -209,12 +215,11 @@ def version(number):
     return Cart
 
 
-def test_rows_written_by_different_class_versions_compare_equal():
+def test_rows_that_logged_calls_of_different_class_versions_wrote_compare_equal():
     old, new = version(1), version(2)
     early, late = Lab(new, residency=ResidencyLimits()), Lab(old, residency=ResidencyLimits())
     for lab in (early, late):
         lab.call(b"k", old.add, 5)
-    assert member_programs.state_format(early.machine) != member_programs.state_format(late.machine)
 
     updated = Lab(new, pieces=late.freeze())
 
@@ -223,15 +228,13 @@ def test_rows_written_by_different_class_versions_compare_equal():
     assert updated.call(b"k", new.add, 5) == 2
 
 
-def test_unreadable_instance_data_raises_incompatible_version():
+def test_logged_call_that_a_node_cannot_run_raises_incompatible_version():
     lab = Lab(cart := version(2), residency=ResidencyLimits())
     lab.call(b"k", cart.add, 5)
 
-    with pytest.raises(IncompatibleVersion, match="instances of Cart, and this node has no class Cart"):
-        Lab(Account, pieces=lab.freeze())
-    with pytest.raises(IncompatibleVersion, match="holds owner"):
-        Lab(version(1), pieces=lab.freeze())
-    with pytest.raises(IncompatibleVersion, match="holds a `lines` that this class can't read"):
+    with pytest.raises(IncompatibleVersion, match="a call of Cart, and this node has no class Cart"):
+        Lab(Account, pieces=lab.freeze()).call(b"k", cart.clear)
+    with pytest.raises(IncompatibleVersion, match=r"can't read the stored Cart\.lines"):
         Lab(version(3), pieces=lab.freeze()).call(b"k", cart.clear)
     with pytest.raises(IncompatibleVersion, match="this Cart doesn't know"):
         Lab(version(1)).call(b"k", cart.clear)
@@ -241,7 +244,7 @@ def logged(own, other, command):
     """Return `command` as a leader with the class `own` logs it while a member has the class `other`."""
     programs = MemberPrograms(Lab(own).machine)
     programs.record_member_program("n2", describe_commands(Lab(other).machine))
-    return programs.fill_in_instance_defaults(encode_command(b"", 0, 0, command), command, "n1")
+    return programs.complete_call(command, "n1")
 
 
 @pytest.mark.parametrize("command", [message(CallInstance, b"k", Account.deposit), DeleteInstance("Account", b"k")])
@@ -256,7 +259,7 @@ def test_leader_fills_defaults_and_rejects_calls_unknown_to_a_member():
 
     completed = logged(new, old, message(CallInstance, b"k", new.add))
 
-    assert completed == encode_command(b"", 0, 0, message(CallInstance, b"k", new.add, 2))
+    assert completed == message(CallInstance, b"k", new.add, 2)
     for own, other, node in ((new, old, "n2"), (old, new, "n1")):
         with pytest.raises(InvalidCommand, match=f"{node}.* runs a version whose Cart has no command clear"):
             logged(own, other, message(CallInstance, b"k", new.clear))

@@ -7,14 +7,17 @@ import random
 import sys
 import uuid
 from bisect import bisect_left
+from functools import partial
 
 import msgspec
 import pytest
 
 import aegis_replication as aegis
+from aegis_replication.state_machine._instances.classes import Unreadable
 from aegis_replication.state_machine._user.machine import machine_for
 from aegis_replication.state_machine.base import Failure
 from aegis_replication.state_machine.commands import join_commands
+from tests.support.instance_lab import EffectNode
 from tests.support.interrupts import Interrupter
 from tests.support.raft_replicas import entry as make_entry
 from tests.support.virtual_time import run
@@ -72,14 +75,12 @@ class Jobs(aegis.StateMachine):
         return sum(job.cost for job in self.done) + extra.cost
 
 
-def encoded(machine, name, *arguments):
-    kinds = [*machine.inner.handlers, *machine.inner._queries]
-    (kind,) = [each for each in kinds if each.__struct_config__.tag == name]
-    return msgspec.Raw(msgspec.msgpack.encode(kind(*arguments)))
+def encoded(name, *arguments):
+    return msgspec.Raw(msgspec.msgpack.encode([name, *arguments]))
 
 
-def entry_of(machine, *calls):
-    commands = [msgspec.msgpack.encode((b"", 0, 0, encoded(machine, *call))) for call in calls]
+def entry_of(*calls):
+    commands = [msgspec.msgpack.encode((b"", 0, 0, encoded(*call))) for call in calls]
     return make_entry(1, 1, join_commands(commands), count=len(commands))
 
 
@@ -97,9 +98,9 @@ def is_caused_by(error, cause):
 
 @pytest.mark.parametrize("kind", [SystemExit, ValueError])
 @pytest.mark.parametrize("call", [("finish", Job(2)), ("reject", ["a", "b"])], ids=["succeeds", "fails"])
-def test_exception_at_any_line_of_a_command_reaches_the_program_and_is_never_a_result(call, kind):
+def test_exception_at_any_line_of_a_logged_call_reaches_the_program_and_is_never_a_result(call, kind):
     machine = machine_for(Jobs)
-    entry, initial = entry_of(machine, call), list(machine.freeze())
+    entry, initial = entry_of(call), list(machine.freeze())
     counter = Interrupter()
 
     async def main():
@@ -107,7 +108,7 @@ def test_exception_at_any_line_of_a_command_reaches_the_program_and_is_never_a_r
         asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(context["exception"]))
         uninterrupted = counter.call(machine.apply, entry)
         for line in range(1, counter.lines + 1):
-            machine.inner._journal.end()
+            machine.inner.runner._journal.end()
             machine.restore(initial)
             interrupter = Interrupter(kind("signal"), line)
             try:
@@ -125,11 +126,47 @@ def test_exception_at_any_line_of_a_command_reaches_the_program_and_is_never_a_r
     assert counter.lines > 50
 
 
+@pytest.mark.parametrize("kind", [SystemExit, ValueError])
+@pytest.mark.parametrize("call", [(Jobs.finish, Job(2)), (Jobs.reject, ["a", "b"])], ids=["succeeds", "fails"])
+def test_exception_at_any_line_of_a_command_reaches_the_program_or_fails_the_command_alone(call, kind):
+    node = EffectNode(Jobs)
+    runner, initial = node.inner.runner, list(node.machine.freeze())
+    run_command = runner.run_command
+
+    def run_with(interrupter):
+        runner._journal.end()
+        node.machine.restore(initial)
+        runner.run_command = partial(interrupter.call, run_command)
+        result = node(*call)
+        [draft] = node.leader.drafts.values()
+        for name in ("waiting", "done"):
+            assert repr(draft.instance[name]) == repr(getattr(node.inner.machine, name)), interrupter.where
+        return result, node.inner.machine
+
+    async def main():
+        asyncio.get_running_loop().set_exception_handler(lambda *_: None)
+        uninterrupted, _ = run_with(counter := Interrupter())
+        for line in range(1, counter.lines + 1):
+            interrupter = Interrupter(kind("signal"), line)
+            try:
+                result, jobs = run_with(interrupter)
+            except (kind, Unreadable) as error:
+                result = error
+            if isinstance(result, BaseException):
+                assert is_caused_by(result, interrupter.error), interrupter.where
+            elif interrupter.where and result != uninterrupted:
+                assert (kind, type(result), len(jobs.waiting), jobs.done) == (ValueError, Failure, 4, []), (
+                    interrupter.where
+                )
+
+    run(main())
+
+
 @pytest.mark.parametrize("kind", [SystemExit, TimeoutError])
 def test_exception_at_any_line_of_a_query_reaches_the_program_and_is_never_the_answer(kind):
     machine = machine_for(Jobs)
-    machine.apply(entry_of(machine, ("finish", Job(2))))
-    query, state = bytes(encoded(machine, "total", Job(1))), list(machine.freeze())
+    machine.apply(entry_of(("finish", Job(2))))
+    query, state = bytes(encoded("total", Job(1))), list(machine.freeze())
     counter, reported = Interrupter(), []
 
     async def main():
@@ -159,7 +196,7 @@ def test_failing_query_returns_its_own_error_whichever_run_is_interrupted(interr
     async def main():
         asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(context["exception"]))
         machine = machine_for(Failing)
-        return machine.query(bytes(encoded(machine, "look")))
+        return machine.query(bytes(encoded("look")))
 
     assert run(main()).detail == ["ValueError", "own"]
     assert reported == [signal]
@@ -175,7 +212,7 @@ def test_deeply_recursive_command_fails_with_its_own_error_on_a_deep_stack():
             below(calls, lambda: self.reject(["own"]))
 
     machine = machine_for(Deep)
-    entry = entry_of(machine, ("descend", sys.getrecursionlimit() - 100))
+    entry = entry_of(("descend", sys.getrecursionlimit() - 100))
 
     [result] = run(on_loop(below, 200, lambda: machine.apply(entry)))
 
@@ -200,7 +237,7 @@ def test_command_that_nests_just_too_deeply_is_invalid_and_no_interruption():
 
 def test_exception_while_a_command_is_checked_does_not_make_it_invalid():
     machine = machine_for(Jobs)
-    command = msgspec.msgpack.encode((b"", 0, 0, encoded(machine, "finish", Job(1))))
+    command = msgspec.msgpack.encode((b"", 0, 0, encoded("finish", Job(1))))
     counter = Interrupter()
     counter.call(machine.check, command)
 
@@ -217,7 +254,7 @@ def test_repeating_failed_commands_changes_no_result_and_no_order_of_keys(seed):
     calls = [("add", 1), ("reject", ["a", "b"])]
     for _ in range(150):
         calls += [("take", draw.randrange(9), draw.sample(range(12), 5)), ("add", draw.randrange(9))]
-    entry = entry_of(machine, *calls)
+    entry = entry_of(*calls)
 
     assert run(on_loop(outcome, machine, entry)) == outcome(reference, entry)
 
@@ -226,7 +263,7 @@ def test_repeating_failed_commands_changes_no_result_and_no_order_of_keys(seed):
 def test_command_whose_message_varies_just_fails(is_random):
     machine = machine_for(Jobs)
 
-    results = run(on_loop(machine.apply, entry_of(machine, *[("fail_with_changing_text", is_random)] * 9)))
+    results = run(on_loop(machine.apply, entry_of(*[("fail_with_changing_text", is_random)] * 9)))
 
     assert [(type(each), each.detail[0]) for each in results] == [(Failure, "ValueError")] * 9
 
@@ -234,7 +271,7 @@ def test_command_whose_message_varies_just_fails(is_random):
 def test_removed_keys_are_not_remembered_without_bound():
     machine = machine_for(Jobs)
 
-    machine.apply(entry_of(machine, *[call for key in range(9, 99) for call in [("add", key), ("finish", Job(1))]]))
+    machine.apply(entry_of(*[call for key in range(9, 99) for call in [("add", key), ("finish", Job(1))]]))
 
     assert len(machine.inner.machine.waiting.insertions or ()) <= 8
 
@@ -251,6 +288,6 @@ class Weights(aegis.StateMachine):
 
 def test_failed_command_with_a_nan_key_has_the_same_effect_on_every_thread():
     machine, reference = machine_for(Weights), machine_for(Weights)
-    entry = entry_of(machine, ("replace_first", float("nan")), ("replace_first", 3.0))
+    entry = entry_of(("replace_first", float("nan")), ("replace_first", 3.0))
 
     assert run(on_loop(outcome, machine, entry)) == outcome(reference, entry)

@@ -1,24 +1,21 @@
 """Tests of MemberPrograms: during a rolling update, the leader logs only commands that all members can read."""
 
-from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field, make_dataclass
 from datetime import date
 from enum import Enum
-from itertools import count
 from types import SimpleNamespace
-from typing import Annotated, Any
+from typing import Any
 
 import msgspec
 import pytest
 
 from aegis_replication.errors import InvalidCommand
-from aegis_replication.state_machine._user import api
 from aegis_replication.state_machine._user.api import StateMachine, call, command
-from aegis_replication.state_machine._user.fields import fill_in_factories
 from aegis_replication.state_machine._user.machine import machine_for
 from aegis_replication.state_machine._user.member_programs import MemberPrograms, describe_commands, state_format
 from aegis_replication.state_machine.commands import NO_SESSION, Put, encode_command
+from tests.support.instance_lab import EffectNode
 
 
 class Size(Enum):
@@ -219,14 +216,14 @@ def test_malformed_program_description_is_ignored(description: bytes) -> None:
     assert leader.complete(asked) == asked
 
 
-def test_state_format_depends_only_on_class_name_and_record_fields() -> None:
+def test_state_format_depends_only_on_the_class_name() -> None:
     def holding(**attributes: Any) -> int:
         body = {"__annotations__": attributes, "receive": command(plain), **{name: {} for name in attributes}}
         return state_format(machine_for(type("Shop", (StateMachine,), body)))
 
     assert holding(stock=dict[str, int]) == holding(stock=dict[str, int], prices=dict[str, float]) == holding()
     assert holding(notes=dict[str, Note]) == holding(notes=dict[str, Note], more=dict[int, list[Note]])
-    assert holding(notes=dict[str, Note]) != holding(notes=dict[str, SignedNote])
+    assert holding(notes=dict[str, Note]) == holding(notes=dict[str, SignedNote])
     assert holding() != state_format(machine_for(type("Store", (StateMachine,), {"receive": command(plain)})))
 
 
@@ -314,58 +311,12 @@ def numbered(factory: Callable[[], Any]) -> Any:
     return make_dataclass("Note", [("text", str), *added])
 
 
-def test_leader_logs_omitted_fields_that_have_their_own_factory() -> None:
-    note = Annotated[numbered(lambda: 7), msgspec.Meta(title="note")]
-    sent = {"b": [1, [{"text": "x"}, None]], "a": [2, [{"text": "y", "id": 1}]]}
-
-    found = logged_from_older_client(dict[str, tuple[int, list[note | None]]], sent)
-
-    assert list(found.items()) == [("b", [1, [{"text": "x", "id": 7}, None]]), ("a", sent["a"])]
-
-
-@pytest.mark.parametrize(("tag", "sent"), [(None, []), ("line", ["line"])])
-def test_leader_fills_an_array_up_to_its_last_factory(tag: str | None, sent: list[str]) -> None:
-    fields = [("count", int, 1), ("id", int, msgspec.field(default_factory=lambda: 7)), ("note", str, "")]
-
-    assert logged_from_older_client(msgspec.defstruct("Line", fields, array_like=True, tag=tag), sent) == [*sent, 1, 7]
-
-
-@pytest.mark.parametrize("factory", [object, str])
-def test_factory_of_the_wrong_type_is_not_logged(factory: Any) -> None:
-    assert logged_from_older_client(numbered(factory), {"text": "x"}) == {"text": "x"}
-
-
-@pytest.mark.parametrize("divisors", [[0, 1, 1, 1], [1, 0, 1, 1, 1], [1, 0, 0, 0]])
+@pytest.mark.parametrize("divisors", [[0, 1, 1, 1], [0, 0, 0, 0]])
 async def test_call_is_refused_if_its_factory_raises_after_the_check(divisors: list[int]) -> None:
     remaining = iter(divisors)
 
     with pytest.raises(InvalidCommand, match="building its arguments raised ZeroDivisionError"):
         logged_from_older_client(numbered(lambda: 1 // next(remaining)), {"text": "x"})
-
-
-def test_factory_whose_copy_fails_in_post_init_is_not_logged() -> None:
-    @dataclass
-    class Tally:
-        votes: dict[str, int] = field(default_factory=Counter)
-
-        def __post_init__(self) -> None:
-            assert self.votes["yes"] >= 0
-
-    assert logged_from_older_client(Tally, {}) == {}
-
-
-@pytest.mark.parametrize("length", [6, 10])  # at 6, only the longer headers exceed the limit
-def test_factories_do_not_grow_a_call_beyond_an_entry(length: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(api, "_FILLED_BYTES_MAX", 40)
-    line: Any = make_dataclass("Line", [("id", int, field(default_factory=int))])
-
-    assert logged_from_older_client(list[line], [{}] * length) == [{}] * length
-
-
-def test_list_without_objects_is_not_rewritten_for_factories() -> None:
-    numbers = msgspec.msgpack.encode([1, 2])
-
-    assert fill_in_factories(msgspec.inspect.type_info(list[int]), numbers) == numbers
 
 
 @pytest.mark.parametrize("older", [None, shop(taking(Note))])
@@ -374,8 +325,10 @@ def test_factory_is_not_logged_while_a_member_may_lack_its_field(older: Any) -> 
 
 
 def holding(hint: Any, value: Any) -> Any:
-    """Return a machine with one more attribute."""
-    return machine_for(type("Shop", (shop(plain),), {"__annotations__": {"held": hint}, "held": value}))
+    """Return a machine with one more attribute, which an effect has written."""
+    node = EffectNode(cls := type("Shop", (shop(plain),), {"__annotations__": {"held": hint}, "held": value}))
+    node(cls.receive, "tea", 1)
+    return node.machine
 
 
 @pytest.mark.parametrize("is_dict", [False, True])
@@ -391,10 +344,3 @@ def test_comparison_rebuilds_no_objects(is_dict: bool) -> None:
     list(machine.comparable_pieces())
 
     assert built == []
-
-
-@pytest.mark.parametrize(("factory", "warnings"), [(count().__next__, 1), (int, 0)])
-def test_varying_default_of_stored_data_warns(factory: Any, warnings: int, caplog: pytest.LogCaptureFixture) -> None:
-    holding(list[numbered(factory)], []).restore(holding(list[Note], [Note("x")]).freeze())
-
-    assert caplog.text.count("the replicas will diverge") == warnings

@@ -15,6 +15,7 @@ import pytest
 
 from aegis_replication.state_machine._user.api import StateMachine, command, query
 from aegis_replication.state_machine._user.ordered_sets import OrderedFrozenSet, OrderedKeys, OrderedSet
+from tests.support.instance_lab import EffectNode
 from tests.support.stores import Node
 
 NAMES = ["ada", "bob", "cyd", "dan", "eve", "fay", "gus", "hal", "ida", "jim"]
@@ -118,22 +119,26 @@ class Guests(StateMachine):
         return [*self.names, *self.found]
 
 
-def play(restore: bool) -> list[Any]:
+def play(new_node: type[Node], restore: bool) -> list[Any]:
     """Return a replica's results. With `restore`, restart it from a snapshot after each command."""
-    node, answers = Node(Guests), []
+    node, answers = new_node(Guests), []
     calls: list[tuple[Callable[..., Any], tuple[Any, ...]]] = [(Guests.come, (NAMES,))]
     calls += 3 * [(Guests.leave, (set(NAMES), Team(set(NAMES)), frozenset(NAMES)))]
     for function, arguments in calls:
         answers += [node(function, *arguments), node.ask(Guests.look), node.machine.digest()]
         if restore:
-            other = Node(Guests)
+            other = new_node(Guests)
             other.machine.restore(list(node.machine.freeze()))
             other.index, node = node.index, other
     return answers
 
 
+def play_both(restore: bool) -> list[Any]:
+    return [play(each, restore) for each in (EffectNode, Node)]
+
+
 def test_set_order_is_stable_across_hash_seeds_and_restarts() -> None:
-    program = f"import {__name__} as test; print(test.play(False)); print(test.play(True))"
+    program = f"import {__name__} as test; print(test.play_both(False)); print(test.play_both(True))"
 
     lines = [
         line
@@ -153,7 +158,7 @@ def test_set_order_is_stable_across_hash_seeds_and_restarts() -> None:
     assert set(lines) == {lines[0]}
 
 
-def test_set_of_numbers_keeps_pythons_native_order() -> None:
+def test_set_of_numbers_keeps_pythons_native_order(new_node: type[Node]) -> None:
     """Earlier releases used Python's order, and a restart replays their log."""
 
     class Free(StateMachine):
@@ -174,7 +179,7 @@ def test_set_of_numbers_keeps_pythons_native_order() -> None:
             found.add(number)
         return list(found)
 
-    result = Node(Free)(Free.take, {900, 4000, 1})
+    result = new_node(Free)(Free.take, {900, 4000, 1})
 
     pairs = set(in_python((9, 1), (3, 7))) | {(1, 1)}
     assert result == [in_python(7000, 13, 500, 2), [first for first, _ in pairs], in_python(900, 4000, 1)]

@@ -1,4 +1,4 @@
-"""A class never drops a field, enum member or union tag that another version of it has stored or logged."""
+"""A class never drops a field, enum member or union tag that another version of it has stored or sent."""
 
 import dataclasses
 import enum
@@ -10,9 +10,9 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication._core.sharding.shard_machine import Split
-from aegis_replication.errors import IncompatibleVersion, InvalidCommand
+from aegis_replication.errors import InvalidCommand
 from aegis_replication.log import Kind, make_entry
-from aegis_replication.state_machine._instances.messages import CallInstance
+from aegis_replication.state_machine._instances.classes import Unreadable
 from aegis_replication.state_machine._instances.table import ResidencyLimits
 from aegis_replication.state_machine._user.api import call
 from aegis_replication.state_machine._user.fields import strip_unknown_fields
@@ -21,7 +21,7 @@ from aegis_replication.state_machine._user.member_programs import MemberPrograms
 from aegis_replication.state_machine._user.type_forms import form_of
 from aegis_replication.state_machine.base import INVALID
 from aegis_replication.state_machine.commands import NO_SESSION, encode_command, encode_query, join_commands
-from tests.support.instance_lab import Lab
+from tests.support.instance_lab import EffectLab, Lab
 
 OLD, NEW = [("name", str)], [("name", str), ("plan", str, "free")]
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
@@ -108,23 +108,21 @@ def applied(cls, command):
 
 
 @each_shape
-def test_an_older_class_refuses_state_with_an_unknown_field(record, place):
+def test_an_older_class_keeps_an_unknown_field_or_refuses_the_state(record, place):
     old, new, value = versions(record, place)
-    single = applied(new, logged(new, call(new.put, value)))
-    in_row, resident = Lab(new, residency=ResidencyLimits()), Lab(new, residency=ResidencyLimits(small_bytes=0))
-    for lab in (in_row, resident):
-        lab.call(b"k", new.put, value)
+    unaware = version(record, place, OLD)[1]
+    for residency in (ResidencyLimits(), ResidencyLimits(small_bytes=0)):
+        newer = EffectLab(new, residency=residency)
+        newer.call(b"k", new.put, value)
+        older = EffectLab(old, residency=residency, pieces=newer.freeze())
 
-    older = Lab(old, pieces=in_row.freeze())
+        if record == "named tuple":  # whose decoder rejects further elements
+            with pytest.raises(Unreadable, match=r"can't read the stored Holder\.value"):
+                older.call(b"k", old.touch)
+        else:
+            assert [older.call(b"k", old.touch), older.call(b"k", old.put, unaware)] == [None, None]
 
-    for read in (
-        lambda: machine_for(old).restore(single.freeze()),
-        lambda: Lab(old, pieces=resident.freeze()),
-        lambda: older.call(b"k", old.touch),
-    ):
-        with pytest.raises(IncompatibleVersion, match="holds a `value` that this class can't read"):
-            read()
-    assert Lab(new, pieces=older.freeze()).query(b"k", new.holds, value) is True
+        assert Lab(new, pieces=older.freeze()).query(b"k", new.holds, value) is True
 
 
 @each_shape
@@ -141,13 +139,11 @@ def test_a_newer_class_reads_state_and_commands_that_lack_a_field(record, place)
 @each_shape
 def test_older_class_rejects_argument_with_unknown_field(record, place):
     old, new, value = versions(record, place)
-    command = logged(new, call(new.put, value))
-    for_instance = CallInstance("Holder", b"k", command.removeprefix(encode_command(NO_SESSION, 0, 0, None)[:-1]))
 
-    with pytest.raises(IncompatibleVersion):
-        applied(old, command)
-    with pytest.raises(IncompatibleVersion):
-        Lab(old).apply(for_instance)
+    with pytest.raises(InvalidCommand, match="update the nodes before their callers"):
+        EffectLab(old).call(b"k", new.put, value)
+    with pytest.raises(InvalidCommand):
+        logged(old, call(new.put, value))
     with pytest.raises(InvalidCommand, match="n2 runs a version"):
         logged(new, call(new.put, value), member=old)
     assert machine_for(old).query(encode_query(call(new.holds, value))).status == INVALID
@@ -163,8 +159,6 @@ def test_a_split_by_an_older_class_keeps_an_unknown_field():
 
     moved = list(older.state.split_off.first_snapshot())
     assert Lab(new, pieces=moved).query(b"k", new.holds, value) is True
-    with pytest.raises(IncompatibleVersion, match="has no field"):
-        Lab(old, pieces=moved).call(b"k", old.touch)
 
 
 def test_value_of_another_shape_is_left_for_its_decoder_to_reject():
@@ -173,12 +167,19 @@ def test_value_of_another_shape_is_left_for_its_decoder_to_reject():
     assert strip_unknown_fields(form, data) == data
 
 
+def after_touch(cls):
+    """Return the snapshot of an instance that has stored the initial state of `cls`."""
+    lab = EffectLab(cls)
+    lab.call(b"k", cls.touch)
+    return lab.freeze()
+
+
 def test_unknown_field_in_dict_key_is_detected():
     old, new = RECORDS["dataclass"](OLD), RECORDS["dataclass"](NEW)
-    newer = machine_for(holder(dict[new, int], {new("ada", "paid"): 1}))
+    pieces = after_touch(holder(dict[new, int], {new("ada", "paid"): 1}))
 
-    with pytest.raises(IncompatibleVersion, match=r"has no field `.*\.plan`"):
-        machine_for(holder(dict[old, int], {})).restore(newer.freeze())
+    with pytest.raises(Unreadable, match=r"lacks the stored field `.*\.plan`"):
+        EffectLab(cls := holder(dict[old, int], {}), pieces=pieces).call(b"k", cls.touch)
 
 
 def test_an_older_class_refuses_state_with_an_unknown_enum_member_or_tag():
@@ -186,8 +187,9 @@ def test_an_older_class_refuses_state_with_an_unknown_enum_member_or_tag():
     card, cash, gift = (msgspec.defstruct(name, [], tag=True) for name in ("Card", "Cash", "Gift"))
 
     for older, newer, value in ((old, new, new.paid), (card | cash, card | cash | gift, gift())):
-        with pytest.raises(IncompatibleVersion, match="can't read"):
-            machine_for(holder(list[older], [])).restore(machine_for(holder(list[newer], [value])).freeze())
+        lab = EffectLab(cls := holder(list[older], []), pieces=after_touch(holder(list[newer], [value])))
+        with pytest.raises(Unreadable, match="can't read"):
+            lab.call(b"k", cls.touch)
 
 
 def test_older_member_applies_command_if_new_field_has_default_value():
@@ -207,16 +209,14 @@ def test_a_leader_refuses_a_new_field_that_is_required_or_excluded_from_comparis
         logged(newer, call(newer.put, [new("ada", "paid")]), member=holder(list[old], []))
 
 
-def test_unknown_fields_are_rejected_only_with_long_array_header():
-    """Earlier releases logged whatever a caller sent, and all replicas ignored unknown fields."""
-    (old, _), (new, value) = version("dataclass", "alone", OLD), version("dataclass", "alone", NEW)
-    session, arguments = b"\x94\xc4\x00\x00\x00", b"\xa3put\x82\xa4name\xa3ada\xa4plan\xa4free"
+@pytest.mark.parametrize("header", [b"\x92", b"\xdd\0\0\0\x02"])
+def test_unknown_fields_of_a_logged_call_are_ignored(header):
+    """Earlier releases logged whatever a caller sent, with either header."""
+    old, value = version("dataclass", "alone", OLD)
 
-    applied(old, session + b"\x92" + arguments)
+    machine = applied(old, b"\x94\xc4\x00\x00\x00" + header + b"\xa3put\x82\xa4name\xa3ada\xa4plan\xa4free")
 
-    assert logged(new, call(new.put, value)) == session + b"\xdd\0\0\0\x02" + arguments
-    with pytest.raises(IncompatibleVersion, match=r"Holder\.put takes no field `value\.plan`"):
-        applied(old, session + b"\xdd\0\0\0\x02" + arguments)
+    assert machine.query(encode_query(call(old.holds, value))) is True
 
 
 def test_subclass_fields_are_omitted_from_call_arguments():

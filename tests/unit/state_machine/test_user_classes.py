@@ -17,6 +17,7 @@ from aegis_replication.state_machine._user.machine import machine_for
 from aegis_replication.state_machine.base import INVALID
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
+from tests.support.instance_lab import EffectNode
 from tests.support.stores import Colour, Node, Order, Place, Store, Tree
 
 # --- classes that can't be replicated are refused, by name ---
@@ -90,14 +91,15 @@ def test_unsupported_attribute_type_is_rejected_with_its_name(hint: Any, value: 
         (bytearray, bytearray(b"x")),
     ],
 )
-def test_supported_attribute_type_round_trips_through_snapshot(hint: Any, value: Any) -> None:
+def test_supported_attribute_type_round_trips_through_snapshot(new_node: type[Node], hint: Any, value: Any) -> None:
     cls = attribute_of(hint, value)
-    one, other = machine_for(cls()), machine_for(cls())
+    one, other = new_node(cls), machine_for(cls())
+    one(cls.go)
 
-    other.restore(list(one.freeze()))
+    other.restore(list(one.machine.freeze()))
 
     assert other.inner.machine.state == value  # type: ignore[attr-defined]
-    assert other.digest() == one.digest()
+    assert other.digest() == one.machine.digest()
 
 
 class Ranking(list[int]):
@@ -149,12 +151,12 @@ def test_conversion_to_plain_container_is_logged_once(
             self.plain = self.plain.copy()
             return self.cast[poll][name]
 
-    node = Node(Polls)
+    node = EffectNode(Polls)
 
     assert [node(Polls.vote, poll, "ada") for poll in "ab"] == [1, 1]
 
     said = sorted(record.getMessage().split(",")[0] for record in caplog.records)
-    owner = Polls.__qualname__
+    owner = Polls.__name__
     assert said == [
         f"{owner}.cast was given a defaultdict",
         f"{owner}.last was given a Counter",
@@ -234,7 +236,7 @@ def test_slots_and_reserved_names_are_rejected_at_class_definition() -> None:
         type("Taken", (StateMachine,), {"__annotations__": {"index": int}})
 
 
-def test_subclass_inherits_attributes_and_can_override_initial_values() -> None:
+def test_subclass_inherits_attributes_and_can_override_initial_values(new_node: type[Node]) -> None:
     class Base(StateMachine):
         count: int = 1
 
@@ -247,7 +249,7 @@ def test_subclass_inherits_attributes_and_can_override_initial_values() -> None:
         count = 10
         other: str = ""
 
-    node = Node(Derived)
+    node = new_node(Derived)
 
     assert node(Derived.up) == 11
     assert Derived._aegis_attributes == ("count", "other")
@@ -319,10 +321,12 @@ def test_state_of_a_second_base_class_warns_unless_it_is_repeated(caplog: pytest
     complete = type("Shop", bases, {"__annotations__": {"placed": list[str]}})
 
     assert caplog.text.count("no snapshot would hold Shop.placed") == 1
-    assert b"placed" not in b"".join(machine_for(forgetful).freeze())
+    nodes = [EffectNode(cls) for cls in (forgetful, complete)]
+    for node in nodes:
+        node(forgetful.go)
+    assert [b"placed" in b"".join(node.pieces()) for node in nodes] == [False, True]
     with pytest.raises(AttributeError, match=r"Shop\.total.*repeat the annotation"):
         _ = forgetful().total
-    assert b"placed" in b"".join(machine_for(complete).freeze())
 
 
 def test_class_variable_may_be_qualified_by_any_module_name() -> None:

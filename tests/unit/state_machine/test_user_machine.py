@@ -11,10 +11,20 @@ import pytest
 
 from aegis_replication._base.arguments import as_builtin_value
 from aegis_replication.errors import InvalidArgument, InvalidCommand
+from aegis_replication.state_machine._instances.encoded import as_bytes
+from aegis_replication.state_machine._instances.messages import SOLE_KEY
 from aegis_replication.state_machine._user.api import StateMachine, call, command
 from aegis_replication.state_machine.base import FAILED, Failure
 from aegis_replication.state_machine.commands import NO_SESSION, encode_command
+from tests.support.instance_lab import EffectNode
 from tests.support.stores import CHANGING, WAYS, Name, Node, Order, Place, Store
+
+
+def stored(node: Any) -> dict[str, bytes]:
+    """Return the bytes of each attribute of a replica."""
+    [table] = node.machine.inner.instances.tables.values()
+    return {name: as_bytes(each) for name, each in table.find(SOLE_KEY)[0].values.items()}
+
 
 # --- commands and queries ---
 
@@ -148,16 +158,17 @@ def test_command_that_raises_is_rolled_back(node: Node, way: str) -> None:
 
     assert result == Failure(FAILED, ["KeyError", "'after all that'"])
     assert {name: node.user.__dict__[name] for name in Store._aegis_attributes} == before
+    assert {name: node.restarted().user.__dict__[name] for name in Store._aegis_attributes} == before
     assert node(Store.add, "a", 1) == 8
 
 
 @pytest.mark.parametrize("way", CHANGING)
 def test_command_effects_survive_restart(node: Node, way: str) -> None:
-    before = node.pieces()[1:]
+    before = stored(node)
 
     assert node(Store.run, way) is None
 
-    assert node.pieces()[1:] != before
+    assert stored(node) != before
     again = node.restarted()
     assert again.pieces() == node.pieces()
     assert {name: again.user.__dict__[name] for name in Store._aegis_attributes} == {
@@ -260,16 +271,16 @@ def test_storing_unserializable_value_fails_and_rolls_back(
     node: Node, way: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(WAYS, "wrong", WRONG[way])
-    before = node.pieces()[1:]
+    before = stored(node)
 
     result = node(Store.run, "wrong")
 
     assert result.status == FAILED
     assert result.detail[0] == "TypeError"
-    assert node.pieces()[1:] == before
+    assert stored(node) == before
 
 
-def test_result_of_wrong_type_fails_the_command() -> None:
+def test_result_of_wrong_type_fails_the_command(new_node: type[Node]) -> None:
     class Liar(StateMachine):
         count: int = 0
 
@@ -278,26 +289,26 @@ def test_result_of_wrong_type_fails_the_command() -> None:
             self.count += 1
             return "text"  # type: ignore[return-value]
 
-    node = Node(Liar)
+    node = new_node(Liar)
 
     assert node(Liar.lie).detail == ["TypeError", "the result of lie: Expected `int`, got `str`"]
     assert node(Liar.lie).detail[0] == "TypeError"
 
 
-def test_error_messages_are_normalized_and_truncated() -> None:
+def test_error_messages_are_normalized_and_truncated(new_node: type[Node]) -> None:
     class Rude(StateMachine):
         @command
         def rude(self, length: int) -> None:
             raise ValueError(f"{object()} \ud800" + "x" * length)
 
-    [kind, text] = Node(Rude)(Rude.rude, 5000).detail
+    [kind, text] = new_node(Rude)(Rude.rude, 5000).detail
 
     assert kind == "ValueError"
     assert text.startswith("<object object> ?x")
     assert len(text) <= 1000
 
 
-def test_system_exit_and_recursion_error_only_fail_the_command() -> None:
+def test_system_exit_and_recursion_error_only_fail_the_command(new_node: type[Node]) -> None:
     class Leaving(StateMachine):
         count: int = 0
 
@@ -313,19 +324,20 @@ def test_system_exit_and_recursion_error_only_fail_the_command() -> None:
             self.count += 1
             self.deepen()
 
-    node = Node(Leaving)
+    node = new_node(Leaving)
 
     assert node(Leaving.leave) == Failure(FAILED, ["SystemExit", "bye"])
     assert node(Leaving.deepen).detail[0] == "RecursionError"
     assert node.machine.inner.machine.count == 0  # type: ignore[attr-defined]
 
 
-def test_memory_error_propagates_out_of_a_command() -> None:
+def test_memory_error_fails_a_command_but_propagates_out_of_a_logged_call() -> None:
     class Hungry(StateMachine):
         @command
         def eat(self) -> None:
             raise MemoryError
 
+    assert EffectNode(Hungry)(Hungry.eat) == Failure(FAILED, ["MemoryError", ""])
     with pytest.raises(MemoryError):
         Node(Hungry)(Hungry.eat)
 
@@ -368,7 +380,7 @@ def test_command_outcome_is_independent_of_callers_stack_depth() -> None:
     assert sys.getrecursionlimit() == limit
 
 
-def test_oversized_result_fails_and_rolls_back() -> None:
+def test_oversized_result_fails_and_rolls_back(new_node: type[Node]) -> None:
     class Store(StateMachine):
         parts: list[bytes]
 
@@ -380,8 +392,7 @@ def test_oversized_result_fails_and_rolls_back() -> None:
             parts, self.parts = self.parts, []
             return parts
 
-    node = Node(Store)
-    before = node.pieces()
+    node = new_node(Store)
 
     refused = node(Store.take_all)
 
@@ -389,7 +400,7 @@ def test_oversized_result_fails_and_rolls_back() -> None:
         "TypeError",
         "the result of take_all: 9,000,046 bytes, 8,388,608 are the most: answer in parts",
     ]
-    assert node.pieces()[1:] == before[1:]
+    assert stored(node) == {"parts": msgspec.msgpack.encode([bytes(1_000_000)] * 9)}
 
 
 def test_parameter_named_like_a_client_option_is_rejected() -> None:

@@ -2,6 +2,7 @@
 
 # ruff: noqa: RUF012 - state in a class body is a beginning that every instance gets a copy of
 
+import re
 import subprocess
 import sys
 from collections.abc import Callable, Iterable
@@ -9,16 +10,18 @@ from collections.abc import Callable, Iterable
 import pytest
 
 from aegis_replication.errors import IncompatibleVersion, ProtocolError, WrongIdentity
+from aegis_replication.state_machine._instances.encoded import PART_BYTES
 from aegis_replication.state_machine._user.api import StateMachine, command
-from aegis_replication.state_machine._user.machine import PIECE_BYTES
+from aegis_replication.state_machine.base import INVALID
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
+from tests.support.instance_lab import EffectNode
 from tests.support.stores import CHANGING, Colour, Node, Order, Store
 
 # --- snapshots ---
 
 
-def test_set_encoding_is_independent_of_insertion_order() -> None:
+def test_set_encoding_is_independent_of_insertion_order(new_node: type[Node]) -> None:
     class Sets(StateMachine):
         names: set[str] = set()
         by_key: dict[int, set[str]] = {}
@@ -30,9 +33,11 @@ def test_set_encoding_is_independent_of_insertion_order() -> None:
             return self.names
 
     names = [f"name {number}" for number in range(200)]
-    one, other = Node(Sets), Node(Sets)
+    one, other = new_node(Sets), new_node(Sets)
 
-    assert one(Sets.add, names) == other(Sets.add, names[::-1]) == sorted(names)
+    results = one(Sets.add, names), other(Sets.add, names[::-1])
+
+    assert results[0] == results[1] == (set(names) if new_node is EffectNode else sorted(names))
     assert one.pieces() == other.pieces()
 
 
@@ -44,7 +49,7 @@ def test_a_dict_attribute_keeps_its_order_over_a_restart(node: Node) -> None:
     assert list(node.restarted().user.stock) == list(node.user.stock) == ["a", "b", "c", "Z"]
 
 
-def test_large_snapshot_has_bounded_pieces_and_ignores_later_commands() -> None:
+def test_large_snapshot_has_bounded_pieces_and_ignores_later_commands(new_node: type[Node]) -> None:
     class Large(StateMachine):
         items: dict[int, str] = {}
         objects: dict[int, Order] = {}
@@ -57,7 +62,7 @@ def test_large_snapshot_has_bounded_pieces_and_ignores_later_commands() -> None:
                 self.objects[number] = Order(text, number)
             self.text = text * count
 
-    node = Node(Large)
+    node = new_node(Large)
     node(Large.fill, 3000, "x" * 200)
     before = node.pieces()
 
@@ -68,8 +73,8 @@ def test_large_snapshot_has_bounded_pieces_and_ignores_later_commands() -> None:
 
     assert pulled[1:] == before
     assert len(before) >= 7
-    assert max(map(len, before)) <= PIECE_BYTES + 1000
-    again = Node(Large)
+    assert max(map(len, before)) <= PART_BYTES + 1000
+    again = new_node(Large)
     again.machine.restore(pulled)
     assert again.pieces() == before
 
@@ -128,7 +133,7 @@ def test_snapshot_ignores_later_in_place_mutations(node: Node, way: str) -> None
     assert list(snapshot)[1:] == before
 
 
-def test_dict_under_frozenset_key_keeps_its_order_after_restore() -> None:
+def test_dict_under_frozenset_key_keeps_its_order_after_restore(new_node: type[Node]) -> None:
     class Teams(StateMachine):
         points: dict[frozenset[str], dict[str, int]] = {}
 
@@ -138,7 +143,7 @@ def test_dict_under_frozenset_key_keeps_its_order_after_restore() -> None:
             points.update(dict.fromkeys(names, 1))
             return list(points)
 
-    node, restarted = Node(Teams), Node(Teams)
+    node, restarted = new_node(Teams), new_node(Teams)
     node(Teams.play, ["z", "y", "x"])
 
     restarted.machine.restore(list(node.machine.freeze()))
@@ -146,7 +151,7 @@ def test_dict_under_frozenset_key_keeps_its_order_after_restore() -> None:
     assert node(Teams.play, ["a"]) == restarted(Teams.play, ["a"]) == ["x", "y", "z", "a"]
 
 
-def test_new_attribute_gets_its_default_when_restoring_old_snapshot() -> None:
+def test_new_attribute_gets_its_default_when_restoring_old_snapshot(new_node: type[Node]) -> None:
     def old() -> type[StateMachine]:
         class Growing(StateMachine):
             count: int = 0
@@ -168,15 +173,15 @@ def test_new_attribute_gets_its_default_when_restoring_old_snapshot() -> None:
             self.count += 1
             return self.count
 
-    before, after = Node(old()), Node(Growing)
+    before, after = new_node(old()), new_node(Growing)
     before(Growing.up)
 
     after.machine.restore(list(before.machine.freeze()))
 
     assert after(Growing.up) == 2
     assert after.machine.inner.machine.names == {"first": 1}  # type: ignore[attr-defined]
-    with pytest.raises(IncompatibleVersion, match="colour, names"):
-        before.machine.restore(list(after.machine.freeze()))
+    before.machine.restore(list(after.machine.freeze()))
+    assert before.pieces() == after.pieces()
 
 
 @pytest.mark.parametrize(
@@ -185,9 +190,11 @@ def test_new_attribute_gets_its_default_when_restoring_old_snapshot() -> None:
         (lambda pieces: [pieces[0]], ProtocolError),
         (lambda pieces: [*pieces[:-1], pieces[-1][:-1]], ProtocolError),
         (lambda pieces: [*pieces, b"\x92\xa4none\xc4\x00"], ProtocolError),
-        (lambda pieces: [piece.replace(b"order 1", b"order \xff") for piece in pieces], IncompatibleVersion),
         (lambda pieces: [piece.replace(b"Store", b"Other") for piece in pieces], WrongIdentity),
-        (lambda pieces: [pieces[0], pieces[1].replace(b"Store\x01", b"Store\x02"), *pieces[2:]], IncompatibleVersion),
+        (
+            lambda pieces: [pieces[0], re.sub(b"Store[\x01\x02]", b"Store\x03", pieces[1]), *pieces[2:]],
+            IncompatibleVersion,
+        ),
     ],
 )
 def test_restore_rejects_invalid_snapshot_and_keeps_state(
@@ -199,6 +206,14 @@ def test_restore_rejects_invalid_snapshot_and_keeps_state(
         node.machine.restore(change(pieces))
 
     assert list(node.machine.freeze()) == pieces
+
+
+def test_unreadable_attribute_is_restored_and_fails_each_query(node: Node) -> None:
+    node.machine.restore([piece.replace(b"order 1", b"order \xff") for piece in node.machine.freeze()])
+
+    answer = node.ask(Store.count, "a")
+
+    assert (answer.status, "can't read the stored Store.history" in answer.detail) == (INVALID, True)
 
 
 def test_restore_checks_the_class_name_in_the_state_as_well_as_in_the_sessions(node: Node) -> None:

@@ -1,0 +1,268 @@
+"""Stored state under another version of its class: unknown fields, meanings, factories and aliases of dicts."""
+
+import enum
+import sys
+import typing
+from dataclasses import field, make_dataclass, replace
+from itertools import count
+from typing import Annotated, Any, Final, NamedTuple, NewType, TypedDict
+
+import msgspec
+import pytest
+
+import aegis_replication as aegis
+from aegis_replication.state_machine._instances.classes import Unreadable
+from aegis_replication.state_machine._instances.messages import CallInstance, EditItems, QueryInstance
+from aegis_replication.state_machine._instances.table import ResidencyLimits
+from aegis_replication.state_machine._user.api import call
+from aegis_replication.state_machine.base import FAILED, INVALID
+from aegis_replication.state_machine.commands import encode_query
+from tests.support.instance_lab import EffectLab, Lab
+
+
+class Deploy:
+    """A replica of a class `Box` with the attribute `held`, which starts from the snapshot of `before`."""
+
+    def __init__(
+        self, hint: Any, initial: Any, before: Any = None, new_lab: Any = EffectLab, name: str = "held"
+    ) -> None:
+        changes = self._changes = []
+
+        class Base(aegis.StateMachine):
+            @aegis.command
+            def change(self) -> None:
+                changes.pop()(self)
+
+            @aegis.query
+            def show(self) -> str:
+                return repr(getattr(self, name))
+
+        self.cls = type("Box", (Base,), {"__annotations__": {name: hint}, name: initial})
+        self.lab = new_lab(self.cls, residency=ResidencyLimits(small_bytes=0), pieces=before and before.lab.freeze())
+
+    def change(self, change: Any = id) -> Any:
+        """Run a command that calls `change` with the instance, and return its result."""
+        return self.lab.apply(self.logged(change))
+
+    def logged(self, change: Any) -> Any:
+        """Return what the log holds for such a command."""
+        self._changes.append(change)
+        asked = CallInstance("Box", b"k", encode_query(call(self.cls.change)))
+        return self.lab.leader.run(asked, 1) if isinstance(self.lab, EffectLab) else asked
+
+    def show(self) -> Any:
+        """Return `repr` of the attribute as a query sees it, or a Failure."""
+        return self.lab.machine.query(encode_query(QueryInstance("Box", b"k", encode_query(call(self.cls.show)))))
+
+
+def stored(hint: Any, value: Any, new_lab: Any = EffectLab) -> Deploy:
+    """Return a replica that has stored `value`."""
+    deploy = Deploy(hint, value, new_lab=new_lab)
+    deploy.change()
+    return deploy
+
+
+def assign(make: Any) -> Any:
+    """Return the change that replaces `held` by `make(held)`."""
+    return lambda box: setattr(box, "held", make(box.held))
+
+
+# --- unknown attributes and fields ---
+
+
+def test_older_class_keeps_an_unknown_attribute():
+    older = Deploy(int, 0, stored(dict[str, int], {"b": 1, "a": 2}), name="other")
+
+    older.change(lambda box: setattr(box, "other", 1))
+
+    assert Deploy(dict[str, int], {}, older).show() == "{'b': 1, 'a': 2}"
+
+
+OLD, NEW = [("count", int, 0)], [("count", int, 0), ("plan", str, "free")]
+RECORDS = {
+    "dataclass": lambda fields: make_dataclass("Line", fields),
+    "struct": lambda fields: msgspec.defstruct("Line", fields, rename="upper"),
+    "struct without defaults": lambda fields: msgspec.defstruct("Line", fields, omit_defaults=True),
+    "tagged array": lambda fields: msgspec.defstruct("Line", fields, array_like=True, tag=7),
+    "typed dict": lambda fields: TypedDict("Line", {each[0]: each[1] for each in fields}),
+}
+
+# For the class of a record: an annotation around it, and the function that puts a record into a value of it.
+PLACES = {
+    "attribute": lambda cls: (cls | None, lambda line: line),
+    "dict": lambda cls: (dict[str, cls], lambda line: {"a": line}),
+    "list": lambda cls: (list[cls | None], lambda line: [None, line]),
+    "nested": lambda cls: (dict[int, dict[str, list[cls]]], lambda line: {1: {"a": [line]}}),
+    "named tuple": lambda cls: (pair := NamedTuple("Pair", [("a", int), ("b", cls)]), lambda line: pair(1, line)),
+    "field": lambda cls: (outer := make_dataclass("Outer", [("line", cls)]), outer),
+}
+
+
+@pytest.mark.parametrize("place", PLACES)
+@pytest.mark.parametrize("record", RECORDS)
+def test_older_class_keeps_the_unknown_field_of_an_object_that_it_rewrites(record, place, new_lab):
+    old, new = RECORDS[record](OLD), RECORDS[record](NEW)
+    (old_hint, in_old), (new_hint, in_new) = PLACES[place](old), PLACES[place](new)
+    older = Deploy(
+        old_hint, in_old(old(count=9)), stored(new_hint, in_new(new(count=1, plan="paid")), new_lab), new_lab
+    )
+
+    for number in (2, 0):
+        older.change(assign(lambda _, number=number: in_old(old(count=number))))
+
+        newer = Deploy(new_hint, in_new(new(count=9, plan="")), older)
+        assert newer.show() == repr(in_new(new(count=number, plan="paid")))
+
+
+OldLine, Line = RECORDS["dataclass"](OLD), RECORDS["dataclass"](NEW)
+A, B, C = Line(1, "a"), Line(2, "b"), Line(2, "c")
+
+
+def changed_by_older_class(value, change):
+    """Return the result of a change of a list or dict of lines by an older class, and what a newer one then reads."""
+    old, new = (list[cls] if isinstance(value, list) else dict[str, cls] for cls in (OldLine, Line))
+    older = Deploy(old, type(value)(), stored(new, value))
+    result = older.change(lambda box: change(box.held))
+    return result, Deploy(new, type(value)(), older).show()
+
+
+@pytest.mark.parametrize(
+    ("value", "change", "expected"),
+    [
+        ([A, B], list.reverse, [B, A]),
+        ([A, B], lambda lines: lines.pop(0), [B]),
+        ([A, B], lambda lines: lines.insert(0, OldLine(3)), [Line(3), A, B]),
+        ([A, B], lambda lines: setattr(lines[1], "count", 3), [A, Line(3, "b")]),
+        ([B, B], list.pop, [B]),
+        ([B, C], list.clear, []),
+        ({"a": A, "b": B}, lambda lines: setattr(lines["a"], "count", 3), {"a": Line(3, "a"), "b": B}),
+        ({"a": A, "b": B}, lambda lines: lines.update(a=lines.pop("a")), {"b": B, "a": A}),
+        ({"a": A, "b": B}, lambda lines: lines.pop("a"), {"b": B}),
+        ({"a": A}, lambda lines: lines.update(b=OldLine(3)), {"a": A, "b": Line(3)}),
+    ],
+)
+def test_unknown_fields_stay_with_their_objects(value, change, expected):
+    assert changed_by_older_class(value, change)[1] == repr(expected)
+
+
+@pytest.mark.parametrize(
+    ("value", "change"),
+    [
+        ([A, B], lambda lines: [setattr(line, "count", 7) for line in lines]),
+        ([A, B], lambda lines: lines.append(replace(lines.pop(0), count=7))),
+        ([B, C], lambda lines: lines.pop(0)),
+        ({"a": A}, lambda lines: lines.update(b=lines.pop("a"))),
+    ],
+    ids=["two changed", "moved and changed", "one of two equal removed", "other key"],
+)
+def test_command_fails_if_it_could_lose_an_unknown_field(value, change):
+    result, shown = changed_by_older_class(value, change)
+
+    assert (result.status, shown) == (FAILED, repr(value))
+    assert "without their field `Box.held[*].plan`" in msgspec.msgpack.decode(result.detail)[1]
+
+
+# --- meanings ---
+
+
+def named_tuple(*names):
+    return NamedTuple("Point", [(name, int) for name in names])
+
+
+Plan, Point = enum.Enum("Plan", ["free", "paid"]), named_tuple("x", "y")
+
+
+@pytest.mark.parametrize(
+    ("value", "changed", "why"),
+    [
+        (Plan.free, enum.Enum("Plan", ["trial", "free", "paid"]), "free = 1, which this class makes 2"),
+        (Plan.free, enum.Enum("Plan", ["trial", "paid"]), "free = 1, which this class calls trial"),
+        (Point(1, 2), named_tuple("y", "x"), "x = 0, which this class makes 1"),
+    ],
+)
+def test_class_that_would_misread_stored_numbers_is_refused(value, changed, why):
+    deploy = Deploy(list[changed], [], stored(list[type(value)], [value]))
+
+    assert (deploy.show().status, why in deploy.show().detail) == (INVALID, True)
+    with pytest.raises(Unreadable, match=why):
+        deploy.change()
+    assert Deploy(list[type(value)], [], deploy).show() == repr([value])
+
+
+def test_appended_enum_member_is_accepted_and_then_keeps_its_number():
+    longer = Deploy(list[enum.Enum("Plan", ["free", "paid", "gold"])], [], stored(list[Plan], [Plan.paid]))
+    longer.change()
+
+    assert longer.show() == repr([Plan.paid])
+    assert "gold = 3" in Deploy(list[enum.Enum("Plan", ["free", "paid", "silver", "gold"])], [], longer).show().detail
+
+
+def test_enum_member_with_a_text_value_may_be_renamed():
+    old, new = enum.Enum("Plan", {"free": "f"}), enum.Enum("Plan", {"basic": "f"})
+
+    assert Deploy(list[new], [], stored(list[old], [old.free])).show() == repr([new.basic])
+
+
+# --- factories ---
+
+
+@pytest.mark.parametrize("place", PLACES)
+def test_default_of_a_factory_is_stored_by_the_first_command(place):
+    numbered = make_dataclass("Line", [*OLD, ("id", int, field(default_factory=count().__next__))])
+    (old_hint, in_old), (new_hint, in_new) = PLACES[place](OldLine), PLACES[place](numbered)
+    initial = in_new(numbered(9))
+    deploy, seen = Deploy(new_hint, initial, stored(old_hint, in_old(OldLine(1)))), []
+    deploy.show()  # which draws other defaults
+
+    deploy.change(lambda box: seen.append(repr(box.held)))
+
+    assert [deploy.show(), Deploy(new_hint, initial, deploy).show()] == seen * 2
+
+
+# --- aliases of dicts ---
+
+Stock = dict[str, int]
+ALIASES = {
+    "NewType": NewType("Named", Stock),
+    "Final": Final[Stock],
+    "Annotated": Annotated[Stock, msgspec.Meta(description="by name")],
+}
+if sys.version_info >= (3, 12):
+    ALIASES["type"] = typing.TypeAliasType("Aliased", Stock)
+SPELLINGS = {**ALIASES, "optional": Stock | None}
+
+
+@pytest.mark.parametrize("writer", [EffectLab, Lab])
+@pytest.mark.parametrize("is_added", [True, False])
+@pytest.mark.parametrize("spelling", SPELLINGS)
+def test_dict_stays_readable_if_its_annotation_is_spelled_differently(spelling, is_added, writer, new_lab):
+    before, after = (Stock, SPELLINGS[spelling]) if is_added else (SPELLINGS[spelling], Stock)
+    deploy = Deploy(after, {}, stored(before, {"b": 1, "a": 2}, writer), new_lab)
+    assert deploy.show() == "{'b': 1, 'a': 2}"
+
+    deploy.change(lambda box: box.held.update(b=3, c=4))
+
+    assert deploy.show() == Deploy(before, {}, deploy).show() == "{'b': 3, 'a': 2, 'c': 4}"
+
+
+@pytest.mark.parametrize("alias", ALIASES)
+def test_effect_on_an_aliased_dict_holds_only_the_changed_item(alias):
+    deploy = stored(ALIASES[alias], {"a": 1, "b": 2})
+
+    effect = deploy.logged(lambda box: box.held.update(a=3))
+
+    assert effect.changes == [EditItems("held", [], [(b"\xa1a", b"\3")])]
+
+
+def test_logged_calls_handle_an_aliased_dict_as_a_whole_as_earlier_releases_do():
+    weights = stored(NewType("Weights", dict[float, int]), {2.0: 0, 3.0: 0}, Lab)
+    tags = stored(NewType("Tags", dict[str, set[int]]), {"b": {1}}, Lab)
+
+    weights.change(lambda box: box.held.pop(2.0) / 0)
+    weights.change(lambda box: box.held.update({1: 0}))
+    tags.change(lambda box: box.held.update(a={2}))
+
+    assert (weights.show(), tags.show()) == ("{2.0: 0, 3.0: 0, 1.0: 0}", "{'a': {2}, 'b': {1}}")
+    assert tags.lab.instances.tables["Box"].find(b"k")[0].values == {
+        "held": msgspec.msgpack.encode({"a": [2], "b": [1]})
+    }
