@@ -11,6 +11,7 @@ python tests/golden/make_directory.py tests/golden/frames-5 5
 python tests/golden/make_directory.py tests/golden/frames-6 6
 python tests/golden/make_directory.py tests/golden/frames-7 7
 python tests/golden/make_directory.py tests/golden/frames-8 8
+python tests/golden/make_directory.py tests/golden/frames-9 9
 """
 
 import json

@@ -6,9 +6,17 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from tests.support.instance_lab import Account, Lab, Notes
+from aegis_replication.state_machine._instances.messages import CallInstance, SoleCall
+from aegis_replication.state_machine._user.machine import machine_for
+from tests.golden.make_instances import Shop, Stage
+from tests.support.instance_lab import Account, EffectLab, EffectNode, Lab, Notes, apply_command, as_received
 
 GOLDEN = json.loads(Path(__file__).with_name("instances-3.json").read_text(encoding="utf-8"))
+EFFECTS = json.loads(Path(__file__).with_name("instances-9.json").read_text(encoding="utf-8"))
+
+
+def golden(name):
+    return [bytes.fromhex(each) for each in EFFECTS[name]]
 
 
 def test_the_logged_commands_produce_the_same_snapshot():
@@ -17,7 +25,10 @@ def test_the_logged_commands_produce_the_same_snapshot():
     for command in GOLDEN["commands"]:
         lab.apply(msgspec.Raw(bytes.fromhex(command)))
 
-    assert [piece.hex() for piece in lab.freeze()] == GOLDEN["snapshot"]
+    # Earlier releases wrote the pairs of a resident's dict with a long array header. All releases read both.
+    assert [piece.hex() for piece in lab.freeze()] == [
+        each.replace("c432dd00000001", "c42e91") for each in GOLDEN["snapshot"]
+    ]
 
 
 @pytest.mark.parametrize(("name", "balance"), [("snapshot", 5), ("deferred", 7)])
@@ -35,4 +46,49 @@ def test_attribute_that_is_marked_as_absent_gets_its_initial_value():
 
     lab = Lab(with_limit, pieces=map(bytes.fromhex, pieces))
 
-    assert lab.instances.tables["Account"].find(b"old")[0].values == {"balance": 1, "limit": 10}
+    assert [lab.decoded("Account", b"old")[name] for name in ("balance", "limit")] == [1, 10]
+
+
+def test_effects_produce_the_same_snapshot_without_the_class():
+    lab = EffectLab()
+
+    for command in golden("effects"):
+        lab.apply(msgspec.Raw(command))
+
+    assert lab.freeze() == golden("snapshot")
+
+
+def test_a_snapshot_holds_tokens_meanings_and_staged_parts():
+    lab = EffectLab(Account, Shop, pieces=golden("snapshot"))
+
+    assert lab.instances.tables["Shop"].meanings == {"Shop.stages[*]": {"OPEN": "1", "PAID": "2"}}
+    assert lab.query(b"ada", Account.total) == 5
+    assert as_received(Shop.set_stage, lab.apply(msgspec.Raw(*golden("last part")))) == 2
+    assert lab.query(b"shop", Shop.contents) == ({"b": Stage.PAID, "c": Stage.OPEN}, "." * 300 + "aabc")
+
+
+def test_effects_of_a_state_machine_produce_the_same_snapshot():
+    machine = machine_for(Shop)
+
+    for command in golden("sole effects"):
+        apply_command(machine, msgspec.Raw(command))
+
+    assert list(machine.freeze()) == golden("sole snapshot")
+
+
+def test_a_snapshot_of_format_2_holds_the_state_of_a_state_machine():
+    node = EffectNode(Shop)
+
+    node.machine.restore(golden("sole snapshot"))
+
+    assert node.ask(Shop.contents) == ({"b": Stage.PAID, "c": Stage.OPEN}, "." * 300 + "aabc")
+    assert (node.inner.machine.index, node.inner.machine.clock_ms) == (5, 7)
+
+
+@pytest.mark.parametrize(("name", "kind"), [("named call", CallInstance), ("sole call", SoleCall)])
+def test_a_call_names_its_arguments(name, kind):
+    asked = msgspec.msgpack.decode(*golden(name), type=kind)
+
+    command = EffectNode(Shop).inner.runner.decode_command(asked.call)
+
+    assert msgspec.structs.asdict(command) == {"order": "a", "stage": Stage.PAID}

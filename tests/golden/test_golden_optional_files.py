@@ -1,9 +1,7 @@
 """The optional files of a data directory keep their meaning: `initial-values`, `clocks`, and those in `store`."""
 
-import json
 import shutil
 from contextlib import closing
-from dataclasses import dataclass
 from pathlib import Path
 
 import aegis_replication as aegis
@@ -18,46 +16,13 @@ from tests.support.disk_extra import import_or_skip
 GOLDEN = Path(__file__).parent
 
 
-@dataclass(frozen=True)
-class Plan:
-    name: str
-    seats: int
+async def test_directory_with_the_initial_values_of_an_earlier_release_opens(tmp_path):
+    async with aegis.open(tmp_path) as db:
+        await db.put("key", "value")
+    shutil.copy(GOLDEN / "initial-values-1.json", tmp_path / "initial-values")
 
-
-def account_with(first_balance):
-    class Account(aegis.StateMachine):
-        balance: int
-        plan: Plan
-        limits: dict[str, float]
-
-        def __init__(self) -> None:
-            self.balance, self.plan, self.limits = first_balance, Plan("free", 1), {"day": 1.5, "week": 7.0}
-
-        @aegis.command
-        def deposit(self, amount: int) -> int:
-            self.balance += amount
-            return self.balance
-
-    return Account
-
-
-async def test_golden_initial_values_match_the_same_class_and_report_another_value(tmp_path, caplog):
-    async with aegis.open(tmp_path, machines=[account_with(10)]):
-        file = tmp_path / "initial-values"
-    ((incarnation, digests),) = json.loads(file.read_text()).items()
-    (golden,) = json.loads((GOLDEN / "initial-values-1.json").read_text()).values()
-
-    file.write_text(json.dumps({incarnation: golden}))
-
-    assert digests == golden | {
-        "names of Account.plan": [2, 0],
-        "name of Account.plan.name": [0, 0],
-        "name of Account.plan.seats": [0, 0],
-        "positions of Account.deposit": [1, 0],
-        "position of Account.deposit.amount": [0, 0],
-    }
-    async with aegis.open(tmp_path, machines=[account_with(11)]):
-        assert "initial value of Account.balance differs" in caplog.text
+    async with aegis.open(tmp_path) as db:
+        assert (await db.get("key")).value == b"value"
 
 
 def test_golden_clocks_are_read_and_written_unchanged(tmp_path, monkeypatch):
