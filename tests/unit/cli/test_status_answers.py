@@ -260,22 +260,6 @@ def test_diverged_replica_state_is_reported_once(aegis, nodes):
     assert ran.json["troubles"] == ["the state of n3 differs from that of the other replicas"]
 
 
-def test_mixed_python_versions_warn_only_for_replicated_classes(aegis, nodes):
-    answer_all(nodes)
-    for address, version in (("h:1", "3.11.9"), ("h:2", "3.11.2"), ("h:3", "3.12.4")):
-        nodes[address]["python"] = version
-        nodes[address]["groups"]["1"]["machine"] = "Shop"
-
-    mixed = aegis("status", "--endpoints", "h:1,h:2,h:3")
-    for each in nodes.values():
-        each["groups"]["1"]["machine"] = "key-value"
-    of_keys = aegis("status", "--endpoints", "h:1,h:2,h:3")
-
-    assert (mixed.code, of_keys.code) == (0, 0)
-    assert "several versions of Python (n1 on 3.11.9, n2 on 3.11.2, n3 on 3.12.4)" in mixed.err
-    assert "Python" not in of_keys.err
-
-
 def test_discovered_addresses_must_belong_to_the_first_nodes_cluster(monkeypatch) -> None:
     asked = {}
 

@@ -3,7 +3,6 @@
 import asyncio
 import dataclasses
 import enum
-import re
 from contextlib import asynccontextmanager
 from typing import Any
 from unittest.mock import patch
@@ -16,7 +15,7 @@ from aegis_replication._core.consensus.messages import StateDigest
 from aegis_replication._core.replica import comparison
 from aegis_replication._core.sharding.merger import Merger
 from aegis_replication.cluster import Cluster
-from aegis_replication.errors import AegisError, CommandFailed, InvalidCommand, UnreadableResult
+from aegis_replication.errors import CommandFailed, InvalidCommand, UnreadableResult
 from aegis_replication.state_machine._user.instance_classes import classes_of
 from tests.support.stored_shards import _quick_disks, at_rest  # noqa: F401
 from tests.support.variants import long
@@ -97,7 +96,7 @@ async def differing(db):
 
 @pytest.mark.parametrize("mode", ["single", "instances", "shards", *long("disk")])
 @pytest.mark.parametrize("source", ["log", "backup"])
-def test_class_rollback_fails_the_node_instead_of_erasing_a_field(tmp_path, mode, source):
+def test_class_rollback_keeps_a_field_that_the_older_class_lacks(tmp_path, mode, source):
     old, new = user(), user(is_new=True)
     directory = tmp_path / "n1"
 
@@ -109,12 +108,12 @@ def test_class_rollback_fails_the_node_instead_of_erasing_a_field(tmp_path, mode
         if source == "backup":
             await aegis.restore(tmp_path / "backup", directory, cluster="aegis")
 
-        with pytest.raises(AegisError, match=r"no field `.*\.plan`"):
-            async with aegis.open(directory, **options(mode, old)) as db:
-                await db.machine(old).advance()
+        async with aegis.open(directory, **options(mode, old)) as db:
+            await db.machine(old).advance()
+            await db.machine(old).put(old.Profile("ada"))
 
         async with aegis.open(directory, **options(mode, new)) as db:
-            assert await db.machine(new).holds(new.Profile(plan="paid"))
+            assert await db.machine(new).holds(new.Profile("ada", plan="paid"))
 
     run(main())
 
@@ -159,20 +158,17 @@ def test_unreadable_result_tells_an_older_client_that_the_command_was_applied(mo
 
 
 @in_each_mode
-def test_node_with_another_initial_value_is_reported(tmp_path, mode, caplog):
-    classes = [user(), user(token="b"), user()]
+def test_node_with_another_initial_value_has_the_same_state(tmp_path, mode):
+    classes = [user(), user(token="longer"), user()]
 
     async def main():
         async with cluster_of(tmp_path, mode, classes) as nodes:
             await nodes[0].machine(classes[0]).advance()
-            for leader in ("n1", "n2") if mode == "single" else ():
-                await nodes[0].transfer_leader(leader)
-                assert await differing(nodes[0]) == {"n2"}
-            assert await differing(nodes[0]) == {"n2"}
+            assert await differing(nodes[0]) == set()
+            states = [await db.machine(classes[0]).state(consistency="one") for db in nodes]
+            assert states in ([(steps, states[0][1])] * 3 for steps in (1, 6))
 
     run(main())
-
-    assert "the initial value of User.secret differs between replicas" in caplog.text
 
 
 @in_each_mode
@@ -189,31 +185,24 @@ def test_new_attribute_is_not_reported_as_a_difference(tmp_path, mode):
     run(main())
 
 
-def test_merge_is_declined_until_all_nodes_have_a_new_attribute(tmp_path):
+def test_shards_merge_while_only_some_nodes_have_a_new_attribute(tmp_path):
     old = user()
     new = type("User", (old,), {"__annotations__": {"limit": int}, "limit": 10})
 
     async def main():
-        async with cluster_of(tmp_path, "shards", [new, new, old]) as nodes:
-            db = nodes[0]
+        async with cluster_of(tmp_path, "shards", [new, new, old]) as (db, *_):
             await asyncio.gather(*[db.instance(old, key).advance() for key in "abcdefgh"])
             await Cluster(db).split(2)  # the initial number of shards is the minimum
             await at_rest(db)
-            with pytest.raises(AegisError, match="different versions of a class"):
-                await Cluster(db).merge(3)
-
-            await nodes[2].close()
-            nodes[2] = await aegis.open(tmp_path / "n3", node_id="n3", peers=NODES, **options("shards", new)).start()
-            await at_rest(db)
             await Cluster(db).merge(3)
 
-            assert [(await db.instance(new, key).state())[0] for key in "abcdefgh"] == [1] * 8
+            assert [(await db.instance(new, key).state(consistency="all"))[0] for key in "abcdefgh"] == [1] * 8
 
     run(main())
 
 
 @pytest.mark.long
-def test_instances_stay_available_if_a_deploy_begins_during_a_merge(tmp_path, caplog):
+def test_instances_stay_available_if_a_deploy_begins_during_a_merge(tmp_path):
     old = user()
     new = type("User", (old,), {"__annotations__": {"limit": int}, "limit": 10})
 
@@ -242,7 +231,6 @@ def test_instances_stay_available_if_a_deploy_begins_during_a_merge(tmp_path, ca
                 await asyncio.gather(*[nodes[2].instance(old, key).advance() for key in "abcdefgh"])
                 await merging
 
-            assert "holds limit, which this class doesn't have" in caplog.text
             await deploy(2)
             assert await differing(nodes[2]) == set()
             steps = [(await nodes[2].instance(new, key).state(consistency="all"))[0] for key in "abcdefgh"]
@@ -252,7 +240,7 @@ def test_instances_stay_available_if_a_deploy_begins_during_a_merge(tmp_path, ca
 
 
 def test_digests_without_initial_values_are_still_compared(tmp_path, monkeypatch):
-    """Earlier releases send and read only the first three fields of a digest."""
+    """Releases before 0.2.0 send and read only the first three fields of a digest."""
     released = msgspec.defstruct("Released", [("index", int), ("format", int), ("digest", bytes)], array_like=True)
 
     def through_released(*fields):
@@ -265,56 +253,7 @@ def test_digests_without_initial_values_are_still_compared(tmp_path, monkeypatch
         async with cluster_of(tmp_path, "single", [cls := user()] * 3) as nodes:
             await nodes[0].machine(cls).advance()
             assert await differing(nodes[0]) == set()
-            nodes[2].node.replica().machine.inner.machine.__dict__["steps"] = 7
+            nodes[2].node.replica().calls.instances.tables["User"].resident(b"").set("steps", b"\x07")
             assert await differing(nodes[0]) == {"n3"}
-
-    run(main())
-
-
-@in_each_mode
-def test_changed_initial_value_is_reported_at_each_start_until_restored_or_accepted(tmp_path, mode, caplog):
-    async def warns(cls):
-        caplog.clear()
-        async with aegis.open(tmp_path, **options(mode, cls)) as db:
-            await db.machine(cls).advance()
-        return bool(re.search(r"initial value of User\.\w+ differs.* delete .*initial-values", caplog.text))
-
-    async def main():
-        assert not await warns(user())
-
-        assert await warns(user(token="b"))
-        assert await warns(user(token="b"))
-        assert await warns(user(color="blue"))  # although no command reads it
-
-        assert not await warns(user(is_new=True))  # although the initial profile has another field
-        (tmp_path / "initial-values").unlink()
-        assert not await warns(user(is_new=True, token="b"))
-
-    run(main())
-
-
-def test_order_of_an_initial_dict_is_not_a_change(tmp_path, caplog):
-    """A dict that is built from a set of strings has another order in each process."""
-
-    async def add(names):
-        class Tally(aegis.StateMachine):
-            counts: dict[str, dict[str, int]]
-
-            def __init__(self) -> None:
-                self.counts = {name: {other: ord(other) for other in names} for name in names}
-
-            @aegis.command
-            def add(self) -> int:
-                self.counts["a"]["a"] += 1
-                return self.counts["a"]["a"]
-
-        async with aegis.open(tmp_path, machines=[Tally]) as db:
-            return await db.machine(Tally).add()
-
-    async def main():
-        assert [await add("ab"), await add("ba")] == [98, 99]
-        assert "initial value" not in caplog.text
-        await add("ac")
-        assert "initial value of Tally.counts differs" in caplog.text
 
     run(main())

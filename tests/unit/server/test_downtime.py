@@ -11,6 +11,7 @@ from aegis_replication import LocalCluster
 from aegis_replication._base import clock
 from aegis_replication._client.coordination.lease_requests import grant
 from aegis_replication._core.replica.outages import RECONNECT_MS
+from tests.support.class_deploys import LOGGED_CALLS
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
 
@@ -123,7 +124,7 @@ def test_start_that_fails_does_not_lose_the_downtime(tmp_path):
         await abandon(db)
 
     async def main():
-        await visit(tmp_path, use, machines=[Counter])
+        await visit(tmp_path, use, machines=[Counter], **LOGGED_CALLS)  # only these need the class
         await asyncio.sleep(TTL)
         with pytest.raises(aegis.AegisError, match="Counter"):
             await visit(tmp_path)

@@ -17,6 +17,7 @@ from aegis_replication.errors import (
     InvalidCommand,
     PermissionDenied,
 )
+from tests.support.class_deploys import LOGGED_CALLS
 from tests.support.instance_lab import Account, Notes
 from tests.support.stored_shards import _quick_disks, at_rest  # noqa: F401
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
@@ -142,11 +143,12 @@ def test_roles_apply_to_the_key_of_an_instance(shards):
 
 
 @with_and_without_shards
-def test_class_is_usable_once_a_rolling_update_has_reached_all_members(tmp_path, shards):
+def test_calls_are_logged_once_a_rolling_update_has_brought_their_class_to_all_members(tmp_path, shards):
     names = ["n1", "n2", "n3"]
 
     def node(name, machines=()):
-        return aegis.open(tmp_path / name, node_id=name, peers=names, shards=shards, machines=machines).start()
+        options = {"peers": names, "shards": shards, "machines": machines, **LOGGED_CALLS}
+        return aegis.open(tmp_path / name, node_id=name, **options).start()
 
     async def main():
         nodes = list(await asyncio.gather(*map(node, names)))
@@ -195,8 +197,9 @@ def test_restore_does_not_need_the_replicated_classes(tmp_path, shards):
         restored = await aegis.restore(tmp_path / "backup", tmp_path / "n1", cluster="new")
 
         assert restored.contents.instances == len(NAMES) + 1
-        with pytest.raises(AegisError, match="has no class Notes"):
-            await aegis.open(tmp_path / "n1", cluster="new", machines=[Account]).start()
+        async with aegis.open(tmp_path / "n1", cluster="new", machines=[Account]) as db:
+            with pytest.raises(InvalidCommand, match="has no class Notes"):
+                await db.machine(Notes).read("title")
         async with aegis.open(tmp_path / "n1", cluster="new", machines=BOTH) as db:
             assert (await deposit_all(db), await db.machine(Notes).read("title")) == ({2}, LONG)
 
@@ -204,9 +207,9 @@ def test_restore_does_not_need_the_replicated_classes(tmp_path, shards):
 
 
 @with_and_without_shards
-def test_node_fails_without_a_class_that_its_log_needs(tmp_path, shards):
+def test_node_fails_without_a_class_whose_calls_are_in_its_log(tmp_path, shards):
     async def main():
-        async with aegis.open(tmp_path, machines=BOTH, shards=shards) as db:
+        async with aegis.open(tmp_path, machines=BOTH, shards=shards, **LOGGED_CALLS) as db:
             await deposit_all(db)
 
         with pytest.raises(AegisError, match="has no class Account"):
@@ -220,9 +223,10 @@ def test_node_fails_without_a_class_that_its_log_needs(tmp_path, shards):
 
 
 @with_and_without_shards
-def test_recovery_does_not_need_the_replicated_classes(tmp_path, shards):
+@pytest.mark.parametrize("log", [{}, LOGGED_CALLS], ids=["effects", "calls"])
+def test_recovery_does_not_need_the_replicated_classes(tmp_path, shards, log):
     async def main():
-        async with aegis.LocalCluster(3, machines=BOTH, shards=shards, directory=tmp_path, seed=1) as cluster:
+        async with aegis.LocalCluster(3, machines=BOTH, shards=shards, directory=tmp_path, seed=1, **log) as cluster:
             await deposit_all(db := cluster.client())
             await db.machine(Notes).write("title", LONG)
             await asyncio.sleep(0.5)

@@ -13,6 +13,7 @@ import aegis_replication as aegis
 from aegis_replication._server.node.node import Node
 from aegis_replication._server.runtime.snapshot_work import SnapshotWork
 from aegis_replication.crdt import PNCounter
+from tests.support.class_deploys import LOGGED_CALLS
 from tests.support.interrupts import Interrupter
 from tests.support.stored_shards import _quick_disks  # noqa: F401
 from tests.support.variants import long
@@ -149,7 +150,8 @@ def test_exception_in_a_turn_reaches_the_program_and_leaves_no_partial_write(tmp
 
 @pytest.mark.parametrize("name", ["class", "instance"])
 @pytest.mark.parametrize("kind", [SystemExit, KeyboardInterrupt, TimeoutError])
-def test_command_that_a_handler_interrupts_stops_the_node_and_is_applied_at_the_next_start(tmp_path, name, kind):
+@pytest.mark.parametrize("logs_calls", [False, True], ids=["effects", "calls"])
+def test_interrupted_command_is_applied_at_the_next_start_only_if_its_call_was_logged(tmp_path, name, kind, logs_calls):
     pending = [kind("signal")]
 
     class Interrupted(Account):
@@ -161,6 +163,8 @@ def test_command_that_a_handler_interrupts_stops_the_node_and_is_applied_at_the_
             self.deposits.append(Deposit(1))
 
     options = {"state_machine": Interrupted} if name == "class" else {"machines": [Interrupted]}
+    options |= LOGGED_CALLS if logs_calls else {}
+    timed_out = aegis.OutcomeUnknown if logs_calls else aegis.CommandFailed
 
     async def serve():
         async with aegis.open(tmp_path, **options) as db:
@@ -170,11 +174,11 @@ def test_command_that_a_handler_interrupts_stops_the_node_and_is_applied_at_the_
         async with aegis.open(tmp_path, **options) as db:
             return tuple(await db.machine(Interrupted).halves())
 
-    with pytest.raises(aegis.OutcomeUnknown if kind is TimeoutError else kind) as raised:
+    with pytest.raises(timed_out if kind is TimeoutError else kind) as raised:
         run(serve())
 
-    assert kind in map(type, causes_of(raised.value))
-    assert run(restart()) == (1, 1)
+    assert kind in map(type, causes_of(raised.value)) or raised.value.kind == kind.__name__
+    assert run(restart()) == ((1, 1) if logs_calls else (0, 0))
 
 
 @pytest.mark.parametrize("name", ["class", "instance"])

@@ -1,4 +1,4 @@
-"""Tests of clusters whose nodes run different versions of a replicated class: calls continue, and no node fails."""
+"""Clusters whose nodes run different versions of a `state_machine`: calls continue, and no node fails."""
 
 import contextlib
 from collections.abc import AsyncIterator, Callable
@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 import aegis_replication as aegis
+from tests.support.class_deploys import LOGGED_CALLS
 
 pytestmark = pytest.mark.usefixtures("small_segments")
 
@@ -63,6 +64,10 @@ class Later:
         def price(self, sku: str, cents: int) -> None:
             self.prices[sku] = cents
 
+        @aegis.query
+        def price_of(self, sku: str) -> int:
+            return self.prices[sku]
+
 
 class Retyped:
     """The class with another type of that attribute."""
@@ -77,6 +82,10 @@ class Retyped:
         @aegis.command
         def price(self, sku: str, cents: int) -> None:
             self.prices[sku] = cents / 8
+
+        @aegis.query
+        def price_of(self, sku: str) -> float:
+            return self.prices[sku]
 
 
 class Renamed:
@@ -120,11 +129,15 @@ async def hand_over(caller: Any, target: str) -> None:
             return
 
 
-async def test_mixed_cluster_accepts_old_calls_and_rejects_new_ones(start: Start) -> None:
-    nodes = {"n1": await start("n1", New), "n2": await start("n2", Old), "n3": await start("n3", Old)}
+async def test_mixed_cluster_logs_old_calls_and_rejects_new_ones(start: Start) -> None:
+    nodes = {node: await start(node, New if node == "n1" else Old, **LOGGED_CALLS) for node in NODES}
     expected = await nodes["n2"].machine(Old.Shop).receive("tea", 1)
 
-    for leader in ("n2", "n1"):
+    refusals = {
+        "n2": "update the nodes before their callers",
+        "n1": r"n[23].* runs a version whose Shop.*: start n[23]",
+    }
+    for leader, refusal in refusals.items():
         await nodes["n1"].transfer_leader(leader)
         for caller, version in (("n1", New), ("n2", Old)):
             expected += 1
@@ -132,7 +145,7 @@ async def test_mixed_cluster_accepts_old_calls_and_rejects_new_ones(start: Start
 
         shop = nodes["n1"].machine(New.Shop)
         for newer in (partial(shop.receive, "tea", 1, "ada"), shop.clear):
-            with pytest.raises(aegis.InvalidArgument, match=r"n[23].* runs a version whose Shop.*: start n[23]"):
+            with pytest.raises(aegis.InvalidArgument, match=refusal):
                 await newer()
 
     assert not any(node.node.liveness()["failed"] for node in nodes.values())
@@ -153,15 +166,15 @@ async def test_node_with_a_different_class_cannot_become_leader(start: Start, ca
     assert await nodes["n2"].machine(Old.Shop).receive("tea", 1) == 2
 
 
-async def test_unreadable_command_pauses_applying_until_the_node_is_upgraded(
+async def test_unreadable_logged_call_pauses_applying_until_the_node_is_upgraded(
     start: Start,
 ) -> None:
-    nodes = {node: await start(node, New) for node in NODES}
+    nodes = {node: await start(node, New, **LOGGED_CALLS) for node in NODES}
     await nodes["n1"].machine(New.Shop).receive("tea", 1)
     await nodes["n3"].close()
     await nodes["n1"].machine(New.Shop).clear()
 
-    older = await start("n3", Old)
+    older = await start("n3", Old, **LOGGED_CALLS)
     found = await nodes["n1"].machine(New.Shop).receive("tea", 2)
     while not (told := group(older)["repair"]):
         await nodes["n1"].machine(New.Shop).receive("tea", 1)
@@ -171,23 +184,16 @@ async def test_unreadable_command_pauses_applying_until_the_node_is_upgraded(
     assert "holds a command that this Shop machine doesn't know" in told
     assert not older.node.liveness()["failed"]
     await older.close()
-    again = await start("n3", New)
+    again = await start("n3", New, **LOGGED_CALLS)
     total = await again.machine(New.Shop).receive("tea", 0)
     await hand_over(nodes["n1"], "n3")
     assert await again.machine(New.Shop).receive("tea", 0) == total
 
 
-@pytest.mark.parametrize(
-    ("newer", "earlier", "what"),
-    [
-        (Later, New, "holds prices, which this class doesn't have"),
-        (Retyped, Later, "holds a `prices` that this class can't read"),
-    ],
-)
-async def test_unreadable_snapshot_pauses_applying_without_failing_the_node(
-    start: Start, newer: Any, earlier: Any, what: str
+@pytest.mark.parametrize(("newer", "earlier", "price"), [(Later, New, 100), (Retyped, Later, 12.5)])
+async def test_node_keeps_an_attribute_of_a_received_snapshot_that_its_class_cannot_read(
+    start: Start, newer: Any, earlier: Any, price: float
 ) -> None:
-    """The node can read all of its own data, but the other nodes have compacted the entries that it needs."""
     quick = {"snapshot_threshold": 5, "trailing_entries": 0}
     nodes = {node: await start(node, newer, **({} if node == "n3" else quick)) for node in NODES}
     await nodes["n1"].machine(newer.Shop).receive("tea", 1)
@@ -196,11 +202,12 @@ async def test_unreadable_snapshot_pauses_applying_without_failing_the_node(
     while any(log_start(nodes[other]) <= last + 1 for other in ("n1", "n2")):
         await nodes["n1"].machine(newer.Shop).price("tea", 100)
 
-    older = await start("n3", earlier)
-    while not (told := group(older)["repair"]):
+    older, needed = await start("n3", earlier), group(nodes["n1"])["last_index"]
+    while group(older)["applied_index"] < needed:
         await nodes["n1"].machine(newer.Shop).receive("tea", 1)
+    assert not group(older)["repair"]
+    await older.close()
 
-    assert "has stopped applying entries" in told
-    assert what in told
-    assert older.node.readiness()["applied"] == told
-    assert not older.node.liveness()["failed"]
+    again = await start("n3", newer)
+    await hand_over(nodes["n1"], "n3")
+    assert await again.machine(newer.Shop).price_of("tea") == price

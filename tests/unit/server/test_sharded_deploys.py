@@ -17,6 +17,7 @@ from aegis_replication.log import FORMAT_INDEXES
 from aegis_replication.shard.catalog import Sharding
 from aegis_replication.state_machine._user.member_programs import describe_commands
 from aegis_replication.state_machine.base import wrapped_by
+from tests.support.class_deploys import LOGGED_CALLS
 from tests.support.stored_shards import _quick_disks, at_rest  # noqa: F401
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
@@ -69,9 +70,9 @@ class Nodes(dict):
 
 
 @asynccontextmanager
-async def all_new_but_last(directory, **old):
+async def all_new_but_last(directory, common=None, **old):
     """Yield three nodes, of which n1 holds the only replica of a shard, and n3 has the options `old`."""
-    nodes = Nodes(directory)
+    nodes = Nodes(directory, **common or {})
     try:
         await asyncio.gather(nodes.restart("n1"), nodes.restart("n2"), nodes.restart("n3", **old))
         assert [shard.voters for shard in (await at_rest(nodes["n1"])).shards] == [("n1",)]
@@ -234,6 +235,23 @@ def test_shard_does_not_merge_into_one_with_an_older_format(tmp_path):
         run(main())
 
 
+def test_instances_move_to_a_node_without_their_class_and_back(tmp_path):
+    async def main():
+        async with all_new_but_last(tmp_path, machines=[]) as nodes:
+            cluster, instance = Cluster(nodes["n1"]), nodes["n1"].instance(New, "key")
+            assert await instance.add(5) == 5
+            await cluster.move(SHARD, "n1", "n3", timeout=10)
+            with pytest.raises(InvalidCommand, match="n3 has no class Counter"):
+                await instance.add()
+            await cluster.move(SHARD, "n3", "n2", timeout=10)
+            assert await instance.add() == 6
+
+    run(main())
+
+
+# --- while the log holds calls, which need the class on every replica -------------------------------------------------
+
+
 @pytest.mark.parametrize(
     ("machines", "missing"),
     [
@@ -244,7 +262,7 @@ def test_shard_does_not_merge_into_one_with_an_older_format(tmp_path):
 )
 def test_move_of_instances_waits_for_the_update_of_its_target(tmp_path, machines, missing):
     async def main():
-        async with all_new_but_last(tmp_path, machines=machines) as nodes:
+        async with all_new_but_last(tmp_path, LOGGED_CALLS, machines=machines) as nodes:
             instance = nodes["n1"].instance(New, "key")
             assert await instance.add(5) == 5
             await move_before_report(nodes["n1"], "n1", "n3")
@@ -261,7 +279,7 @@ def test_move_of_instances_waits_for_the_update_of_its_target(tmp_path, machines
 
 def test_shard_without_instances_moves_to_an_outdated_node_and_back_with_instances(tmp_path):
     async def main():
-        async with all_new_but_last(tmp_path, machines=[Old]) as nodes:
+        async with all_new_but_last(tmp_path, LOGGED_CALLS, machines=[Old]) as nodes:
             cluster, instance = Cluster(nodes["n1"]), nodes["n1"].instance(Old, "key")
             await cluster.move(SHARD, "n1", "n3", timeout=10)
             assert await instance.add() == 1
@@ -273,7 +291,7 @@ def test_shard_without_instances_moves_to_an_outdated_node_and_back_with_instanc
 
 def test_move_to_a_node_that_is_known_to_be_outdated_is_refused(tmp_path):
     async def main():
-        async with all_new_but_last(tmp_path, machines=[]) as nodes:
+        async with all_new_but_last(tmp_path, LOGGED_CALLS, machines=[]) as nodes:
             await nodes["n1"].instance(New, "key").add()
             await asyncio.sleep(2)
             with pytest.raises(ChangePending, match="n3 lacks the class Counter"):
@@ -285,7 +303,7 @@ def test_move_to_a_node_that_is_known_to_be_outdated_is_refused(tmp_path):
 
 def test_merge_into_a_shard_on_an_outdated_node_is_refused(tmp_path):
     async def main():
-        async with all_new_but_last(tmp_path, machines=[Old]) as nodes:
+        async with all_new_but_last(tmp_path, LOGGED_CALLS, machines=[Old]) as nodes:
             cluster = Cluster(nodes["n1"])
             await cluster.split(SHARD, at="key")
             await cluster.move(SHARD, "n1", "n3")
@@ -297,14 +315,15 @@ def test_merge_into_a_shard_on_an_outdated_node_is_refused(tmp_path):
     run(main())
 
 
-# --- with the default replication factor and rebalancing --------------------------------------------------------------
+# --- likewise, with the default replication factor and rebalancing ----------------------------------------------------
 
 
 @asynccontextmanager
 async def running(directory, *versions, shard_count=1):
     """Yield a node for each version of the class, with instances in all shards. A single shard is on n1 to n3."""
     names = [f"n{number + 1}" for number in range(len(versions))]
-    nodes = Nodes(directory, peers=names, shards=Sharding(shard_count=shard_count, replace_after_ms=10_000))
+    shards = Sharding(shard_count=shard_count, replace_after_ms=10_000)
+    nodes = Nodes(directory, peers=names, shards=shards, **LOGGED_CALLS)
     try:
         await asyncio.gather(
             *[nodes.restart(name, machines=[each]) for name, each in zip(names, versions, strict=True)]

@@ -12,6 +12,7 @@ from aegis_replication._server.shared_node import SharedNode
 from aegis_replication._server.sharing.launch import Order
 from aegis_replication._server.sharing.wishes import ClassPlace, Code, Wishes, wishes_of
 from aegis_replication.storage.sharing import Answer, SharedFiles
+from tests.support.class_deploys import LOGGED_CALLS
 from tests.support.stored_shards import _quick_disks  # noqa: F401
 
 
@@ -59,7 +60,7 @@ async def test_directory_of_a_cluster_is_not_shared(tmp_path):
 
 @pytest.mark.parametrize("running", [None, Answer(is_stopping=True)], ids=["first", "takeover"])
 async def test_node_that_cannot_replay_its_log_never_serves_but_reports_a_takeover(running, tmp_path, monkeypatch):
-    async with aegis.open(tmp_path, machines=[Tally], timeout=60) as db:
+    async with aegis.open(tmp_path, machines=[Tally], timeout=60, **LOGGED_CALLS) as db:
         await db.machine(Tally).add()
     (tmp_path / "shared").mkdir()
     monkeypatch.setattr(SharedFiles, "stop", lambda *_: running)

@@ -1,0 +1,177 @@
+"""The leader runs a command once, and all replicas apply its effect."""
+
+import asyncio
+from uuid import uuid4
+
+import pytest
+
+import aegis_replication as aegis
+from aegis_replication._core.replica.replica import Replica
+from aegis_replication.errors import CommandFailed, InvalidCommand
+from aegis_replication.state_machine._instances.messages import Effect, EffectPart, Replace, SoleEffect, SoleEffectPart
+from tests.support.class_deploys import NODES, effects_in_parts_of, replicating
+from tests.support.stored_shards import _quick_disks  # noqa: F401
+from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
+from tests.support.virtual_time import run
+
+in_each_way = pytest.mark.parametrize("way", ["machines", "state_machine"])
+runs: list[str] = []
+
+
+class Notes(aegis.StateMachine):
+    count: int = 0
+    text: str = ""
+
+    @aegis.command
+    def write(self, repeats: int = 1) -> str:
+        runs.append(word := uuid4().hex)
+        self.count, self.text = self.count + 1, word * repeats
+        return word
+
+    @aegis.command
+    def fail(self, kind: str) -> None:
+        self.count += 1
+        raise {"MemoryError": MemoryError, "SystemExit": SystemExit}[kind]
+
+    @aegis.query
+    def read(self) -> tuple[int, str]:
+        return self.count, self.text
+
+
+@pytest.fixture(autouse=True)
+def _no_runs():
+    runs.clear()
+
+
+async def states(cluster):
+    """Return the state of each running node, as it shows it when it leads."""
+    db, found = cluster.client(), []
+    await asyncio.sleep(1)
+    for name in cluster.nodes:
+        await db.transfer_leader(name)
+        found.append(await db.machine(Notes).read())
+    return found
+
+
+@in_each_way
+def test_command_runs_once_and_all_replicas_have_its_random_result(way):
+    async def main():
+        async with aegis.LocalCluster(3, **replicating(way, Notes)) as cluster:
+            word = await cluster.client().machine(Notes).write()
+            assert (await states(cluster), runs) == ([(1, word)] * 3, [word])
+
+    run(main())
+
+
+@in_each_way
+def test_effect_may_be_larger_than_an_entry(way):
+    async def main():
+        async with aegis.LocalCluster(3, **replicating(way, Notes)) as cluster:
+            word = await cluster.client().machine(Notes).write(160_000)  # 5 MB
+            assert await cluster.client().machine(Notes).read() == (1, word * 160_000)
+
+    run(main())
+
+
+@in_each_way
+def test_large_effect_applies_once_if_the_leader_changes_between_its_parts(way):
+    async def main():
+        async with aegis.LocalCluster(3, **replicating(way, Notes)) as cluster:
+            leader = await cluster.wait_leader()
+            writing = asyncio.ensure_future(cluster.client().machine(Notes).write(1_000))
+            while len(cluster.nodes[leader].replica().calls.instances.staged) < 5:  # noqa: ASYNC110
+                await asyncio.sleep(0)
+            cluster.partition([leader])
+            word = await writing
+            cluster.heal()
+
+            assert (len(runs), runs[-1]) == (2, word)
+            assert await states(cluster) == [(1, word * 1_000)] * 3
+            assert not any(node.replica().calls.instances.staged for node in cluster.nodes.values())
+
+    with effects_in_parts_of(1_000):
+        run(main())
+
+
+@in_each_way
+@pytest.mark.parametrize("repeats", [1, 1_000], ids=["one entry", "parts"])
+def test_resent_call_runs_once(way, repeats, monkeypatch):
+    receive, sent = Replica._take_command, []
+
+    def receive_twice(replica, body, *rest):
+        sent.append(lambda: receive(replica, body, *rest))
+        receive(replica, body, *rest)
+        sent[-1]()
+
+    async def main():
+        async with aegis.LocalCluster(3, **replicating(way, Notes)) as cluster:
+            notes = cluster.client().machine(Notes)
+            await notes.write()  # opens the session
+            monkeypatch.setattr(Replica, "_take_command", receive_twice)
+            word = await notes.write(repeats)
+            monkeypatch.setattr(Replica, "_take_command", receive)
+            sent[-1]()  # once more, after it was applied
+            assert (await states(cluster), len(runs)) == ([(2, word * repeats)] * 3, 2)
+
+    with effects_in_parts_of(1_000):
+        run(main())
+
+
+@pytest.mark.parametrize("way", ["machines", "state_machine", "shards"])
+@pytest.mark.parametrize("has_users", [False, True])
+def test_effect_from_a_client_is_refused(way, has_users):
+    whole, part = (SoleEffect, SoleEffectPart) if way == "state_machine" else (Effect, EffectPart)
+
+    async def main():
+        async with aegis.LocalCluster(1, **replicating(way, Notes)) as cluster:
+            db = cluster.client()
+            if has_users:
+                db = cluster.client(token=await db.add_user("root", "admin"))
+            effect = whole("Notes", b"", 0, 9, 1, 0, b"\xc0", [Replace("count", [b"\x07"])])
+            for forged in [effect] if way == "shards" else [effect, part(0, b"", True)]:  # no shard owns a part
+                with pytest.raises(InvalidCommand, match="only a leader logs an effect"):
+                    await db._write(forged, None, None)
+            assert await db.machine(Notes).read() == (0, "")
+
+    run(main())
+
+
+def test_object_that_is_passed_as_state_machine_shows_the_state_on_every_node():
+    objects = {name: Notes() for name in NODES}
+
+    async def main():
+        first, *others = [aegis.open(node_id=name, peers=NODES, state_machine=objects[name]) for name in NODES]
+        async with first, others[0], others[1]:
+            word = await first.machine(Notes).write()
+            with pytest.raises(CommandFailed):
+                await first.machine(Notes).fail("MemoryError")
+            await asyncio.sleep(1)
+            assert [(each.count, each.text) for each in objects.values()] == [(1, word)] * 3
+
+    run(main())
+
+
+def test_first_proposal_of_a_new_raft_node_is_not_run_again_at_the_next_start(tmp_path):
+    async def main():
+        async with aegis.RaftNode(aegis.RaftConfig(node_id=1, peers=[1]), tmp_path, state_machine=Notes) as node:
+            await node.wait_leader()
+            word = await node.propose(Notes.write)
+            assert not node.node.replica().calls.instances.has_run_calls
+        async with aegis.RaftNode(aegis.RaftConfig(node_id=1, peers=[1]), tmp_path, state_machine=Notes) as node:
+            await node.wait_leader()
+            assert (await node.read(Notes.read), runs) == ((1, word), [word])
+
+    run(main())
+
+
+@in_each_way
+@pytest.mark.parametrize("kind", ["MemoryError", "SystemExit"])
+def test_memory_error_or_system_exit_in_a_command_fails_only_that_call(way, kind):
+    async def main():
+        async with aegis.open(**replicating(way, Notes)) as db:
+            with pytest.raises(CommandFailed, match=kind):
+                await db.machine(Notes).fail(kind)
+            word = await db.machine(Notes).write()
+            assert await db.machine(Notes).read() == (1, word)
+
+    run(main())
