@@ -1,8 +1,7 @@
-"""Sample user state machines: a deterministic one, and several whose replicas diverge."""
+"""Sample user state machines for the simulator."""
 
 import os
 import random
-from datetime import datetime
 from random import Random
 from typing import Any
 
@@ -36,37 +35,22 @@ class Shop(aegis.StateMachine):
 
 
 class Dice(Shop):
-    """Uses random numbers that differ between nodes."""
+    """Stores and returns values that differ each time."""
+
+    rolls: dict[int, int] = {}  # noqa: RUF012
 
     @aegis.command
     def roll(self) -> int:
-        return random.SystemRandom().randint(1, 1_000_000)
+        self.rolls[self.index % 8] = random.SystemRandom().randint(1, 1_000_000)
+        return sum(self.rolls.values())
 
 
-class SetOrder(Shop):
-    """Takes the first element of a set, which depends on the hash seed."""
+class Oracle(Shop):
+    """Answers a query with something other than its state."""
 
-    @aegis.command
-    def pick(self) -> str:
-        return next(iter({"north", "east", "south", "west", "up", "down"}))
-
-
-class SilentSetOrder(Shop):
-    """Stores the iteration order of a set, but returns nothing that depends on it."""
-
-    order: list[str] = []  # noqa: RUF012
-
-    @aegis.command
-    def shuffle(self) -> None:
-        self.order = list({"north", "east", "south", "west", "up", "down"})
-
-
-class LocalDate(Shop):
-    """Converts the log's time to a date in each host's local time zone."""
-
-    @aegis.command
-    def sign(self) -> str:
-        return datetime.fromtimestamp(self.clock_ms / 1000).date().isoformat()
+    @aegis.query
+    def guess(self) -> int:
+        return random.SystemRandom().getrandbits(62)
 
 
 class Vanishing(Shop):

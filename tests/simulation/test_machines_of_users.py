@@ -1,4 +1,4 @@
-"""Simulation of a user's state machine, including the detection of nondeterminism."""
+"""Simulation of a user's state machine."""
 
 from pathlib import Path
 from random import Random
@@ -24,34 +24,18 @@ def test_deterministic_machine_passes_simulation(seeds: list[int]) -> None:
     assert report.faults["crash"] > 0
 
 
-def test_machine_using_randomness_is_detected() -> None:
-    report = run(1, machine=f"{MACHINES}:Dice")
+@pytest.mark.parametrize("shards", [None, *long(2)])
+def test_machine_with_random_commands_passes_simulation(shards: int | None) -> None:
+    report = run(1, machine=f"{MACHINES}:Dice", shards=shards)
 
-    (violation,) = report.violations
-    assert violation.invariant.startswith("machines agree")
-
-
-@pytest.mark.long
-def test_machine_depending_on_set_order_is_detected() -> None:
-    report = run_many([35, 42], machine=f"{MACHINES}:SetOrder")
-
-    assert {violation.invariant for violation in report.violations} == {"equal in every process"}
-    assert "SetOrder depends on the order of a set" in report.violations[0].detail
+    assert report.is_good, "\n".join(map(str, report.failures))
+    assert report.operations_acknowledged > 20
 
 
-@pytest.mark.long
-def test_diverged_state_is_detected_even_if_results_agree() -> None:
-    report = run_many([42], machine=f"{MACHINES}:SilentSetOrder")
+def test_query_that_depends_on_more_than_the_state_is_detected() -> None:
+    report = run(1, machine=f"{MACHINES}:Oracle")
 
-    assert [violation.invariant for violation in report.violations] == ["equal in every process"]
-
-
-@pytest.mark.long
-def test_machine_depending_on_time_zone_is_detected() -> None:
-    report = run_many([42], machine=f"{MACHINES}:LocalDate")
-
-    (violation,) = report.violations
-    assert "on the machine's time zone" in violation.detail
+    assert [each.invariant for each in report.violations] == ["queries show a state between call and return"]
 
 
 @pytest.mark.long

@@ -77,8 +77,8 @@ def simulate(
         Inject this known bug, which the simulation is expected to detect. Use "list" to list the mutants.
     machine
         Simulate your own StateMachine instead of the key-value machine, given as package.module:Class or
-        path/to/file.py:Class. Each seed then runs in two processes with different hash seeds and time zones, and the
-        results must match. With --shards, instances of the class are distributed over the shards.
+        path/to/file.py:Class. Its commands needn't be deterministic, but its queries must depend only on the state and
+        their arguments. With --shards, instances of the class are distributed over the shards.
     workers
         The number of worker processes.
     stop_at_first

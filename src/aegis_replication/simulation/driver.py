@@ -161,7 +161,7 @@ def drive(run: Run, options: Options) -> Report:
         violations=tuple(each for each in failures if each.invariant != "liveness"),
         not_live=tuple(each for each in failures if each.invariant == "liveness"),
         undecided=undecided,
-        trace_digest=cluster.trace.digest if options.machine is None else _digest_with_states(cluster),
+        trace_digest=cluster.trace.digest,
         **options._asdict(),
         **run.report_fields(),
     )
@@ -171,11 +171,3 @@ def _violation(cluster: Cluster, invariant: str, detail: str) -> Violation:
     """Return a violation at the cluster's current step."""
     story = tuple(cluster.trace.story(last=60))
     return Violation(cluster.seed, invariant, detail, cluster.clock.steps, cluster.clock.now_ms, story)
-
-
-def _digest_with_states(cluster: Cluster) -> str:
-    """Return a digest of the trace and of the states of a user's own machine, which the trace doesn't show."""
-    digest = xxh3_128(cluster.trace.digest.encode())
-    for group, checker in sorted(cluster.watch.machines.items()):
-        digest.update(f"{group} {sorted(checker.digests.items())}".encode())
-    return digest.hexdigest()

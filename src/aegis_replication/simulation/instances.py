@@ -1,36 +1,42 @@
-"""The scenario "instances": clients call and delete instances, beside plain keys, while shards move and split.
+"""The scenarios with a replicated class, and the faults of its leaders.
 
-The reference model has one object of the class for each key, which never moves and is never reloaded.
+In "instances", clients call and delete instances, beside plain keys, while shards move and split. In "effects", one
+object is the group's machine, and some runs begin with an entry format that logs calls.
 """
 
 from collections import defaultdict
 from random import Random
-from typing import Any, ClassVar, Final, Union
-
-import msgspec
+from typing import Any, ClassVar, Final
 
 from aegis_replication._core.sharding.shard_machine import shard_state_of
 from aegis_replication.config.classes import import_class
 from aegis_replication.errors import InvariantBroken
-from aegis_replication.simulation.checkers.model import Answer, SessionModel, entry_decoder, to_model_answer
+from aegis_replication.simulation.checkers.classes import (
+    ABSENT,
+    EFFECTS_PROMISE,
+    StagedEffect,
+    State,
+    require_stored,
+)
+from aegis_replication.simulation.checkers.model import Answer, SessionModel, entry_decoder
 from aegis_replication.simulation.checkers.transactions import Resharding, ShardModel, TransactionLedger
 from aegis_replication.simulation.driver import Options
+from aegis_replication.simulation.faults import effects
+from aegis_replication.simulation.replication import ReplicationRun
 from aegis_replication.simulation.shards.cluster import ShardSubject
 from aegis_replication.simulation.shards.scenario import ShardedRun
 from aegis_replication.simulation.subject import UserSubject
 from aegis_replication.simulation.workload import Ask, Client
-from aegis_replication.state_machine._instances.classes import Instance
 from aegis_replication.state_machine._instances.messages import (
     CallInstance,
     DeleteInstance,
-    InstanceCommand,
+    Effect,
+    EffectPart,
     QueryInstance,
 )
 from aegis_replication.state_machine._instances.table import ResidencyLimits
 from aegis_replication.state_machine._user.api import StateMachine, command, query
-from aegis_replication.state_machine._user.instance_classes import ClassRunner, with_classes
-from aegis_replication.state_machine._user.machine import UserMachine
-from aegis_replication.state_machine.base import STAMP_LOGICAL_BITS, Failure, Machine
+from aegis_replication.state_machine.base import Machine
 from aegis_replication.state_machine.commands import Command, Lift, encode_query
 
 _CLIENT_COUNT: Final = 3
@@ -40,56 +46,49 @@ _DELETE_CHANCE: Final = 0.05
 class InstanceLedger(TransactionLedger):
     """The instances of all shards, changed in the order in which entries are first applied."""
 
-    def __init__(self, cls: type[StateMachine]) -> None:
+    def __init__(self, subject: UserSubject) -> None:
         super().__init__()
-        self.cls = cls
-        self.objects: dict[bytes, UserMachine] = {}
-        self._query_machine = UserMachine(cls())
-        self._initial_state = list(self._query_machine.freeze())
-        # For each key, a snapshot of the initial state and of the state after each command.
-        self.state_histories: defaultdict[bytes, list[list[bytes]]] = defaultdict(lambda: [self._initial_state])
+        self.subject, self.runner = subject, subject.make_runner()
+        # For each key, the initial state and the state after each command.
+        self.state_histories: defaultdict[bytes, list[State]] = defaultdict(lambda: [ABSENT])
 
-    def apply(self, command: InstanceCommand, now_ms: int) -> Answer:
-        """Run a command, and return its result."""
-        key = command.key
+    def apply(self, command: Effect | DeleteInstance) -> Answer:
+        """Apply an effect or a deletion, and return its result."""
+        history = self.state_histories[command.key]
         if isinstance(command, DeleteInstance):
-            self.state_histories[key].append(self._initial_state)
-            return self.objects.pop(key, None) is not None
-        target = self.objects.get(key) or UserMachine(self.cls())
-        vars(target.machine).update(clock_ms=max(target.machine.clock_ms, now_ms), index=target.machine.index + 1)
-        call: Any = msgspec.msgpack.decode(command.call, type=Union[(*target.handlers,)])
-        result = target.handlers[type(call)](call)
-        if key in self.objects or type(result) is not Failure:
-            self.objects[key] = target
-            self.state_histories[key].append(list(target.freeze()))
-        return to_model_answer(result)
+            history.append(ABSENT)
+            return history[-2] != ABSENT
+        state, answer = self.runner.after_effect(history[-1], command)
+        history.append(state)
+        return answer
 
     def check_query(self, query: QueryInstance, answer: Answer, since: int) -> None:
         """Check that a query shows one of the instance's states from number `since` on."""
-        for state in self.state_histories[query.key][since:]:
-            self._query_machine.restore(state)
-            if to_model_answer(self._query_machine.query(query.call)) == answer:
-                return
-        raise InvariantBroken(
-            "queries show a state between call and return", f"{query!r:.200} was answered {answer!r:.200}"
-        )
+        if all(self.runner.answer(state, query.call) != answer for state in self.state_histories[query.key][since:]):
+            raise InvariantBroken(
+                "queries show a state between call and return", f"{query!r:.200} was answered {answer!r:.200}"
+            )
 
 
 class InstanceModel(ShardModel):
     """The model of a shard that holds instances beside its keys."""
 
-    promise: ClassVar[str] = (
-        "an instance acts as one object (does a command depend on anything besides its state and arguments?)"
-    )
+    promise: ClassVar[str] = EFFECTS_PROMISE
     _ledger: InstanceLedger
-    decoder = entry_decoder(Command | Lift | Resharding | InstanceCommand | None)
+    decoder = entry_decoder(Command | Lift | Resharding | DeleteInstance | Effect | EffectPart | None)
+
+    def __init__(self, ledger: TransactionLedger, sessions_max: int, idle_ms: int) -> None:
+        super().__init__(ledger, sessions_max, idle_ms)
+        self._staged_effect = StagedEffect()
 
     def execute(self, body: Any) -> Answer:
         """Return the answer to a command that is to have its effect now."""
-        if not isinstance(body, InstanceCommand):
+        if isinstance(body, EffectPart) and (body := self._staged_effect.add(body)) is None:
+            return None
+        if not isinstance(body, Effect | DeleteInstance):
             return super().execute(body)
         self._check_keys(body, [body.key])
-        return self._ledger.apply(body, self._stamp >> STAMP_LOGICAL_BITS)
+        return self._ledger.apply(body)
 
 
 class Wallet(StateMachine):
@@ -124,8 +123,9 @@ class InstanceSubject(ShardSubject):
 
     def make_machine(self, sessions_max: int, idle_ms: int) -> Machine:
         """Return a new machine for one replica."""
-        machine = with_classes(super().make_machine(sessions_max, idle_ms), [self._ledger.cls])
-        shard_state_of(machine).instances.residency = self._residency
+        machine, runner = super().make_machine(sessions_max, idle_ms), self._ledger.subject.make_runner()
+        instances = shard_state_of(machine).instances
+        instances.classes, instances.residency = {runner.kind: runner}, self._residency
         return machine
 
     def make_model(self, sessions_max: int, idle_ms: int) -> SessionModel:
@@ -136,11 +136,12 @@ class InstanceSubject(ShardSubject):
 class InstanceRun(ShardedRun):
     """One seed with instances. Its size limits are tiny, so that instances keep entering and leaving memory."""
 
+    counted = (*ShardedRun.counted, *effects.FAULT_COUNTERS)
+
     def __init__(self, seed: int, options: Options) -> None:
         cls = Wallet if options.machine is None else import_class(options.machine)
-        self._draw_request = UserSubject(cls).draw_request
-        self._ledger, random = InstanceLedger(cls), Random(f"{seed}/instances")
-        residency = ResidencyLimits(random.choice((0, 45, 1024)), random.choice((1, 2)), random.choice((20, 1024)))
+        self._ledger, random = InstanceLedger(UserSubject(cls)), Random(f"{seed}/instances")
+        residency = ResidencyLimits(random.choice((0, 15, 1024)), random.choice((1, 2)), random.choice((20, 1024)))
         super().__init__(seed, options, InstanceSubject(self._ledger, residency))
         self._keys = [key + suffix for key in self.workload.keys for suffix in (b"", b"+")]
         # By the id of a query: the number of the instance's state when it was made.
@@ -150,11 +151,17 @@ class InstanceRun(ShardedRun):
             timing: dict[str, Any] = {"pause_ms": self.plan.pause_ms, "timeout_ms": self.cluster.period_ms}
             self.cluster.add_client(index, self._choose_request, on_result=self._check_result, **timing)
 
+    def inject_faults(self) -> None:
+        """Run the faults of ShardedRun, and those of effects."""
+        (faults := effects.EffectFaults(self.cluster, self.cluster.clock.random("effects"))).begin()
+        super().inject_faults()
+        faults.stop()
+
     def _choose_request(self, client: Client, random: Random) -> Ask:
         """Return the next request of `client`."""
-        name, key = self._ledger.cls.__name__, random.choice(self._keys)
+        name, key = self._ledger.runner.kind, random.choice(self._keys)
         shard = (getattr(client, "map", None) or self.cluster.ranges).shard_for_key(key)
-        request, is_query = self._draw_request(random)
+        request, is_query = self._ledger.subject.draw_request(random)
         body: Any = (QueryInstance if is_query else CallInstance)(name, key, encode_query(request))
         if is_query:
             self._state_number_at_query[id(body)] = len(self._ledger.state_histories[key]) - 1
@@ -170,20 +177,39 @@ class InstanceRun(ShardedRun):
     def check(self) -> None:
         """Check also that each shard holds exactly the model's instances of its keys."""
         super().check()
-        cluster, runner = self.cluster, ClassRunner(self._ledger.cls)
+        cluster, name = self.cluster, self._ledger.runner.kind
+        states = {key: history[-1] for key, history in self._ledger.state_histories.items() if history[-1] != ABSENT}
         for shard in cluster.shards:
-            expected = {
-                key: runner.encode_row(Instance(each.machine.clock_ms, vars(each.machine)))
-                for key, each in self._ledger.objects.items()
-                if cluster.group_of(key) == shard.id
-            }
-            state = shard_state_of(cluster.hosts[shard.voters[0]].replica(shard.id).machine)
-            held = {
-                key: runner.encode_row(found[0])
-                for table in state.instances.tables.values()
-                for key in table.rows.keys()  # noqa: SIM118 - a store is not a dict
-                if (found := table.find(key))
-            }
-            if held != expected:
-                detail = f"shard {shard.id} holds {held!r:.300}, expected {expected!r:.300}"
-                raise InvariantBroken(InstanceModel.promise, detail)
+            expected = sorted(key for key in states if cluster.group_of(key) == shard.id)
+            table = shard_state_of(cluster.hosts[shard.voters[0]].replica(shard.id).machine).instances.tables.get(name)
+            if (held := [] if table is None else list(table.rows.keys())) != expected:
+                raise InvariantBroken(EFFECTS_PROMISE, f"shard {shard.id} holds {held!r:.300}, not {expected!r:.300}")
+            if table is not None:
+                for key in held:
+                    require_stored(table, key, states[key])
+
+
+class EffectRun(ReplicationRun):
+    """One seed in which a Wallet is the machine of each group."""
+
+    counted = (*ReplicationRun.counted, *effects.FAULT_COUNTERS)
+
+    def __init__(self, seed: int, options: Options) -> None:
+        super().__init__(seed, options, None if options.machine else UserSubject(Wallet))
+
+    def start(self) -> None:
+        """Start the clients once all members are known. An older node that came later would be refused."""
+        hosts = self.cluster.hosts
+
+        def are_known() -> bool:
+            replicas = [each for host in hosts.values() if host.is_up for each in host.engine.replicas.values()]
+            return bool(replicas) and all(len(each.raft.configuration.incarnations) == len(hosts) for each in replicas)
+
+        self.cluster.wait_until(are_known, "record of all members")
+        super().start()
+
+    def inject_faults(self) -> None:
+        """Run the faults of ReplicationRun, and those of effects."""
+        (faults := effects.EffectFaults(self.cluster, self.cluster.clock.random("effects"))).begin()
+        super().inject_faults()
+        faults.stop()

@@ -78,7 +78,9 @@ class ReplicationRun(Run):
         # Clock faults, snapshot transfer faults and backups would disturb the situation that a variant sets up.
         drawn = draw_clock_plan(Random(f"{seed}/clocks"), self.plan.kinds)
         self.clocks: ClockPlan = ClockPlan() if variant else drawn
-        upgrade_plan: UpgradePlan = draw_upgrade_plan(Random(f"{seed}/upgrades"), is_off=not plan.may_upgrade)
+        # Older entry formats log calls, which a user's class may not be deterministic enough for.
+        may_upgrade = plan.may_upgrade and options.machine is None
+        upgrade_plan: UpgradePlan = draw_upgrade_plan(Random(f"{seed}/upgrades"), is_off=not may_upgrade)
         of_transfers = snapshot_transfers.draw_transfer_plan(Random(f"{seed}/transfers"))
         transfer_plan = snapshot_transfers.TransferPlan() if variant or self.clocks.is_alone else of_transfers
         groups = tuple(range(1, plan.groups + 1))

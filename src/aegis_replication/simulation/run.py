@@ -21,11 +21,9 @@ from aegis_replication.simulation.subject import find_subject
 
 SEEDS_PER_TASK = 4
 
-ENVIRONMENTS = ({"PYTHONHASHSEED": "1", "TZ": "WEST12"}, {"PYTHONHASHSEED": "2", "TZ": "EAST-14"})
-"""The environment variables of the two processes that run a user's own machine.
+ENVIRONMENT = {"PYTHONHASHSEED": "1", "TZ": "UTC"}
+"""The environment variables of the processes that run a user's own machine, so that a seed gives the same run again."""
 
-Local dates always differ between the two, since their time zones are 26 hours apart.
-"""
 RECORDING_FORMAT = 1
 _RECORDING_BYTES_MAX = 16 * 1024 * 1024
 
@@ -79,8 +77,7 @@ def run_many(
     """Run many seeds in `workers` processes (1: in this process), and return the sum of their reports.
 
     `on_report` is called with each seed and its report, in order of completion. `stop_at_first` skips the remaining
-    seeds after a failure. With a `machine` of your own, every seed runs a second time in a process with another hash
-    seed and time zone, to detect nondeterminism. See `run` for the other arguments.
+    seeds after a failure. A `machine` of your own always runs in other processes. See `run` for the other arguments.
 
     Raises AegisError if a worker is killed.
     """
@@ -92,33 +89,14 @@ def run_many(
     find_subject(machine)
     found: dict[int, Report] = {}
     # Close the generator on an interrupt, or the workers would run all remaining seeds.
-    with closing(_run_seeds(wanted, run_one, workers, ENVIRONMENTS[0] if machine else None)) as reports:
+    with closing(_run_seeds(wanted, run_one, workers, ENVIRONMENT if machine else None)) as reports:
         for seed, report in reports:
             found[seed] = report
             if on_report is not None:
                 on_report(seed, report)
             if stop_at_first and not report.is_good:
                 break
-    if machine is not None and all(report.is_good for report in found.values()):
-        with closing(_run_seeds(sorted(found), run_one, workers, ENVIRONMENTS[1])) as reports:
-            for seed, again in reports:
-                found[seed] = _check_determinism(seed, found[seed], again)
-                if on_report is not None and not found[seed].is_good:
-                    on_report(seed, found[seed])
     return combine(found)
-
-
-def _check_determinism(seed: int, first: Report, second: Report) -> Report:
-    """Return the first report, with a violation if the second run, in another environment, differs."""
-    if first.trace_digest == second.trace_digest:
-        return first
-    detail = (
-        f"two processes produced different results: a result or the state of {first.machine} depends on the order of "
-        "a set or on hash() (use sorted()), on the machine's time zone (use UTC), or on something else that differs "
-        "between processes, such as os.getpid()"
-    )
-    violation = Violation(seed, "equal in every process", detail, first.events, first.simulated_seconds * 1000.0, ())
-    return msgspec.structs.replace(first, violations=(violation,))
 
 
 def _run_seeds(

@@ -17,7 +17,7 @@ from aegis_replication.simulation.coordination.scenario import (
 from aegis_replication.simulation.disk_store import DiskStoreRun
 from aegis_replication.simulation.driver import Options, Scenario
 from aegis_replication.simulation.full_disks import FullDiskRun, ShardedFullDiskRun
-from aegis_replication.simulation.instances import InstanceRun
+from aegis_replication.simulation.instances import EffectRun, InstanceRun
 from aegis_replication.simulation.objects.scenario import ObjectRun
 from aegis_replication.simulation.queues import make_queue_run
 from aegis_replication.simulation.replication import ReplicationRun
@@ -52,6 +52,7 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
     ),
     "ranges": Scenario("range reads, snapshots and reservations", RangeRun, shards_min=2),
     "indexes": Scenario("a secondary index is bypassed, repaired and sealed", IndexRun, shards_min=2),
+    "effects": Scenario("one object of a class, with stale and repeated effects", EffectRun, accepts_machine=True),
     "instances": Scenario("instances of a class, spread over shards", InstanceRun, shards_min=1, accepts_machine=True),
     "disk-store-instances": Scenario("instances on the disk store", partial(DiskStoreRun, InstanceRun), shards_min=1),
     "coordination": Scenario("watches, expiring keys, leases and locks", CoordinationRun),

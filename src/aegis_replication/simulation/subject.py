@@ -11,7 +11,8 @@ import msgspec
 from aegis_replication._base.ids import GroupId
 from aegis_replication.config.classes import import_class
 from aegis_replication.errors import InvalidArgument, InvariantBroken, LimitExceeded
-from aegis_replication.simulation.checkers.model import KeyValueModel, SessionModel, UserModel
+from aegis_replication.simulation.checkers.classes import RecordingRunner, Run, UserModel
+from aegis_replication.simulation.checkers.model import KeyValueModel, SessionModel
 from aegis_replication.simulation.own_disk import KeyValueOnDisk
 from aegis_replication.simulation.workload import Ask, Client, KeyValueWorkload
 from aegis_replication.state_machine import commands
@@ -58,23 +59,27 @@ class UserSubject:
 
     def __init__(self, machine: type[StateMachine]) -> None:
         self._machine_class = machine
+        self._runs: dict[int, Run] = {}
         self.draw_request = self._make_request_generator()
 
-    def _make_user_machine(self) -> UserMachine:
-        return UserMachine(self._machine_class())
+    def make_runner(self, model: StateMachine | None = None) -> RecordingRunner:
+        """Return a runner of the class. All runners of this subject record their runs in one place."""
+        return RecordingRunner(self._machine_class if model is None else model, self._runs)
 
     def make_machine(self, sessions_max: int, idle_ms: int) -> Machine:
-        return SessionMachine(self._make_user_machine(), sessions_max=sessions_max, idle_ms=idle_ms)
+        return SessionMachine(
+            UserMachine(self._machine_class(), self.make_runner), sessions_max=sessions_max, idle_ms=idle_ms
+        )
 
     def make_model(self, sessions_max: int, idle_ms: int) -> SessionModel:
-        return UserModel(self._make_user_machine, sessions_max, idle_ms)
+        return UserModel(self.make_runner(), sessions_max, idle_ms)
 
     def make_workload(self, groups: Sequence[GroupId], skew: float, is_uniform: bool) -> "Workload":
         return UserWorkload(groups, skew, self.draw_request)
 
     def _make_request_generator(self) -> Callable[[Random], tuple[Any, bool]]:
         """Return a function that draws a request and reports whether it is a query."""
-        self._make_user_machine()  # raises early if the class is invalid
+        self.make_runner()  # raises early if the class is invalid
         functions = [getattr_static(self._machine_class, name) for name in dir(self._machine_class)]
         methods = [method_of(function) for function in functions if callable(function) and hasattr(function, MARK)]
         commands = [method.arguments for method in methods if method.kind == COMMAND_KIND]

@@ -15,12 +15,13 @@ from aegis_replication.log import NOTHING, HardState, LogWrite, RecoveredGroup, 
 from aegis_replication.shard.reports import NodeMessage
 from aegis_replication.simulation.checkers import linearizability
 from aegis_replication.simulation.checkers.agreement import AgreementChecker
+from aegis_replication.simulation.checkers.classes import Query, UserModel
 from aegis_replication.simulation.checkers.durability import DurabilityChecker, DurableModel, check_published_snapshot
 from aegis_replication.simulation.checkers.intake import BackpressureChecker, StampChecker, check_chunk_window
 from aegis_replication.simulation.checkers.linearizability import Operation
 from aegis_replication.simulation.checkers.machines import CheckedDurableMachine, CheckedMachine, MachineChecker
 from aegis_replication.simulation.checkers.members import MembersChecker
-from aegis_replication.simulation.checkers.model import Query, SessionModel, UserModel
+from aegis_replication.simulation.checkers.model import SessionModel
 from aegis_replication.simulation.checkers.reads import AcknowledgedIndexes, MonotonicReadChecker, check_leases
 from aegis_replication.simulation.disk import LOG
 from aegis_replication.simulation.host import Host, holding

@@ -1,37 +1,62 @@
-"""Mutants of instances: their residency, snapshots and splits."""
+"""Mutants of replicated classes: their effects, residency, snapshots and splits."""
 
+from collections.abc import Iterator
 from typing import Any
 
-from aegis_replication.simulation.mutants.mutant import MutantGroup, instead
-from aegis_replication.state_machine._instances.classes import InstanceClass
+from msgspec.structs import replace
+
+from aegis_replication.simulation.mutants.mutant import MutantGroup, instead, replaced
+from aegis_replication.state_machine._instances.encoded import EncodedInstance
+from aegis_replication.state_machine._instances.messages import EditItems, Effect
 from aegis_replication.state_machine._instances.state import Instances
 from aegis_replication.state_machine._instances.table import InstanceTable
-from aegis_replication.state_machine.base import Failure
 
 bugs = MutantGroup(scenario="instances")
 
 
+@bugs.around(InstanceTable, "apply", scenario="effects")
+def stale_effect_applied(apply: Any, table: InstanceTable, effect: Effect) -> Any:
+    """An effect applies to a later state than the one that its command ran on."""
+    stored, index = table.find(effect.key)
+    is_stale = effect.index == index and effect.token != stored.token
+    return apply(table, replace(effect, base=stored.token) if is_stale else effect)
+
+
+@bugs.around(InstanceTable, "apply", scenario="effects")
+def effect_applied_twice(apply: Any, table: InstanceTable, effect: Effect) -> Any:
+    """An effect also applies to the state that it has produced."""
+    is_repeated = table.find(effect.key)[0].token == effect.token
+    return apply(table, replace(effect, base=effect.token) if is_repeated else effect)
+
+
+@bugs.around(EncodedInstance, "edit", scenario="effects")
+def moved_key_keeps_its_place(edit: Any, instance: EncodedInstance, change: Any) -> None:
+    """A dict key that a command removes and puts back stays where it was."""
+    if isinstance(change, EditItems):
+        change = replace(change, removed=[key for key in change.removed if key not in dict(change.written)])
+    edit(instance, change)
+
+
+@bugs.around(Instances, "freeze", scenario="effects")
+def staged_parts_not_in_snapshot(freeze: Any, instances: Instances) -> Iterator[bytes]:
+    """A snapshot lacks the first parts of a large effect."""
+    with replaced(instances, "staged", instances.staged if instances._is_comparing else []):
+        pieces: Iterator[bytes] = freeze(instances)
+        return pieces
+
+
 @bugs.around(InstanceTable, "_evict")
-def evicted_instance_not_written(evict: Any, table: InstanceTable, cls: InstanceClass, key: bytes) -> None:
-    """An instance that leaves memory loses its changes."""
-    table.active[key] = cls.create()
-    evict(table, cls, key)
+def evicted_instance_not_written(evict: Any, table: InstanceTable) -> Any:
+    """An instance that leaves memory loses its attributes."""
+    key = next(iter(table.active))
+    table.active[key] = replace(table.active[key], values={}, size_bytes=0)
+    return evict(table)
 
 
-@bugs.around(InstanceTable, "apply")
-def failed_call_not_stored(apply: Any, table: InstanceTable, now_ms: int, command: Any) -> Any:
-    """A failed command leaves another state in a row than in memory."""
-    before = table.rows.get(command.key)
-    result = apply(table, now_ms, command)
-    if type(result) is Failure and before and before[0] and command.key not in table.active:
-        table.rows.put(command.key, before)
-    return result
-
-
-@bugs.around(InstanceTable, "find")
-def query_ignores_resident(find: Any, table: InstanceTable, key: bytes) -> Any:
-    """A query misses an instance that is kept in memory."""
-    return None if key in table.active else find(table, key)
+@bugs.around(InstanceTable, "_update_view")
+def query_misses_effect(update: Any, table: InstanceTable, instance: EncodedInstance, changes: Any) -> Any:
+    """The decoded copy on which queries run misses the changes of an effect."""
+    return update(table, instance, [])
 
 
 bugs.add(

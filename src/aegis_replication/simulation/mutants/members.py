@@ -254,7 +254,7 @@ def founded_without_listening(has_asked: Any, bootstrap_guard: Bootstrap, now_ms
 
 @bugs.instead(changing, "raise_format")
 def format_raised_by_majority(
-    configuration: Configuration, peer_infos: Mapping[NodeId, PeerInfo], limit: int
+    configuration: Configuration, peer_infos: Mapping[NodeId, PeerInfo], limit: int, awaits_unseen: bool
 ) -> Configuration:
     """A leader turns to a format that a majority of the members knows, and not all."""
     wanted = configuration.format + 1
@@ -266,10 +266,10 @@ def format_raised_by_majority(
 
 @bugs.around(changing, "raise_format")
 def format_raised_without_absent(
-    raise_format: Any, configuration: Configuration, peer_infos: Any, limit: int
+    raise_format: Any, configuration: Configuration, peer_infos: Any, limit: int, awaits_unseen: bool
 ) -> Configuration:
     """A leader raises the format without waiting for absent members."""
     members = tuple(node for node in configuration.members if node in peer_infos)
     here = msgspec.structs.replace(configuration, voters=members, outgoing=(), learners=())
-    wanted = raise_format(here, peer_infos, limit).format
+    wanted = raise_format(here, peer_infos, limit, awaits_unseen).format
     return configuration if wanted == configuration.format else msgspec.structs.replace(configuration, format=wanted)
