@@ -30,7 +30,7 @@ SETTING_EXCEPTIONS = """\
 | `node.host` | `"h1"` | `LocalCluster` | h2 for the second node, and so on |
 | `node.loop` | ignored | `open`, `open(config=...)`, `LocalCluster` | the program chooses the event loop |
 | `node.log_level`, `node.log_format` | ignored | `open`, `open(config=...)`, `LocalCluster` | it also sets up logging |
-| `raft.snapshot_threshold` | `10000` | `open`, `LocalCluster` | the commands of a class may be slow to replay |
+| `raft.snapshot_threshold` | `10000` | `open`, `LocalCluster` | a program starts faster with a short log |
 | `sharding.shard_count` | `"auto"` | `restore`, `shard enable` | |
 
 `open(config=...)` uses the defaults of a file, not those of `open`.

@@ -68,8 +68,8 @@ class SnapshotInstalled(NodeEvent, frozen=True, gc=False):
 class StatesDiffer(NodeEvent, frozen=True, gc=False):
     """The replicas `nodes` have diverged from the majority. If no majority agrees, all replicas are listed.
 
-    All replicas applied the same commands, so either a command is nondeterministic or data was corrupted on disk or in
-    memory. `aegis status` says what to do.
+    All replicas applied the same commands, so either data was corrupted on disk or in memory, or a handler of your own
+    machine is nondeterministic. `aegis status` says what to do.
     """
 
     group: GroupId

@@ -254,7 +254,7 @@ class MachineBase:
     """A number that changes with the way in which this machine's `comparable_pieces` writes its state."""
 
     with_records: Mapping[type, Any] = MappingProxyType({})
-    """The types of calls from which decoding may drop unknown fields. If there are any, `check_logged` is called."""
+    """Unused. Release 0.2.0 has this attribute."""
 
     def apply(self, entry: Entry) -> Sequence[Any]:
         """Apply an entry, as in Machine. There is no default."""
@@ -269,7 +269,7 @@ class MachineBase:
         raise NotImplementedError
 
     def check_logged(self, decoded: Any, call: Any) -> None:
-        """Raise IncompatibleVersion if `decoded` lacks a field of the logged `call` that other replicas apply."""
+        """Do nothing. Release 0.2.0 has this method."""
 
     def comparable_pieces(self) -> Iterator[bytes]:
         """Return the pieces by which replicas are compared; by default those of `freeze`."""

@@ -13,7 +13,7 @@ from aegis_replication._base.ids import NodeId, parse_node_id
 from aegis_replication._core.consensus.configuration import Configuration
 from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication.errors import InvalidArgument, MemberExists, UnknownMember, WouldLoseQuorum
-from aegis_replication.log import FORMAT_COORDINATION, FORMAT_HIGHEST
+from aegis_replication.log import FORMAT_COORDINATION, FORMAT_HIGHEST, FORMAT_LOWEST
 
 VOTERS_MAX = 25
 """More voters make every commit slower and none of them safer."""
@@ -130,15 +130,21 @@ def add_peer_infos(configuration: Configuration, peer_infos: dict[NodeId, PeerIn
 
 
 def raise_format(
-    configuration: Configuration, peer_infos: Mapping[NodeId, PeerInfo], limit: int = FORMAT_HIGHEST
+    configuration: Configuration,
+    peer_infos: Mapping[NodeId, PeerInfo],
+    limit: int = FORMAT_HIGHEST,
+    awaits_unseen: bool = True,
 ) -> Configuration:
     """Return `configuration` with the newest format up to `limit` that all members support, or itself if it has that.
 
     A disconnected member blocks the upgrade, because it may return with an older version and the upgrade is
-    irreversible.
+    irreversible. Without `awaits_unseen`, a new group doesn't wait for a member that has never connected.
     """
     assert not configuration.is_joint, f"a format raised in a joint configuration: {configuration}"
-    told = [peer_infos.get(node) for node in configuration.members]
+    awaited = configuration.members
+    if not awaits_unseen and configuration.format == FORMAT_LOWEST:
+        awaited &= configuration.incarnations.keys() | peer_infos.keys()
+    told = [peer_infos.get(node) for node in awaited]
     wanted = min(limit, *(0 if each is None else each.format_highest for each in told))
     if wanted > configuration.format:
         return msgspec.structs.replace(configuration, format=wanted)

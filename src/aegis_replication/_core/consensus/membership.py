@@ -112,7 +112,7 @@ class Membership:
         told = add_peer_infos(now, state.peer_infos, state.node)
         if told is not now:
             return told
-        newer = raise_format(now, state.peer_infos, state.format_limit)
+        newer = raise_format(now, state.peer_infos, state.format_limit, state.awaits_unseen)
         if newer is not now:
             return newer
         explicit = [each.settings for node, each in state.peer_infos.items() if each.settings and node in now.voters]

@@ -12,7 +12,7 @@ from aegis_replication._base.renamed import Renamed
 from aegis_replication._core.consensus import compaction, voting
 from aegis_replication._core.consensus.bootstrap import Bootstrap
 from aegis_replication._core.consensus.candidate import Candidate, PreCandidate
-from aegis_replication._core.consensus.changes import MemberChange
+from aegis_replication._core.consensus.changes import MemberChange, raise_format
 from aegis_replication._core.consensus.cluster_settings import ClusterSettings
 from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication._core.consensus.configuration import Configuration
@@ -165,6 +165,18 @@ class Raft(ReplicaView):
     def listen_to_all(self) -> None:
         """Accept messages from all connected nodes: all members may have changed while this replica was down."""
         self._state.accepts_all_peers = True
+
+    def switch_format_early(self) -> None:
+        """In a new group, switch the entry format without waiting for members that have never connected."""
+        self._state.awaits_unseen = False
+
+    @property
+    def next_format(self) -> int:
+        """The entry format that a leader would switch to now, or else the current one."""
+        state = self._state
+        if state.configuration.is_joint:
+            return state.configuration.format
+        return raise_format(state.configuration, state.peer_infos, state.format_limit, state.awaits_unseen).format
 
     def limit_format(self, format_limit: int) -> None:
         """Switch to no entry format above `format_limit`, even if all members support it."""

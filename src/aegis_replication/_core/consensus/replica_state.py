@@ -80,6 +80,8 @@ class ReplicaState(PersistentState):
         self.accepts_all_peers = False
         # The highest entry format that a leader may switch to. A shard waits for nodes that aren't its members too.
         self.format_limit = FORMAT_HIGHEST
+        # Whether a new group keeps its first entry format until every member has connected once.
+        self.awaits_unseen = True
         # Whether this node has no transport by which another node could reach it.
         self.refuses_new_members = False
         # An entry that is committed, whether or not this log holds it. No log that ends before it gets this vote.

@@ -15,7 +15,6 @@ from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 import msgspec
 
 from aegis_replication._base.ids import GroupId, NodeId, SessionId
-from aegis_replication._core.consensus.changes import raise_format
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import Caller, Reply, reply_invalid, reply_with
@@ -98,6 +97,7 @@ class Calls:
     def __init__(self, leader: Leader, instances: Instances, limits: ReplicaLimits, sole: str = "") -> None:
         self._leader, self.instances, self._limits, self.sole = leader, instances, limits, sole
         self._intake, self._sessions = leader.commands.intake, sessions_of(leader.machine)
+        self.part_bytes = limits.frame_bytes  # a larger effect is logged in parts of this size
         self._waiting: deque[_Call] = deque()
         self._waiting_bytes = 0
         self._work: _Work | None = None  # what is left of the first waiting call
@@ -186,7 +186,7 @@ class Calls:
         """Turn a call into a command of the log, or return its refusal. Raises InvalidArgument."""
         raft, message = self._leader.raft, call.message
         while raft.configurations.current.format < FORMAT_EFFECTS:
-            if not self._is_about_to_switch():
+            if raft.next_format < FORMAT_EFFECTS:
                 return self._log_call(call)
             yield _WAIT
         if not self._is_current:
@@ -234,7 +234,8 @@ class Calls:
         state, base = draft.encoded, draft.encoded.token
         # The clock of a shard that was split off may be behind its parent's.
         clock_ms = max(state.clock_ms, leader.commands.stamp_ms(leader.now_ms, leader.wall_ms))
-        draft.index, draft.instance["clock_ms"] = draft.index + 1, clock_ms
+        self._token = state.token = token = self._token + 1
+        draft.index, state.clock_ms, draft.instance["clock_ms"] = draft.index + 1, clock_ms, clock_ms
         try:
             result, edits = cls.run_command(draft, command)
         except Unreadable:
@@ -244,8 +245,6 @@ class Calls:
         if has_failed and base == ABSENT_TOKEN:  # the instance isn't created
             token, changes = ABSENT_TOKEN, list[Change]()
         else:
-            self._token = state.token = token = self._token + 1
-            state.clock_ms = clock_ms
             for edit in edits:
                 state.edit(edit)
             changes, draft.unlogged = [*draft.unlogged, *edits], []
@@ -261,7 +260,7 @@ class Calls:
         meanings = cls.meanings if table is None or table.lacks_meanings or base == ABSENT_TOKEN else {}
         effect = (SoleEffect if self.sole else Effect)(*fields, changes, has_failed, meanings)
         body = encode_command(call.session, call.sequence, call.floor, effect)
-        if len(body) > self._limits.frame_bytes:
+        if len(body) > self.part_bytes:
             yield from self._log_in_parts(call, encode_query(Effect(*msgspec.structs.astuple(effect))))
         else:
             self._intake.append(body, call.caller)
@@ -281,7 +280,7 @@ class Calls:
 
     def _log_in_parts(self, call: _Call, effect: bytes) -> Generator[int, None, None]:
         """Log an effect that is larger than an entry, one part at a time. Other commands are logged in between."""
-        leader, size = self._leader, self._limits.frame_bytes
+        leader, size = self._leader, self.part_bytes
         kind = SoleEffectPart if self.sole else EffectPart
         last = (len(effect) - 1) // size
         yield from self._wait_for_intake()  # its last command may be the last part of another effect
@@ -322,13 +321,6 @@ class Calls:
         self._forget_finished()
 
     # --- before FORMAT_EFFECTS; see `logged_calls` ---
-
-    def _is_about_to_switch(self) -> bool:
-        """Return whether all members support effects, so that the leader raises the entry format next."""
-        raft = self._leader.raft
-        if raft.configuration.is_joint:
-            return False
-        return raise_format(raft.configuration, raft.peer_infos, raft.format_limit).format >= FORMAT_EFFECTS
 
     def _log_call(self, call: _Call) -> Reply | None:
         """Log the call itself, or return its refusal. Raises InvalidCommand if some member couldn't read it."""

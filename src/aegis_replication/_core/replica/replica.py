@@ -150,6 +150,7 @@ class Replica:
             self.key_services = KeyServices(self, key_value, self.calls)
         elif (sole := user_machine_of(self.machine)) is not None:
             self.calls = Calls(self, sole.instances, command_limits, sole.kind)
+            self.raft.switch_format_early()  # the first format would log calls, which needn't be deterministic
         # The service for each kind of request, in polling order.
         self._services: dict[int, Service] = {
             wire.BACKUP: self.backups,
@@ -563,3 +564,6 @@ class Replica:
     waits = property(lambda self: self.key_services and self.key_services.waits)
     watches = property(lambda self: self.key_services and self.key_services.watches)
     introduce = Renamed("on_introduction")
+
+    def compare_python(self, peer: NodeId, python: str, effects: Effects) -> None:
+        """Do nothing: since the log holds effects, nodes may run a class on different versions of Python."""

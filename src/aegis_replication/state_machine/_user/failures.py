@@ -118,12 +118,12 @@ def run_with_full_stack(run: Callable[[], Any]) -> Any:
 
 
 def failure_from_exception(error: BaseException) -> Failure:
-    """Return an error that a user's method raised as a result, the same on all replicas."""
+    """Return an error that a user's method raised as a result."""
     return Failure(FAILED, [type(error).__name__, _text_of(error)])
 
 
 def _text_of(error: BaseException | None) -> str:
-    """Return the message of an error, without the memory addresses that would differ between replicas."""
+    """Return the message of an error, without memory addresses, which differ between the runs of a logged call."""
     try:
         text = str(error)
     except Exception as failure:

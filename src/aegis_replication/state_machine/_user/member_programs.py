@@ -34,7 +34,7 @@ from aegis_replication.state_machine._user.fields import (
     strip_unknown_fields,
 )
 from aegis_replication.state_machine._user.instance_classes import runners_of
-from aegis_replication.state_machine._user.machine import UserMachine
+from aegis_replication.state_machine._user.machine import UserMachine, user_machine_of
 from aegis_replication.state_machine._user.runner import UPDATE_NODES_FIRST_ADVICE, ClassRunner
 from aegis_replication.state_machine._user.type_forms import TypeForm, form_of, type_from_form
 from aegis_replication.state_machine.base import COMPARABLE_FORMAT, Machine, MachineBase, wrapped_by
@@ -155,8 +155,8 @@ def _machine_of_calls(runner: ClassRunner) -> Machine:
 
 def _logged_by(machine: Machine) -> MachineBase:
     """Return the part of `machine` whose handlers are the commands that every member must read."""
-    inner = wrapped_by(machine)
-    return _LoggedCalls(inner.runner) if isinstance(inner, UserMachine) else inner
+    sole = user_machine_of(machine)
+    return wrapped_by(machine) if sole is None else _LoggedCalls(sole.runner)
 
 
 @lru_cache(maxsize=1024)

@@ -458,7 +458,7 @@ def instantiate(cls: type[StateMachine]) -> StateMachine:
         signature(cls).bind()
     except TypeError as error:
         raise InvalidArgument(
-            f"{cls.__qualname__}: {error}: every replica creates its own instance, so all parameters of __init__ need "
+            f"{cls.__qualname__}: {error}: every node creates its own instance, so all parameters of __init__ need "
             "defaults"
         ) from None
     return cls()
