@@ -17,6 +17,7 @@ from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
 
 in_each_way = pytest.mark.parametrize("way", WAYS)
+in_one_way_unless_long = pytest.mark.parametrize("way", ["machines", *long("state_machine", "disk")])
 
 
 def account(
@@ -85,7 +86,7 @@ def test_deploy_keeps_the_state_after_a_stop_and_after_a_crash(tmp_path, way, de
     run(main())
 
 
-@in_each_way
+@in_one_way_unless_long
 def test_rollback_of_a_broken_release_finds_the_state(tmp_path, way):
     good, broken = account(), account("self.balance -= amuont")
 
@@ -113,7 +114,7 @@ def test_concurrent_commands_see_different_indexes(way):
     run(main())
 
 
-@in_each_way
+@in_one_way_unless_long
 @pytest.mark.parametrize(
     "alias",
     [
@@ -186,7 +187,7 @@ def test_start_runs_no_command(tmp_path, way):
     assert new.pay.__globals__["runs"] == []
 
 
-@in_each_way
+@in_one_way_unless_long
 def test_replicas_stay_equal_if_a_new_enum_member_changes_an_initial_value(tmp_path, way):
     old, new = (
         account(
@@ -231,7 +232,7 @@ def test_arguments_reach_their_parameters_while_versions_with_other_orders_run(t
     run(main())
 
 
-@in_each_way
+@in_one_way_unless_long
 def test_rolling_rollback_of_an_unused_parameter_stops_no_node(tmp_path, way):
     old, new = account(), account(parameters="amount: int, tip: int = 0, note: str = ''")
 
@@ -303,7 +304,7 @@ def test_shard_of_large_instances_is_split_by_its_size():
 # --- the switch from logged calls to effects ---
 
 
-@in_each_way
+@in_one_way_unless_long
 @pytest.mark.parametrize("stop", ["at once", "after a query", "after a command"])
 def test_class_may_change_after_one_start_with_the_new_entry_format(tmp_path, way, stop):
     old, new = account(), account("self.balance = 0")
@@ -320,7 +321,7 @@ def test_class_may_change_after_one_start_with_the_new_entry_format(tmp_path, wa
     run(main())
 
 
-@pytest.mark.parametrize("way", [*WAYS, "shards"])
+@pytest.mark.parametrize("way", ["machines", *long("state_machine", "disk", "shards")])
 def test_class_may_change_after_a_rolling_switch_to_the_new_entry_format(tmp_path, way):
     old, new = account(), account("self.balance = 0")
 

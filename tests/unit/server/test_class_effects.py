@@ -11,6 +11,7 @@ from aegis_replication.errors import CommandFailed, InvalidCommand
 from aegis_replication.state_machine._instances.messages import Effect, EffectPart, Replace, SoleEffect, SoleEffectPart
 from tests.support.class_deploys import NODES, effects_in_parts_of, replicating
 from tests.support.stored_shards import _quick_disks  # noqa: F401
+from tests.support.variants import long
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
 
@@ -63,7 +64,7 @@ def test_command_runs_once_and_all_replicas_have_its_random_result(way):
     run(main())
 
 
-@in_each_way
+@pytest.mark.parametrize("way", ["machines", *long("state_machine")])
 def test_effect_may_be_larger_than_an_entry(way):
     async def main():
         async with aegis.LocalCluster(3, **replicating(way, Notes)) as cluster:
