@@ -39,7 +39,7 @@ LOCK := UV_NO_CONFIG=1 $(LOCK_VENV)/bin/uv pip compile --universal --python-vers
 EXAMPLES ?= 10000
 SEED ?= 7
 SEEDS ?= 5000
-# How many seeds `make application` and `make index-versions` run, from SEED on.
+# How many seeds `make application`, `make index-versions` and `make class-versions` run, from SEED on.
 RUNS ?= 1
 # How long `make soak` may take.
 SOAK_MINUTES ?= 60
@@ -56,7 +56,7 @@ WORKERS ?= 4
 # The versions that `make test-pythons` runs: those of the classifiers in pyproject.toml.
 PYTHONS ?= 3.11 3.12 3.13 3.14 3.15
 
-.PHONY: help install install-extras demo test test-long test-pythons test-postgres test-manual test-grpc test-browser test-deploy test-machines check-deploy test-etcdctl test-interop bench-gateway test-lowest test-newest check format cost bench bench-python bench-peers sim sim-many application index-versions soak aging mutants scenarios laws fuzz sync references lock docs site clean
+.PHONY: help install install-extras demo test test-long test-pythons test-postgres test-manual test-grpc test-browser test-deploy test-machines check-deploy test-etcdctl test-interop bench-gateway test-lowest test-newest check format cost bench bench-python bench-peers sim sim-many application index-versions class-versions soak aging mutants scenarios laws fuzz sync references lock docs site clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-13s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -201,6 +201,9 @@ application: install ## all features at once under faults, in virtual time, e.g.
 
 index-versions: install ## three versions of an application with different indexes, against SQLite, e.g. SEED=1000 RUNS=300
 	$(BIN)/python -m tests.index_versions.run_seeds --seed $(SEED) --runs $(RUNS)
+
+class-versions: install ## deploys and rollbacks of random versions of a class under faults, e.g. SEED=1000 RUNS=300
+	$(BIN)/python -m tests.class_versions.run_seeds --seed $(SEED) --runs $(RUNS)
 
 soak: install ## histories, kill and pause loops, steady and queue loads on real processes, at most SOAK_MINUTES=60
 	$(BIN)/python tools/soak.py --minutes $(SOAK_MINUTES)
