@@ -22,7 +22,14 @@ from aegis_replication.state_machine._instances.messages import (
     QueryInstance,
     SoleCall,
 )
-from aegis_replication.state_machine._user.api import COMMAND_KIND, QUERY_KIND, Method, StateMachine, call
+from aegis_replication.state_machine._user.api import (
+    COMMAND_KIND,
+    QUERY_KIND,
+    Method,
+    StateMachine,
+    call,
+    names_arguments,
+)
 from aegis_replication.state_machine._user.signatures import AsyncProxy, MethodCall, R
 from aegis_replication.state_machine.commands import Range, encode_query, text_key
 
@@ -162,7 +169,7 @@ class InstancesClient(ClientBase):
 
     def _call_machine(self, name: str, command: Any, seconds: float) -> Awaitable[bytes]:
         """Send a command of the cluster's `state_machine`, and return the future of the reply body."""
-        request = SoleCall(encode_query(command)) if type(command) is dict else command
+        request = SoleCall(encoded) if names_arguments(encoded := encode_query(command)) else command
         return self._unsharded.writer.write(request, seconds, name).future
 
     async def _query_machine(self, options: ReadOptions | None, query: Any, seconds: float) -> bytes:

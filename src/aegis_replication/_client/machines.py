@@ -55,11 +55,16 @@ class MachineProxy(Generic[M]):
     Unless the class has its own `call`, `call(Class.method, *args)` runs a method that is given as a value.
     """
 
-    __slots__ = ("_call", "_class", "_query")
+    _class: Any
+    _call: Ask
+    _query: Ask
 
     def __init__(self, cls: Any, call: Ask, query: Ask) -> None:
         class_name_of(cls)
-        self._class, self._call, self._query = cls, call, query
+        vars(self).update(_class=cls, _call=call, _query=query)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        raise AttributeError(f"{name!r} can't be set through a proxy: call a command of {self._class.__qualname__}")
 
     def __getattr__(self, name: str) -> Callable[..., Awaitable[Any]]:
         function = getattr(self._class, name, None)
@@ -75,6 +80,7 @@ class MachineProxy(Generic[M]):
             return await ask(function, *args, **kwargs)
 
         asked.__name__, asked.__doc__ = name, function.__doc__
+        vars(self)[name] = asked  # so that the next call doesn't come here
         return asked
 
     def __dir__(self) -> list[str]:
@@ -92,5 +98,3 @@ class MachineProxy(Generic[M]):
 
 class InstanceProxy(MachineProxy[M]):
     """A proxy with a method for each command and query of one instance. See `Client.instance`."""
-
-    __slots__ = ()

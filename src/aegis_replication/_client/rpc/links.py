@@ -151,7 +151,10 @@ class Links:
 
     def all_support(self, feature: int) -> bool:
         """Return whether all connected nodes have the bit `feature`. Any thread may call this."""
-        return all(link.connection.hello.features & feature for link in self._links.copy().values())
+        for link in self._links.copy().values():  # noqa: SIM110 - `all` takes twice as long, in each call of a class
+            if not link.connection.hello.features & feature:
+                return False
+        return True
 
     async def get(self, address: str, timeout: float, *, allow_unverified: bool = False) -> Link:
         """Return the link to `address`, connecting if there is none. Raises what `Dialer.dial` raises.

@@ -6,7 +6,7 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 
-from aegis_replication.state_machine._instances.messages import Change, Edit, EditItems
+from aegis_replication.state_machine._instances.messages import Change, Edit, EditItems, Effect
 from aegis_replication.state_machine._instances.patches import apply_patch
 from aegis_replication.state_machine.base import STEP_KEYS
 
@@ -105,6 +105,18 @@ class EncodedInstance(msgspec.Struct):
                 self.edit(change)
             else:
                 self.set(change.attribute, (yield from join_parts(change.parts)))
+
+
+def edit_row(row: bytes, effect: Effect) -> bytes | None:
+    """Return a row after an effect that is based on it and only sets short attributes; None after any other."""
+    found = _decode_row(row)
+    if found.token != effect.base or found.token == CALLS_TOKEN:
+        return None
+    for change in effect.changes:
+        if type(change) is not Edit or type(change.patch) is not bytes:
+            return None
+        found.values[change.attribute] = change.patch
+    return _encode((effect.clock_ms, found.values, effect.token))
 
 
 def _size_of(value: Value) -> int:

@@ -102,6 +102,14 @@ class Instances:
 
     def apply(self, command: InstanceCommand | Effect) -> Any:
         """Apply a command, and return its result or Steps. Raises IncompatibleVersion for a call that can't be run."""
+        table = self.tables.get(command.class_name)
+        if (
+            type(command) is Effect
+            and table is not None
+            and not table.deferred_commands
+            and table.apply_to_row(command)
+        ):
+            return _result_of(command)
         return first_step(self._apply(command))
 
     def _apply(self, command: InstanceCommand | Effect) -> Steps:
@@ -131,8 +139,7 @@ class Instances:
             if not (yield from table.apply(command)):
                 self.refused_count += 1
                 return STALE_EFFECT
-            result = msgspec.Raw(command.outcome)
-            return Failure(FAILED, result) if command.has_failed else result
+            return _result_of(command)
         if isinstance(command, DeleteInstance):
             return table.delete(command.key)
         self.has_run_calls = True
@@ -261,6 +268,12 @@ class Instances:
         """Add the instances of a shard that merges into this one, in steps."""
         for name, source in sorted(donor.tables.items()):
             yield from (self.tables.get(name) or self.add_table(name)).absorb(source)
+
+
+def _result_of(effect: Effect) -> Any:
+    """Return the result of an applied effect, still encoded."""
+    result = msgspec.Raw(effect.outcome)
+    return Failure(FAILED, result) if effect.has_failed else result
 
 
 def _tokens_after_deferred(table: InstanceTable, key: bytes) -> tuple[int, ...]:

@@ -11,7 +11,7 @@ from itertools import chain, islice
 from typing import Final, NamedTuple, TypeAlias
 
 from aegis_replication.state_machine._instances.classes import InstanceClass, Unreadable
-from aegis_replication.state_machine._instances.encoded import ABSENT_TOKEN, CALLS_TOKEN, EncodedInstance
+from aegis_replication.state_machine._instances.encoded import ABSENT_TOKEN, CALLS_TOKEN, EncodedInstance, edit_row
 from aegis_replication.state_machine._instances.messages import (
     Change,
     Effect,
@@ -93,6 +93,15 @@ class InstanceTable:
         if instance.view is not None:
             yield from self._update_view(instance, effect.changes)
         yield from self.store(effect.key, instance, effect.index, effect.changes)
+        return True
+
+    def apply_to_row(self, effect: Effect) -> bool:
+        """Do as `apply` in one step for the most common effect on a small instance. Return False for any other."""
+        item = self.rows.get(effect.key)
+        row = item and item[0] and not effect.meanings and edit_row(item[0], effect)
+        if not row or len(row) > self.residency.small_bytes:
+            return False
+        self.rows.put(effect.key, (row, effect.index))
         return True
 
     def store(self, key: bytes, instance: EncodedInstance, index: int, changes: Iterable[Change]) -> Iterator[int]:

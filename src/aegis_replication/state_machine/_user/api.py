@@ -49,6 +49,8 @@ _DECODE_ERRORS = (*UNDECODABLE, UnicodeEncodeError, TypeError, OverflowError)
 _METHOD_FIELD = ""
 """The key of the method's name in a call with arguments by name. No parameter can have it."""
 
+_MAP_HEADERS = frozenset((*range(0x80, 0x90), 0xDE, 0xDF))  # the first bytes of a msgpack map
+
 _elements_of = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 _fields_of = msgspec.msgpack.Decoder(dict[str, msgspec.Raw]).decode
 _astuple = msgspec.structs.astuple
@@ -277,10 +279,9 @@ class Method:
         # The type of this method's messages: arrays [name, arguments...].
         self.arguments: type[msgspec.Struct] = _make_message_type(self.name, fields)
         self._decode = msgspec.msgpack.Decoder(self.arguments).decode
-        # The same as maps, which name their arguments.
-        self.named_arguments: type[msgspec.Struct] = msgspec.defstruct(
-            self.name, fields, tag=self.name, tag_field=_METHOD_FIELD, frozen=True, gc=False, forbid_unknown_fields=True
-        )
+        # The same as maps, which name their arguments, by how many they have.
+        self._named_types = [_make_named_type(self.name, fields[:count]) for count in range(len(fields) + 1)]
+        self.named_arguments = self._named_types[-1]
         # The name of each parameter, and its form if it holds classes with fields.
         self._parameter_forms = [(field[0], form_with_records(field[1])) for field in fields]
         self.has_records = any(form for _, form in self._parameter_forms)
@@ -325,10 +326,12 @@ class Method:
             found |= unknown_fields(form, argument, name)
         return found
 
-    def by_name(self, called: msgspec.Struct, positional_count: int, keywords: Container[str]) -> dict[str, Any]:
+    def by_name(self, called: msgspec.Struct, positional_count: int, keywords: Container[str]) -> Any:
         """Return a message of `build_message` with only the arguments that its caller gave, each under its name."""
+        if positional_count == len(values := _astuple(called)):
+            return self._named_types[positional_count](*values)
         named = {_METHOD_FIELD: self.name}
-        for position, (name, value) in enumerate(zip(called.__struct_fields__, _astuple(called), strict=True)):
+        for position, (name, value) in enumerate(zip(called.__struct_fields__, values, strict=True)):
             if position < positional_count or name in keywords:
                 named[name] = value
         return named
@@ -437,8 +440,7 @@ def resolve_type_hints(annotated: Any, where: str) -> dict[str, Any]:
 
 def names_arguments(call: bytes | msgspec.Raw) -> bool:
     """Return whether an encoded call is a map, with its arguments by name, and not an array."""
-    first = (call if type(call) is bytes else bytes(memoryview(call)[:1]))[:1]
-    return b"\x80" <= first <= b"\x8f" or first in (b"\xde", b"\xdf")
+    return len(call) > 0 and (call if type(call) is bytes else memoryview(call))[0] in _MAP_HEADERS
 
 
 def method_name_in(call: bytes) -> str | None:
@@ -453,6 +455,12 @@ def method_name_in(call: bytes) -> str | None:
 def _make_message_type(name: str, fields: list[Any]) -> type[msgspec.Struct]:
     """Return a type of messages that are arrays: the method's name, then these fields."""
     return msgspec.defstruct(name, fields, tag=name, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True)
+
+
+def _make_named_type(name: str, fields: list[Any]) -> type[msgspec.Struct]:
+    """Return a type of messages that are maps: the method's name, and these fields by their names."""
+    options: dict[str, Any] = {"frozen": True, "gc": False, "forbid_unknown_fields": True}
+    return msgspec.defstruct(name, fields, tag=name, tag_field=_METHOD_FIELD, **options)
 
 
 def _parameter_to_field(where: str, parameter: inspect.Parameter, hints: dict[str, Any]) -> Any:

@@ -58,6 +58,9 @@ class Journal:
 
     def require_unchanged(self, query: str) -> None:
         """Raise ReadOnly if `query` changed a value that it got. `undo` can then still undo all changes."""
+        if not (self.tracked_dicts or self.attributes):
+            self.mode = CallMode.NOTHING
+            return
         if self.settle():
             raise ReadOnly(f"{query} is a @query and changed what it got: make it a @command, or change a copy")
         self.end()
