@@ -29,6 +29,8 @@ from aegis_replication.log import Entry, EntryId, Kind, SnapshotMeta
 
 CONFIGURATION = int(Kind.CONFIGURATION)
 
+_SILENT_CONNECTION_MS = 1_000.0  # no transport gives up a connection sooner
+
 
 class Follower(Role):
     """The initial role of every replica. It starts a pre-vote if it doesn't hear from a leader (§5.2)."""
@@ -315,6 +317,12 @@ class Follower(Role):
         """
         state = self.state
         if peer != state.leader:
+            return
+        # A transport also closes the connection of a leader that a slow command keeps silent.
+        if (
+            _SILENT_CONNECTION_MS < state.now_ms - self.heard_ms < state.patience_ms
+            and state.now_ms < state.patient_until_ms
+        ):
             return
         self.heard_ms = float("-inf")
         if state.config.pre_vote and voting.may_lead(state) and not state.is_disk_full:

@@ -167,6 +167,17 @@ class StateDigest(msgspec.Struct, frozen=True, gc=False, array_like=True):
     initial_values: dict[str, tuple[int, int]] = {}  # only release 0.2.0 sends and reads them
 
 
+class Blocked(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """A report that users' commands have blocked the sender for `duration_ms`, and may block any leader that long.
+
+    It has no term, because its sender has usually been deposed meanwhile. It needs FORMAT_EFFECTS.
+    """
+
+    term: ClassVar[Term] = 0
+
+    duration_ms: int
+
+
 RepairMessage: TypeAlias = EntriesWanted | EntryFound | EntriesLacked
 ComparisonMessage: TypeAlias = StateWanted | StateDigest
 Message: TypeAlias = (
@@ -181,4 +192,5 @@ Message: TypeAlias = (
     | ReadIndexReply
     | RepairMessage
     | ComparisonMessage
+    | Blocked
 )

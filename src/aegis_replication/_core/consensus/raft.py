@@ -152,6 +152,14 @@ class Raft(ReplicaView):
         """Record that the link with `peer` works at `now_ms`, but so slowly that messages wait behind each other."""
         self._state.congested_ms[peer] = now_ms
 
+    def on_blocked(self, duration_ms: float, now_ms: float) -> None:
+        """Record that users' commands have blocked a leader. A resent call would otherwise depose each next leader."""
+        state = self._state
+        state.now_ms = max(state.now_ms, now_ms)
+        state.allow_silence(duration_ms)
+        if isinstance(self.current_role, Follower) and state.leader in state.peer_infos:
+            self.current_role.deadline_ms = max(self.current_role.deadline_ms, state.draw_election_deadline())
+
     def on_refused(self) -> None:
         """Record that a peer identified itself and refused this node's connection."""
         self.current_role.on_refused()

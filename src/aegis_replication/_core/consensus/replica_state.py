@@ -25,6 +25,10 @@ DISK_STORE_TIMEOUT_MS: Final = 600.0
 CONGESTION_MS: Final = 1_000.0
 """How long a link counts as congested after a report. A lost TCP segment stops the reports for 200 ms or more."""
 
+PATIENCE_PERIOD_MS: Final = 60_000.0
+PATIENCE_MS_MAX: Final = 60_000.0
+"""For how long timeouts stay longer after users' commands have blocked a leader, and how long they get at most."""
+
 CONGESTED_TIMEOUT_MS: Final = 15_000.0
 """How long a peer's messages may be held up by a congested link: the time of 512 KiB at 280 kbit/s.
 
@@ -74,6 +78,8 @@ class ReplicaState(PersistentState):
         self.disconnected_members: set[NodeId] = set()
         # When the link with each peer was last reported as congested.
         self.congested_ms: dict[NodeId, float] = {}
+        # How long any member may be silent because of slow commands, and until when.
+        self.patience_ms = self.patient_until_ms = 0.0
         # Nodes that aren't members here and have a later configuration, and which: listened to until that is here.
         self.newer_non_members: dict[NodeId, EntryId] = {}
         # Whether another group says who belongs to the cluster, so that no node is a stranger here.
@@ -157,10 +163,18 @@ class ReplicaState(PersistentState):
     # --- time ---
 
     def timeout_for(self, peer: NodeId | None, configured_ms: float) -> float:
-        """Return how long `peer` may be silent: `configured_ms`, or longer if it has announced the disk store."""
+        """Return how long `peer` may be silent: `configured_ms`, or longer with the disk store or slow commands."""
+        if peer is not None and self.now_ms < self.patient_until_ms:
+            configured_ms = max(configured_ms, self.patience_ms)
         if peer in self.peer_infos and self.peer_infos[peer].features & USES_DISK_STORE:
             return max(configured_ms, DISK_STORE_TIMEOUT_MS)
         return configured_ms
+
+    def allow_silence(self, blocked_ms: float) -> None:
+        """Let members be silent for twice as long as commands have just blocked a leader, for PATIENCE_PERIOD_MS."""
+        earlier_ms = self.patience_ms if self.now_ms < self.patient_until_ms else 0.0
+        if (wanted_ms := min(2 * blocked_ms, PATIENCE_MS_MAX)) > earlier_ms / 2:  # short ones don't prolong a long wait
+            self.patience_ms, self.patient_until_ms = max(wanted_ms, earlier_ms), self.now_ms + PATIENCE_PERIOD_MS
 
     def is_congested(self, peer: NodeId | None) -> bool:
         """Return whether messages to or from `peer` are waiting behind others on a slow, but working, link."""

@@ -102,6 +102,7 @@ class ReplicationEngine:
         self.origin = self.home.raft.origin
         # This node's peer info at startup, which is the same in all groups.
         self._own_peer_info = own = next(iter(groups.values())).peer_info
+        self.runs_classes = bool(own.features & wire.RUNS_INSTANCES or (self.home.calls and self.home.calls.sole))
         if any(spec.open_store for spec in groups.values()):
             self._own_peer_info = msgspec.structs.replace(own, features=own.features | USES_DISK_STORE)
         # The peer addresses and own peer info last reported to the host.

@@ -18,6 +18,7 @@ from aegis_replication.log import LogWrite
 _EFFECT_PASSES_MAX: Final = 4  # over the effects in one turn: a write, its flush, the commit and the replies need three
 _TURN_MS: Final = 10.0  # after which a turn leaves further work to the next one, so that heartbeats are not delayed
 _REQUESTS_PER_CLOCK_CHECK: Final = 256  # between two looks at the clock
+_CALLS_PER_CLOCK_CHECK: Final = 8  # the same on a node with users' classes, whose commands may take any time
 
 
 class Host(Protocol):
@@ -83,11 +84,12 @@ class Turn:
             return
         requests, self.from_clients = self.from_clients, []
         handle = self.engine.handle
-        for first in range(0, len(requests), _REQUESTS_PER_CLOCK_CHECK):
-            for request in requests[first : first + _REQUESTS_PER_CLOCK_CHECK]:
+        count = _CALLS_PER_CLOCK_CHECK if self.engine.runs_classes else _REQUESTS_PER_CLOCK_CHECK
+        for first in range(0, len(requests), count):
+            for request in requests[first : first + count]:
                 handle(request)
             if self._host.now_ms() > until_ms:
-                self.from_clients = requests[first + _REQUESTS_PER_CLOCK_CHECK :] + self.from_clients
+                self.from_clients = requests[first + count :] + self.from_clients
                 return
 
     def redirect_pending_requests(self, why: str) -> None:
@@ -100,6 +102,7 @@ class Turn:
         self.from_clients = []
         for replica in self.engine.replicas.values():
             held = [] if replica.key_services is None else replica.key_services.drop_held(replies)
+            held = held if replica.calls is None else [*held, *replica.calls.take_all()]
             replies += [reply_with(caller, wire.DROPPED, why) for caller in (*replica.reads.drop_all(), *held)]
         self._host.send_replies(replies)
 

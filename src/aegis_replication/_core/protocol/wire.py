@@ -17,6 +17,7 @@ from aegis_replication._core.consensus.cluster_settings import ClusterSettings
 from aegis_replication._core.consensus.messages import (
     AppendEntries,
     AppendReply,
+    Blocked,
     EntriesLacked,
     EntriesWanted,
     EntryFound,
@@ -81,6 +82,7 @@ REPLY: Final = 32
 STATE_WANTED, STATE_DIGEST = range(48, 50)
 GOSSIP: Final = 50
 CONGESTED: Final = 51  # empty: packets on this connection are slow, or are about to be
+BLOCKED: Final = 52
 HELLO: Final = 255
 
 REQUEST_NUMBERS: Final = frozenset((*range(16, 32), *range(64, 128))) - {PING}
@@ -370,6 +372,7 @@ _SMALL_MESSAGES: dict[int, type] = {  # encoded as msgpack
     ENTRIES_LACKED: EntriesLacked,
     STATE_WANTED: StateWanted,
     STATE_DIGEST: StateDigest,
+    BLOCKED: Blocked,
 }
 
 

@@ -43,7 +43,7 @@ from aegis_replication.state_machine.commands import encode_command, encode_quer
 from aegis_replication.state_machine.key_value import make_history_id
 from aegis_replication.state_machine.sessions import sessions_of
 
-_CALLS_PER_TURN: Final = 64  # of those that have waited. Others run as they arrive, within the time of a turn.
+_CALLS_PER_TURN: Final = 8  # of those that have waited. Others run as they arrive, within the time of a turn.
 _NO_STATE: Final = -1  # a token that no instance has
 
 _WAIT: Final = 0
@@ -106,6 +106,7 @@ class Calls:
         self._logged_commands: set[tuple[SessionId, int]] = set()
         self._newest: dict[_Address, _Logged] = {}  # the last of `_logged` for each instance
         self._token = 0  # the last one that was drawn
+        self.ran_ms: float | None = None  # the time of the current turn, if a command has run in it
         # Whether the applied state and `_logged` together tell the state of each instance at the end of the log.
         self._is_current = False
         self._refused_count = 0  # `Instances.refused_count` when that was checked last
@@ -236,6 +237,7 @@ class Calls:
         clock_ms = max(state.clock_ms, leader.commands.stamp_ms(leader.now_ms, leader.wall_ms))
         self._token = state.token = token = self._token + 1
         draft.index, state.clock_ms, draft.instance["clock_ms"] = draft.index + 1, clock_ms, clock_ms
+        self.ran_ms = leader.now_ms
         try:
             result, edits = cls.run_command(draft, command)
         except Unreadable:
@@ -257,7 +259,8 @@ class Calls:
             clock_ms,
             encode_query(result.detail if has_failed else result),
         )
-        meanings = cls.meanings if table is None or table.lacks_meanings or base == ABSENT_TOKEN else {}
+        may_be_emptied = table is not None and len(table.rows) <= len(self._logged)  # which drops its meanings
+        meanings = cls.meanings if table is None or table.lacks_meanings or may_be_emptied else {}
         effect = (SoleEffect if self.sole else Effect)(*fields, changes, has_failed, meanings)
         body = encode_command(call.session, call.sequence, call.floor, effect)
         if len(body) > self.part_bytes:

@@ -3,14 +3,14 @@
 from contextlib import suppress
 from math import inf
 from random import Random
-from typing import Any
+from typing import Any, Final
 
 from aegis_replication._base.ids import GroupId, LogIndex, NodeId, Term
 from aegis_replication._base.renamed import Renamed
 from aegis_replication._core.auth.changes import AccessChanges
 from aegis_replication._core.consensus.bootstrap import Bootstrap
 from aegis_replication._core.consensus.configuration import Configuration
-from aegis_replication._core.consensus.messages import Message, StateDigest, StateWanted
+from aegis_replication._core.consensus.messages import Blocked, Message, StateDigest, StateWanted
 from aegis_replication._core.consensus.output import Output
 from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.consensus.raft import Raft
@@ -48,6 +48,8 @@ from aegis_replication.state_machine._user.machine import user_machine_of
 from aegis_replication.state_machine._user.member_programs import MemberPrograms
 from aegis_replication.state_machine.commands import encode_query
 from aegis_replication.state_machine.key_value import key_value_of
+
+_RECONNECT_MS: Final = 5_000.0
 
 
 class Replica:
@@ -108,6 +110,8 @@ class Replica:
         self.programs = MemberPrograms(self.machine)
         # Whether most members replicate another machine, so that this replica doesn't lead.
         self._has_machine_mismatch = False
+        # For how long, and until when, commands have last blocked this node; and the members to report that to.
+        self._blocked, self._uninformed = (0, -inf), set[NodeId]()
         self.on_introduction(node, spec.peer_info)
         self.reads = Reads(self.raft, self.machine, spec.limits, self.store)
         # Why this node's disk takes no writes of clients; "" while it does.
@@ -204,7 +208,20 @@ class Replica:
     def tick(self, now_ms: float, wall_ms: int) -> None:
         """Set the time of this turn, and run Raft's timers. This precedes the turn's other events."""
         self.now_ms, self.wall_ms = now_ms, wall_ms
+        if self.calls is not None and self.calls.ran_ms is not None and now_ms > self.calls.ran_ms:
+            self._note_duration(now_ms - self.calls.ran_ms)
+            self.calls.ran_ms = None
         self.raft.tick(now_ms)
+
+    def _note_duration(self, duration_ms: float) -> None:
+        """If a turn with users' commands has lasted long enough for an election, have all members wait longer."""
+        raft = self.raft
+        if duration_ms > raft.config.election_timeout_min_ms and len(raft.configuration.members) > 1:
+            raft.on_blocked(duration_ms, self.now_ms)
+            self._blocked, self._uninformed = (
+                (int(duration_ms), self.now_ms),
+                set(raft.configuration.members) - {self.node},
+            )
 
     def on_request(self, event: Requested, effects: Effects) -> None:
         """Check a client's request and keep it for `collect`, or refuse it at once."""
@@ -288,6 +305,9 @@ class Replica:
         """Pass a peer's message to Raft, or to the comparison of states."""
         if type(message) is StateWanted or type(message) is StateDigest:
             self.comparison.on_message(source, message, effects)
+        elif type(message) is Blocked:
+            if source in self.raft.configuration.members:
+                self.raft.on_blocked(message.duration_ms, self.now_ms)
         else:
             self.raft.step(source, message)
 
@@ -297,6 +317,8 @@ class Replica:
         self.has_new_members = True
         if node != self.node and node in self.raft.configuration.members:
             self.programs.record_member_program(node, introduction.commands)
+            if self.now_ms - self._blocked[1] < _RECONNECT_MS:  # the block has broken the previous connection
+                self._uninformed.add(node)
             self._compare_machines()
 
     def _compare_machines(self) -> None:
@@ -390,6 +412,9 @@ class Replica:
             commands.unapplied += output.committed
         for target, message in output.messages:
             effects.messages.append((target, self.group, message))
+        if self._uninformed:
+            effects.messages += [(each, self.group, Blocked(self._blocked[0])) for each in sorted(self._uninformed)]
+            self._uninformed = set()
         if output.write is not None:
             effects.writes.append(output.write)
             commands.write_in_flight = output.write.number

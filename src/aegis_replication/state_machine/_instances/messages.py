@@ -114,8 +114,7 @@ AnyEdit: TypeAlias = Edit | EditItems
 Change: TypeAlias = Replace | AnyEdit
 
 Meanings: TypeAlias = dict[str, dict[str, str]]
-"""For each enum in a class's attributes, the value of each member; for each record that is stored as an array, the
-position of each field. The keys are paths such as "Shop.orders[*].status", and the values are written as by `repr`."""
+"""What a class's stored data stands for, such as {"Shop.orders[*].status": {"OPEN": "1"}}; see `_user.meanings`."""
 
 
 class Effect(Message, frozen=True, tag=86):

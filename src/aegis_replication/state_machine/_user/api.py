@@ -219,6 +219,8 @@ class _Attribute:
         if name not in state:
             if name not in machine._aegis_attributes:
                 raise AttributeError(_explain_not_inherited(owner, name))
+            if REPLICATION_ATTRIBUTE in state:
+                raise AttributeError(f"this version of {owner.__qualname__} can't read its state: a query tells why")
             raise AttributeError(f"{owner.__qualname__}.{name} has no value yet: set it in __init__")
         if REPLICATION_ATTRIBUTE in state:
             replicated: ReplicationState = state[REPLICATION_ATTRIBUTE]

@@ -108,7 +108,7 @@ class ValueAttribute(_Attribute):
         yield from ()
         stored = as_bytes(encoded.values[self.name])
         data = _as_map(split_items(stored)) if self._may_be_pairs and _is_array(stored) else stored
-        known = self._read(self._codec.encode, value)
+        known = self._read(self._codec.encode_checked, value)
         merged = NewerFields().merge(self._codec.form, data, known, known, "")
         return None if merged == stored else merged
 
@@ -151,12 +151,12 @@ class ValueAttribute(_Attribute):
             return None
         codec = self._codec
         known, new = touched[2] if self.is_watched else codec.encode(touched[2]), codec.encode(value)
-        if new == known:
+        if new == known and not codec.form:
             return None
         stored = as_bytes(encoded.values[self.name])
-        if codec.form:
+        if codec.form:  # also for an unchanged value, whose fields may have defaults that aren't stored yet
             new = newer.merge(codec.form, stored, known, new, self.where)
-        return Edit(self.name, make_patch(stored, new))
+        return None if new == stored else Edit(self.name, make_patch(stored, new))
 
 
 class DictAttribute(_Attribute):
@@ -194,25 +194,30 @@ class DictAttribute(_Attribute):
     def decode(self, stored: Value) -> Generator[int, None, TrackedDict]:
         """Return the dict of stored items, in steps. Raises Unreadable."""
         items = self._dict_class({}, self.where, self._keys, self._values, self._journal)
+
+        def add(pairs: bytes) -> None:
+            """Add decoded pairs to the dict, which hashes their keys."""
+            dict.update(items, self._pairs.decode_for_state(pairs))
+
         if isinstance(stored, bytes) and _is_array(stored):
-            dict.update(items, self._read(self._pairs.decode_for_state, stored))
+            self._read(add, stored)
             return items
         for count, part in enumerate(
             parts_of(self._read(_items_of_map, stored) if isinstance(stored, bytes) else stored)
         ):
             if count:
                 yield STEP_KEYS
-            dict.update(items, self._read(self._pairs.decode_for_state, part))
+            self._read(add, part)
         return items
 
     def update(self, value: TrackedDict, stored: Items, change: EditItems) -> Iterator[int]:
         """Repeat a change of the stored items in a decoded dict, in steps. Raises Unreadable."""
-        read, keys, values = self._read, self._keys.decode_for_state, self._values.decode_for_state
+        keys, values = self._keys.decode_for_state, self._values.decode_for_state
         value.insertions = None
         for key in change.removed:
-            dict.pop(value, read(keys, key), None)
+            self._read(lambda data: dict.pop(value, keys(data), None), key)
         for count, (key, _) in enumerate(change.written, 1):
-            dict.__setitem__(value, read(keys, key), read(values, stored[key]))
+            self._read(lambda data: dict.__setitem__(value, keys(data), values(stored[data])), key)
             if not count % STEP_KEYS:
                 yield STEP_KEYS
 
@@ -231,12 +236,13 @@ class DictAttribute(_Attribute):
         if len(stored) != len(value):
             raise Unreadable(f"this node's class reads several stored keys of {self.where} as one: restore their type")
         items: Items = {}
-        pairs, is_same = zip(stored.items(), self._encode_items(value), strict=True), not is_map
-        for count, ((stored_key, data), (key, known)) in enumerate(pairs, 1):
+        pairs, is_same = zip(stored.items(), dict.items(value), strict=True), not is_map
+        for count, ((stored_key, data), item) in enumerate(pairs, 1):
+            key = self._read(self._keys.encode_checked, item[0])
+            known = self._read(self._values.encode_checked, item[1]) if self._values.shape.has_factories else data
             if key != stored_key and (lost := unknown_fields(self._keys.form, stored_key, f"{self.where}[key]")):
                 raise Unreadable(f"this node's class lacks the stored field {format_field_paths(lost)}: add it")
-            has_drawn = self._values.shape.has_factories and known != data
-            items[key] = NewerFields().merge(self._values.form, data, known, known, "") if has_drawn else data
+            items[key] = NewerFields().merge(self._values.form, data, known, known, "") if known != data else data
             is_same = is_same and key == stored_key and items[key] == data
             if not count % STEP_KEYS:
                 yield STEP_KEYS
@@ -270,18 +276,20 @@ class DictAttribute(_Attribute):
 
     def _compare_touched(self, value: TrackedDict, stored: Items, newer: NewerFields) -> EditItems:
         """Return the change of the keys that the journal has recorded."""
-        encode_key, encode = self._keys.encode, self._values.encode
+        encode_key, encode, form = self._keys.encode, self._values.encode, self._values.form
         removed, written = [], list[tuple[bytes, Patch]]()
         for key, record in value.undo_records.items():
             if key in value.removed_keys:
                 removed.append(encode_key(value.removed_keys[key]))
-            elif record is not ABSENT and (new := encode(dict.__getitem__(value, key))) != (
-                known := value.encoded(record)
-            ):
+            elif record is not ABSENT:
+                new, known = encode(dict.__getitem__(value, key)), value.encoded(record)
+                if new == known and not form:
+                    continue
                 old = stored[data := encode_key(value.stored_key(key))]
-                if self._values.form:
-                    new = newer.merge(self._values.form, old, known, new, f"{self.where}[*]")
-                written.append((data, make_patch(old, new)))
+                if form:  # also for an unchanged value, whose fields may have defaults that aren't stored yet
+                    new = newer.merge(form, old, known, new, f"{self.where}[*]")
+                if new != old:
+                    written.append((data, make_patch(old, new)))
         # A dict keeps the order of insertion, so the keys that are new, or were removed and put back, are its last.
         if count := len(value) - len(stored) + len(removed):
             last = [(encode_key(key), encode(each)) for key, each in islice(reversed(dict.items(value)), count)]

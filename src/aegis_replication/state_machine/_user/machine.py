@@ -16,7 +16,7 @@ from aegis_replication.state_machine._instances.snapshots import named_parts, re
 from aegis_replication.state_machine._instances.state import CALL_AFTER_SWITCH, Instances
 from aegis_replication.state_machine._instances.table import ResidencyLimits
 from aegis_replication.state_machine._user.api import REPLICATION_ATTRIBUTE, StateMachine, set_state
-from aegis_replication.state_machine._user.runner import ClassRunner, instantiate
+from aegis_replication.state_machine._user.runner import READ_ONLY, ClassRunner, instantiate
 from aegis_replication.state_machine.base import (
     STAMP_LOGICAL_BITS,
     CommandMachine,
@@ -104,7 +104,9 @@ class UserMachine(MachineBase):
         if type(result) is GeneratorType:
             return self._show_after_steps(result)
         instance, index = self.instances.tables[self.kind].find(SOLE_KEY)
-        if instance.view is not None:  # otherwise this version of the class can't read the state
+        if instance.view is None:  # this version of the class can't read the state, so reading an attribute raises
+            set_state(self.machine, {REPLICATION_ATTRIBUTE: READ_ONLY})
+        else:
             instance.view["index"] = index
             set_state(self.machine, instance.view)
         return result

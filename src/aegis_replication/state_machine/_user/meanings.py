@@ -1,12 +1,12 @@
-"""What the stored numbers of a user's class stand for: the values of enum members, and the positions of fields.
+"""What stored data doesn't say itself: the names behind enum values and positions, omitted defaults, and array types.
 
-Data holds no names for these, so a class that changes them would misread it. Each table records them instead.
+A class that changes one of these would misread the data, so each table records them.
 """
 
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import Any, Final, get_origin
 
-from msgspec import inspect
+from msgspec import NODEFAULT, UNSET, inspect, to_builtins
 
 from aegis_replication.state_machine._instances.messages import Meanings
 
@@ -15,7 +15,12 @@ _RECORD_TYPES: Final = (inspect.StructType, inspect.DataclassType, inspect.Named
 
 def meanings_of(hint: Any, path: str) -> Meanings:
     """Return the meanings of the attribute at `path`, such as "Shop.orders", which has the annotation `hint`."""
-    return dict(_meanings(inspect.type_info(hint), path))
+    meanings = dict(_meanings(info := inspect.type_info(hint), path))
+    while isinstance(info, inspect.Metadata):
+        info = info.type
+    if isinstance(info, inspect.DictType):  # such an attribute is stored as an array of pairs
+        meanings[f"{path} (container)"] = {"type": "dict"}
+    return meanings
 
 
 def _meanings(info: inspect.Type, path: str) -> Iterator[tuple[str, dict[str, str]]]:
@@ -23,7 +28,18 @@ def _meanings(info: inspect.Type, path: str) -> Iterator[tuple[str, dict[str, st
     if isinstance(info, inspect.EnumType):
         yield path, {name: repr(member.value) for name, member in info.cls.__members__.items()}
     elif isinstance(info, inspect.NamedTupleType) or (isinstance(info, inspect.StructType) and info.array_like):
-        yield f"the positions of {path}", {field.encode_name: str(number) for number, field in enumerate(info.fields)}
+        yield f"{path} (positions)", {field.encode_name: str(number) for number, field in enumerate(info.fields)}
+    elif isinstance(info, inspect.CollectionType):
+        yield (
+            f"{path} (container)",
+            {"type": "set" if isinstance(info, inspect.SetType | inspect.FrozenSetType) else "list"},
+        )
+    if isinstance(info, inspect.StructType) and (get_origin(info.cls) or info.cls).__struct_config__.omit_defaults:
+        fields = [each for each in info.fields if each.default is not NODEFAULT and each.default is not UNSET]
+        yield (
+            f"{path} (defaults)",
+            {each.encode_name: f"`{to_builtins(each.default, enc_hook=repr)!r}`" for each in fields},
+        )
     for suffix, part in _parts(info):
         yield from _meanings(part, path + suffix)
 

@@ -3,9 +3,9 @@
 The rule is that of an SQL UPDATE: such a field stays with its place, which is an attribute, a dict key or a field. An
 element of a list has no place of its own. It keeps its fields if it is unchanged, or the only one that has changed.
 
-An object that a command removes takes its fields with it. But if the command also stores another object, that may be a
-copy, which would lack them. Such a command fails. So does one that removes some of several elements which differ only
-in such fields.
+An object that a command removes takes its fields with it. But if the command also stores one of the same class, that
+may be a copy, which would lack them. Such a command fails. So does one that removes some of several elements which
+differ only in such fields.
 """
 
 from collections import defaultdict, deque
@@ -35,27 +35,30 @@ class NewerFields:
     A value has three versions: as `stored`, as `known` to this class (decoded and encoded again), and the `new` one.
     """
 
-    __slots__ = ("_has_stored_object", "_removed")
+    __slots__ = ("_removed", "_stored_classes")
 
     def __init__(self) -> None:
-        self._removed: set[str] = set()
-        self._has_stored_object = False
+        # By the form of a class, as text: the unknown fields of the removed values that hold its objects.
+        self._removed: dict[str, set[str]] = {}
+        self._stored_classes: set[str] = set()  # of the objects that the command has added or changed
 
     def require_kept(self) -> None:
         """Raise TypeError if the command may have copied an object without its unknown fields."""
-        if self._removed and self._has_stored_object:
+        if self._removed and (lost := [path for each in self._stored_classes for path in self._removed.get(each, ())]):
             raise TypeError(
-                f"this command would move or replace objects without their field {format_field_paths(self._removed)}, "
-                "which another version of the class has stored: run that version, or add the field to this one"
+                f"this command would move or replace objects without their field {format_field_paths(set(lost))}, "
+                "which another version of the class has stored: run that version, or declare the field in this one"
             )
 
     def note_added(self, form: TypeForm) -> None:
         """Note that the command stores a value in a new place."""
-        self._has_stored_object = self._has_stored_object or bool(record_forms_in(form))
+        self._stored_classes.update(map(repr, record_forms_in(form)))
 
     def note_removed(self, form: TypeForm, stored: bytes, path: str) -> None:
         """Note that the command removes a value."""
-        self._removed |= unknown_fields(form, stored, path)
+        if lost := unknown_fields(form, stored, path):
+            for each in record_forms_in(form):
+                self._removed.setdefault(repr(each), set()).update(lost)
 
     def merge(self, form: TypeForm, stored: bytes, known: bytes, new: bytes, path: str) -> bytes:
         """Return `new` with the unknown fields of `stored`."""
@@ -71,6 +74,8 @@ class NewerFields:
             if is_container:
                 self.note_added(form)
             return new
+        if member[0] == "fields" and new != known:
+            self._stored_classes.add(repr(member))  # another object may have taken its place
         if member[0] == "list":
             merged = self._merge_elements(member[1], olds, knowns, news, f"{path}[*]")
         elif is_map:

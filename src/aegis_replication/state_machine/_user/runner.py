@@ -1,6 +1,7 @@
 """The runner of a user's class: it decodes instances, runs methods on them, and finds the changes of a command."""
 
 from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import contextmanager
 from contextvars import Context
 from copy import copy
 from functools import partial
@@ -57,7 +58,7 @@ from aegis_replication.state_machine.misdirected import misdirected
 UPDATE_NODES_FIRST_ADVICE: Final = "update the nodes before their callers"
 
 _CURE: Final = "run the version that wrote it, or a newer one"
-_READ_ONLY: Final = ReplicationState(Journal(), frozenset(), lambda name: None)
+READ_ONLY: Final = ReplicationState(Journal(), frozenset(), lambda name: None)
 
 
 class _Target(NamedTuple):
@@ -239,15 +240,23 @@ class ClassRunner:
             raise
         except BaseException as error:
             # The SystemExit of a signal handler must end the program. Its other exceptions just fail the call.
-            return self._fail(draft, error, None if isinstance(error, Exception) else lambda: command)
+            return self._fail(draft, error, (lambda: command) if isinstance(error, SystemExit) else None)
         self._journal.end()
         return outcome
 
     def _attempt(self, command: Any) -> Any:
         """Run a command and return its result. Its changes stay in the journal."""
         method, _, bound, arguments_of = self._targets[type(command)]
-        self._journal.mode = CallMode.COMMAND
-        result = method.answer(Context().run(bound, *arguments_of(command)))
+        state = self._object.__dict__
+        before, self._journal.mode = state.copy(), CallMode.COMMAND
+        try:
+            result = method.answer(Context().run(bound, *arguments_of(command)))
+        finally:
+            for name in self._attributes:
+                if state.get(name) is not before[name] and name not in self._journal.attributes:
+                    # It was set through `vars(self)`. Repeat that in the way that the journal notices.
+                    value, state[name] = state.get(name), before[name]
+                    setattr(self._object, name, value)
         self._journal.settle()  # after `answer` has copied the result, which may be a part of the state
         return result
 
@@ -266,22 +275,25 @@ class ClassRunner:
     ) -> tuple[Failure, list[AnyEdit]]:
         """Undo a command that has raised, which may reorder dicts. With `decode`, check that the error is its own."""
         first = Trial(error, self._journal.removals())
-        try:
-            self._undo()
+        with self._undoing():
             changes = self._find_changes(draft, is_old=is_old)
-        finally:
-            self._journal.end()
         if decode is None or not can_be_interrupted():
             return failure_from_exception(error), changes
         return confirm_failure(self._journal, first, lambda: self._attempt(decode())), changes
 
-    def _undo(self) -> None:
-        """Undo the running method. Raises Unreadable if a `__post_init__` now rejects a value that it had accepted."""
+    @contextmanager
+    def _undoing(self) -> Iterator[None]:
+        """Undo the running method, and end the journal after the block.
+
+        Raises Unreadable if that fails, for example because a `__post_init__` rejects a value that it had accepted.
+        """
         try:
             self._journal.undo()
+            yield
         except Exception as error:
-            self._journal.end()
             raise Unreadable(f"this node's {self.kind} can no longer read a stored value ({error!r})") from None
+        finally:
+            self._journal.end()
 
     # --- logged calls, which each replica runs; see `logged_calls` ---
 
@@ -360,11 +372,10 @@ class ClassRunner:
             result = method.answer(Context().run(bound, *arguments_of(asked)))
             journal.require_unchanged(method.name)
         except BaseException as error:
-            self._undo()
-            journal.end()
-            if isinstance(error, KeyboardInterrupt):
-                raise
-            return _Raised(error)
+            with self._undoing():
+                if isinstance(error, KeyboardInterrupt):
+                    raise
+                return _Raised(error)
         return result
 
     def _answer_failed_query(self, first: _Raised, call: bytes) -> Any:
@@ -397,7 +408,7 @@ class ClassRunner:
         if target is None or has_mutables or target.method.has_records:
             return NEEDS_NODE
         twin = object.__new__(self.cls)
-        set_state(twin, {**instance, "index": index, REPLICATION_ATTRIBUTE: _READ_ONLY})
+        set_state(twin, {**instance, "index": index, REPLICATION_ATTRIBUTE: READ_ONLY})
         return target.method.answer(getattr(twin, target.attribute)(*target.arguments_of(asked)))
 
 

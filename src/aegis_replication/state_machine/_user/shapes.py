@@ -321,6 +321,8 @@ class Codec:
         if len(encoded) > RESULT_BYTES_MAX:  # else the command would be applied, and its client never get the result
             raise TypeError(f"{len(encoded):,} bytes, {RESULT_BYTES_MAX:,} are the most: answer in parts")
         settled = self.decode(encoded)
+        if self.shape.has_post_init:
+            self.encode(settled)  # which the node will do, too
         return msgspec.msgpack.decode(self.encode(settled)) if self.shape.has_set else settled
 
 
@@ -338,3 +340,10 @@ class StateCodec(Codec):
         if self.shape.has_defaults:
             set_defaults(value)
         return value
+
+    def encode_checked(self, value: Any) -> bytes:
+        """Return a decoded value as bytes. Raises TypeError if a default has given it a field of the wrong type."""
+        data = self.encode(value)
+        if self.form:
+            self.decode(data)
+        return data

@@ -17,6 +17,7 @@ from aegis_replication._core.transactions.intents import Intent, Intents
 from aegis_replication._core.transactions.lock_waits import LockWaits
 from aegis_replication._core.transactions.message_sets import AnyCommand, AnyQuery
 from aegis_replication.errors import InvalidCommand
+from aegis_replication.state_machine._instances.messages import Effect, EffectPart
 from aegis_replication.state_machine._references import RowTotals
 from aegis_replication.state_machine.commands import Batch, Get, GetMany, Lift, Put, encode_command, encode_query
 from aegis_replication.state_machine.coordination import AsOf, Tick, Track
@@ -36,6 +37,8 @@ LEADER_ONLY = [
     Freeze(),
     Decline(1, ""),
     Stage(0, b""),
+    Effect("Account", b"k", 0, 2, 1, 0, b"\xc0"),
+    EffectPart(0, b"", True),
     TakeOver(3, 3, b"m", is_left=False),
 ]
 COMMANDS = {*KeyValueMachine().handlers, *shard_machine().inner.handlers}

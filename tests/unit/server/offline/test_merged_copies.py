@@ -81,7 +81,7 @@ def test_instances_of_a_donor_that_the_catalog_lacks_are_deleted_from_the_receiv
     take_over(receiver, holding(b"z", Freeze()), donor_id=4)
     receiver.inner.instances.defers_commands = True  # as in a recovery, which has no classes
     calls = [CallInstance("Tally", key, msgspec.msgpack.encode(["add"])) for key in (b"a", b"z")]
-    apply(receiver, *calls)
+    apply(receiver, *calls, format=8)
 
     state = MergedCopies(BEFORE, {2: receiver, 3: holding(b"z")}.get).replay(2).inner
 
