@@ -2,7 +2,8 @@
 
 import subprocess
 import sys
-from contextlib import contextmanager
+import time
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,16 @@ from aegis_replication import sync
 from tests.support import instance_lab
 from tests.support.free_ports import addresses
 from tests.support.instance_lab import Account, Notes
+
+
+class Slow(sync.StateMachine):
+    count: int = 0
+
+    @sync.command
+    def work(self) -> int:
+        time.sleep(1.0)  # several election timeouts
+        self.count += 1
+        return self.count
 
 
 @contextmanager
@@ -36,3 +47,17 @@ def test_killed_node_keeps_the_instances_of_classes_from_a_module_and_a_file(tmp
             assert db.instance(Account, "bob").deposit(1) == 1
             assert db.delete_instance(Account, "bob")
             assert list(db.instances(Account)) == [b"ada"]
+
+
+@pytest.mark.long
+def test_command_that_outlasts_the_election_timeout_takes_effect_once(tmp_path):
+    ports = addresses(6)
+    peers = ",".join(f"n{number}={address}" for number, address in enumerate(ports[3:]))
+    with ExitStack() as stack:
+        for number, clients in enumerate(ports[:3]):
+            command = [Path(sys.executable).with_name("aegis"), "node", "start", "--name", f"n{number}"]
+            command += ["--data", tmp_path / str(number), "--listen", clients, "--peers", peers]
+            stack.enter_context(running([*command, "--machine", f"{__file__}:Slow"]))
+        db = stack.enter_context(sync.connect(ports[:3], timeout=120))
+
+        assert [db.machine(Slow).work() for _ in range(3)] == [1, 2, 3]

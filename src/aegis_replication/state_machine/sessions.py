@@ -268,7 +268,7 @@ class SessionMachine(MachineBase):
         session = self._sessions.get(name)
         if session is None or sequence in session.results:
             return False
-        floor, bytes_max = max(floor, session.floor), self._result_bytes_max
+        floor, bytes_max = floor if floor > session.floor else session.floor, self._result_bytes_max
         is_full = session.bytes >= bytes_max and sequence > floor and session.result_bytes_from(floor) >= bytes_max
         return floor <= sequence < floor + WINDOW and not is_full
 

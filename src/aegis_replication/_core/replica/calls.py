@@ -10,7 +10,7 @@ once for each session and sequence. This module merely avoids making effects tha
 
 from collections import deque
 from collections.abc import Generator
-from typing import Any, Final, NamedTuple, Protocol, TypeAlias
+from typing import Any, Final, Protocol, TypeAlias
 
 import msgspec
 
@@ -27,7 +27,6 @@ from aegis_replication.state_machine._instances.encoded import ABSENT_TOKEN, CAL
 from aegis_replication.state_machine._instances.messages import (
     SOLE_KEY,
     CallInstance,
-    Change,
     DeleteInstance,
     Effect,
     EffectPart,
@@ -71,7 +70,7 @@ class Leader(Protocol):
         """Queue a checked command for the log, or refuse it."""
 
 
-class _Call(NamedTuple):
+class _Call(msgspec.Struct, gc=False):
     """A client's command that waits to be run."""
 
     session: SessionId
@@ -82,7 +81,7 @@ class _Call(NamedTuple):
     caller: Caller
 
 
-class _Logged(NamedTuple):
+class _Logged(msgspec.Struct, gc=False):
     """An effect or a deletion that is on its way through the log."""
 
     position: int  # it is applied or lost once `Intake.finished_count` has reached this
@@ -106,6 +105,7 @@ class Calls:
         self._logged_commands: set[tuple[SessionId, int]] = set()
         self._newest: dict[_Address, _Logged] = {}  # the last of `_logged` for each instance
         self._token = 0  # the last one that was drawn
+        self._clock_ms = 0  # the Unix time of the turn at `ran_ms`
         self.ran_ms: float | None = None  # the time of the current turn, if a command has run in it
         # Whether the applied state and `_logged` together tell the state of each instance at the end of the log.
         self._is_current = False
@@ -233,23 +233,27 @@ class Calls:
         newest = self._newest.get((name, message.key))
         draft = (newest and newest.draft) or (yield from self._load(cls, message.key, is_deleted=newest is not None))
         state, base = draft.encoded, draft.encoded.token
+        if self.ran_ms != leader.now_ms:
+            self.ran_ms, self._clock_ms = leader.now_ms, leader.commands.stamp_ms(leader.now_ms, leader.wall_ms)
         # The clock of a shard that was split off may be behind its parent's.
-        clock_ms = max(state.clock_ms, leader.commands.stamp_ms(leader.now_ms, leader.wall_ms))
+        clock_ms = state.clock_ms if state.clock_ms > self._clock_ms else self._clock_ms
         self._token = state.token = token = self._token + 1
         draft.index, state.clock_ms, draft.instance["clock_ms"] = draft.index + 1, clock_ms, clock_ms
-        self.ran_ms = leader.now_ms
         try:
             result, edits = cls.run_command(draft, command)
         except Unreadable:
             state.token, self._is_current = _NO_STATE, False
             raise
         has_failed = type(result) is Failure
+        changes: list[Any]
         if has_failed and base == ABSENT_TOKEN:  # the instance isn't created
-            token, changes = ABSENT_TOKEN, list[Change]()
+            token, changes = ABSENT_TOKEN, []
         else:
             for edit in edits:
                 state.edit(edit)
-            changes, draft.unlogged = [*draft.unlogged, *edits], []
+            changes = edits
+            if draft.unlogged:
+                changes, draft.unlogged = [*draft.unlogged, *edits], []
         fields = (
             name,
             message.key,
@@ -259,7 +263,8 @@ class Calls:
             clock_ms,
             encode_query(result.detail if has_failed else result),
         )
-        may_be_emptied = table is not None and len(table.rows) <= len(self._logged)  # which drops its meanings
+        # Deletions that are on their way may empty the table, which drops its meanings.
+        may_be_emptied = base == ABSENT_TOKEN and table is not None and len(table.rows) <= len(self._logged)
         meanings = cls.meanings if table is None or table.lacks_meanings or may_be_emptied else {}
         effect = (SoleEffect if self.sole else Effect)(*fields, changes, has_failed, meanings)
         body = encode_command(call.session, call.sequence, call.floor, effect)

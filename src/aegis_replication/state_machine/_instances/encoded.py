@@ -87,16 +87,19 @@ class EncodedInstance(msgspec.Struct):
         if isinstance(change, Edit):
             self.set(change.attribute, apply_patch(as_bytes(self.values[change.attribute]), change.patch))
             return
-        items = self.items_of(change.attribute)
-        count = len(items)
+        items = self.values[change.attribute]
+        if isinstance(items, bytes):
+            items = self.items_of(change.attribute)
+        count, growth = len(items), 0
         for key in change.removed:
-            self.size_bytes -= len(key) + len(items.pop(key))
+            growth -= len(key) + len(items.pop(key))
         for key, patch in change.written:
             old = items.get(key, b"")
-            items[key] = new = apply_patch(old, patch)
-            self.size_bytes += len(new) - len(old) if old else len(key) + len(new)
+            items[key] = new = patch if type(patch) is bytes else apply_patch(old, patch)
+            growth += len(new) - len(old) if old else len(key) + len(new)
         if len(items) != count:
-            self.size_bytes += _framing_bytes(len(items)) - _framing_bytes(count)
+            growth += _framing_bytes(len(items)) - _framing_bytes(count)
+        self.size_bytes += growth
 
     def apply(self, changes: Iterable[Change]) -> Iterator[int]:
         """Apply changes in steps."""
@@ -110,7 +113,7 @@ class EncodedInstance(msgspec.Struct):
 def edit_row(row: bytes, effect: Effect) -> bytes | None:
     """Return a row after an effect that is based on it and only sets short attributes; None after any other."""
     found = _decode_row(row)
-    if found.token != effect.base or found.token == CALLS_TOKEN:
+    if found.token != effect.base:
         return None
     for change in effect.changes:
         if type(change) is not Edit or type(change.patch) is not bytes:

@@ -50,6 +50,10 @@ CALL_AFTER_SWITCH: Final = Failure(REFUSED, "the entry format has changed since 
 _RESULT_LOST: Final = Failure(SESSION_EXPIRED, "the result of this command was lost in a recovery")
 _DECODED_ROWS_MAX: Final = 32
 _HEAD_DECODER: Final = msgspec.msgpack.Decoder(tuple[str, int, int, int])  # kind, format, tables, staged parts
+_SCALAR_HEADERS: Final = frozenset((*range(0x80), 0xC0, 0xC2, 0xC3, *range(0xCC, 0xD4), *range(0xE0, 0x100)))
+"""The first bytes of msgpack's integers, nil and booleans."""
+
+_decode_scalar = msgspec.msgpack.Decoder(int | bool | None).decode
 _decode_effect = msgspec.msgpack.Decoder(Effect).decode
 
 Tables: TypeAlias = dict[str, InstanceTable]
@@ -104,10 +108,10 @@ class Instances:
         """Apply a command, and return its result or Steps. Raises IncompatibleVersion for a call that can't be run."""
         table = self.tables.get(command.class_name)
         if (
-            type(command) is Effect
+            isinstance(command, Effect)
             and table is not None
             and not table.deferred_commands
-            and table.apply_to_row(command)
+            and table.apply_short(command)
         ):
             return _result_of(command)
         return first_step(self._apply(command))
@@ -271,7 +275,9 @@ class Instances:
 
 
 def _result_of(effect: Effect) -> Any:
-    """Return the result of an applied effect, still encoded."""
+    """Return the result of an applied effect. It stays encoded, unless it is a scalar, which sessions needn't weigh."""
+    if effect.outcome[0] in _SCALAR_HEADERS:
+        return _decode_scalar(effect.outcome)
     result = msgspec.Raw(effect.outcome)
     return Failure(FAILED, result) if effect.has_failed else result
 

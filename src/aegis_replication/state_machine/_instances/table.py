@@ -8,19 +8,20 @@ costs only what it changes. Which instances are resident follows from the log, a
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import chain, islice
-from typing import Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from aegis_replication.state_machine._instances.classes import InstanceClass, Unreadable
 from aegis_replication.state_machine._instances.encoded import ABSENT_TOKEN, CALLS_TOKEN, EncodedInstance, edit_row
 from aegis_replication.state_machine._instances.messages import (
     Change,
+    EditItems,
     Effect,
     InstanceCommand,
     ListInstances,
     Meanings,
     Replace,
 )
-from aegis_replication.state_machine.base import Steps
+from aegis_replication.state_machine.base import STEP_KEYS, Steps
 from aegis_replication.state_machine.commands import REPLY_BYTES_MAX, KeyValue, Page
 from aegis_replication.state_machine.store import OrderedStore, copy_items
 
@@ -87,21 +88,40 @@ class InstanceTable:
         if effect.meanings:
             self.add_meanings(effect.meanings)
         yield from instance.apply(effect.changes)
-        instance.token, instance.clock_ms = effect.token, effect.clock_ms
-        if instance.draft is not None and instance.draft.encoded.token != effect.token:
-            instance.draft = None
+        instance.token, instance.clock_ms, instance.draft = effect.token, effect.clock_ms, None
         if instance.view is not None:
             yield from self._update_view(instance, effect.changes)
         yield from self.store(effect.key, instance, effect.index, effect.changes)
         return True
 
-    def apply_to_row(self, effect: Effect) -> bool:
-        """Do as `apply` in one step for the most common effect on a small instance. Return False for any other."""
-        item = self.rows.get(effect.key)
-        row = item and item[0] and not effect.meanings and edit_row(item[0], effect)
-        if not row or len(row) > self.residency.small_bytes:
+    def apply_short(self, effect: Effect) -> bool:
+        """Do as `apply` in one step if the effect makes small edits and changes no residency. Else return False."""
+        key, item = effect.key, self.rows.get(effect.key)
+        if item is None or effect.meanings or effect.base == CALLS_TOKEN:
             return False
-        self.rows.put(effect.key, (row, effect.index))
+        if item[0]:
+            row = edit_row(item[0], effect)
+            if row is None or len(row) > self.residency.small_bytes:
+                return False
+            self.rows.put(key, (row, effect.index))
+            return True
+        instance = self.active.get(key)
+        if instance is None or instance.token != effect.base:
+            return False
+        edits: Any = effect.changes
+        for each in edits:
+            if type(each) is Replace or (type(each) is EditItems and len(each.written) > STEP_KEYS):
+                return False
+        if instance.view is None and instance.size_bytes > self.residency.row_bytes_max:
+            return False  # it needs a view
+        for each in edits:
+            instance.edit(each)
+        instance.token, instance.clock_ms, instance.draft = effect.token, effect.clock_ms, None
+        if instance.view is not None:
+            for _ in self._update_view(instance, edits):
+                pass
+        self.active[key] = self.active.pop(key)
+        self.rows.put(key, (b"", effect.index))
         return True
 
     def store(self, key: bytes, instance: EncodedInstance, index: int, changes: Iterable[Change]) -> Iterator[int]:

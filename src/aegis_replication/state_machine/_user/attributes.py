@@ -277,7 +277,8 @@ class DictAttribute(_Attribute):
     def _compare_touched(self, value: TrackedDict, stored: Items, newer: NewerFields) -> EditItems:
         """Return the change of the keys that the journal has recorded."""
         encode_key, encode, form = self._keys.encode, self._values.encode, self._values.form
-        removed, written = [], list[tuple[bytes, Patch]]()
+        removed: list[bytes] = []
+        written: list[tuple[bytes, Patch]] = []
         for key, record in value.undo_records.items():
             if key in value.removed_keys:
                 removed.append(encode_key(value.removed_keys[key]))

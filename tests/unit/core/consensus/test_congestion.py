@@ -195,3 +195,39 @@ def test_snapshot_is_sent_again_only_after_the_congestion_has_ended() -> None:
 
     assert not any(output.snapshot_targets for output in during)
     assert any(output.snapshot_targets for output in after)
+
+
+def test_follower_waits_twice_as_long_as_commands_have_blocked_a_leader() -> None:
+    raft = following()
+    raft.on_introduction("a", PeerInfo())
+    raft.on_blocked(2_000, 0)
+
+    pass_time(raft, 2_500)
+    raft.on_peer_disconnected("a")  # as a transport does with a silent peer
+    pass_time(raft, 1_400)
+    assert raft.leader == "a"
+    pass_time(raft, 500)
+    assert raft.leader is None
+
+
+def test_follower_replaces_a_killed_leader_at_once_after_a_block() -> None:
+    raft = following()
+    raft.on_introduction("a", PeerInfo())
+    raft.on_blocked(2_000, 0)
+
+    raft.on_peer_disconnected("a")
+    pass_time(raft, 100)
+
+    assert raft.leader is None
+
+
+def test_timeout_is_normal_again_a_minute_after_a_block() -> None:
+    raft = following()
+    raft.on_blocked(2_000, 0)
+    for _ in range(600):
+        pass_time(raft, 100)
+        told(raft, "a", append(1, (1, 1)))
+
+    pass_time(raft, 350)
+
+    assert raft.leader is None
