@@ -57,7 +57,7 @@ def test_command_that_outlasts_the_election_timeout_takes_effect_once(tmp_path):
         for number, clients in enumerate(ports[:3]):
             command = [Path(sys.executable).with_name("aegis"), "node", "start", "--name", f"n{number}"]
             command += ["--data", tmp_path / str(number), "--listen", clients, "--peers", peers]
-            stack.enter_context(running([*command, "--machine", f"{__file__}:Slow"]))
+            stack.enter_context(running([*command, "--machine", "tests.process.test_instance_nodes:Slow"]))
         db = stack.enter_context(sync.connect(ports[:3], timeout=120))
 
         assert [db.machine(Slow).work() for _ in range(3)] == [1, 2, 3]

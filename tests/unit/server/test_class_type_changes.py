@@ -66,6 +66,7 @@ OMITTING = "class Item(msgspec.Struct, omit_defaults=True): unit: str = {!r}"
 MISREADINGS = {
     "list to set": (("list[int] = [1, 1]",), ("set[int] = set()",)),
     "pairs to dict": (("list[tuple[int, int]] = [(1, 5), (1, 7)]",), ("dict[int, int] = {}",)),
+    "pairs to optional dict": (("list[tuple[int, int]] = [(1, 5), (1, 7)]",), ("dict[int, int] | None = None",)),
     "omitted default": (
         ("list[Item] = [Item()]", "pass", OMITTING.format("USD")),
         ("list[Item] = []", "pass", OMITTING.format("EUR")),
@@ -138,3 +139,20 @@ def test_own_object_raises_if_its_class_cannot_read_the_state(tmp_path):
                 _ = own.x
 
     run(main())
+
+
+def test_failed_command_stores_no_default_of_the_wrong_type(tmp_path):
+    old = version("Item = Item(1)", top=item("n: int", options="frozen=True"))
+    stored = deploy(tmp_path, old)
+    mistyped = item("n: int", "note: str = None", options="frozen=True")
+
+    with pytest.raises(CommandFailed):
+        deploy(tmp_path, version("Item = Item(1, '')", "self.x = dataclasses.replace(self.x, n=2)", mistyped))
+    corrected = item("n: int", "note: str = ''", options="frozen=True")
+    assert deploy(tmp_path, version("Item = Item(1)", top=corrected), "show") == stored.replace(")", ", note='')")
+
+
+def test_list_that_is_set_through_vars_and_then_read_is_stored(tmp_path):
+    cls = version("list[int] = []", "vars(self).update(x=[1])")
+
+    assert deploy(tmp_path, cls) == deploy(tmp_path, cls, "show") == "[1]"

@@ -27,6 +27,7 @@ from aegis_replication.state_machine._instances.encoded import ABSENT_TOKEN, CAL
 from aegis_replication.state_machine._instances.messages import (
     SOLE_KEY,
     CallInstance,
+    Change,
     DeleteInstance,
     Effect,
     EffectPart,
@@ -245,15 +246,12 @@ class Calls:
             state.token, self._is_current = _NO_STATE, False
             raise
         has_failed = type(result) is Failure
-        changes: list[Any]
         if has_failed and base == ABSENT_TOKEN:  # the instance isn't created
-            token, changes = ABSENT_TOKEN, []
+            token, changes = ABSENT_TOKEN, list[Change]()
         else:
             for edit in edits:
                 state.edit(edit)
-            changes = edits
-            if draft.unlogged:
-                changes, draft.unlogged = [*draft.unlogged, *edits], []
+            changes, draft.unlogged = [*draft.unlogged, *edits], []
         fields = (
             name,
             message.key,

@@ -211,8 +211,8 @@ def _find_conflict(stored: Meanings, own: Meanings) -> str:
             if name in members and members[name] != value:
                 return f"{path} was stored with {name} = {value}, which this class makes {members[name]}: restore that"
             # Text says what it means, so a member may be renamed. A number that has another name may have been reused.
-            is_alias = any(members.get(each) == value == stored[path][each] for each in stored[path])
-            if not is_alias and value.lstrip("-").isdigit() and value in members.values():
+            is_reused = name not in members and value.lstrip("-").isdigit() and value in members.values()
+            if is_reused and not any(members.get(alias) == value == each for alias, each in stored[path].items()):
                 other = next(each for each in members if members[each] == value)
                 return f"{path} was stored with {name} = {value}, which this class calls {other}: keep the name {name}"
     return ""

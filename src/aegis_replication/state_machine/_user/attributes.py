@@ -151,11 +151,10 @@ class ValueAttribute(_Attribute):
             return None
         codec = self._codec
         known, new = touched[2] if self.is_watched else codec.encode(touched[2]), codec.encode(value)
-        if new == known and not codec.form:
+        if new == known and not (codec.form and self._journal.is_settled):
             return None
         stored = as_bytes(encoded.values[self.name])
-        if codec.form:  # also for an unchanged value, whose fields may have defaults that aren't stored yet
-            new = newer.merge(codec.form, stored, known, new, self.where)
+        new = _to_store(codec, stored, known, new, newer, self.where)
         return None if new == stored else Edit(self.name, make_patch(stored, new))
 
 
@@ -284,11 +283,11 @@ class DictAttribute(_Attribute):
                 removed.append(encode_key(value.removed_keys[key]))
             elif record is not ABSENT:
                 new, known = encode(dict.__getitem__(value, key)), value.encoded(record)
-                if new == known and not form:
+                if new == known and not (form and self._journal.is_settled):
                     continue
                 old = stored[data := encode_key(value.stored_key(key))]
-                if form:  # also for an unchanged value, whose fields may have defaults that aren't stored yet
-                    new = newer.merge(form, old, known, new, f"{self.where}[*]")
+                if form:
+                    new = _to_store(self._values, old, known, new, newer, f"{self.where}[*]")
                 if new != old:
                     written.append((data, make_patch(old, new)))
         # A dict keeps the order of insertion, so the keys that are new, or were removed and put back, are its last.
@@ -360,6 +359,19 @@ def whole_dicts_of(cls: type[StateMachine], journal: Journal) -> dict[str, Value
             with suppress(Unsupported):  # those releases refuse the class
                 found[name] = ValueAttribute(name, hints[name], f"{cls.__name__}.{name}", journal)
     return found
+
+
+def _to_store(codec: StateCodec, stored: bytes, known: bytes, new: bytes, newer: NewerFields, path: str) -> bytes:
+    """Return the bytes to store for a value that a command has used; see `NewerFields` for the three versions.
+
+    An unchanged value gets the defaults of its new fields, because the command may have assigned just those.
+    """
+    if new != known:
+        return newer.merge(codec.form, stored, known, new, path) if codec.form else new
+    if stored == known or unknown_fields(codec.form, stored, path):
+        return stored
+    codec.decode(new)  # raises if a default has the wrong type
+    return new
 
 
 def _is_array(data: bytes) -> bool:

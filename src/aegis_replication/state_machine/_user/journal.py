@@ -39,10 +39,11 @@ class ReadOnly(TypeError):
 class Journal:
     """The changes that the running command has made to one machine."""
 
-    __slots__ = ("tracked_dicts", "attributes", "mode")
+    __slots__ = ("tracked_dicts", "attributes", "mode", "is_settled")
 
     def __init__(self) -> None:
         self.mode = CallMode.NOTHING
+        self.is_settled = False  # whether the last method that has ended has succeeded, and wasn't undone
         # Attributes that were or may have been changed. The first function of each puts the old value back, the second
         # one settles the new value and returns whether it differs. Then follows the old value, encoded if mutable.
         self.attributes: dict[str, tuple[Callable[[], Any], Callable[[], bool], Any]] = {}
@@ -75,6 +76,7 @@ class Journal:
             is_changed |= changed.settle()
         for _, settle, _ in self.attributes.values():
             is_changed |= settle()
+        self.is_settled = True
         return is_changed
 
     def rollback(self) -> None:
@@ -84,6 +86,7 @@ class Journal:
 
     def undo(self) -> None:
         """Undo all changes. The records stay until `end`."""
+        self.is_settled = False
         for changed in self.tracked_dicts:
             changed.undo()
         for undo, _, _ in self.attributes.values():

@@ -9,16 +9,15 @@ from typing import Any, Final, get_origin
 from msgspec import NODEFAULT, UNSET, inspect, to_builtins
 
 from aegis_replication.state_machine._instances.messages import Meanings
+from aegis_replication.state_machine._user.shapes import is_dict_only_as_container
 
 _RECORD_TYPES: Final = (inspect.StructType, inspect.DataclassType, inspect.NamedTupleType, inspect.TypedDictType)
 
 
 def meanings_of(hint: Any, path: str) -> Meanings:
     """Return the meanings of the attribute at `path`, such as "Shop.orders", which has the annotation `hint`."""
-    meanings = dict(_meanings(info := inspect.type_info(hint), path))
-    while isinstance(info, inspect.Metadata):
-        info = info.type
-    if isinstance(info, inspect.DictType):  # such an attribute is stored as an array of pairs
+    meanings = dict(_meanings(inspect.type_info(hint), path))
+    if is_dict_only_as_container(hint):  # such an attribute is read from an array of pairs
         meanings[f"{path} (container)"] = {"type": "dict"}
     return meanings
 
@@ -35,13 +34,19 @@ def _meanings(info: inspect.Type, path: str) -> Iterator[tuple[str, dict[str, st
             {"type": "set" if isinstance(info, inspect.SetType | inspect.FrozenSetType) else "list"},
         )
     if isinstance(info, inspect.StructType) and (get_origin(info.cls) or info.cls).__struct_config__.omit_defaults:
-        fields = [each for each in info.fields if each.default is not NODEFAULT and each.default is not UNSET]
-        yield (
-            f"{path} (defaults)",
-            {each.encode_name: f"`{to_builtins(each.default, enc_hook=repr)!r}`" for each in fields},
-        )
+        yield f"{path} (defaults)", {each.encode_name: _default_of(each) for each in info.fields if not each.required}
     for suffix, part in _parts(info):
         yield from _meanings(part, path + suffix)
+
+
+def _default_of(field: inspect.Field) -> str:
+    """Return the default of a field as text that is equal in every process, and is no number."""
+    if field.default_factory not in (NODEFAULT, list, set, dict):
+        return "the result of a factory"
+    if field.default_factory is NODEFAULT and (field.default is NODEFAULT or field.default is UNSET):
+        return "UNSET"
+    default = field.default if field.default_factory is NODEFAULT else field.default_factory()
+    return f"`{to_builtins(default, enc_hook=repr, order='deterministic')!r}`"
 
 
 def _parts(info: inspect.Type) -> list[tuple[str, inspect.Type]]:

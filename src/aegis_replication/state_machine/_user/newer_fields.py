@@ -113,6 +113,11 @@ class NewerFields:
         self, form: TypeForm, olds: list[bytes], knowns: list[bytes], news: list[bytes], path: str
     ) -> list[bytes]:
         """Return the elements of a merged list."""
+        if len(olds) != len(knowns):  # a `__post_init__` has changed the list, so no element can be matched
+            for old in olds:
+                self.note_removed(form, old, path)
+            self.note_added(form)
+            return news
         unmatched: defaultdict[bytes, deque[int]] = defaultdict(deque)
         for position, known in enumerate(knowns):
             unmatched[known].append(position)

@@ -86,6 +86,7 @@ class ClassRunner:
         model = instantiate(model) if isinstance(model, type) else model
         self.cls, self.kind = type(model), type(model).__name__
         self._journal = Journal()
+        self._before: Instance | None = None  # while a command runs, a shallow copy of its instance before it
         self._attributes = attributes_of(self.cls, self._journal)
         self.meanings: Meanings = {
             path: each for attribute in self._attributes.values() for path, each in attribute.meanings.items()
@@ -127,7 +128,13 @@ class ClassRunner:
     def _on_touch(self, attributes: dict[str, Attribute], name: str) -> None:
         """Have the journal remember attribute `name`, which may change from now on."""
         if name not in self._journal.attributes:
-            attributes[name].touch(self._object.__dict__)
+            state = self._object.__dict__
+            # A command may already have set it through `vars(self)`, which the journal doesn't notice.
+            value, state[name] = state.get(name), (self._before or state)[name]
+            try:
+                attributes[name].touch(state)
+            finally:
+                state[name] = value
 
     # --- instances ---
 
@@ -248,15 +255,15 @@ class ClassRunner:
         """Run a command and return its result. Its changes stay in the journal."""
         method, _, bound, arguments_of = self._targets[type(command)]
         state = self._object.__dict__
-        before, self._journal.mode = state.copy(), CallMode.COMMAND
+        self._before = before = state.copy()
+        self._journal.mode = CallMode.COMMAND
         try:
             result = method.answer(Context().run(bound, *arguments_of(command)))
         finally:
             for name in self._attributes:
-                if state.get(name) is not before[name] and name not in self._journal.attributes:
-                    # It was set through `vars(self)`. Repeat that in the way that the journal notices.
-                    value, state[name] = state.get(name), before[name]
-                    setattr(self._object, name, value)
+                if state.get(name) is not before[name]:
+                    before[REPLICATION_ATTRIBUTE].on_touch(name)
+            self._before = None
         self._journal.settle()  # after `answer` has copied the result, which may be a part of the state
         return result
 
