@@ -9,7 +9,7 @@ once for each session and sequence. This module merely avoids making effects tha
 """
 
 from collections import deque
-from collections.abc import Generator
+from collections.abc import Generator, Iterator
 from typing import Any, Final, Protocol, TypeAlias
 
 import msgspec
@@ -49,7 +49,9 @@ _NO_STATE: Final = -1  # a token that no instance has
 _WAIT: Final = 0
 """The step of a call that can't go on before another event. Any other step only lets the turn end."""
 
-_Work: TypeAlias = Generator[int, None, Reply | None]
+_Work: TypeAlias = Iterator[int | Reply]
+"""The steps of a call. A reply refuses the call, and is its last step."""
+
 _Address: TypeAlias = tuple[str, bytes]  # a class name and a key
 
 _split_command = msgspec.msgpack.Decoder(tuple[bytes, int, int, msgspec.Raw]).decode
@@ -97,6 +99,7 @@ class Calls:
     def __init__(self, leader: Leader, instances: Instances, limits: ReplicaLimits, sole: str = "") -> None:
         self._leader, self.instances, self._limits, self.sole = leader, instances, limits, sole
         self._intake, self._sessions = leader.commands.intake, sessions_of(leader.machine)
+        self._effect_type = SoleEffect if sole else Effect
         self.part_bytes = limits.frame_bytes  # a larger effect is logged in parts of this size
         self._waiting: deque[_Call] = deque()
         self._waiting_bytes = 0
@@ -122,16 +125,20 @@ class Calls:
         session, sequence, floor, message = command
         if self.sole:
             self._leader.programs.require_same_machine()
-            call = message.call if type(message) is SoleCall else bytes(_split_command(body)[3])
-            message = CallInstance(self.sole, SOLE_KEY, call)
-        bytes_max = self._leader.raft.config.max_uncommitted_bytes
-        if len(self._waiting) >= self._limits.waiting_commands or self._waiting_bytes >= bytes_max:
+            encoded = message.call if type(message) is SoleCall else bytes(_split_command(body)[3])
+            message = CallInstance(self.sole, SOLE_KEY, encoded)
+        call = _Call(session, sequence, floor, message, len(body), caller)
+        if not self._waiting:
+            if self._leader.commands.unfinished_entry is None and self._step(call, replies):
+                return
+        elif (
+            len(self._waiting) >= self._limits.waiting_commands
+            or self._waiting_bytes >= self._leader.raft.config.max_uncommitted_bytes
+        ):
             replies.append(reply_with(caller, wire.OVERLOADED, f"{len(self._waiting):,} calls wait: try again later"))
             return
-        self._waiting.append(_Call(session, sequence, floor, message, len(body), caller))
-        self._waiting_bytes += len(body)
-        if len(self._waiting) == 1:
-            self._run_waiting(replies)
+        self._waiting.append(call)
+        self._waiting_bytes += call.size_bytes
 
     def advance(self, replies: list[Reply]) -> None:
         """Forget the effects that have been applied, and run waiting calls."""
@@ -150,23 +157,25 @@ class Calls:
     def _run_waiting(self, replies: list[Reply]) -> None:
         """Run a bounded number of waiting calls."""
         waiting = self._waiting
-        if self._leader.commands.unfinished_entry is not None:
-            return
         for _ in range(min(len(waiting), _CALLS_PER_TURN)):
-            call = waiting[0]
-            self._work = self._work or self._process(call)
-            try:
-                self.is_ready = next(self._work) != _WAIT
+            if not self._step(waiting[0], replies):
                 return
-            except StopIteration as end:
-                reply = end.value
-            except InvalidArgument as error:
-                reply = reply_invalid(call.caller, error)
-            self._work = None
             self._waiting_bytes -= waiting.popleft().size_bytes
-            if reply is not None:
-                replies.append(reply)
         self.is_ready = bool(waiting)
+
+    def _step(self, call: _Call, replies: list[Reply]) -> bool:
+        """Begin or continue the work on the first call, and return whether it is done."""
+        work, self._work = self._work or self._process(call), None
+        try:
+            step = next(work, None)
+        except InvalidArgument as error:
+            step = reply_invalid(call.caller, error)
+        if isinstance(step, int):
+            self._work, self.is_ready = work, step != _WAIT
+            return False
+        if step is not None:
+            replies.append(step)
+        return True
 
     def _forget_finished(self) -> None:
         """Drop the drafts whose effects are applied or lost. After a refusal, no draft can be trusted."""
@@ -185,11 +194,12 @@ class Calls:
     # --- one call ---
 
     def _process(self, call: _Call) -> _Work:
-        """Turn a call into a command of the log, or return its refusal. Raises InvalidArgument."""
+        """Turn a call into a command of the log, or yield its refusal. Raises InvalidArgument."""
         raft, message = self._leader.raft, call.message
         while raft.configurations.current.format < FORMAT_EFFECTS:
             if raft.next_format < FORMAT_EFFECTS:
-                return self._log_call(call)
+                yield from self._log_call(call)
+                return
             yield _WAIT
         if not self._is_current:
             yield from self._wait_for_log()
@@ -199,12 +209,10 @@ class Calls:
             )
             self._is_current = True
         if reason := self._intake.refusal(call.size_bytes, self._leader.commands.applied):
-            return reply_with(call.caller, wire.OVERLOADED, reason)
-        if not self._is_new(call):
+            yield reply_with(call.caller, wire.OVERLOADED, reason)
+        elif not self._is_new(call):
             # Through the log, the session answers with the result of the earlier attempt, or with its refusal.
-            self._append(
-                call, (SoleEffect if self.sole else Effect)(message.class_name, message.key, _NO_STATE, 0, 0, 0, b"")
-            )
+            self._append(call, self._effect_type(message.class_name, message.key, _NO_STATE, 0, 0, 0, b""))
         elif isinstance(message, DeleteInstance):
             self._append(call, message)
             self._remember(call, None)
@@ -213,7 +221,6 @@ class Calls:
                 yield from self._run(call, message)
             except Unreadable as error:
                 raise InvalidCommand(f"{error}. Nothing was done") from None
-        return None
 
     def _is_new(self, call: _Call) -> bool:
         """Return whether the session of a call would let its effect be applied."""
@@ -252,19 +259,13 @@ class Calls:
             for edit in edits:
                 state.edit(edit)
             changes, draft.unlogged = [*draft.unlogged, *edits], []
-        fields = (
-            name,
-            message.key,
-            base,
-            token,
-            draft.index,
-            clock_ms,
-            encode_query(result.detail if has_failed else result),
-        )
+        outcome = encode_query(result.detail if has_failed else result)
         # Deletions that are on their way may empty the table, which drops its meanings.
         may_be_emptied = base == ABSENT_TOKEN and table is not None and len(table.rows) <= len(self._logged)
         meanings = cls.meanings if table is None or table.lacks_meanings or may_be_emptied else {}
-        effect = (SoleEffect if self.sole else Effect)(*fields, changes, has_failed, meanings)
+        effect = self._effect_type(
+            name, message.key, base, token, draft.index, clock_ms, outcome, changes, has_failed, meanings
+        )
         body = encode_command(call.session, call.sequence, call.floor, effect)
         if len(body) > self.part_bytes:
             yield from self._log_in_parts(call, encode_query(Effect(*msgspec.structs.astuple(effect))))
@@ -328,9 +329,9 @@ class Calls:
 
     # --- before FORMAT_EFFECTS; see `logged_calls` ---
 
-    def _log_call(self, call: _Call) -> Reply | None:
+    def _log_call(self, call: _Call) -> list[Reply]:
         """Log the call itself, or return its refusal. Raises InvalidCommand if some member couldn't read it."""
         leader, replies = self._leader, list[Reply]()
         command = leader.programs.complete_call(call.message, leader.node)
         leader.admit(encode_command(call.session, call.sequence, call.floor, command), call.caller, replies)
-        return replies[0] if replies else None
+        return replies

@@ -85,7 +85,9 @@ class EncodedInstance(msgspec.Struct):
     def edit(self, change: Edit | EditItems) -> None:
         """Apply a change of an attribute that the instance has."""
         if isinstance(change, Edit):
-            self.set(change.attribute, apply_patch(as_bytes(self.values[change.attribute]), change.patch))
+            value = as_bytes(self.values[change.attribute])
+            self.values[change.attribute] = patched = apply_patch(value, change.patch)
+            self.size_bytes += len(patched) - len(value)
             return
         items = self.values[change.attribute]
         if isinstance(items, bytes):

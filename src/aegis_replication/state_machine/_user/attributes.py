@@ -54,6 +54,9 @@ class _Attribute:
     is_watched = False
     """Whether the journal must hear of each read, because the value can change without being set."""
 
+    is_plain = False
+    """Whether `may_need_rewrite` is always False."""
+
     def __init__(self, name: str, hint: Any, where: str, journal: Journal) -> None:
         self.name, self.where, self._journal = name, where, journal
         self.meanings: Meanings = meanings_of(hint, where)
@@ -78,6 +81,7 @@ class ValueAttribute(_Attribute):
         super().__init__(name, hint, where, journal)
         self.is_watched = self._codec.shape.mutable
         self._may_be_pairs = is_dict_only_as_container(hint)  # such as `dict | None`, which was a plain dict once
+        self.is_plain = not (self._may_be_pairs or self._codec.shape.has_factories)
 
     def normalized(self, value: Any) -> Any:
         """Return a value as it would come back from a snapshot."""
@@ -150,6 +154,9 @@ class ValueAttribute(_Attribute):
         if (touched := self._journal.attributes.get(self.name)) is None:
             return None
         codec = self._codec
+        if codec.exact_type is not None:  # it has no fields to keep, and reads back as it was stored
+            stored, new = as_bytes(encoded.values[self.name]), codec.encode(value)
+            return None if new == stored else Edit(self.name, make_patch(stored, new))
         known, new = touched[2] if self.is_watched else codec.encode(touched[2]), codec.encode(value)
         if new == known and not (codec.form and self._journal.is_settled):
             return None
@@ -294,7 +301,7 @@ class DictAttribute(_Attribute):
         if count := len(value) - len(stored) + len(removed):
             last = [(encode_key(key), encode(each)) for key, each in islice(reversed(dict.items(value)), count)]
             written += [(key, self._merged(stored.get(key), new, newer)) for key, new in reversed(last)]
-        return self._edit(stored, removed, written, newer)
+        return self._edit(stored, removed, written, newer) if removed else EditItems(self.name, removed, written)
 
     def _compare_all(self, value: TrackedDict, stored: Items, newer: NewerFields) -> EditItems:
         """Return the change from the stored items to another dict."""

@@ -102,6 +102,8 @@ class ClassRunner:
         self._whole_dicts = whole_dicts_of(self.cls, self._journal)
         self._old_attributes = self._attributes | self._whole_dicts
         self._old_state = self._replication_state(self._old_attributes)
+        # Whether loading an instance with all attributes never changes what is stored.
+        self._is_plain = all(each.is_plain for each in self._attributes.values())
         self._has_dict_of_mutables = TrackedDictOfMutables in map(type, initial.values())
         self._object = object.__new__(self.cls)
         methods = _marked_methods(self.cls)
@@ -168,6 +170,13 @@ class ClassRunner:
         With `is_old`, attributes keep the forms that releases without effects read.
         """
         draft = Draft(encoded.view or (yield from self.decode(encoded)), encoded, index, [])
+        if (
+            self._is_plain
+            and not is_old
+            and encoded.token > CALLS_TOKEN
+            and encoded.values.keys() >= self._attributes.keys()
+        ):
+            return draft
         rewritten = list(encoded.values) if encoded.token == CALLS_TOKEN and not is_old else []
         if is_old:
             draft.instance[REPLICATION_ATTRIBUTE] = self._old_state

@@ -336,10 +336,10 @@ class StateCodec(Codec):
 
     def decode_for_state(self, data: bytes) -> Any:
         """Return the value that `encode` wrote, with all fields set."""
-        value = self.in_order(self.decode(data))
-        if self.shape.has_defaults:
-            set_defaults(value)
-        return value
+        value = self.decode(data)
+        if self.shape.has_text_set:
+            value = in_order(value)
+        return set_defaults(value) if self.shape.has_defaults else value
 
     def encode_checked(self, value: Any) -> bytes:
         """Return a decoded value as bytes. Raises TypeError if a default has given it a field of the wrong type."""
