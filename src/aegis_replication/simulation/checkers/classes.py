@@ -51,7 +51,7 @@ ABSENT = State(ABSENT_TOKEN, 0, 0, {})
 
 
 class Run(NamedTuple):
-    """What a leader's run of a command did."""
+    """The record of one run of a command on a leader."""
 
     before: State
     after: State

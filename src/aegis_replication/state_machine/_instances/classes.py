@@ -22,7 +22,7 @@ NEEDS_NODE: Final = Failure(REFUSED, "not answered locally")
 
 
 class Unreadable(AegisError):
-    """This node's version of a class can't read an instance. The text names the attribute and the cause."""
+    """The error for an instance that this node's class can't read. Its text names the attribute and the cause."""
 
 
 Instance: TypeAlias = dict[str, Any]
@@ -45,7 +45,7 @@ class InstanceClass(Protocol):
     """The name of the class."""
 
     meanings: Meanings
-    """What the enum values and positions in its attributes stand for."""
+    """The meanings of the enum values and positions in its attributes."""
 
     def decode(self, encoded: EncodedInstance) -> Generator[int, None, Instance]:
         """Decode an instance in steps. An attribute that it lacks gets the initial value. Raises Unreadable."""

@@ -114,11 +114,11 @@ AnyEdit: TypeAlias = Edit | EditItems
 Change: TypeAlias = Replace | AnyEdit
 
 Meanings: TypeAlias = dict[str, dict[str, str]]
-"""What a class's stored data stands for, such as {"Shop.orders[*].status": {"OPEN": "1"}}; see `_user.meanings`."""
+"""The meanings of a class's stored data, such as {"Shop.orders[*].status": {"OPEN": "1"}}; see `_user.meanings`."""
 
 
 class Effect(Message, frozen=True, tag=86):
-    """What a @command did on the leader. It is REFUSED unless the instance still has the token `base`. Leaders only."""
+    """The changes and result of a @command. REFUSED unless the instance still has the token `base`. Leaders only."""
 
     class_name: str
     key: bytes

@@ -1,4 +1,4 @@
-"""What stored data doesn't say itself: the names behind enum values and positions, omitted defaults, and array types.
+"""The meanings that stored data lacks: the names behind enum values and positions, omitted defaults, and array types.
 
 A class that changes one of these would misread the data, so each table records them.
 """

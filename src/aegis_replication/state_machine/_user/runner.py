@@ -62,7 +62,7 @@ READ_ONLY: Final = ReplicationState(Journal(), frozenset(), lambda name: None)
 
 
 class _Target(NamedTuple):
-    """What a type of decoded calls runs."""
+    """The method that runs one type of decoded calls."""
 
     method: Method
     attribute: str  # the method's name in the class
