@@ -162,6 +162,25 @@ def test_command_fails_if_it_could_lose_an_unknown_field(value, change):
     assert "without their field `Box.held[*].plan`" in msgspec.msgpack.decode(result.detail)[1]
 
 
+@pytest.mark.parametrize("names", ["plan", ["plan", "count", "other"]], ids=["text", "list"])
+@pytest.mark.parametrize("record", ["dataclass", "struct without defaults", "typed dict"])
+def test_command_may_discard_a_field_that_is_named_as_removed(record, names):
+    old, new = RECORDS[record](NEW), RECORDS[record](OLD)
+    new.__removed_fields__ = names
+    deploy = Deploy(list[new], [], stored(list[old], [old(count=1, plan="a"), old(count=2, plan="b")]))
+
+    assert deploy.change(assign(lambda lines: [*lines, new(count=3)][-2:])) is None
+    assert deploy.show() == repr([new(count=2), new(count=3)])
+
+
+def test_removed_fields_does_not_expose_other_unknown_fields():
+    line = RECORDS["dataclass"](OLD)
+    line.__removed_fields__ = ["coupon"]
+    deploy = Deploy(list[line], [], stored(list[Line], [A, B]))
+
+    assert deploy.change(assign(lambda lines: [*lines, line(3)][-2:])).status == FAILED
+
+
 # --- meanings ---
 
 

@@ -47,7 +47,8 @@ class NewerFields:
         if self._removed and (lost := [path for each in self._stored_classes for path in self._removed.get(each, ())]):
             raise TypeError(
                 f"this command would move or replace objects without their field {format_field_paths(set(lost))}, "
-                "which another version of the class has stored: run that version, or declare the field in this one"
+                "which another version of the class has stored: declare the field, or name it in `__removed_fields__` "
+                "to discard it"
             )
 
     def note_added(self, form: TypeForm) -> None:

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 from enum import Enum
-from typing import Any, Final, Literal, Union
+from typing import Any, Final, Literal, Union, get_origin
 
 import msgspec
 from msgspec import inspect
@@ -44,17 +44,26 @@ def form_of(info: inspect.Type) -> TypeForm:
         case inspect.LiteralType(values=values):
             return ["values", *values]
         case inspect.StructType(fields=fields, array_like=is_array, forbid_unknown_fields=is_strict):
-            return ["fields", is_array, is_strict, info.tag, info.tag_field, *map(_field_form, fields)]
+            removed = [] if is_array else _removed_field_forms(info.cls, fields)
+            return ["fields", is_array, is_strict, info.tag, info.tag_field, *map(_field_form, fields), *removed]
         case inspect.NamedTupleType(fields=fields):
             return ["fields", True, True, None, None, *map(_field_form, fields)]
         case inspect.DataclassType(fields=fields) | inspect.TypedDictType(fields=fields):
-            return ["fields", False, False, None, None, *map(_field_form, fields)]
+            removed = _removed_field_forms(info.cls, fields)
+            return ["fields", False, False, None, None, *map(_field_form, fields), *removed]
     return type(info).__name__
 
 
 def _field_form(field: inspect.Field) -> list[Any]:
     """Return the name and form of a field, and whether it is required."""
     return [field.encode_name, form_of(field.type), field.required]
+
+
+def _removed_field_forms(cls: Any, fields: Sequence[inspect.Field]) -> list[list[Any]]:
+    """Return the fields in a class's `__removed_fields__`. They count as known, so nothing protects their values."""
+    names = getattr(get_origin(cls) or cls, "__removed_fields__", ())
+    removed = {names} if isinstance(names, str) else set(names)  # one name may stand alone, as in `__slots__`
+    return [[name, "AnyType", False] for name in sorted(removed.difference(each.encode_name for each in fields))]
 
 
 def record_forms_in(form: TypeForm) -> list[TypeForm]:
