@@ -21,8 +21,9 @@ import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from http.client import HTTPConnection
+from itertools import product
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -35,11 +36,13 @@ from aegis_replication._tools.harness.processes import LocalProcesses, NodeProce
 HERE = Path(__file__).resolve().parent
 WORKLOADS = [*COMMANDS, *QUERIES, *FILLS]
 START_SECONDS_MAX = 120.0
-QUERY_SHARE = 0.4  # of --seconds; queries are short, so their samples can be
+QUERY_TURNS = 10  # in each round. A machine's speed drifts within seconds, so short turns compare more exactly.
+QUERY_SHARE = 0.025  # of --seconds, for each turn
 
 Ask = Callable[[str, str, float], Any]  # sends a step, a workload, and its seconds or size to classes_loads.py
-Turn = Iterator[tuple[str, dict[str, float]]]  # a sample of each workload
-Samples = dict[str, dict[str, list[dict[str, float]]]]  # by workload and version
+Sample = dict[str, float]
+Turn = Iterator[tuple[str, Sample]]  # a sample of each workload
+Samples = dict[str, dict[str, list[Sample]]]  # by workload and version
 
 
 def environment_of(source: Path) -> dict[str, str]:
@@ -111,16 +114,15 @@ def measure_commands(source: Path, options: argparse.Namespace) -> Turn:
             yield name, {"per_second": done["per_second"], "cpu_us": 1e6 * cpu / calls, "log_bytes": logged / calls}
 
 
-def measure_queries(source: Path, options: argparse.Namespace) -> Turn:
-    """Measure the chosen queries in one new process."""
+def measure_queries(sources: dict[str, Path], options: argparse.Namespace) -> Iterator[tuple[str, str, Sample]]:
+    """Measure the chosen queries in one new process for each version. Yield each sample after its names."""
     if not (names := [name for name in QUERIES if name in options.workloads]):
         return
-    with (
-        tempfile.TemporaryDirectory(prefix="classes-", dir=options.data) as directory,
-        measuring_process(source, Path(directory)) as ask,
-    ):
-        for name in names:
-            yield name, {"per_second": 1 / ask("run", name, QUERY_SHARE * options.seconds)}
+    with ExitStack() as stack:
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="classes-", dir=options.data)))
+        asks = {version: stack.enter_context(measuring_process(each, directory)) for version, each in sources.items()}
+        for name, _, (version, ask) in product(names, range(QUERY_TURNS), asks.items()):
+            yield name, version, {"per_second": 1 / ask("run", name, QUERY_SHARE * options.seconds)}
 
 
 def sizes(options: argparse.Namespace) -> dict[str, int]:
@@ -147,13 +149,16 @@ def compare(options: argparse.Namespace) -> Samples:
     """Run all rounds, and return their samples."""
     sources = {"baseline": options.baseline[1], "this": HERE.parent / "src"}
     samples: Samples = defaultdict(lambda: defaultdict(list))
-    rounds = [(f"round {number}", (measure_commands, measure_queries)) for number in range(1, options.rounds + 1)]
-    for label, measures in [*rounds, ("memory", (measure_memory,))]:
+    rounds = [(f"round {number}", measure_commands) for number in range(1, options.rounds + 1)]
+    for label, measure in [*rounds, ("memory", measure_memory)]:
         for version, source in sources.items():
             print(f"{label}: {version}", file=sys.stderr)
-            for measure in measures:
-                for name, sample in measure(source, options):
-                    samples[name][version].append(sample)
+            for name, sample in measure(source, options):
+                samples[name][version].append(sample)
+    for label, _ in rounds:
+        print(f"{label}: queries", file=sys.stderr)
+        for name, version, sample in measure_queries(sources, options):
+            samples[name][version].append(sample)
     return samples
 
 
@@ -186,7 +191,8 @@ def markdown(samples: Samples, options: argparse.Namespace) -> Iterator[str]:
     yield from table(samples, "Growth of RSS", fills, {"leader_mib": "Leader, MiB", "follower_mib": "Follower, MiB"})
     yield (
         f"Each cell is baseline → this checkout, and a ratio is the second divided by the first. Median of "
-        f"{options.rounds} × {options.seconds:g} s ({QUERY_SHARE * options.seconds:g} s for queries) on "
+        f"{options.rounds} × {options.seconds:g} s ({QUERY_TURNS} times as many of "
+        f"{QUERY_SHARE * options.seconds:g} s for queries) on "
         f"{os.cpu_count()} cores ({platform.machine()}); Python {platform.python_version()}. RSS includes the log "
         "entries that a node holds in memory."
     )

@@ -262,7 +262,7 @@ class Codec:
             decode = self._decode
             self._decode = lambda data: copy_defaults(decode(data), default_ids)
         # The annotation if it is a builtin type whose values come back from a snapshot as they are, else None.
-        self.exact_type: Any = hint if hint in (int, str, bytes, bool, float) else None
+        self.exact_type: Any = hint if hint in (int, str, bytes, bool, float, type(None)) else None
         self.form = form_with_records(hint)
 
     def encode(self, value: Any) -> bytes:
