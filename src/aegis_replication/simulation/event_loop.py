@@ -115,7 +115,7 @@ class EventLoop:
 
     def suspend(self, then: Callable[..., object], *arguments: Any, duration_ms: float = 0.0) -> None:
         """Block the loop for the running callback's flushes, or for `duration_ms`. Then call `then` before all else."""
-        self._blocked_until_ms = self._clock.now_ms + duration_ms
+        self._blocked_until_ms = max(self._clock.now_ms, self._blocked_until_ms) + duration_ms
         self._ready.appendleft(Callback(then, arguments))
 
     def pause(self) -> None:

@@ -45,6 +45,7 @@ class Process(TurnDriver):
         self._host, self._turn_checker = host, TurnChecker(host.node, self)
         self._size_checker = LogSizeChecker(storage, host.disk, _MAINTENANCE_DELAY_SECONDS)
         self._unread: list[Event] = []  # in the sockets from peers
+        self._unsent: list[tuple[str, bytes]] | None = None  # (target, packet), while a command blocks the process
         self.helper: SimulatedHelper | None = None
         self.flushes = 0  # of writes, so far
         # For each write that isn't reported as durable yet, the disk calls that wrote it. Empty on a full disk.
@@ -155,6 +156,29 @@ class Process(TurnDriver):
             host.watcher.on_dropped(host, event.group)
         super().queue_event(event)
 
+    # --- output ---
+
+    def send(self, target: str, packet: bytes) -> None:
+        """Send a packet to a peer or a client, or keep it until the end of a block."""
+        if self._unsent is None:
+            self._host.send(self._host.node, target, packet)
+        else:
+            self._unsent.append((target, packet))
+
+    def block(self, duration_ms: float) -> None:
+        """Block the process for `duration_ms`, from within a turn.
+
+        A turn can't be suspended inside the engine. So it runs to its end, and its packets leave after the block.
+        """
+        self._host.trace.note(self._host.node, "is blocked for", f"{duration_ms:.0f} ms")
+        self._unsent = self._unsent or []
+        self.loop.suspend(self._end_block, duration_ms=duration_ms)
+
+    def _end_block(self) -> None:
+        packets, self._unsent = self._unsent or [], None
+        for target, packet in packets:
+            self.send(target, packet)
+
     # --- turns ---
 
     def _take_turn(self) -> None:
@@ -218,7 +242,7 @@ class TurnHost:
             if target in host.peers:
                 packet = wire.encode_message(group, message)
                 host.trace.note(host.node, f"-> {target}", ("group", group, message), mark=packet)
-                host.send(host.node, target, packet)
+                self._process.send(target, packet)
 
     def set_peers(self, peers: Mapping[NodeId, str]) -> None:
         """Keep connections to these nodes only."""
@@ -241,7 +265,7 @@ class TurnHost:
         host = self._host
         for connection, packet in replies:
             host.trace.note(host.node, f"answers {connection}", None, mark=host.reply_mark(packet))
-            host.send(host.node, f"#{connection}", packet)
+            self._process.send(f"#{connection}", packet)
 
     def begin_snapshot_work(self, request: SnapshotRequest) -> None:
         """Begin to save a snapshot, or read or store a chunk of one."""

@@ -25,6 +25,7 @@ from aegis_replication.simulation.resources import ResourceRun
 from aegis_replication.simulation.shards.indexes import IndexRun
 from aegis_replication.simulation.shards.scenario import ReplicationFactorRun, ShardedRun
 from aegis_replication.simulation.shards.transactions import RangeRun, TransactionRun
+from aegis_replication.simulation.slow_commands import SlowCommandRun
 from aegis_replication.simulation.subject import KeyValueSubject
 from aegis_replication.simulation.variants import VARIANTS
 
@@ -53,6 +54,7 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
     "ranges": Scenario("range reads, snapshots and reservations", RangeRun, shards_min=2),
     "indexes": Scenario("a secondary index is bypassed, repaired and sealed", IndexRun, shards_min=2),
     "effects": Scenario("one object of a class, with stale and repeated effects", EffectRun, accepts_machine=True),
+    "slow-commands": Scenario("a command of a class blocks each leader that runs it", SlowCommandRun),
     "instances": Scenario("instances of a class, spread over shards", InstanceRun, shards_min=1, accepts_machine=True),
     "disk-store-instances": Scenario("instances on the disk store", partial(DiskStoreRun, InstanceRun), shards_min=1),
     "coordination": Scenario("watches, expiring keys, leases and locks", CoordinationRun),

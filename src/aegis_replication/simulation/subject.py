@@ -54,17 +54,18 @@ class UserSubject:
     """A user's StateMachine.
 
     Requests are drawn from the types of its methods' parameters, unless it has a static method
-    `simulated_request(random)` that returns one, made with `call(Inventory.reserve, "teapot", 1)`.
+    `simulated_request(random)` that returns one, made with `call(Inventory.reserve, "teapot", 1)`. `on_run` is called
+    with each command that a leader has run.
     """
 
-    def __init__(self, machine: type[StateMachine]) -> None:
-        self._machine_class = machine
+    def __init__(self, machine: type[StateMachine], on_run: Callable[[Any], None] = lambda command: None) -> None:
+        self._machine_class, self._on_run = machine, on_run
         self._runs: dict[int, Run] = {}
         self.draw_request = self._make_request_generator()
 
     def make_runner(self, model: StateMachine | None = None) -> RecordingRunner:
         """Return a runner of the class. All runners of this subject record their runs in one place."""
-        return RecordingRunner(self._machine_class if model is None else model, self._runs)
+        return RecordingRunner(self._machine_class if model is None else model, self._runs, self._on_run)
 
     def make_machine(self, sessions_max: int, idle_ms: int) -> Machine:
         return SessionMachine(

@@ -4,6 +4,7 @@ The model keeps whole states, which it takes from the decoded objects of the lea
 of effects nor the tables with the replicas.
 """
 
+from collections.abc import Callable
 from typing import Any, ClassVar, NamedTuple, Union
 
 import msgspec
@@ -59,17 +60,23 @@ class Run(NamedTuple):
 
 
 class RecordingRunner(ClassRunner):
-    """The runner of a simulated replica. It notes each run in `runs`, under the token of its effect."""
+    """The runner of a simulated replica. It notes each run in `runs`, under the token of its effect.
 
-    def __init__(self, model: type[StateMachine] | StateMachine, runs: dict[int, Run]) -> None:
+    It also calls `on_run` with each command that it has run.
+    """
+
+    def __init__(
+        self, model: type[StateMachine] | StateMachine, runs: dict[int, Run], on_run: Callable[[Any], None]
+    ) -> None:
         super().__init__(model)
-        self.runs = runs
+        self.runs, self._on_run = runs, on_run
 
     def run_command(self, draft: Draft, command: Any) -> tuple[Any, list[AnyEdit]]:
         """Run a command, and record the states around it."""
         before = self.state_of(draft)
         result, edits = super().run_command(draft, command)
         self.runs[draft.encoded.token] = Run(before, self.state_of(draft), to_model_answer(result))
+        self._on_run(command)
         return result, edits
 
     def state_of(self, draft: Draft) -> State:

@@ -1,10 +1,13 @@
-"""Mutants of replicated classes: their effects, residency, snapshots and splits."""
+"""Mutants of replicated classes: their effects, slow commands, residency, snapshots and splits."""
 
 from collections.abc import Iterator
 from typing import Any
 
 from msgspec.structs import replace
 
+from aegis_replication._core.consensus.messages import Blocked
+from aegis_replication._core.consensus.replica_state import ReplicaState
+from aegis_replication._core.replica.replica import Replica
 from aegis_replication.simulation.mutants.mutant import MutantGroup, instead, replaced
 from aegis_replication.state_machine._instances.encoded import EncodedInstance
 from aegis_replication.state_machine._instances.messages import EditItems, Effect
@@ -43,6 +46,18 @@ def staged_parts_not_in_snapshot(freeze: Any, instances: Instances) -> Iterator[
     with replaced(instances, "staged", instances.staged if instances._is_comparing else []):
         pieces: Iterator[bytes] = freeze(instances)
         return pieces
+
+
+@bugs.around(Replica, "on_message", scenario="slow-commands")
+def blocked_report_ignored(on_message: Any, replica: Replica, source: str, message: Any, effects: Any) -> None:
+    """Members ignore the report that a command has blocked a leader."""
+    if not isinstance(message, Blocked):
+        on_message(replica, source, message, effects)
+
+
+@bugs.instead(ReplicaState, "allow_silence", scenario="slow-commands")
+def no_patience_after_block(state: ReplicaState, blocked_ms: float) -> None:
+    """No member waits longer after a command has blocked a leader, not even that leader."""
 
 
 @bugs.around(InstanceTable, "_evict")
