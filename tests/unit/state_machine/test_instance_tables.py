@@ -18,7 +18,7 @@ from aegis_replication.state_machine._instances.table import ResidencyLimits
 from aegis_replication.state_machine._user import member_programs
 from aegis_replication.state_machine._user.attributes import DictAttribute
 from aegis_replication.state_machine._user.member_programs import MemberPrograms, describe_commands
-from aegis_replication.state_machine._user.runner import ClassRunner
+from aegis_replication.state_machine._user.replaying import ReplayingRunner
 from aegis_replication.state_machine.base import finish
 from aegis_replication.storage._disk_store.disk_store import DiskStore
 from aegis_replication.storage._disk_store.table_space import TableSpace
@@ -150,7 +150,7 @@ def test_restore_runs_deferred_commands_in_steps():
     for _ in range(250):
         offline.call(b"k", Account.deposit)
 
-    with patch.object(ClassRunner, "replay", autospec=True, side_effect=ClassRunner.replay) as replay:
+    with patch.object(ReplayingRunner, "replay", autospec=True, side_effect=ReplayingRunner.replay) as replay:
         applied = {replay.call_count for _ in restored.machine.restore_in_steps(offline.freeze())}
 
     assert applied - {0, 250} == {100, 200}

@@ -33,7 +33,7 @@ from aegis_replication.state_machine._instances.messages import (
 from aegis_replication.state_machine._instances.table import InstanceTable
 from aegis_replication.state_machine._user.api import StateMachine
 from aegis_replication.state_machine._user.machine import user_machine_of
-from aegis_replication.state_machine._user.runner import ClassRunner
+from aegis_replication.state_machine._user.replaying import ReplayingRunner
 from aegis_replication.state_machine.base import STAMP_LOGICAL_BITS, Machine, finish
 
 EFFECTS_PROMISE = "each effect applies once, and only to the state that its command ran on"
@@ -59,7 +59,7 @@ class Run(NamedTuple):
     answer: Answer
 
 
-class RecordingRunner(ClassRunner):
+class RecordingRunner(ReplayingRunner):
     """The runner of a simulated replica. It notes each run in `runs`, under the token of its effect.
 
     It also calls `on_run` with each command that it has run.

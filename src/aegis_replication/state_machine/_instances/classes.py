@@ -53,11 +53,8 @@ class InstanceClass(Protocol):
     def update(self, view: Instance, encoded: EncodedInstance, changes: Sequence[Change]) -> Iterator[int]:
         """Repeat in `view` the changes that `encoded` has just had, in steps. Raises Unreadable."""
 
-    def make_draft(self, encoded: EncodedInstance, index: int, *, is_old: bool = False) -> Generator[int, None, Draft]:
-        """Return a draft that takes over `encoded` and its view, in steps. Raises Unreadable.
-
-        With `is_old`, attributes keep the forms that releases without effects read.
-        """
+    def make_draft(self, encoded: EncodedInstance, index: int) -> Generator[int, None, Draft]:
+        """Return a draft that takes over `encoded` and its view, in steps. Raises Unreadable."""
 
     def decode_command(self, call: bytes) -> Any:
         """Return an encoded call of a command for `run_command`. Raises InvalidCommand."""
@@ -67,6 +64,9 @@ class InstanceClass(Protocol):
 
         Raises Unreadable if a failed command can't be undone. The draft is then unusable.
         """
+
+    def make_replay_draft(self, encoded: EncodedInstance, index: int) -> Generator[int, None, Draft]:
+        """Do as `make_draft` for `replay`."""
 
     def replay(self, draft: Draft, call: Any) -> tuple[Any, list[AnyEdit]]:
         """Do as `run_command` for a logged call, which every replica runs. Raises IncompatibleVersion."""

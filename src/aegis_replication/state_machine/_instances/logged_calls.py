@@ -22,7 +22,7 @@ def run_logged_call(table: InstanceTable, key: bytes, call: Any, now_ms: int, in
     assert cls is not None, "a call for a table without its class"
     stored, count = table.find(key)
     try:
-        draft = stored.draft or (yield from cls.make_draft(stored, count, is_old=True))
+        draft = stored.draft or (yield from cls.make_replay_draft(stored, count))
         draft.index = count + 1 if index is None else index
         # The clock of a shard that was split off may be behind its parent's.
         draft.instance["clock_ms"] = stored.clock_ms = max(stored.clock_ms, now_ms)

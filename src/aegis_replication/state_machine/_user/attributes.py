@@ -1,7 +1,6 @@
 """The attributes of a user's class: how each is decoded, tracked during a command, and compared with its bytes."""
 
 from collections.abc import Callable, Generator, Iterator
-from contextlib import suppress
 from functools import partial
 from itertools import islice
 from operator import setitem
@@ -354,17 +353,6 @@ def attributes_of(cls: type[StateMachine], journal: Journal) -> dict[str, Attrib
             found[name] = DictAttribute(*common, *pair) if pair else ValueAttribute(*common)
         except Unsupported as error:
             raise InvalidArgument(f"{cls.__qualname__}.{name} {error}") from None
-    return found
-
-
-def whole_dicts_of(cls: type[StateMachine], journal: Journal) -> dict[str, ValueAttribute]:
-    """Return the dict attributes that releases without effects handle as a whole, because their type is an alias."""
-    hints = resolve_type_hints(cls, cls.__qualname__)
-    found = {}
-    for name in cls._aegis_attributes:
-        if key_and_value(hints[name]) is None and key_and_value(without_aliases(hints[name])):
-            with suppress(Unsupported):  # those releases refuse the class
-                found[name] = ValueAttribute(name, hints[name], f"{cls.__name__}.{name}", journal)
     return found
 
 

@@ -5,7 +5,7 @@ from typing import Final, TypeAlias, TypeVar
 
 from aegis_replication.errors import ConfigError
 from aegis_replication.state_machine._user.api import StateMachine
-from aegis_replication.state_machine._user.runner import ClassRunner
+from aegis_replication.state_machine._user.replaying import ReplayingRunner
 from aegis_replication.state_machine.base import Machine
 from aegis_replication.state_machine.key_value import key_value_of
 
@@ -36,7 +36,7 @@ def check_classes(machines: object, setting: str = "machines") -> Classes:
     if len(by_name) > CLASSES_MAX or len("".join(by_name).encode()) > NAME_BYTES_MAX:
         raise ConfigError(f"{setting}: give at most {CLASSES_MAX} classes, with {NAME_BYTES_MAX:,} bytes of names")
     for cls in by_name.values():
-        ClassRunner(cls)
+        ReplayingRunner(cls)
     return tuple(by_name.values())
 
 
@@ -46,16 +46,16 @@ def with_classes(machine: M, classes: Iterable[type[StateMachine]]) -> M:
     Raises InvalidArgument if a class can't be replicated.
     """
     if (key_value := key_value_of(machine)) is not None:
-        key_value.instances.classes = {cls.__name__: ClassRunner(cls) for cls in classes}
+        key_value.instances.classes = {cls.__name__: ReplayingRunner(cls) for cls in classes}
         key_value.instances.requires_classes = True
     return machine
 
 
-def runners_of(machine: Machine) -> list[ClassRunner]:
+def runners_of(machine: Machine) -> list[ReplayingRunner]:
     """Return the runners that `with_classes` has given to `machine`, ordered by class name."""
     key_value = key_value_of(machine)
     classes = {} if key_value is None else key_value.instances.classes
-    return [runner for _, runner in sorted(classes.items()) if isinstance(runner, ClassRunner)]
+    return [runner for _, runner in sorted(classes.items()) if isinstance(runner, ReplayingRunner)]
 
 
 def classes_of(machine: Machine) -> Classes:

@@ -16,7 +16,8 @@ from aegis_replication.state_machine._instances.snapshots import named_parts, re
 from aegis_replication.state_machine._instances.state import CALL_AFTER_SWITCH, Instances
 from aegis_replication.state_machine._instances.table import ResidencyLimits
 from aegis_replication.state_machine._user.api import REPLICATION_ATTRIBUTE, StateMachine, set_state
-from aegis_replication.state_machine._user.runner import READ_ONLY, ClassRunner, instantiate
+from aegis_replication.state_machine._user.replaying import ReplayingRunner
+from aegis_replication.state_machine._user.runner import READ_ONLY, instantiate
 from aegis_replication.state_machine.base import (
     STAMP_LOGICAL_BITS,
     CommandMachine,
@@ -62,7 +63,9 @@ class UserMachine(MachineBase):
     The program may keep `machine` and read its attributes. They show the state that this replica has applied.
     """
 
-    def __init__(self, machine: StateMachine, make_runner: Callable[[StateMachine], ClassRunner] = ClassRunner) -> None:
+    def __init__(
+        self, machine: StateMachine, make_runner: Callable[[StateMachine], ReplayingRunner] = ReplayingRunner
+    ) -> None:
         self.kind, self.machine = type(machine).__name__, machine
         if REPLICATION_ATTRIBUTE in machine.__dict__:
             raise InvalidArgument(f"this {self.kind} is already replicated: give each node its own instance")

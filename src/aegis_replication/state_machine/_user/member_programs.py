@@ -35,7 +35,8 @@ from aegis_replication.state_machine._user.fields import (
 )
 from aegis_replication.state_machine._user.instance_classes import runners_of
 from aegis_replication.state_machine._user.machine import UserMachine, user_machine_of
-from aegis_replication.state_machine._user.runner import UPDATE_NODES_FIRST_ADVICE, ClassRunner
+from aegis_replication.state_machine._user.replaying import ReplayingRunner
+from aegis_replication.state_machine._user.runner import UPDATE_NODES_FIRST_ADVICE
 from aegis_replication.state_machine._user.type_forms import TypeForm, form_of, type_from_form
 from aegis_replication.state_machine.base import COMPARABLE_FORMAT, Machine, MachineBase, wrapped_by
 from aegis_replication.state_machine.sessions import SessionMachine
@@ -139,7 +140,7 @@ def state_format(machine: Machine) -> int:
 class _LoggedCalls(MachineBase):
     """The calls of a user's class that a log may hold, as a machine that can only decode them."""
 
-    def __init__(self, runner: ClassRunner) -> None:
+    def __init__(self, runner: ReplayingRunner) -> None:
         self.kind, self.runner = runner.kind, runner
         self.handlers = {method.arguments: self.check for method in runner.commands}
 
@@ -147,7 +148,7 @@ class _LoggedCalls(MachineBase):
         """Check nothing: decoding has checked the types."""
 
 
-def _machine_of_calls(runner: ClassRunner) -> Machine:
+def _machine_of_calls(runner: ReplayingRunner) -> Machine:
     """Return a machine that reads the logged calls of a class."""
     calls: Any = _LoggedCalls(runner)
     return SessionMachine(calls)

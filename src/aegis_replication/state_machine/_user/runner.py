@@ -16,7 +16,7 @@ from aegis_replication._base.interruptions import (
     raise_unless_repeated,
     report_to_program,
 )
-from aegis_replication.errors import UNDECODABLE, IncompatibleVersion, InvalidArgument, InvalidCommand
+from aegis_replication.errors import InvalidArgument, InvalidCommand
 from aegis_replication.state_machine._instances.classes import IS_OTHER_THREAD, NEEDS_NODE, Draft, Instance, Unreadable
 from aegis_replication.state_machine._instances.encoded import CALLS_TOKEN, EncodedInstance, Value, parts_of
 from aegis_replication.state_machine._instances.messages import AnyEdit, Change, EditItems, Meanings, Replace
@@ -38,14 +38,12 @@ from aegis_replication.state_machine._user.attributes import (
     DictAttribute,
     ValueAttribute,
     attributes_of,
-    whole_dicts_of,
 )
 from aegis_replication.state_machine._user.containers import copy_defaults, find_unpreserved_type, in_order, instead_of
 from aegis_replication.state_machine._user.failures import (
     Trial,
     confirm_failure,
     failure_from_exception,
-    run_with_full_stack,
 )
 from aegis_replication.state_machine._user.fields import format_field_paths
 from aegis_replication.state_machine._user.journal import LOG, CallMode, Journal, TrackedDictOfMutables
@@ -57,7 +55,6 @@ from aegis_replication.state_machine.misdirected import misdirected
 
 UPDATE_NODES_FIRST_ADVICE: Final = "update the nodes before their callers"
 
-_CURE: Final = "run the version that wrote it, or a newer one"
 READ_ONLY: Final = ReplicationState(Journal(), frozenset(), lambda name: None)
 
 
@@ -98,10 +95,6 @@ class ClassRunner:
         # What the `__dict__` of each instance has besides its state.
         self._constants = {name: each for name, each in vars(model).items() if name not in self._attributes}
         self._constants[REPLICATION_ATTRIBUTE] = self._replication_state(self._attributes)
-        # Logged calls handle some dicts as a whole, which affects their stored form, their order and their keys.
-        self._whole_dicts = whole_dicts_of(self.cls, self._journal)
-        self._old_attributes = self._attributes | self._whole_dicts
-        self._old_state = self._replication_state(self._old_attributes)
         # Whether loading an instance with all attributes never changes what is stored.
         self._is_plain = all(each.is_plain for each in self._attributes.values())
         self._has_dict_of_mutables = TrackedDictOfMutables in map(type, initial.values())
@@ -164,43 +157,35 @@ class ClassRunner:
             else:
                 view[name] = yield from attribute.decode(encoded.values[name])
 
-    def make_draft(self, encoded: EncodedInstance, index: int, *, is_old: bool = False) -> Generator[int, None, Draft]:
-        """Return a draft that takes over `encoded` and its view, in steps. Raises Unreadable.
-
-        With `is_old`, attributes keep the forms that releases without effects read.
-        """
+    def make_draft(self, encoded: EncodedInstance, index: int) -> Generator[int, None, Draft]:
+        """Return a draft that takes over `encoded` and its view, in steps. Raises Unreadable."""
         draft = Draft(encoded.view or (yield from self.decode(encoded)), encoded, index, [])
-        if (
-            self._is_plain
-            and not is_old
-            and encoded.token > CALLS_TOKEN
-            and encoded.values.keys() >= self._attributes.keys()
-        ):
-            return draft
-        rewritten = list(encoded.values) if encoded.token == CALLS_TOKEN and not is_old else []
-        if is_old:
-            draft.instance[REPLICATION_ATTRIBUTE] = self._old_state
-            for name, whole in self._whole_dicts.items():
-                draft.instance[name] = whole.normalized(dict(dict.items(draft.instance[name])))
-        for name, attribute in (self._old_attributes if is_old else self._attributes).items():
+        if not (self._is_plain and encoded.token > CALLS_TOKEN and encoded.values.keys() >= self._attributes.keys()):
+            # After logged calls, the replicas' bytes may differ, so the first effect holds all of them.
+            yield from self._reconcile(
+                draft, self._attributes, [*encoded.values] if encoded.token == CALLS_TOKEN else []
+            )
+        return draft
+
+    def _reconcile(self, draft: Draft, attributes: dict[str, Attribute], rewritten: list[str]) -> Iterator[int]:
+        """Store in a draft what loading has added or converted. Log that, and `rewritten`, with its next effect."""
+        encoded = draft.encoded
+        for name, attribute in attributes.items():
             value: Value | None = None
             if name not in encoded.values:
-                is_whole = attribute is not self._attributes[name]
-                value = attribute.encode(draft.instance[name]) if is_whole else copy(self._initial.values[name])
+                is_own = attribute is self._attributes[name]
+                value = copy(self._initial.values[name]) if is_own else attribute.encode(draft.instance[name])
             elif attribute.may_need_rewrite(encoded.values[name]):
                 value = yield from attribute.reconcile(draft.instance[name], encoded)
             if value is not None:
                 encoded.set(name, value)
                 rewritten.append(name)
-            if is_old and isinstance(attribute, DictAttribute):
-                encoded.items_of(name)  # those releases read no slices of a dict
         for name in dict.fromkeys(rewritten):
             draft.unlogged.append(Replace(name, parts := list[bytes]()))
             for part in parts_of(encoded.values[name]):
                 if parts:
                     yield STEP_KEYS
                 parts.append(part)
-        return draft
 
     # --- calls ---
 
@@ -251,12 +236,13 @@ class ClassRunner:
         set_state(self._object, draft.instance)
         draft.instance["index"] = draft.index
         try:
-            outcome = self._attempt(command), self._find_changes(draft)
+            outcome = self._attempt(command), self._find_changes(draft, self._attributes)
         except KeyboardInterrupt:  # meant for the program, not raised by the command
             raise
         except BaseException as error:
             # The SystemExit of a signal handler must end the program. Its other exceptions just fail the call.
-            return self._fail(draft, error, (lambda: command) if isinstance(error, SystemExit) else None)
+            decode = (lambda: command) if isinstance(error, SystemExit) else None
+            return self._fail(draft, self._attributes, error, decode)
         self._journal.end()
         return outcome
 
@@ -276,23 +262,23 @@ class ClassRunner:
         self._journal.settle()  # after `answer` has copied the result, which may be a part of the state
         return result
 
-    def _find_changes(self, draft: Draft, *, is_old: bool = False) -> list[AnyEdit]:
+    def _find_changes(self, draft: Draft, attributes: dict[str, Attribute]) -> list[AnyEdit]:
         """Return the changes that the journal has recorded. Raises TypeError if they would lose stored fields."""
         changes: list[AnyEdit] = []
         newer = NewerFields()
-        for name, attribute in (self._old_attributes if is_old else self._attributes).items():
+        for name, attribute in attributes.items():
             if (change := attribute.find_change(draft.instance[name], draft.encoded, newer)) is not None:
                 changes.append(change)
         newer.require_kept()
         return changes
 
     def _fail(
-        self, draft: Draft, error: BaseException, decode: Callable[[], Any] | None, *, is_old: bool = False
+        self, draft: Draft, attributes: dict[str, Attribute], error: BaseException, decode: Callable[[], Any] | None
     ) -> tuple[Failure, list[AnyEdit]]:
         """Undo a command that has raised, which may reorder dicts. With `decode`, check that the error is its own."""
         first = Trial(error, self._journal.removals())
         with self._undoing():
-            changes = self._find_changes(draft, is_old=is_old)
+            changes = self._find_changes(draft, attributes)
         if decode is None or not can_be_interrupted():
             return failure_from_exception(error), changes
         return confirm_failure(self._journal, first, lambda: self._attempt(decode())), changes
@@ -308,59 +294,6 @@ class ClassRunner:
             yield
         except Exception as error:
             raise Unreadable(f"this node's {self.kind} can no longer read a stored value ({error!r})") from None
-        finally:
-            self._journal.end()
-
-    # --- logged calls, which each replica runs; see `logged_calls` ---
-
-    def by_position(self, call: bytes) -> bytes:
-        """Return a call of a command as the log holds it. Raises InvalidCommand."""
-        if not names_arguments(call):
-            return call
-        return self._targets[type(decoded := self.decode_command(call))].method.by_position(decoded, call)
-
-    def replay(self, draft: Draft, call: Any, *, has_full_stack: bool = False) -> tuple[Any, list[AnyEdit]]:
-        """Do as `run_command` for a logged call, encoded or not. Raises IncompatibleVersion.
-
-        Whatever could fail the call on this replica alone stops the replica instead.
-        """
-        is_encoded = isinstance(call, bytes)
-        encoded = call if is_encoded else encode_query(call)  # now, because the command may change its arguments
-        decode = partial(self._decoders[COMMAND_KIND][False], encoded)
-        try:
-            command = decode() if is_encoded else call
-        except UNDECODABLE as error:
-            raise IncompatibleVersion(
-                f"the log holds a command that this {self.kind} doesn't know ({error}): {_CURE}"
-            ) from None
-        set_state(self._object, draft.instance)
-        draft.instance["index"] = draft.index
-        try:
-            result = self._attempt(command)
-        except KeyboardInterrupt:
-            raise
-        except MemoryError:
-            raise MemoryError(
-                f"{type(command).__name__} ran out of memory on this node. If it stops every node, change it to reject "
-                "such arguments by raising an error, and restart the nodes: the command was not applied anywhere"
-            ) from None
-        except RecursionError as error:
-            failure, changes = self._fail(draft, error, None, is_old=True)
-            if has_full_stack:
-                return failure, changes
-            # How much of the stack was left for this call differs between nodes, and from start to start.
-            for _ in draft.encoded.apply(changes):
-                pass
-            outcome: tuple[Any, list[AnyEdit]] = run_with_full_stack(
-                lambda: self.replay(draft, encoded, has_full_stack=True)
-            )
-            return outcome
-        except BaseException as error:
-            return self._fail(draft, error, decode, is_old=True)
-        try:
-            return result, self._find_changes(draft, is_old=True)
-        except TypeError as error:
-            raise IncompatibleVersion(str(error)) from None
         finally:
             self._journal.end()
 
