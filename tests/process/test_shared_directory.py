@@ -23,11 +23,11 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication import sync
-from aegis_replication._server.sharing import dialer
-from aegis_replication._server.sharing.wishes import first_opened_ns
+from aegis_replication._base.shared_files import SharedFiles
+from aegis_replication._client.sharing import dialer
+from aegis_replication._client.sharing.wishes import first_opened_ns
 from aegis_replication.cli.target import Target
 from aegis_replication.errors import AegisError, ConfigError, DirectoryInUse, NotAcquired, StorageError
-from aegis_replication.storage.sharing import SharedFiles
 from tests.process.copies import ORIGINAL
 from tests.support import disk_extra, variants
 from tests.support.class_deploys import LOGGED_CALLS

@@ -244,6 +244,7 @@ MOVED_MODULES: Final = {
     "state_machine.user_machine": "state_machine._user.machine",
     "storage.mending": "storage.repair",
     "storage.room": "storage.preallocation",
+    "storage.sharing": "_base.shared_files",
     "sync.machines": "sync.objects",
     "sync.operations": "sync.client",
     "transport.whereabouts": "transport.peer_addresses",

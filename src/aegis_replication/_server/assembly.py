@@ -17,6 +17,7 @@ from typing import Any, Final, Protocol, TypeAlias
 
 import msgspec
 
+from aegis_replication._base import shared_files
 from aegis_replication._base.ids import DATA_GROUP, NodeId
 from aegis_replication._client.client import TcpDialer
 from aegis_replication._client.rpc.local_ports import LocalPort
@@ -41,7 +42,6 @@ from aegis_replication.state_machine._user.instance_classes import check_classes
 from aegis_replication.state_machine._user.machine import machine_for
 from aegis_replication.state_machine._user.member_programs import describe_commands
 from aegis_replication.state_machine.base import CommandMachine, DurableCommandMachine, Machine, contract_of
-from aegis_replication.storage import sharing
 from aegis_replication.storage.base import FORMAT_FIRST, FORMAT_SHARDED, Identity, Storage
 from aegis_replication.storage.directory import DirectoryStorage, check_identity, has_identity, holds_data
 from aegis_replication.storage.memory import MemoryStorage
@@ -337,7 +337,7 @@ def _make_client_ports(
         yield local
     if path := parts.socket_path:
         limits = port_limits(config.raft.max_uncommitted_bytes)
-        yield UnixClientPort(own, listen=Port(f"the socket {path}", [sharing.bind(path)], path), limits=limits)
+        yield UnixClientPort(own, listen=Port(f"the socket {path}", [shared_files.bind(path)], path), limits=limits)
     if port is not None:
         _, make = port_factories(config.transport.kind)
         limits = port_limits(

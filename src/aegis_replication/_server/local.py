@@ -26,6 +26,9 @@ from aegis_replication._client.rpc.calls import why_leaderless
 from aegis_replication._client.rpc.levels import ReadOptions
 from aegis_replication._client.rpc.local_ports import LocalDialer
 from aegis_replication._client.rpc.tokens import Login
+from aegis_replication._client.sharing.client import SharedClient
+from aegis_replication._client.sharing.dialer import SharedDialer
+from aegis_replication._client.sharing.wishes import not_shared_error, wishes_of
 from aegis_replication._core.consensus.cluster_settings import DefaultLevel
 from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication._core.sharding.engine import ShardedEngine
@@ -38,9 +41,6 @@ from aegis_replication._server.node import Node
 from aegis_replication._server.node.event_streams import BUFFERED_EVENTS_DEFAULT, EventStream
 from aegis_replication._server.offline.restoring import Restored
 from aegis_replication._server.offline.restoring import restore as restore_backup
-from aegis_replication._server.sharing.client import SharedClient
-from aegis_replication._server.sharing.dialer import SharedDialer
-from aegis_replication._server.sharing.wishes import not_shared_error, wishes_of
 from aegis_replication.config.arguments import ConfigLike, config_from_arguments, config_from_raft
 from aegis_replication.config.options import RaftOptions
 from aegis_replication.config.remembered import directory_of

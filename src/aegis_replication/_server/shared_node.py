@@ -4,46 +4,43 @@ import asyncio
 import contextlib
 import faulthandler
 import gc
-import itertools
 import json
 import logging
 import os
-import resource
 import signal
 import sys
 import time
 from importlib import import_module
 from importlib.util import find_spec
-from logging.handlers import RotatingFileHandler
 from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
-from aegis_replication._base.forks import cancel_close_on_fork, close_file_on_fork
+from aegis_replication._base import shared_files
+from aegis_replication._base.forks import cancel_close_on_fork
 from aegis_replication._base.greenlets import threads_are_greenlets
+from aegis_replication._base.shared_files import ORDER_VARIABLE, Answer, SharedFiles
 from aegis_replication._base.thread_pool import run_in_thread
-from aegis_replication._server.assembly import NodeParts
-from aegis_replication._server.embedded import embed
-from aegis_replication._server.local import Database
-from aegis_replication._server.sharing.launch import (
+from aegis_replication._client.sharing.launch import (
     LOCK_DESCRIPTOR,
-    ORDER_VARIABLE,
-    REPORT_DESCRIPTOR,
-    Order,
     report,
     report_takeover,
 )
-from aegis_replication._server.sharing.wishes import SOLE_CLASS, folder_of
+from aegis_replication._client.sharing.record import read_record, write_record
+from aegis_replication._client.sharing.sources import ImportedSources
+from aegis_replication._client.sharing.succession import Description, Order
+from aegis_replication._client.sharing.wishes import SOLE_CLASS, folder_of
+from aegis_replication._server.assembly import NodeParts
+from aegis_replication._server.embedded import embed
+from aegis_replication._server.local import Database
+from aegis_replication._server.shared_process import become_owner, detach, import_classes, open_log
 from aegis_replication.config.arguments import config_from_arguments
-from aegis_replication.config.classes import import_class
 from aegis_replication.config.remembered import stored_identity
-from aegis_replication.errors import AegisError, ConfigError, NodeFailed
+from aegis_replication.errors import AegisError, NodeFailed
 from aegis_replication.shard.catalog import Sharding
 from aegis_replication.state_machine._user.api import StateMachine
-from aegis_replication.storage import sharing
 from aegis_replication.storage.directory import check_identity
-from aegis_replication.storage.sharing import Answer, SharedFiles
 from aegis_replication.transport.unix_clients import UnixClientPort
 
 log: Final = logging.getLogger("aegis.node")
@@ -56,25 +53,29 @@ HUNG_SECONDS: Final = 60.0
 
 _CHECK_SECONDS: Final = 0.1
 _CONNECT_CHECKS: Final = 30  # the further time for an announced client, whose event loop may be busy
-_LOG_BYTES: Final = 1024 * 1024
-_DESCRIPTORS_WANTED: Final = 10_240  # the most that macOS allows
 
 
 class SharedNode:
     """Runs the node of `order` until it has no clients, fails, or must make way for another.
 
-    The constructor imports the classes and checks the settings, so that their errors leave a running node alone.
+    The classes are imported, and the constructor checks the settings, so that their errors leave a running node alone.
     """
 
-    def __init__(self, order: Order) -> None:
-        self._order, self._wishes, self._files = order, order.wishes, SharedFiles(order.root)
+    def __init__(self, order: Order, classes: dict[str, type[StateMachine]]) -> None:
+        self._files, self._sources = SharedFiles(order.root), ImportedSources(order.given_ns)
+        code = order.wishes.code
+        # It reports what it has really imported. A class without a folder tells others not to try it again.
+        places = {
+            name: replace(place, folder=folder_of(classes[name].__module__) if name in classes else "")
+            for name, place in code.classes.items()
+        }
+        self._wishes = replace(order.wishes, code=replace(code, classes=places))
         self._stop = asyncio.Event()
         self._unused_checks = -_CONNECT_CHECKS  # counted, so that a pause of this process doesn't end it
         self._port: UnixClientPort
         self._sockets: dict[str, os.stat_result] = {}  # this node's, by their paths
-        self._database = self._open()
-        self._inodes: dict[str, int] = {}  # of the modules' files
-        self._is_outdated()  # records them
+        self._watchdog: asyncio.TimerHandle | None = None
+        self._database = self._open(dict(classes))
 
     async def run(self) -> None:
         """Take over from a running node, report the start, and stop in the end."""
@@ -84,14 +85,16 @@ class SharedNode:
         if await run_in_thread(files.stop, "stop") is not None:
             report_takeover()
         try:
-            async with database:
+            async with database, contextlib.AsyncExitStack() as running:
+                running.callback(self._end_watchdog)  # a last snapshot may take long
                 [self._port] = [each for each in database.node.client_ports if isinstance(each, UnixClientPort)]
                 self._sockets[files.clients] = os.stat(files.clients)
                 failed = asyncio.ensure_future(database.wait_failed())
                 await _wait_for_replay(database, failed)
                 if failed.done():
                     return  # leaving the block raises the cause
-                control = await asyncio.start_unix_server(self._answer, sock=sharing.bind(files.control))
+                self._save_record()
+                control = await asyncio.start_unix_server(self._answer, sock=shared_files.bind(files.control))
                 self._sockets[files.control] = os.stat(files.control)
                 gc.freeze()  # what was imported and loaded stays: never visit it again
                 cancel_close_on_fork(LOCK_DESCRIPTOR)
@@ -106,17 +109,12 @@ class SharedNode:
 
     async def _serve(self, failed: asyncio.Future[NodeFailed | None]) -> None:
         """Return when the node is to stop."""
-        for count in itertools.count():
-            if self._stop.is_set() or failed.done() or self._is_abandoned():
-                break
-            if count % 10 == 0:  # each call starts a thread
-                _end_if_hung()
+        while not (self._stop.is_set() or failed.done() or self._is_abandoned()):
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._stop.wait(), _CHECK_SECONDS)
-        faulthandler.cancel_dump_traceback_later()
         self._stop.set()
 
-    def _open(self) -> Database:
+    def _open(self, classes: dict[str, type[StateMachine]]) -> Database:
         """Return the database, not yet started. Raises ConfigError, or WrongIdentity."""
         wishes, root = self._wishes, self._files.root
         arguments = {**wishes.settings, "node.data": root}
@@ -126,29 +124,40 @@ class SharedNode:
             node, cluster = arguments.setdefault("cluster.node_id", identity.node), arguments.get("cluster.name")
             check_identity(root, identity, replace(identity, node=str(node), cluster=cluster or identity.cluster))
         raft = {key: tuple(value) if isinstance(value, list) else value for key, value in wishes.raft.items()}
-        classes = self._import_classes()
         sole = classes.pop(SOLE_CLASS, None)
         parts = NodeParts(
             storage=root, machines=[*classes.values()], state_machine=sole, socket_path=self._files.clients
         )
-        return Database(embed(config_from_arguments(None, arguments, (), raft), parts))  # type: ignore[arg-type]
+        member = embed(config_from_arguments(None, arguments, (), raft), parts)  # type: ignore[arg-type]
+        member.on_started = self._on_started
+        return Database(member)
 
-    def _import_classes(self) -> dict[str, type[StateMachine]]:
-        """Return the classes that can be imported, and note the others. Raises ConfigError for a required one."""
-        code, classes = self._wishes.code, {}
-        # The classes of other processes may lie outside of the starter's path.
-        sys.path += sorted({place.folder for place in code.classes.values() if place.folder} - {*sys.path})
-        for name, place in [*code.classes.items()]:
+    async def _on_started(self, _: object) -> None:
+        """Start the watchdog before users' code runs. Opening a large state may have blocked for longer."""
+        self._watch()
+
+    def _watch(self) -> None:
+        """Postpone the watchdog, and hash newly imported files while they are still the imported ones."""
+        _end_if_hung()
+        self._sources.current()
+        self._watchdog = asyncio.get_running_loop().call_later(1.0, self._watch)  # each postponement starts a thread
+
+    def _end_watchdog(self) -> None:
+        """Let the node be blocked for any time from now on."""
+        if self._watchdog is not None:
+            self._watchdog.cancel()
+            faulthandler.cancel_dump_traceback_later()
+
+    def _save_record(self) -> None:
+        """Record this node for later starters, unless the record is that of a later process."""
+        wishes, code, record = self._wishes, self._wishes.code, read_record(self._files, sys.executable)
+        if wishes.opened_ns >= (record["wishes"]["opened_ns"] if record else 1):  # a command's node has 0
+            imported = replace(code, classes={name: each for name, each in code.classes.items() if each.folder})
+            description = Description(replace(wishes, code=imported), self._sources.current())
             try:
-                classes[name] = import_class(place.spec)
-                code.classes[name] = replace(place, folder=place.folder or folder_of(classes[name].__module__))
-            except Exception as error:
-                problem = f"the node of {self._files.root} can't import a class in its own process: {error}"
-                if name in self._order.required:
-                    raise ConfigError(problem) from error
-                log.warning("%s; it runs without that class", problem)
-                code.classes[name] = replace(place, folder="")
-        return classes
+                write_record(self._files, sys.executable, msgspec.to_builtins(description))
+            except OSError as error:
+                log.warning("the launch record can't be saved (%s): other processes will start their own code", error)
 
     def _is_abandoned(self) -> bool:
         """Return whether the node has been without clients for long enough, or can't be reached any more.
@@ -171,25 +180,13 @@ class SharedNode:
             request, answer = (await reader.readline()).decode().strip(), Answer()
             if request == "connect":
                 self._unused_checks = -_CONNECT_CHECKS
-                answer = Answer(is_outdated=self._is_outdated(), wishes=msgspec.to_builtins(self._wishes))
+                answer = Answer(wishes=msgspec.to_builtins(self._wishes), sources=self._sources.current())
             elif request == "stop-if-unused":
                 await asyncio.sleep(0.005)  # the ends of the caller's connections may not have been read yet
             if request == "stop" or (request == "stop-if-unused" and not self._port.open_connections):
                 self._stop.set()
             answer = replace(answer, is_stopping=self._stop.is_set())
             writer.write(json.dumps(msgspec.to_builtins(answer)).encode() + b"\n")  # a path need not be UTF-8
-
-    def _is_outdated(self) -> bool:
-        """Return whether the file of an imported module has changed since this process was started."""
-        now_ns = time.time_ns()  # a later time comes from another clock, and would restart the node again and again
-        is_outdated = False
-        for module in [*sys.modules.values()]:
-            with contextlib.suppress(OSError, TypeError, KeyError):  # a built-in or zipped module has no file
-                found = os.stat(path := vars(module)["__file__"])
-                is_outdated |= self._inodes.setdefault(path, found.st_ino) != found.st_ino  # a folder was swapped
-                # Not the modification time, which archives and reproducible builds set.
-                is_outdated |= self._order.given_ns <= found.st_ctime_ns <= now_ns
-        return is_outdated
 
 
 def _end_if_hung() -> None:
@@ -208,30 +205,20 @@ async def _wait_for_replay(database: Database, failed: asyncio.Future[NodeFailed
             return
 
 
-def _raise_descriptor_limit() -> None:
-    """Allow enough open files for all clients. The starter's limit is meant for one process's connections."""
-    with contextlib.suppress(ValueError, OSError):
-        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-        if 0 <= soft < _DESCRIPTORS_WANTED:
-            wanted = _DESCRIPTORS_WANTED if hard == resource.RLIM_INFINITY else min(hard, _DESCRIPTORS_WANTED)
-            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
-
-
 def main() -> None:
     """Run the node that the environment describes."""
-    os.setsid()  # the end of the program's terminal isn't the end of the other programs
-    for descriptor in (REPORT_DESCRIPTOR, LOCK_DESCRIPTOR):
-        os.set_inheritable(descriptor, False)
-        close_file_on_fork(descriptor)
     order = msgspec.convert(json.loads(os.environ[ORDER_VARIABLE]), Order)
-    _raise_descriptor_limit()
-    handler = RotatingFileHandler(SharedFiles(order.root).log, maxBytes=_LOG_BYTES, backupCount=1)
-    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s", handlers=[handler])
-    logging.captureWarnings(True)
-    sys.stderr = sys.stdout  # discarded, since it would grow the log without a limit; a crash still writes there
+    files = SharedFiles(order.root)
     try:
+        detach(order)
+        if order.owner is None:
+            open_log(files)
         _end_if_hung()
-        node = SharedNode(order)
+        classes = import_classes(order)
+        if order.owner is not None:
+            become_owner(files, *order.owner)
+            open_log(files)
+        node = SharedNode(order, classes)
         faulthandler.cancel_dump_traceback_later()  # a large state may need longer to load
         # A class's module may have patched threads for gevent, after which uvloop no longer finds the main thread.
         uses_uvloop = find_spec("uvloop") and not threads_are_greenlets()

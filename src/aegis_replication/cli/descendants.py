@@ -16,7 +16,7 @@ from itertools import filterfalse
 from pathlib import Path
 from typing import Final
 
-from aegis_replication.storage.sharing import PROCESS_NAME
+from aegis_replication._base.shared_files import PROCESS_NAME
 
 _PR_SET_PDEATHSIG: Final = 1
 _PR_SET_CHILD_SUBREAPER: Final = 36

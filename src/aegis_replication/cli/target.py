@@ -8,6 +8,9 @@ from typing import Annotated
 
 from cyclopts import Parameter
 
+from aegis_replication._base import shared_files
+from aegis_replication._base.paths import absolute_path
+from aegis_replication._base.shared_files import SharedFiles
 from aegis_replication._client.client import Client, connect
 from aegis_replication._client.rpc.blocking import Connect
 from aegis_replication._client.rpc.endpoints import parse_endpoints
@@ -16,8 +19,6 @@ from aegis_replication._tools.demo.control import expand_demo_addresses
 from aegis_replication.cli.loops import Result, run
 from aegis_replication.cli.options import COMMON_OPTIONS_GROUP, Format
 from aegis_replication.errors import InvalidArgument
-from aegis_replication.storage import sharing
-from aegis_replication.storage.sharing import SharedFiles
 from aegis_replication.transport.kinds import kind_of, with_scheme
 from aegis_replication.transport.tls import Tls
 
@@ -103,15 +104,20 @@ class Target:
     def connect_socket(self) -> Connect:
         """Return how a blocking request reaches the node of --directory, which must be running; None without one."""
         path = SharedFiles(os.path.abspath(self.directory)).clients
-        return partial(sharing.connect, path, self.request_seconds) if self.directory else None
+        return partial(shared_files.connect, path, self.request_seconds) if self.directory else None
 
     def connect(self) -> Client:
         """Return a client of that cluster."""
         if self.directory:
-            from aegis_replication._server.sharing.client import client_of  # few commands need the server's modules
+            # Few commands need these modules.
+            from aegis_replication._client.sharing.client import client_of
+            from aegis_replication._client.sharing.dialer import no_database_error
+            from aegis_replication.config.remembered import stored_identity
 
             self.addresses()  # checks the timeout
-            return client_of(self.directory, self.cluster, self.request_seconds, self.token)
+            if (identity := stored_identity(root := absolute_path(self.directory))) is None:
+                raise no_database_error(root)
+            return client_of(root, identity.node, self.cluster, self.request_seconds, self.token)
         return connect(
             self.url(",".join(self.addresses())),
             cluster=self.cluster,

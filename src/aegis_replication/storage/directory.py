@@ -4,14 +4,19 @@ import contextlib
 import logging
 import os
 import secrets
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 from zlib import crc32
 
 import msgspec
 
 from aegis_replication._base.ids import CATALOG_GROUP, FIRST_SHARD, OWN_GROUP, GroupId
+from aegis_replication._base.paths import IDENTITY_NAME as IDENTITY_NAME
+from aegis_replication._base.paths import absolute_path as absolute_path
+from aegis_replication._base.paths import has_identity as has_identity
+from aegis_replication._base.paths import storage_errors as storage_errors
 from aegis_replication._base.renamed import Renamed
+from aegis_replication._base.shared_files import SharedFiles
 from aegis_replication.errors import (
     UNDECODABLE,
     AegisError,
@@ -32,14 +37,12 @@ from aegis_replication.storage.files import Files, RealFiles, is_full, opened
 from aegis_replication.storage.flush_policy import FlushPolicy
 from aegis_replication.storage.recycling import Recycler
 from aegis_replication.storage.segments import SEGMENT_BYTES, SegmentFiles
-from aegis_replication.storage.sharing import SharedFiles
 from aegis_replication.storage.snapshots import FileSnapshots
 from aegis_replication.storage.wal import Wal
 from aegis_replication.storage.wal_opening import create_log, find_log, resume_log
 
 log = logging.getLogger("aegis.storage")
 
-IDENTITY_NAME: Final = "identity"
 LOCK_NAME: Final = "lock"
 LOG_NAME: Final = "log"
 SNAPSHOTS_NAME: Final = "snapshots"
@@ -311,15 +314,6 @@ class DirectoryStorage:
 # --- the directory itself -------------------------------------------------------------------------------------------
 
 
-@contextlib.contextmanager
-def storage_errors(path: str) -> Iterator[None]:
-    """Raise an OSError in the block as a StorageError that names the path and says what to do."""
-    try:
-        yield
-    except OSError as error:
-        raise StorageError(f"{error.filename or path}: {error.strerror or error}: {cure_of(error)}") from error
-
-
 def make_directories(files: Files, root: str) -> None:
     """Make a directory and its missing parents, durably but for the name of `root` itself."""
     try:
@@ -338,6 +332,17 @@ def take_lock(files: Files, root: str, *, shared: bool = False) -> int:
 
     A `shared` lock is for reading: several processes can have it at once, while no node runs on the directory.
     """
+    try:
+        return _take_lock(files, root, shared)
+    except DirectoryInUse:
+        # The node of a shared directory can't be asked to stop while it starts, and its starter may have gone.
+        if not (isinstance(files, RealFiles) and SharedFiles(root).wait_for_start()):
+            raise
+    return _take_lock(files, root, shared)
+
+
+def _take_lock(files: Files, root: str, shared: bool) -> int:
+    """Do as `take_lock`, without waiting for a node that starts."""
     path = f"{root}/{LOCK_NAME}"
     own = f"{os.getpid()} {_PROCESS_TOKEN}"
     owner = None if shared else own.encode()
@@ -346,7 +351,7 @@ def take_lock(files: Files, root: str, *, shared: bool = False) -> int:
     except BlockingIOError as error:
         answer = SharedFiles(root).stop() if isinstance(files, RealFiles) else None
         if answer is not None and answer.is_stopping:  # the last process that shared it has just ended
-            return take_lock(files, root, shared=shared)
+            return _take_lock(files, root, shared)
         if answer is not None:
             raise DirectoryInUse(
                 f"{root} is in use by processes that share it: open it with shared=True here too, or give a command "
@@ -424,25 +429,6 @@ def _initialize_directory(
 def holds_data(root: str) -> bool:
     """Return whether the path may hold a node's data. True for a non-directory, so that `open` can refuse it."""
     return os.path.lexists(root) and (not os.path.isdir(root) or bool({IDENTITY_NAME, LOG_NAME} & {*os.listdir(root)}))
-
-
-def has_identity(root: str | os.PathLike[str]) -> bool:
-    """Return whether the path is already a data directory. If not, a starting node creates one there."""
-    return os.path.exists(os.path.join(root, IDENTITY_NAME))
-
-
-def absolute_path(path: str | os.PathLike[str]) -> str:
-    """Return `path` independent of the working directory, which may be deleted later.
-
-    Unlike `abspath`, resolve only a leading "..": a later one may follow a link, but the working directory has none.
-    """
-    if os.path.isabs(path):
-        return os.fspath(path)
-    start = os.getcwd()
-    steps = os.fspath(path).split(os.sep)
-    while steps and steps[0] in (os.curdir, os.pardir):
-        start = os.path.normpath(os.path.join(start, steps.pop(0)))
-    return os.path.join(start, *steps)
 
 
 def parent_of(path: str) -> str:

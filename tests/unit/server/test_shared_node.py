@@ -7,11 +7,11 @@ from unittest.mock import Mock
 import pytest
 
 import aegis_replication as aegis
+from aegis_replication._base.shared_files import Answer, SharedFiles
+from aegis_replication._client.sharing.launch import Order
+from aegis_replication._client.sharing.wishes import ClassPlace, Code, Wishes, wishes_of
 from aegis_replication._server import shared_node
 from aegis_replication._server.shared_node import SharedNode
-from aegis_replication._server.sharing.launch import Order
-from aegis_replication._server.sharing.wishes import ClassPlace, Code, Wishes, wishes_of
-from aegis_replication.storage.sharing import Answer, SharedFiles
 from tests.support.class_deploys import LOGGED_CALLS
 from tests.support.stored_shards import _quick_disks  # noqa: F401
 

@@ -11,13 +11,13 @@ import msgspec
 import pytest
 
 import aegis_replication as aegis
+from aegis_replication._base.shared_files import Answer, SharedFiles
+from aegis_replication._client.sharing import dialer
+from aegis_replication._client.sharing.dialer import SharedDialer
+from aegis_replication._client.sharing.launch import ORDER_VARIABLE, REPORT_DESCRIPTOR
+from aegis_replication._client.sharing.wishes import ClassPlace, Code, Wishes
 from aegis_replication._server.shared_node import SharedNode
-from aegis_replication._server.sharing import dialer
-from aegis_replication._server.sharing.dialer import SharedDialer
-from aegis_replication._server.sharing.launch import ORDER_VARIABLE, REPORT_DESCRIPTOR
-from aegis_replication._server.sharing.wishes import ClassPlace, Code, Wishes
 from aegis_replication.errors import ConfigError, DirectoryInUse, NodeFailed, StorageError, Unavailable
-from aegis_replication.storage.sharing import Answer, SharedFiles
 
 
 def process(opened, *classes):

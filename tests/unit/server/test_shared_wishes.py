@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from aegis_replication._server.sharing.wishes import ClassPlace, Code, Wishes, own_code
+from aegis_replication._client.sharing.wishes import ClassPlace, Code, Wishes, own_code
 from aegis_replication.errors import ConfigError
 
 

@@ -229,6 +229,14 @@ class Exchange:
         if not call.future.done():
             call.future.set_exception(error)
 
+    def fail_unsent(self, why: str) -> None:
+        """End the calls that wait for a connection, as if they had timed out. Those that may be applied go on."""
+        for child in self._children:
+            child.fail_unsent(why)
+        for call in [each for each in self.calls.values() if each.link is None and not each.may_have_applied]:
+            self.fail(call, Unavailable(f"{call.what}: {why}"))
+        self.on_calls_ended()
+
     def call_after_ended(self, function: Callable[[], None]) -> None:
         """Call `function` once, after the next calls have completed and freed capacity."""
         self._after_ended[function] = None

@@ -31,8 +31,8 @@ _slots: "WeakValueDictionary[tuple[int, str], asyncio.Semaphore]" = WeakValueDic
 class Dialer(Protocol):
     """Opens connections to the client ports of nodes.
 
-    It may also have `open_channel(login, link, seconds)`, and `dial_through(tunnel, node, address, on_replies,
-    on_lost)`.
+    It may also have `open_channel(login, link, seconds)`, `dial_through(tunnel, node, address, on_replies, on_lost)`,
+    and `explain_silence()`.
     """
 
     async def dial(self, address: str, *, timeout: float, on_replies: OnReplies, on_lost: OnLost) -> ClientConnection:
@@ -190,6 +190,8 @@ class Links:
                 attempt.result()
         if ended:
             raise Unavailable(f"{address} closed the connection")
+        if explain_silence := getattr(self._dialer, "explain_silence", None):
+            raise Unavailable(explain_silence())
         timeout = round(timeout, 2)
         why = no_answer(address, timeout) if ":" in address else f"no answer within {timeout:g} s"
         raise Unavailable(f"{address}: {why}: is a node running there?")

@@ -6,13 +6,12 @@ from aegis_replication._base.forks import notice_fork
 from aegis_replication._base.ids import NodeId
 from aegis_replication._base.short_paths import move_to_loop
 from aegis_replication._client.client import Client
+from aegis_replication._client.rpc.address_book import AddressBook
 from aegis_replication._client.rpc.tokens import Login
 from aegis_replication._client.sharding.shards import ShardedRouter
-from aegis_replication._server.sharing.dialer import SharedDialer, no_database_error
-from aegis_replication._server.sharing.wishes import Wishes, own_code
-from aegis_replication.config.remembered import stored_identity
+from aegis_replication._client.sharing.dialer import SharedDialer
+from aegis_replication._client.sharing.wishes import Wishes, own_code
 from aegis_replication.errors import Unavailable
-from aegis_replication.storage.directory import absolute_path
 
 
 class SharedClient(Client):
@@ -23,6 +22,13 @@ class SharedClient(Client):
     def __init__(self, dialer: SharedDialer, node: NodeId, timeout: float, token: str) -> None:
         Client.__init__(self, dialer, [node], login=Login(token, insecure=True), timeout=timeout, on_close=dialer.leave)
         self._dialer = dialer
+
+    def _assemble(self, addresses: AddressBook) -> None:
+        """Make the connections and sessions, also in a forked child, and let the dialer use them."""
+        super()._assemble(addresses)
+        dialer = self._connector.dialer
+        assert isinstance(dialer, SharedDialer), "a shared client with another dialer"
+        dialer.identity, dialer.on_failed = self._connector.identity, self._exchange.fail_unsent
 
     async def _route(self, request: object, timeout: float | None) -> tuple[ShardedRouter, float]:
         """Route as any client does. The first call waits for the node's start, which may load a large state.
@@ -42,10 +48,6 @@ class SharedClient(Client):
             raise
 
 
-def client_of(directory: str, cluster: str, timeout: float, token: str) -> Client:
-    """Return a client of an existing shared directory, which takes the running node as it is."""
-    root = absolute_path(directory)
-    if (identity := stored_identity(root)) is None:
-        raise no_database_error(root)
-    dialer = SharedDialer(root, Wishes(code=own_code()), cluster, creates=False)
-    return SharedClient(dialer, identity.node, timeout, token)
+def client_of(root: str, node: NodeId, cluster: str, timeout: float, token: str) -> Client:
+    """Return a client of an existing shared directory, which takes the running or the recorded node as it is."""
+    return SharedClient(SharedDialer(root, Wishes(code=own_code()), cluster, creates=False), node, timeout, token)

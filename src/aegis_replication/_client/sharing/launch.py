@@ -8,24 +8,24 @@ import os
 import posix
 import signal
 import socket
-import time
 from typing import Final
 
 import msgspec
 
 from aegis_replication import errors
 from aegis_replication._base.forks import close_socket_on_fork
+from aegis_replication._base.shared_files import ORDER_VARIABLE, PROCESS_NAME, SharedFiles, open_unlinked
 from aegis_replication._base.thread_pool import run_in_thread
-from aegis_replication._server.sharing.wishes import Wishes
+from aegis_replication._client.sharing.succession import Order
 from aegis_replication.errors import AegisError, ConfigError, NodeFailed, StorageError, Unavailable
-from aegis_replication.storage.sharing import PROCESS_NAME, SharedFiles
-
-ORDER_VARIABLE: Final = "AEGIS_SHARED_NODE"
-"""In the node's process, the environment variable with its `Order`."""
 
 REPORT_DESCRIPTOR, LOCK_DESCRIPTOR = 3, 4
 
 _TAKEOVER: Final = b"+"  # may precede the report's line
+_LOG_TAIL_BYTES: Final = 8192
+
+# These change what a program does, and one starter's flags must not decide that for all processes.
+_FLAG_VARIABLES: Final = ("PYTHONOPTIMIZE", "PYTHONWARNINGS", "PYTHONINSPECT")
 
 # The first fork detaches the node, so that no server takes it for one of its workers. Such a server also lets its
 # children inherit its listening sockets, which the node must not keep open. Start-up hooks, such as a debugger's, have
@@ -43,21 +43,16 @@ from aegis_replication._server.shared_node import main
 main()"""
 
 
-class Order(msgspec.Struct, frozen=True):
-    """The directory and the wishes that a starter passes to the node's process."""
-
-    root: str
-    wishes: Wishes
-    required: tuple[str, ...] = ()  # the classes that it must import; the others may belong to a removed release
-    given_ns: int = msgspec.field(default_factory=time.time_ns)
-
-
 class Launch:
     """A node's process that is starting. It keeps a copy of `start_lock` until it serves. Raises OSError."""
 
     def __init__(self, files: SharedFiles, order: Order, start_lock: int) -> None:
         self._files, python = files, order.wishes.code.python
         self.has_taken_over = False  # whether it has stopped a running node
+        # Root writes no file in another user's directory. The node opens its log once it is that user.
+        log = files.log if order.owner is None else os.devnull
+        self._log_start = os.path.getsize(files.log) if os.path.isfile(files.log) else 0
+        environment = {name: value for name, value in os.environ.items() if name not in _FLAG_VARIABLES}
         self._report, far = socket.socketpair()
         close_socket_on_fork(self._report)
         with far, contextlib.ExitStack() as copies, contextlib.ExitStack() as on_error:
@@ -72,13 +67,13 @@ class Launch:
             self._pid = posix.posix_spawn(
                 python,
                 [python, "-P", "-c", _BOOTSTRAP, PROCESS_NAME, files.root],
-                {**os.environ, ORDER_VARIABLE: json.dumps(msgspec.to_builtins(order))},
+                {**environment, ORDER_VARIABLE: json.dumps(msgspec.to_builtins(order))},
                 file_actions=[
                     *actions,
                     # With the program's own output, a parent that reads it would wait for the node.
                     (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0),
                     (os.POSIX_SPAWN_OPEN, 1, os.devnull, os.O_WRONLY, 0),
-                    (os.POSIX_SPAWN_OPEN, 2, files.log, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600),
+                    (os.POSIX_SPAWN_OPEN, 2, log, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600),
                 ],
                 setpgroup=0,  # Ctrl-C is meant for the program
                 setsigmask=(),
@@ -96,9 +91,20 @@ class Launch:
         await reaped
         self.has_taken_over, line = line.startswith(_TAKEOVER), line.removeprefix(_TAKEOVER)
         if not line.endswith(b"\n"):
-            raise Unavailable(f"the node of {self._files.root} has ended while it started: see {self._files.log}")
+            root, log = self._files.root, self._files.log
+            raise Unavailable(f"the node of {root} has ended while it started{self._last_words()}: see {log}")
         if failure := json.loads(line):
             raise _error_of(*failure)
+
+    def _last_words(self) -> str:
+        """Return the line in which Python has logged why the process ends, in parentheses; "" if there is none."""
+        lines: list[str] = []
+        with contextlib.suppress(OSError), open(self._files.log, "rb", opener=open_unlinked) as log:
+            log.seek(max(self._log_start, os.fstat(log.fileno()).st_size - _LOG_TAIL_BYTES))
+            lines = log.read(_LOG_TAIL_BYTES).decode(errors="replace").splitlines()
+        unindented = [line for line in lines if line[:1].isalpha()]  # unlike frames, and the node's own dated lines
+        causes = [line for line in unindented if line.startswith(("Fatal Python error", "Timeout ("))] or unindented
+        return f" ({causes[-1][:300]})" if causes else ""
 
 
 def report_takeover() -> None:

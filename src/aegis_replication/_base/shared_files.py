@@ -1,6 +1,7 @@
 """The files through which processes find the node of a shared directory. docs/data-files.md lists them."""
 
 import contextlib
+import fcntl
 import json
 import os
 import socket
@@ -19,10 +20,14 @@ Request: TypeAlias = Literal["state", "connect", "stop", "stop-if-unused"]
 PROCESS_NAME: Final = "aegis-shared-node"
 """The last argument but one of a node's process, by which it is found. The directory follows."""
 
+ORDER_VARIABLE: Final = "AEGIS_SHARED_NODE"
+"""In the node's process, the environment variable with its `Order`."""
+
 _SOCKET_PATH_BYTES_MAX: Final = 100  # macOS allows 103, and Linux 107
 _ANSWER_SECONDS: Final = 2.0
-_ANSWER_BYTES_MAX: Final = 1024 * 1024
+_ANSWER_BYTES_MAX: Final = 16 * 1024 * 1024
 _STOP_SECONDS: Final = 60.0  # a node that stops may first have to write a snapshot
+_START_SECONDS: Final = 10.0
 _POLL_SECONDS: Final = 0.005
 
 
@@ -30,8 +35,8 @@ class Answer(msgspec.Struct, frozen=True):
     """A node's answer to a control request, which is sent as one line of JSON."""
 
     is_stopping: bool = False
-    is_outdated: bool = False  # whether the file of a module that it has imported has changed
     wishes: dict[str, Any] = {}
+    sources: dict[str, str] = {}  # the digest of each file that it has imported; release 0.2.0 reports none
     is_stalled: bool = False  # stands for no answer in time
 
 
@@ -42,6 +47,28 @@ class SharedFiles:
         self.root, self.folder = root, f"{root}/shared"
         self.clients, self.control = f"{self.folder}/clients", f"{self.folder}/control"
         self.start_lock, self.log = f"{self.folder}/start.lock", f"{self.folder}/node.log"
+        self.record = f"{self.folder}/launch"
+
+    @property
+    def is_own(self) -> bool:
+        """Whether this process is the directory's node."""
+        return bool(json.loads(os.environ.get(ORDER_VARIABLE, "{}")).get("root") == self.root)
+
+    def make_folder(self) -> None:
+        """Create the folder of the sockets and locks, and its missing parents. Raises OSError."""
+        _make_durably(self.root)
+        os.makedirs(self.folder, 0o700, exist_ok=True)
+
+    def wait_for_start(self) -> bool:
+        """If another process is starting as the node, wait a while until it serves or has ended, and return True."""
+        deadline = time.monotonic() + _START_SECONDS
+        with contextlib.suppress(OSError), open(self.start_lock, "rb", opener=open_unlinked) as lock:
+            if not (self.is_own or try_lock(lock.fileno())):
+                while not try_lock(lock.fileno()) and time.monotonic() < deadline:
+                    time.sleep(_POLL_SECONDS)
+                time.sleep(_POLL_SECONDS)  # a process that ends releases its locks one after the other
+                return True
+        return False
 
     def ask(self, request: Request) -> Answer | None:
         """Send a control request, and return the node's answer; None if no node listens. Raises OSError."""
@@ -65,6 +92,35 @@ class SharedFiles:
                     time.sleep(_POLL_SECONDS)
                     state = self.ask("state")
         return answer
+
+
+def open_unlinked(path: str, flags: int) -> int:
+    """Open a file that may be another user's, and so may be a symbolic link or a pipe. Neither is followed."""
+    return os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK, 0o600)
+
+
+def try_lock(descriptor: int) -> bool:
+    """Lock a file if it is free, and return whether it was."""
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
+
+
+def _make_durably(path: str) -> None:
+    """Create a directory and its missing parents, and flush their names."""
+    if os.path.isdir(path):
+        return
+    _make_durably(parent := os.path.dirname(path))
+    with contextlib.suppress(FileExistsError):
+        os.mkdir(path, 0o700)
+    with contextlib.suppress(PermissionError):  # the parent may be writable, but not readable
+        descriptor = os.open(parent, os.O_RDONLY)
+        try:
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
 
 
 def connect(path: str, seconds: float) -> socket.socket:

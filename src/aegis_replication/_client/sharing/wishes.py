@@ -1,8 +1,7 @@
-"""The settings and code that processes need in a shared directory's node, and the rules for merging them.
+"""The settings and code that processes need in a shared directory's node, and how they are merged.
 
 Processes of two releases overlap during a reload, and a script may give fewer arguments than the application. The node
-therefore gets the union of what they ask for, and the process that was opened later settles each conflict. A merge
-never takes anything back, so processes can't replace each other's node in turn.
+therefore gets the union of what they ask for, and the process that was opened later settles each conflict.
 """
 
 import contextlib
@@ -17,6 +16,9 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
+from aegis_replication._base.paths import absolute_path
+from aegis_replication._base.shared_files import SharedFiles
+from aegis_replication._client.sharing.record import read_record
 from aegis_replication.errors import ConfigError
 
 SOLE_CLASS: Final = ""
@@ -45,14 +47,19 @@ class Code(msgspec.Struct, frozen=True):
     package: str = ""  # the folder that holds this package
     classes: dict[str, ClassPlace] = {}  # by the names under which their instances are stored
     opened_ns: int = 0  # of the process that has supplied it
+    working_directory: str = ""  # of that process; release 0.2.0 gives none
 
-    def imported(self) -> set[str]:
-        """Return the names of the classes, but for those that a node couldn't import."""
-        return {name for name, place in self.classes.items() if place.folder}
+    def folders(self) -> set[str]:
+        """Return the folders of the classes, but for those that a node couldn't import."""
+        return {place.folder for place in self.classes.values() if place.folder}
+
+    def outranks(self, other: "Code") -> bool:
+        """Return whether this code is the later one. Code with classes prevails: its path can import them."""
+        return (bool(self.classes), self.opened_ns) > (bool(other.classes), other.opened_ns)
 
     def merged(self, other: "Code") -> "Code":
-        """Return the later code, with the classes of both. Code with classes prevails: its path can import them."""
-        first, last = sorted((other, self), key=lambda code: (bool(code.classes), code.opened_ns))
+        """Return the code that outranks the other, or else this one, with the classes of both."""
+        first, last = (self, other) if other.outranks(self) else (other, self)
         return replace(last, classes={**first.classes, **last.classes})
 
 
@@ -71,21 +78,15 @@ class Wishes(msgspec.Struct, frozen=True):
         return Wishes({**first.settings, **last.settings}, raft, self.code.merged(other.code), last.opened_ns)
 
     def conflict_with(self, running: "Wishes") -> str:
-        """Return why no node should serve both these wishes and those of the `running` one; "" if one can.
-
-        If neither process had all classes, neither could open the directory alone later.
-        """
-        own, theirs = self.code.classes.keys(), running.code.imported()
-        if (SOLE_CLASS in own and SOLE_CLASS not in theirs) or (own - theirs and theirs - own):
+        """Return why no node can serve both these wishes and those of the `running` one; "" if one can."""
+        own, theirs = self.code.classes.keys(), running.code.classes.keys()
+        if own and (SOLE_CLASS in own) != (SOLE_CLASS in theirs):
             return f"this process has {_listed(own)}, but the others have {_listed(theirs)}"
         return ""
 
-    def is_met_by(self, running: "Wishes", is_outdated: bool) -> bool:
-        """Return whether the node that runs for `running` will do. It `is_outdated` if its files have changed."""
-        wanted = running.merged(self)
-        if is_outdated and wanted.code.opened_ns != running.code.opened_ns:
-            return False
-        return wanted._essence() == running._essence()
+    def is_met_by(self, running: "Wishes") -> bool:
+        """Return whether merging these wishes into those of a running node changes no setting, class or folder."""
+        return running.merged(self)._essence() == running._essence()
 
     def _essence(self) -> tuple[object, ...]:
         """Return the parts whose change is worth a restart."""
@@ -104,27 +105,31 @@ def wishes_of(
         classes[SOLE_CLASS] = _place_of(state_machine)
     settings = {key: given[key] for key in given.keys() & _SHARED_SETTINGS}
     encoded = msgspec.json.encode((settings, dict(raft)), order="sorted")
-    opened_ns = first_opened_ns(os.path.abspath(given["node.data"]), encoded, *machines, state_machine)
+    opened_ns = first_opened_ns(absolute_path(given["node.data"]), encoded, *machines, state_machine)
     settings, raft = msgspec.json.decode(encoded)  # as JSON returns them, so that they equal what a node reports
     return Wishes(settings, dict(raft), replace(own_code(), classes=classes, opened_ns=opened_ns), opened_ns)
 
 
 @functools.lru_cache
-def first_opened_ns(*arguments: object) -> int:
+def first_opened_ns(root: str, *arguments: object) -> int:
     """Return when this process first opened a directory with `arguments`.
 
     An old worker that opens it anew for each task must not count as later than the workers of the next release.
+    The time is later than the recorded one, even if the clock was set back.
     """
-    return time.time_ns()
+    record = read_record(SharedFiles(root), interpreter())
+    return max(time.time_ns(), 1 + int(record["wishes"]["opened_ns"]) if record else 0)
 
 
 def own_code() -> Code:
     """Return this process's code, without classes. Raises ConfigError if its Python can't be found."""
-    import_path = []
+    import_path, working_directory = [], "/"
+    with contextlib.suppress(FileNotFoundError):
+        working_directory = os.getcwd()
     for each in sys.path:
         with contextlib.suppress(FileNotFoundError):  # the working directory may change, or be deleted already
             import_path.append(os.path.realpath(each))  # a link may be moved to the next release
-    return Code(_interpreter(), tuple(import_path), folder_of(__name__))
+    return Code(interpreter(), tuple(import_path), folder_of(__name__), working_directory=working_directory)
 
 
 def not_shared_error(argument: str) -> ConfigError:
@@ -160,10 +165,11 @@ def folder_of(name: str) -> str:
     return os.path.realpath(folders[min(depth, len(folders) - 1)])
 
 
-def _interpreter() -> str:
+def interpreter() -> str:
     """Return the path of this program's Python. In a server that embeds Python, `sys.executable` is that server."""
     if os.path.basename(sys.executable or "").lower().startswith(("python", "pypy")):
-        return sys.executable
+        folder, name = os.path.split(sys.executable)  # only the file's own link tells its virtual environment
+        return os.path.join(os.path.realpath(folder), name) if os.path.isabs(folder) else sys.executable
     name = f"python{sys.version_info.major}.{sys.version_info.minor}"
     for prefix in (sys.prefix, sys.base_prefix):
         if os.access(path := f"{prefix}/bin/{name}", os.X_OK):

@@ -1,0 +1,225 @@
+"""The connections to the node of a shared directory. Whoever finds no suitable node running starts one."""
+
+import asyncio
+import contextlib
+import os
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from aegis_replication._base import shared_files
+from aegis_replication._base.forks import cancel_close_on_fork, close_file_on_fork
+from aegis_replication._base.paths import IDENTITY_NAME, has_identity, storage_errors
+from aegis_replication._base.shared_files import SharedFiles, open_unlinked, try_lock
+from aegis_replication._base.thread_pool import run_in_thread
+from aegis_replication._client.client import TcpDialer
+from aegis_replication._client.rpc.address_book import ClusterIdentity
+from aegis_replication._client.rpc.channel import SocketChannel
+from aegis_replication._client.rpc.links import Channel, Link, ignore_error
+from aegis_replication._client.rpc.tokens import Login
+from aegis_replication._client.sharing.launch import Launch
+from aegis_replication._client.sharing.record import read_record
+from aegis_replication._client.sharing.succession import Description, Order, orders_for, will_do
+from aegis_replication._client.sharing.wishes import Wishes
+from aegis_replication.errors import AegisError, ConfigError, DirectoryInUse, StorageError, Unavailable
+from aegis_replication.transport.client_connection import ClientConnection, OnLost, OnReplies, connect_socket
+
+_POLL_SECONDS: Final = 0.01
+_RETRY_SECONDS: Final = 1.0  # after a failed start; calls get its error meanwhile
+_RETRY_TAKEOVER_SECONDS: Final = 60.0  # after one that had stopped the node of other processes, and so paused them
+
+_TRANSIENT: Final = (Unavailable, DirectoryInUse)
+"""The errors of a start that was killed, or found the directory still held by a killed node."""
+
+
+class SharedDialer(TcpDialer):
+    """Connects a client to the node of the directory `root`, whatever the address. Only it `creates` a missing one."""
+
+    def __init__(self, root: str, wishes: Wishes, cluster: str = "", *, creates: bool = True) -> None:
+        super().__init__(cluster)
+        self.files = SharedFiles(os.path.realpath(root))  # a link in a release's folder is removed with the release
+        self._wishes, self._creates = wishes, creates
+        self._has_served = False  # whether a node was reached. The directory must then not be created again.
+        self.identity = ClusterIdentity()  # of the database that the client has used
+        self.on_failed: Callable[[str], None] = lambda why: None  # hears why waiting for a node is useless
+        self.failure: AegisError | None = None  # of the last start, until a node is reached
+        self._retry_at = self._retry_takeover_at = 0.0
+        self._starting: asyncio.Task[None] | None = None  # shared by concurrent calls, and outlasts cancelled ones
+
+    async def dial(self, address: str, *, timeout: float, on_replies: OnReplies, on_lost: OnLost) -> ClientConnection:
+        """Return a connection to the node. Raises Unavailable."""
+        try:
+            await self.ensure_node()
+            async with asyncio.timeout(timeout):
+                connected = shared_files.connect(self.files.clients, 0)
+                connection = await connect_socket(connected, self.files.root, self._hello, on_replies, on_lost)
+            if connection.hello.origin and self.identity.cluster_id not in (0, connection.hello.origin):
+                connection.close()
+                raise self._removed_error()
+            return connection
+        except OSError as error:
+            raise Unavailable(f"the node of {self.files.root} doesn't answer ({error!r}): try again") from None
+        except AegisError as error:
+            if not isinstance(error, _TRANSIENT):
+                self.on_failed(str(error))
+            raise Unavailable(str(error)) from error
+
+    def explain_silence(self) -> str:
+        """Say why `dial` hasn't returned yet."""
+        cause = f"see {self.files.log}" if self.failure is None else f"its last start has failed: {self.failure}"
+        return f"the node of {self.files.root} is starting, or doesn't answer: {cause}"
+
+    async def open_channel(self, login: Login, link: Link, seconds: float) -> Channel | None:
+        """Return a caller's socket to the node; None under gevent, whose sockets differ."""
+        if "gevent.monkey" in sys.modules:
+            return None
+        connect = partial(shared_files.connect, self.files.clients, seconds)
+        return await run_in_thread(SocketChannel, link, login, None, seconds, connect)
+
+    async def leave(self) -> None:
+        """After the client has closed, stop the node unless other clients use it."""
+        if self._starting is not None and self._starting.get_loop() is asyncio.get_running_loop():
+            self._starting.cancel()
+        await run_in_thread(self.files.stop)
+
+    async def ensure_node(self) -> None:
+        """Return when a suitable node runs. Raises the error of a node that can't start, such as StorageError."""
+        if self.files.is_own:
+            raise ConfigError(
+                "the node's process imports this module for its classes, so it can't use the database while it is "
+                "imported: move the classes to a module of their own"
+            )
+        loop, task = asyncio.get_running_loop(), self._starting
+        if task is None or task.done() or task.get_loop() is not loop:  # as in a forked child
+            task = self._starting = loop.create_task(self._reach_node())
+            task.add_done_callback(ignore_error)
+        await asyncio.wait([task])
+        if task.cancelled():
+            raise Unavailable("this database is closed: call open() again")
+        if isinstance(error := task.exception(), AegisError):
+            raise _copy_of(error)
+        task.result()
+
+    async def _reach_node(self) -> None:
+        """Start or replace the node if that is necessary, and no other process does it first."""
+        with storage_errors(self.files.root):
+            if await run_in_thread(self._plan) and not await self._start_node():
+                await self._start_node(is_fallback=True)
+        self.failure, self._has_served = None, True
+
+    def _plan(self) -> list[Order]:
+        """Return the nodes to try in turn; none if the running one is to be used. Blocks, and raises OSError."""
+        own, root, answer = self._wishes, self.files.root, self.files.ask("connect")
+        if answer is not None and answer.is_stalled:
+            raise Unavailable(f"the node of {root} doesn't answer: it is paused or overloaded")
+        running = None
+        if answer is not None and not answer.is_stopping:
+            running = Description(msgspec.convert(answer.wishes, Wishes), answer.sources)
+            if will_do(own, running):
+                return []
+            if (obstacle := self._obstacle_to_replacing(running.wishes)) is not None:
+                if (stopped := self.files.stop()) is not None and not stopped.is_stopping:
+                    raise obstacle
+                running = None
+        if not has_identity(root) and (self._has_served or not self._creates):
+            raise self._removed_error() if self._has_served else no_database_error(root)
+        record = msgspec.convert(read_record(self.files, own.code.python), Description | None)
+        return orders_for(root, own, running, record)
+
+    def _obstacle_to_replacing(self, running: Wishes) -> AegisError | None:
+        """Return why this process must leave a node to the processes that use it, if it must."""
+        if conflict := self._wishes.conflict_with(running):
+            return ConfigError(f"{self.files.root} is shared, and {conflict}: give the same classes in all processes")
+        return self.failure if time.monotonic() < self._retry_takeover_at else None
+
+    def _removed_error(self) -> StorageError:
+        """Return the error for a database that this client has used, and that is gone."""
+        return StorageError(f"{self.files.root} was removed or replaced while it was in use: restart the application")
+
+    async def _start_node(self, *, is_fallback: bool = False) -> bool:
+        """Start the first planned node, or else the last one. Return False if it has failed, and another is planned."""
+        if (owner := _other_owner(self.files.root)) is None:
+            self.files.make_folder()
+        with contextlib.ExitStack() as locked:
+            start_lock = locked.enter_context(_lock_file(self.files.start_lock, creates=owner is None))
+            while not try_lock(start_lock):  # noqa: ASYNC110  # another node is starting
+                await asyncio.sleep(_POLL_SECONDS)
+            if not (orders := await run_in_thread(self._plan)):
+                return True
+            if self.failure is not None and time.monotonic() < self._retry_at:
+                raise self.failure
+            order, launch = orders[-1 if is_fallback else 0], None
+            try:
+                with storage_errors(self.files.root):
+                    launch = Launch(self.files, replace(order, owner=owner), start_lock)
+                locked.close()  # only the node holds the lock now, so a pause of this process delays no other
+                await launch.wait_ready()
+            except AegisError as error:
+                if order is not orders[-1] and not isinstance(error, _TRANSIENT):
+                    return False
+                self.failure, self._retry_at = error, time.monotonic() + _RETRY_SECONDS
+                if launch is not None and launch.has_taken_over:
+                    self._retry_takeover_at = time.monotonic() + _RETRY_TAKEOVER_SECONDS
+                raise
+        return True
+
+
+def no_database_error(root: str) -> StorageError:
+    """Return the error for a directory that isn't to be created."""
+    return StorageError(f"{root} holds no database: give the directory that the application opens")
+
+
+def _other_owner(root: str) -> tuple[int, int] | None:
+    """Return the user and group for whom root starts a node; None if this process starts one for itself.
+
+    A database belongs to the owner of its files, and a new one to that of its place. Raises StorageError if this
+    process can't start a node for that user.
+    """
+    identity = Path(root, IDENTITY_NAME)
+    found = next(path for path in (identity, *identity.parents) if path.exists()).stat()
+    if found.st_uid == os.geteuid():
+        return None
+    if os.geteuid() == 0:
+        return found.st_uid, found.st_gid
+    if has_identity(root):
+        raise other_owner_error(root, found.st_uid)
+    return None
+
+
+def other_owner_error(root: str, owner: int) -> StorageError:
+    """Return the error for a database that this process can't start a node for."""
+    return StorageError(
+        f"{root} belongs to user {owner}, who couldn't open the files of a node that user {os.geteuid()} starts: run "
+        "this as the owner, or change the owner with chown -R"
+    )
+
+
+def _copy_of(error: AegisError) -> AegisError:
+    """Return a copy of a start's error for one more call, since each call adds a traceback of its own."""
+    return type(error)(*error.args)
+
+
+@contextlib.contextmanager
+def _lock_file(path: str, *, creates: bool) -> Iterator[int]:
+    """Yield a descriptor of a lock file. A lock on it ends when all copies of the descriptor are closed.
+
+    If the file is missing and isn't to be created, a temporary one stands in for it, and the node creates the real one.
+    """
+    if creates or os.path.exists(path):
+        descriptor = open_unlinked(path, os.O_RDWR | os.O_CREAT if creates else os.O_RDONLY)
+    else:
+        descriptor, name = tempfile.mkstemp()
+        os.unlink(name)
+    close_file_on_fork(descriptor)
+    try:
+        yield descriptor
+    finally:
+        cancel_close_on_fork(descriptor)
+        os.close(descriptor)

@@ -1,0 +1,147 @@
+"""Preparing the process of a shared directory's node, so that it doesn't depend on the process that has started it."""
+
+import contextlib
+import faulthandler
+import fcntl
+import logging
+import os
+import pwd
+import resource
+import sys
+import threading
+from importlib import import_module
+from logging.handlers import RotatingFileHandler
+from pathlib import Path
+from typing import Final
+
+from aegis_replication._base.forks import close_file_on_fork
+from aegis_replication._base.paths import IDENTITY_NAME, has_identity, storage_errors
+from aegis_replication._base.shared_files import SharedFiles, open_unlinked
+from aegis_replication._client.sharing.dialer import other_owner_error
+from aegis_replication._client.sharing.launch import LOCK_DESCRIPTOR, REPORT_DESCRIPTOR
+from aegis_replication._client.sharing.succession import Order
+from aegis_replication._client.sharing.wishes import ClassPlace, folder_of
+from aegis_replication.errors import ConfigError
+from aegis_replication.state_machine._user.api import StateMachine
+
+log: Final = logging.getLogger("aegis.node")
+
+_LOG_BYTES: Final = 1024 * 1024
+_DESCRIPTORS_WANTED: Final = 10_240  # the most that macOS allows
+
+
+def detach(order: Order) -> None:
+    """Leave the starter's session and working directory, and keep its descriptors from children."""
+    os.setsid()  # the end of the program's terminal isn't the end of the other programs
+    for descriptor in (REPORT_DESCRIPTOR, LOCK_DESCRIPTOR):
+        os.set_inheritable(descriptor, False)
+        close_file_on_fork(descriptor)
+    try:
+        os.chdir(order.wishes.code.working_directory or os.curdir)  # classes may read files by relative paths
+    except OSError:
+        os.chdir("/")
+    _raise_descriptor_limit()
+
+
+def _raise_descriptor_limit() -> None:
+    """Allow enough open files for all clients. The starter's limit is meant for one process's connections."""
+    with contextlib.suppress(ValueError, OSError):
+        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        if 0 <= soft < _DESCRIPTORS_WANTED:
+            wanted = _DESCRIPTORS_WANTED if hard == resource.RLIM_INFINITY else min(hard, _DESCRIPTORS_WANTED)
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+
+
+def open_log(files: SharedFiles) -> None:
+    """Send the log's messages, and the traceback of a crash, to the directory's log. Raises StorageError."""
+    with storage_errors(files.log):
+        handler = RotatingFileHandler(files.log, maxBytes=_LOG_BYTES, backupCount=1)
+    assert handler.stream is not None, "the log wasn't opened"
+    os.dup2(handler.stream.fileno(), 2)
+    faulthandler.enable(2)
+    logging.basicConfig(
+        level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s", handlers=[handler], force=True
+    )
+    logging.captureWarnings(True)
+    sys.stderr = sys.stdout  # discarded, since it would grow the log without a limit
+
+
+def import_classes(order: Order) -> dict[str, type[StateMachine]]:
+    """Return the ordered classes that can be imported, and log the others. Raises ConfigError for a required one."""
+    code, classes, is_done = order.wishes.code, {}, threading.Event()
+    if code.classes:
+        threading.Thread(target=_end_with_starter, args=[is_done], name="aegis-starter", daemon=True).start()
+        # Python would take a cached file for that of a later source with the same size and time.
+        sys.dont_write_bytecode = True
+    # The classes of other processes may lie outside of the ordered path.
+    sys.path += sorted(code.folders().difference(sys.path))
+    for name, place in sorted(code.classes.items(), key=lambda item: item[0] not in order.required):
+        try:
+            classes[name] = _import_class(place, is_exact=name in order.required)
+        except (Exception, SystemExit) as error:
+            why = str(error) if isinstance(error, ConfigError) else repr(error)
+            problem = f"the node of {order.root} can't import a class in its own process: {place.spec}: {why}"
+            if name in order.required:
+                raise ConfigError(problem) from error
+            log.warning("%s; it runs without that class", problem)
+    is_done.set()
+    return classes
+
+
+def _import_class(place: ClassPlace, *, is_exact: bool) -> type[StateMachine]:
+    """Import a class. Raises ConfigError if there is none, or if it `is_exact` and is found in another folder."""
+    module, _, name = place.spec.partition(":")
+    found = getattr(import_module(module), name, None)
+    if not (isinstance(found, type) and issubclass(found, StateMachine)):
+        raise ConfigError(f"{module} has no StateMachine {name}")
+    if is_exact and place.folder not in ("", folder := folder_of(module)):
+        raise ConfigError(f"sys.path leads to {folder} instead of {place.folder}: remove that copy of {module}")
+    return found
+
+
+def _end_with_starter(is_done: threading.Event) -> None:
+    """End the process if its starter goes before the import `is_done`. A hung import would block each next start."""
+    with contextlib.suppress(OSError):
+        os.read(REPORT_DESCRIPTOR, 1)  # the starter writes nothing
+    if not is_done.is_set():
+        os._exit(1)
+
+
+def become_owner(files: SharedFiles, user: int, group: int) -> None:
+    """Change from root to the directory's owner, and create what a starter that isn't root creates.
+
+    Raises StorageError if that user can't run this Python, unless the database is new: it is then root's.
+    """
+    groups: list[int] = []
+    with contextlib.suppress(KeyError):  # a container's user often has no name
+        group = (entry := pwd.getpwuid(user)).pw_gid
+        groups = os.getgrouplist(entry.pw_name, group)
+    with storage_errors(files.root):
+        if _could_serve(files, user, group, groups):
+            os.setgroups(groups)
+            os.setgid(group)
+            os.setuid(user)
+        elif has_identity(files.root) and os.stat(f"{files.root}/{IDENTITY_NAME}").st_uid:
+            raise other_owner_error(files.root, user)
+        files.make_folder()
+        descriptor = open_unlinked(files.start_lock, os.O_RDWR | os.O_CREAT)
+        if not os.path.sameopenfile(descriptor, LOCK_DESCRIPTOR):
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+            os.dup2(descriptor, LOCK_DESCRIPTOR, inheritable=False)
+        os.close(descriptor)
+
+
+def _could_serve(files: SharedFiles, user: int, group: int, groups: list[int]) -> bool:
+    """Return whether a user could write the directory, and import further modules of Python and this package."""
+    place = next(path for path in (Path(files.root), *Path(files.root).parents) if path.exists())
+    needs = ((place, os.W_OK | os.X_OK), (os.__file__, os.R_OK), (__file__, os.R_OK))
+    own_group, own_groups = os.getegid(), os.getgroups()
+    with contextlib.ExitStack() as restore, contextlib.suppress(OSError):  # root of a container may lack that right
+        os.setgroups(groups)
+        restore.callback(os.setgroups, own_groups)
+        os.setegid(group)
+        restore.callback(os.setegid, own_group)
+        os.seteuid(user)
+        restore.callback(os.seteuid, 0)
+        return all(os.access(path, mode, effective_ids=True) for path, mode in needs)
+    return False

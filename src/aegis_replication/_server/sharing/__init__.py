@@ -1,5 +1,0 @@
-"""One data directory for several processes: its node runs in a process of its own, for as long as it has clients.
-
-`wishes` describes the node that a process needs, `launch` starts it, `dialer` connects, and `client` makes the calls.
-`_server.shared_node` is the node's process.
-"""
