@@ -27,7 +27,6 @@ from aegis_replication.state_machine._user.api import (
     QUERY_KIND,
     Method,
     StateMachine,
-    call,
     names_arguments,
 )
 from aegis_replication.state_machine._user.signatures import AsyncProxy, MethodCall, R
@@ -137,19 +136,32 @@ class InstancesClient(ClientBase):
         kwargs.update(consistency=consistency, replica=replica, max_staleness=max_staleness)
         return cast(R, await self._run(None, QUERY_KIND, method, *args, timeout=timeout, **kwargs))
 
-    async def _run(
+    def _run(
         self, cls: type | None, kind: str, method: Any, /, *args: Any, timeout: float | None = None, **kwargs: Any
-    ) -> Any:
+    ) -> Awaitable[Any]:
         """Run a method on the cluster's `state_machine`, or on the instance without a key if it has `machines`."""
         run = self._query_instance if kind == QUERY_KIND else self._call_instance
         if cls is not None and self._exchange.links.has_instances:
-            return await run(cls.__name__, SOLE_KEY, method, *args, timeout=timeout, **kwargs)
+            return run(cls.__name__, SOLE_KEY, method, *args, timeout=timeout, **kwargs)
+        return self._run_on_either(cls, kind, method, args, kwargs, timeout)
+
+    async def _run_on_either(
+        self,
+        cls: type | None,
+        kind: str,
+        method: Any,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        timeout: float | None,
+    ) -> Any:
+        """Do as `_run` while the nodes aren't known to have `machines`."""
         found, arguments = marked_method(method, kind=kind), dict(kwargs)
-        options = _pop_read_options(arguments) if kind == QUERY_KIND else None
-        asked = call(method, *args, **arguments)
+        options = _pop_read_options(arguments) if arguments and kind == QUERY_KIND else None
+        asked = found.message_for(args, arguments)
         deadline = self._deadline(timeout)
-        await self._route(asked, timeout)
         links = self._exchange.links
+        if self._key_router is None:
+            await self._route(asked, timeout)
         if not links.has_instances:
             try:
                 if kind == QUERY_KIND:
@@ -165,6 +177,7 @@ class InstancesClient(ClientBase):
                 if not links.has_instances:  # else the nodes were restarted with classes since the last call
                     raise
         name = (cls or class_of(method)).__name__
+        run = self._query_instance if kind == QUERY_KIND else self._call_instance
         return await run(name, SOLE_KEY, method, *args, timeout=seconds_until(deadline), **kwargs)
 
     def _call_machine(self, name: str, command: Any, seconds: float) -> Awaitable[bytes]:
@@ -178,13 +191,13 @@ class InstancesClient(ClientBase):
         body: bytes = await self._unsharded.read(query, options, seconds, is_raw=True)
         return body
 
-    async def _call_instance(
+    def _call_instance(
         self, name: str, key: bytes, method: Any, /, *args: Any, timeout: float | None, **kwargs: Any
-    ) -> Any:
+    ) -> Awaitable[Any]:
         """Run a @command on an instance of the class `name`, and return its result."""
         found = marked_method(method, kind=COMMAND_KIND)
-        asked, what = call(method, *args, **kwargs), f"{name}.{found.name} on {key[:60]!r}"
-        return await self._send_call(
+        asked, what = found.message_for(args, kwargs), f"{name}.{found.name} on {key[:60]!r}"
+        return self._send_call(
             found,
             asked,
             args,
@@ -193,13 +206,13 @@ class InstancesClient(ClientBase):
             lambda each, left: self._write(CallInstance(name, key, encode_query(each)), None, left, name=what),
         )
 
-    async def _query_instance(
+    def _query_instance(
         self, name: str, key: bytes, method: Any, /, *args: Any, timeout: float | None, **kwargs: Any
-    ) -> Any:
+    ) -> Awaitable[Any]:
         """Run a @query on an instance of the class `name`, and return its result."""
-        found, options = marked_method(method, kind=QUERY_KIND), _pop_read_options(kwargs)
-        asked = call(method, *args, **kwargs)
-        return await self._send_call(
+        found, options = marked_method(method, kind=QUERY_KIND), _pop_read_options(kwargs) if kwargs else None
+        asked = found.message_for(args, kwargs)
+        return self._send_call(
             found,
             asked,
             args,

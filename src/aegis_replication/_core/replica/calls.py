@@ -44,6 +44,7 @@ from aegis_replication.state_machine.key_value import make_history_id
 from aegis_replication.state_machine.sessions import sessions_of
 
 _CALLS_PER_TURN: Final = 8  # of those that have waited. Others run as they arrive, within the time of a turn.
+_EFFECTS_PER_ENTRY: Final = 32  # once so many can be proposed, further calls run while those are replicated
 _NO_STATE: Final = -1  # a token that no instance has
 
 _WAIT: Final = 0
@@ -129,7 +130,9 @@ class Calls:
             message = CallInstance(self.sole, SOLE_KEY, encoded)
         call = _Call(session, sequence, floor, message, len(body), caller)
         if not self._waiting:
-            if self._leader.commands.unfinished_entry is None and self._step(call, replies):
+            commands = self._leader.commands
+            is_entry_due = len(self._intake.commands) >= _EFFECTS_PER_ENTRY and commands.may_propose()
+            if not is_entry_due and commands.unfinished_entry is None and self._step(call, replies):
                 return
         elif (
             len(self._waiting) >= self._limits.waiting_commands

@@ -296,6 +296,19 @@ class Method:
             count: _make_message_type(self.name, fields[:count]) for count in range(len(fields))
         }
 
+    def message_for(self, args: Sequence[Any], kwargs: dict[str, Any]) -> msgspec.Struct:
+        """Return the message of a call with these arguments; see `call`."""
+        if not kwargs and len(args) in self.positional_count_range:
+            return self.build_message(args)
+        try:
+            bound = self.signature.bind(None, *args, **kwargs)
+        except TypeError as error:
+            raise InvalidArgument(f"{self.name}: {error}") from None
+        given = [name for name in bound.arguments if name in self.arguments.__struct_fields__]
+        count = self.arguments.__struct_fields__.index(given[-1]) + 1 if given else 0
+        bound.apply_defaults()
+        return self.build_message(bound.args[1 : count + 1])
+
     def build_message(self, arguments: Sequence[Any]) -> msgspec.Struct:
         """Return the message with these arguments. Leave out the last ones to have their defaults.
 
@@ -414,17 +427,7 @@ def call(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> msgspec.
     Parameters at the end that have no value are left out, so that nodes that don't know them yet can read it too.
     Raises InvalidArgument if the arguments don't fit the signature, and InvalidCommand if one is of the wrong type.
     """
-    method = method_of(getattr(function, "__func__", function))
-    if not kwargs and len(args) in method.positional_count_range:
-        return method.build_message(args)
-    try:
-        bound = method.signature.bind(None, *args, **kwargs)
-    except TypeError as error:
-        raise InvalidArgument(f"{method.name}: {error}") from None
-    given = [name for name in bound.arguments if name in method.arguments.__struct_fields__]
-    count = method.arguments.__struct_fields__.index(given[-1]) + 1 if given else 0
-    bound.apply_defaults()
-    return method.build_message(bound.args[1 : count + 1])
+    return method_of(getattr(function, "__func__", function)).message_for(args, kwargs)
 
 
 def decode_method_result(function: Callable[..., Any], body: bytes) -> Any:
