@@ -214,7 +214,7 @@ def test_command_creates_no_database(directory: Path) -> None:
     assert not directory.exists()
 
 
-def test_only_the_owner_may_start_a_node_for_a_command(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_another_user_may_not_start_a_node_for_a_command(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     sync.open(directory).start().close()
     monkeypatch.setattr(os, "geteuid", lambda: directory.stat().st_uid + 1)
 
@@ -498,7 +498,7 @@ def test_node_ends_if_a_query_hangs(directory: Path, shop: ModuleType) -> None:
 def test_process_that_opens_again_does_not_count_as_later(directory: Path, shop: ModuleType) -> None:
     with open_shared(directory, machines=[shop.Till]):
         node = node_of(directory)
-        Path(shop.__file__).write_text(SHOP)
+        Path(shop.__file__).write_text(SHOP.replace('"old"', '"newer"'))
 
         with open_shared(directory, machines=[shop.Till]):
             assert node_of(directory) == node
@@ -583,6 +583,7 @@ def test_module_that_a_method_imports_counts_as_code(directory: Path, shop: Modu
 def test_call_raises_why_a_node_cannot_replay_its_log(directory: Path, shop: ModuleType) -> None:
     with open_shared(directory, machines=[shop.Till], **LOGGED_CALLS) as db:
         db.machine(shop.Till).add(1)
+    (directory / "shared" / "launch").unlink()
 
     with closing(open_shared(directory)) as db, pytest.raises(AegisError, match="no class Till"):
         db.get("key")

@@ -2,15 +2,16 @@
 
 import asyncio
 import resource
+import sys
 from unittest.mock import Mock
 
 import pytest
 
 import aegis_replication as aegis
 from aegis_replication._base.shared_files import Answer, SharedFiles
-from aegis_replication._client.sharing.launch import Order
+from aegis_replication._client.sharing.succession import Order
 from aegis_replication._client.sharing.wishes import ClassPlace, Code, Wishes, wishes_of
-from aegis_replication._server import shared_node
+from aegis_replication._server import shared_node, shared_process
 from aegis_replication._server.shared_node import SharedNode
 from tests.support.class_deploys import LOGGED_CALLS
 from tests.support.stored_shards import _quick_disks  # noqa: F401
@@ -28,25 +29,43 @@ class Tally(aegis.StateMachine):
 def _never_serves(monkeypatch):
     """Fail before a node would close and write the descriptors that it expects from its starter."""
     monkeypatch.setattr(asyncio, "start_unix_server", Mock(side_effect=AssertionError("the node serves")))
+    monkeypatch.setattr(shared_node, "faulthandler", Mock())
 
 
 def test_node_gets_the_sharding_of_its_starter(tmp_path):
     sharding = aegis.Sharding("range", replication_factor=1)
     wishes = wishes_of({"node.data": tmp_path, "sharding": sharding}, {}, (), None)
 
-    node = SharedNode(Order(str(tmp_path), wishes))
+    node = SharedNode(Order(str(tmp_path), wishes), {})
 
     assert node._database._member.config.shard_settings().sharding == sharding
 
 
+@pytest.fixture
+def _own_imports(monkeypatch):
+    """Keep `import_classes` from changing this process."""
+    monkeypatch.setattr(shared_process, "_end_with_starter", Mock())
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    monkeypatch.setattr(sys, "dont_write_bytecode", sys.dont_write_bytecode)
+
+
+@pytest.mark.usefixtures("_own_imports")
 def test_only_a_required_class_must_be_importable(tmp_path, caplog):
     wishes = Wishes(code=Code(classes={"Till": ClassPlace("removed_shop:Till", "")}))
 
     with pytest.raises(aegis.ConfigError, match="can't import a class"):
-        SharedNode(Order(str(tmp_path), wishes, required=("Till",)))
-    SharedNode(Order(str(tmp_path), wishes))
+        shared_process.import_classes(Order(str(tmp_path), wishes, required=("Till",)))
+    assert shared_process.import_classes(Order(str(tmp_path), wishes)) == {}
 
     assert "it runs without that class" in caplog.text
+
+
+@pytest.mark.usefixtures("_own_imports")
+def test_class_from_another_folder_than_the_ordered_one_is_refused(tmp_path):
+    wishes = Wishes(code=Code(classes={"Tally": ClassPlace(f"{__name__}:Tally", str(tmp_path))}))
+
+    with pytest.raises(aegis.ConfigError, match=f"instead of {tmp_path}"):
+        shared_process.import_classes(Order(str(tmp_path), wishes, required=("Tally",)))
 
 
 async def test_directory_of_a_cluster_is_not_shared(tmp_path):
@@ -55,7 +74,7 @@ async def test_directory_of_a_cluster_is_not_shared(tmp_path):
     (tmp_path / "n1/shared").mkdir()
 
     with pytest.raises(aegis.ConfigError, match="member of a cluster with n2, but shared=True"):
-        await SharedNode(Order(str(tmp_path / "n1"), Wishes())).run()
+        await SharedNode(Order(str(tmp_path / "n1"), Wishes()), {}).run()
 
 
 @pytest.mark.parametrize("running", [None, Answer(is_stopping=True)], ids=["first", "takeover"])
@@ -68,7 +87,7 @@ async def test_node_that_cannot_replay_its_log_never_serves_but_reports_a_takeov
     monkeypatch.setattr(shared_node, "time", Mock(monotonic=float, time_ns=int))
 
     with pytest.raises(aegis.NodeFailed, match="Tally"):
-        await SharedNode(Order(str(tmp_path), Wishes())).run()
+        await SharedNode(Order(str(tmp_path), Wishes()), {}).run()
 
     assert report_takeover.called == (running is not None)
 
@@ -82,6 +101,6 @@ def test_node_raises_a_low_limit_of_open_files(soft, hard, raised, monkeypatch):
     monkeypatch.setattr(resource, "getrlimit", limits.get)
     monkeypatch.setattr(resource, "setrlimit", limits.__setitem__)
 
-    shared_node._raise_descriptor_limit()
+    shared_process._raise_descriptor_limit()
 
     assert limits == {resource.RLIMIT_NOFILE: (raised, hard)}

@@ -11,10 +11,10 @@ import msgspec
 import pytest
 
 import aegis_replication as aegis
-from aegis_replication._base.shared_files import Answer, SharedFiles
-from aegis_replication._client.sharing import dialer
+from aegis_replication._base.shared_files import ORDER_VARIABLE, Answer, SharedFiles
+from aegis_replication._client.sharing import dialer, succession
 from aegis_replication._client.sharing.dialer import SharedDialer
-from aegis_replication._client.sharing.launch import ORDER_VARIABLE, REPORT_DESCRIPTOR
+from aegis_replication._client.sharing.launch import REPORT_DESCRIPTOR
 from aegis_replication._client.sharing.wishes import ClassPlace, Code, Wishes
 from aegis_replication._server.shared_node import SharedNode
 from aegis_replication.errors import ConfigError, DirectoryInUse, NodeFailed, StorageError, Unavailable
@@ -75,13 +75,12 @@ async def test_stalled_node_is_not_replaced(nodes, tmp_path):
     assert not nodes.orders
 
 
-@pytest.mark.parametrize(("own", "started"), [((), {"Till"}), (("Cart",), {"Cart"})])
-async def test_successor_of_a_stopping_node_keeps_its_classes_unless_they_conflict(nodes, tmp_path, own, started):
-    nodes.answer = answer_of(process(1, "Till"), is_stopping=True)
+async def test_stopping_node_gets_a_successor(nodes, tmp_path):
+    nodes.answer = answer_of(process(1), is_stopping=True)
 
-    await SharedDialer(tmp_path, process(2, *own)).ensure_node()
+    await SharedDialer(tmp_path, process(1)).ensure_node()
 
-    assert [order.wishes.code.classes.keys() for order in nodes.orders] == [started]
+    assert len(nodes.orders) == 1
 
 
 async def test_directory_that_has_vanished_is_not_created_again(nodes, tmp_path):
@@ -89,7 +88,7 @@ async def test_directory_that_has_vanished_is_not_created_again(nodes, tmp_path)
     await client.ensure_node()
     nodes.answer = None
 
-    with pytest.raises(StorageError, match="holds no database"):
+    with pytest.raises(StorageError, match="removed or replaced while it was in use"):
         await client.ensure_node()
 
     assert not (tmp_path / "data").exists()
@@ -109,17 +108,18 @@ async def test_failed_start_is_repeated_only_after_a_pause(nodes, tmp_path, has_
     assert starts == [1, 1, 2]
 
 
-async def test_older_process_does_without_a_class_that_a_rollback_has_removed(nodes, tmp_path):
-    async def import_classes():
-        if nodes.orders[-1].required:
-            raise ConfigError("the node can't import Cart")
-        await FakeNodes.wait_ready(nodes)
+@pytest.mark.parametrize(("error", "tried"), [(ConfigError("no secret"), [2, 1]), (Unavailable("killed"), [2])])
+async def test_starter_falls_back_on_its_own_code_unless_the_recorded_one_was_killed(
+    nodes, tmp_path, monkeypatch, error, tried
+):
+    monkeypatch.setattr(dialer, "read_record", lambda *_: {"wishes": msgspec.to_builtins(process(2, "Till"))})
+    monkeypatch.setattr(succession, "_may_follow", lambda *_, **__: True)
+    nodes.error = error
 
-    nodes.answer, nodes.wait_ready = answer_of(process(2, "Till")), import_classes
+    with pytest.raises(type(error)):
+        await SharedDialer(tmp_path, process(1, "Till")).ensure_node()
 
-    await SharedDialer(tmp_path, process(1, "Till", "Cart")).ensure_node()
-
-    assert [order.required for order in nodes.orders] == [("Till", "Cart"), ()]
+    assert [order.wishes.code.opened_ns for order in nodes.orders] == tried
 
 
 async def test_close_fails_a_call_that_waits_for_the_start(nodes, tmp_path):
@@ -180,3 +180,20 @@ async def test_start_raises_the_error_that_the_process_reports(tmp_path, report,
 
     with pytest.raises(error, match=text):
         await SharedDialer(tmp_path / "data", Wishes(code=Code(str(python)))).ensure_node()
+
+
+async def test_start_that_ends_without_a_report_raises_the_last_error_of_the_process(tmp_path):
+    python = tmp_path / "python"
+    python.write_text("#!/bin/sh\nprintf 'Traceback\\n  File x\\nImportError: no msgspec\\n' >&2\n")
+    python.chmod(0o700)
+
+    with pytest.raises(Unavailable, match=r"while it started \(ImportError: no msgspec\)"):
+        await SharedDialer(tmp_path / "data", Wishes(code=Code(str(python)))).ensure_node()
+
+
+async def test_silence_during_a_start_is_explained_by_the_last_failure(nodes, tmp_path):
+    client, nodes.error = SharedDialer(tmp_path, process(1)), ConfigError("no module rates")
+    with pytest.raises(ConfigError):
+        await client.ensure_node()
+
+    assert "no module rates" in client.explain_silence()

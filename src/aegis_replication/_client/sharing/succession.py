@@ -2,8 +2,8 @@
 
 The node runs the code of the process that has opened the directory last, with the settings and classes of all. A
 process without classes doesn't displace code with classes. So a process replaces the node only if it is later and has
-other code, or if it needs something that the node lacks. No replacement puts earlier code in place of later code, so
-processes never take turns.
+other code, or if it needs something that the node lacks. No earlier process puts its code in place of later code,
+so processes never take turns.
 """
 
 import os
@@ -54,11 +54,10 @@ def orders_for(root: str, own: Wishes, running: Description | None, record: Desc
         # The recorded code may fail here, for example because this process lacks an environment variable.
         is_later = recorded.outranks(code)
         choices = [(code.merged(recorded), recorded), *choices] if is_later else [(code.merged(recorded), own.code)]
-    return [
-        Order(root, replace(wishes, code=each), tuple(required.classes))
-        for each, required in choices
-        if running is None or not running.wishes.code.outranks(each)
-    ]
+    # The latest process gets its settings even if it can't start the others' classes. They then add those again.
+    if running is not None and own.opened_ns <= running.wishes.opened_ns:
+        choices = [choice for choice in choices if not running.wishes.code.outranks(choice[0])]
+    return [Order(root, replace(wishes, code=each), tuple(required.classes)) for each, required in choices]
 
 
 def _may_follow(own: Wishes, record: Description, *, is_running: bool) -> bool:
