@@ -87,12 +87,13 @@ class MachineProxy(Twin[Any], Generic[M]):
     """
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
-        method = getattr(self._inner, name)
+        method, thread = getattr(self._inner, name), self._thread
 
         def asked(*args: Any, **kwargs: Any) -> Any:
-            return self._thread.call_short(method(*args, **kwargs))
+            return thread.call_short(method(*args, **kwargs))
 
         asked.__name__, asked.__doc__ = name, method.__doc__
+        vars(self)[name] = asked  # so that the next call doesn't come here
         return asked
 
     def __dir__(self) -> list[str]:

@@ -64,6 +64,20 @@ def test_command_runs_once_and_all_replicas_have_its_random_result(way):
     run(main())
 
 
+def test_leader_proposes_the_first_effects_of_a_burst_before_it_runs_the_rest():
+    async def main():
+        async with aegis.LocalCluster(3, machines=[Notes]) as cluster:
+            notes = cluster.client().machine(Notes)
+            await notes.write()
+            await asyncio.sleep(1)
+            log = cluster.nodes[cluster.leader].replica().raft.log
+            before = log.last_index
+            await asyncio.gather(*[notes.write() for _ in range(64)])
+            assert log.last_index - before == 2
+
+    run(main())
+
+
 @pytest.mark.parametrize("way", ["machines", *long("state_machine")])
 def test_effect_may_be_larger_than_an_entry(way):
     async def main():

@@ -6,7 +6,7 @@ A real node and a simulated one both run this code. Their clocks, networks and d
 from collections.abc import Mapping, Sequence
 from typing import Final, Protocol
 
-from aegis_replication._base.ids import NodeId
+from aegis_replication._base.ids import GroupId, NodeId
 from aegis_replication._core.engine.engine import ReplicationEngine
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import reply_with
@@ -83,14 +83,19 @@ class Turn:
         if not self.from_clients:
             return
         requests, self.from_clients = self.from_clients, []
-        handle = self.engine.handle
-        count = _CALLS_PER_CLOCK_CHECK if self.engine.runs_classes else _REQUESTS_PER_CLOCK_CHECK
+        handle, runs_classes = self.engine.handle, self.engine.runs_classes
+        count = _CALLS_PER_CLOCK_CHECK if runs_classes else _REQUESTS_PER_CLOCK_CHECK
         for first in range(0, len(requests), count):
             for request in requests[first : first + count]:
                 handle(request)
-            if self._host.now_ms() > until_ms:
+            if self._host.now_ms() > until_ms or (runs_classes and self._is_entry_due(requests[first].group)):
                 self.from_clients = requests[first + count :] + self.from_clients
                 return
+
+    def _is_entry_due(self, group: GroupId) -> bool:
+        """Return whether a group has run enough commands of users' classes for an entry, and can propose it."""
+        replica = self.engine.replicas.get(group)
+        return replica is not None and replica.calls is not None and replica.calls.is_entry_due
 
     def redirect_pending_requests(self, why: str) -> None:
         """Ask clients to resend their pending reads, their held commands, and what the engine hasn't received yet."""

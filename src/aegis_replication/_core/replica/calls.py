@@ -44,7 +44,7 @@ from aegis_replication.state_machine.key_value import make_history_id
 from aegis_replication.state_machine.sessions import sessions_of
 
 _CALLS_PER_TURN: Final = 8  # of those that have waited. Others run as they arrive, within the time of a turn.
-_EFFECTS_PER_ENTRY: Final = 32  # once so many can be proposed, further calls run while those are replicated
+_EFFECTS_PER_ENTRY: Final = 32
 _NO_STATE: Final = -1  # a token that no instance has
 
 _WAIT: Final = 0
@@ -121,6 +121,12 @@ class Calls:
         """Whether `advance` must be called after entries were applied."""
         return bool(self._waiting or self._logged)
 
+    @property
+    def is_entry_due(self) -> bool:
+        """Whether the turn should end, so that the next commands run while the effects so far are replicated."""
+        is_enough = self.ran_ms is not None and len(self._intake.commands) >= _EFFECTS_PER_ENTRY
+        return is_enough and self._leader.commands.may_propose()
+
     def add(self, command: SessionCommand[Any], body: bytes, caller: Caller, replies: list[Reply]) -> None:
         """Run a client's command, or queue it behind others. Raises InvalidCommand."""
         session, sequence, floor, message = command
@@ -130,9 +136,7 @@ class Calls:
             message = CallInstance(self.sole, SOLE_KEY, encoded)
         call = _Call(session, sequence, floor, message, len(body), caller)
         if not self._waiting:
-            commands = self._leader.commands
-            is_entry_due = len(self._intake.commands) >= _EFFECTS_PER_ENTRY and commands.may_propose()
-            if not is_entry_due and commands.unfinished_entry is None and self._step(call, replies):
+            if self._leader.commands.unfinished_entry is None and self._step(call, replies):
                 return
         elif (
             len(self._waiting) >= self._limits.waiting_commands

@@ -149,14 +149,13 @@ class ValueAttribute(_Attribute):
         return True
 
     def find_change(self, value: Any, encoded: EncodedInstance, newer: NewerFields) -> AnyEdit | None:
-        """Return how the running command has changed the attribute to `value`, or None."""
-        if (touched := self._journal.attributes.get(self.name)) is None:
-            return None
+        """Return how the running command, which has touched the attribute, has changed it to `value`, or None."""
         codec = self._codec
         if codec.exact_type is not None:  # it has no fields to keep, and reads back as it was stored
             stored, new = as_bytes(encoded.values[self.name]), codec.encode(value)
             return None if new == stored else Edit(self.name, make_patch(stored, new))
-        known, new = touched[2] if self.is_watched else codec.encode(touched[2]), codec.encode(value)
+        before = self._journal.attributes[self.name][2]
+        known, new = before if self.is_watched else codec.encode(before), codec.encode(value)
         if new == known and not (codec.form and self._journal.is_settled):
             return None
         stored = as_bytes(encoded.values[self.name])
@@ -273,10 +272,8 @@ class DictAttribute(_Attribute):
         touched = self._journal.attributes.get(self.name)
         if touched is not None and touched[2] is not value:
             change = self._compare_all(value, encoded.items_of(self.name), newer)
-        elif value.undo_records:
-            change = self._compare_touched(value, encoded.items_of(self.name), newer)
         else:
-            return None
+            change = self._compare_touched(value, encoded.items_of(self.name), newer)
         return change if change.removed or change.written else None
 
     def _compare_touched(self, value: TrackedDict, stored: Items, newer: NewerFields) -> EditItems:

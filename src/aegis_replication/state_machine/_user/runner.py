@@ -265,9 +265,10 @@ class ClassRunner:
     def _find_changes(self, draft: Draft, attributes: dict[str, Attribute]) -> list[AnyEdit]:
         """Return the changes that the journal has recorded. Raises TypeError if they would lose stored fields."""
         changes: list[AnyEdit] = []
-        newer = NewerFields()
+        newer, touched, instance = NewerFields(), self._journal.attributes, draft.instance
         for name, attribute in attributes.items():
-            if (change := attribute.find_change(draft.instance[name], draft.encoded, newer)) is not None:
+            is_used = name in touched or (type(attribute) is DictAttribute and instance[name].undo_records)
+            if is_used and (change := attribute.find_change(instance[name], draft.encoded, newer)) is not None:
                 changes.append(change)
         newer.require_kept()
         return changes
