@@ -136,6 +136,39 @@ if os.fork() == 0:
 else:
     os.wait()
 """
+ISOLATED = """
+import os
+import time
+from pathlib import Path
+from unittest import TestCase
+
+from accounts import register, users, welcomes
+from reset import reset_database
+
+
+class First(TestCase):
+    def test_data_is_empty_and_private(self):
+        assert (users.count(), welcomes.stats().waiting) == (0, 0)
+        user_id = register("Ada", "ada@example.org")
+        Path(f"{os.getpid()}.process").touch()
+        deadline = time.monotonic() + 60
+        while len([*Path().glob("*.process")]) < int(os.environ["PROCESSES"]):  # so that parallel tests overlap
+            assert time.monotonic() < deadline
+            time.sleep(0.05)
+        assert users.find_one(email="ada@example.org").key == user_id
+
+    test_data_is_empty_again = test_data_is_empty_and_private
+
+
+class Second(First):
+    pass
+"""
+REAL_USER = """
+from accounts import db, register
+
+register("Ada", "ada@example.org")
+db.close()
+"""
 OPEN = 'db = sync.open("data", shared=True, timeout=5)\n'
 
 
@@ -202,10 +235,15 @@ def site(project):
     return Site(project)
 
 
+def example_of(page: str, first_line: str) -> str:
+    """Return the code block of a page that begins with `first_line`."""
+    return re.search(rf"^```python[^\n]*\n({first_line}\n.*?)^```", page, re.MULTILINE | re.DOTALL)[1]
+
+
 def use_cluster(project, address: str) -> None:
     """Change the page's files as its section on clusters shows."""
     page = project.copy_files("how-to/web-frameworks.md")
-    project.edit("database.py", OPEN, re.search(r"^import atexit\n.*?(?=^```)", page, re.MULTILINE | re.DOTALL)[0])
+    project.edit("database.py", OPEN, example_of(page, "import atexit"))
     project.environment["AEGIS_ENDPOINTS"] = address
 
 
@@ -254,6 +292,52 @@ def test_django_project_registers_and_welcomes_an_address_once(project):
     assert list(json.loads(accepted)) == ["id"]
     assert f"/signup\n{refused}\n```" in site.page
     assert (project.processes[1].wait(120), log()) == (0, "welcome, ada@example.org\n")
+
+
+@pytest.fixture
+def real_directory(project) -> Path:
+    """The data directory, with one user, of a Django project that follows the page's section on tests."""
+    project.run("django-admin startproject mysite .").check_returncode()
+    page = project.copy_files("how-to/web-frameworks.md")
+    project.edit("database.py", OPEN, example_of(page, "import os").replace("timeout=5", "timeout=120"))
+    project.edit("manage.py", "import os\nimport sys\n", example_of(page, "import multiprocessing"))
+    output_of(project, REAL_USER)
+    until("the node has ended", lambda: not project.shared_nodes())
+    return project.directory / "data"
+
+
+def files_of(directory: Path) -> dict[Path, tuple[int, bytes]]:
+    """Return the time of the last change and the content of everything in a directory."""
+    paths = [directory, *directory.rglob("*")]
+    return {path: (path.stat().st_mtime_ns, path.read_bytes() if path.is_file() else b"") for path in paths}
+
+
+@pytest.mark.parametrize(
+    ("command", "processes", "summary"),
+    [
+        ("python manage.py test", 1, "Ran 5 tests"),
+        ("python manage.py test --parallel 2", 2, "Ran 5 tests"),
+        ("pytest test_isolated.py", 1, "4 passed"),
+        ("pytest -p xdist -n 2 test_isolated.py", 2, "4 passed"),
+    ],
+)
+def test_tests_of_an_application_use_empty_data_of_their_own(project, real_directory, command, processes, summary):
+    set_up = "\n\nFirst.setUp = lambda self: reset_database()\n" if "manage.py" in command else ""
+    (project.directory / "test_isolated.py").write_text(ISOLATED + set_up)
+    before = files_of(real_directory)
+
+    ended = project.run(f"PROCESSES={processes} PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 {command} 2>&1")
+
+    assert (ended.returncode, summary in ended.stdout) == (0, True), ended.stdout
+    assert files_of(real_directory) == before
+
+
+def test_reset_refuses_to_empty_the_real_directory(project, real_directory):
+    ended = project.run("python -m django test --settings mysite.settings 2>&1")
+
+    assert "RuntimeError: this is the real database" in ended.stdout
+    with sync.open(real_directory, shared=True, timeout=120) as db:
+        assert db.count(prefix="users/") == 1
 
 
 def test_flag_reloads_in_a_forked_worker(project, site):
@@ -351,6 +435,7 @@ def test_development_server_counts_exactly_through_a_reload(project, site, frame
 
 def test_workers_of_xdist_count_exactly(project, site):
     site.extend("test_visits.py", XDIST)
+    (project.directory / "conftest.py").unlink()  # these tests share the real directory on purpose
 
     project.run("PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 pytest -p xdist -n 2 test_visits.py").check_returncode()
 
