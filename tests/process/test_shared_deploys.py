@@ -46,6 +46,7 @@ from shop import Till
 db = sync.open(sys.argv[1], shared=True, timeout=120, **{sys.argv[2]: [Till] if sys.argv[2] == "machines" else Till})
 till = db.machine(Till)
 calls = {"add": lambda: till.add(1), "take": lambda: till.add(-1), "release": till.release, "close": db.close}
+calls["wait"] = int  # returns once the database is open
 for line in sys.stdin:
     try:
         print(repr(calls[line.strip()]()), flush=True)
@@ -112,6 +113,28 @@ def test_rollback_stays_in_force_when_a_worker_of_the_bad_release_restarts_the_n
     kill_nodes(site.data)
 
     assert bad("release") == 1
+
+
+@long
+def test_rollback_to_the_running_code_prevails_over_a_release_that_has_made_no_call(site):
+    assert site.start(first := site.install(1))("release") == 1
+    bad = site.start(site.install(2))
+    bad("wait")
+    assert site.start(first)("release") == 1
+
+    assert bad("release") == 1
+
+
+@long
+def test_starter_that_cannot_import_the_recorded_code_leaves_the_record(site):
+    worker, other = site.start(first := site.install(1), SECRET="1"), site.start(first)
+    worker("wait"), other("wait")
+    migration = site.start(site.install(2, "import os; os.environ['SECRET']"), SECRET="1")
+    migration("add"), migration("close")
+
+    assert (other("release"), other("close")) == (1, None)
+
+    assert worker("release") == 2
 
 
 @long
@@ -231,7 +254,7 @@ def test_plain_open_waits_for_a_node_whose_starter_has_gone(site):
 def test_node_that_root_starts_creates_the_files_of_the_directorys_owner(can_read_python, owner, monkeypatch):
     def become_owner(root):
         os.dup2(os.open(os.devnull, os.O_RDONLY), shared_process.LOCK_DESCRIPTOR)
-        shared_process.become_owner(SharedFiles(root), 4711, 4711)
+        shared_process.become_owner(SharedFiles(root), 4711, 4711, [])
 
     monkeypatch.setattr(os, "access", lambda *_, **__: can_read_python)
     with tempfile.TemporaryDirectory(dir="/tmp") as root:  # pytest's own folder is closed to other users

@@ -472,7 +472,7 @@ def test_takeover_that_failed_before_it_stopped_the_node_is_retried(
 @variant
 async def test_concurrent_first_calls_share_one_start(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     asked, ask = [], SharedFiles.ask
-    monkeypatch.setattr(SharedFiles, "ask", lambda files, request: asked.append(request) or ask(files, request))
+    monkeypatch.setattr(SharedFiles, "ask", lambda files, *words: asked.append(words[0]) or ask(files, *words))
     db = aegis.open(directory, shared=True, timeout=HUNG_SECONDS)
 
     counts = await asyncio.gather(*[db.increment("count") for _ in range(200)])

@@ -14,8 +14,11 @@ import msgspec
 
 from aegis_replication._base.forks import close_socket_on_fork
 
-Request: TypeAlias = Literal["state", "connect", "stop", "stop-if-unused"]
-"""A control request, which is sent as one line. "connect" announces a client, and also asks what the node runs."""
+Request: TypeAlias = Literal["state", "connect", "confirm", "stop", "stop-if-unused"]
+"""A control request, which is sent as one line. "connect" announces a client, and also asks what the node runs.
+
+"confirm" says that a later process has the node's code. The `opened_ns` of that code and of that process follow.
+"""
 
 PROCESS_NAME: Final = "aegis-shared-node"
 """The last argument but one of a node's process, by which it is found. The directory follows."""
@@ -36,7 +39,7 @@ class Answer(msgspec.Struct, frozen=True):
 
     is_stopping: bool = False
     wishes: dict[str, Any] = {}
-    sources: dict[str, str] = {}  # the digest of each file that it has imported; release 0.2.0 reports none
+    sources: dict[str, tuple[str, str]] = {}  # of the modules that it has imported; release 0.2.0 reports none
     is_stalled: bool = False  # stands for no answer in time
 
 
@@ -70,11 +73,11 @@ class SharedFiles:
                 return True
         return False
 
-    def ask(self, request: Request) -> Answer | None:
+    def ask(self, request: Request, *numbers: int) -> Answer | None:
         """Send a control request, and return the node's answer; None if no node listens. Raises OSError."""
         try:
             with connect(self.control, _ANSWER_SECONDS) as connection, connection.makefile("rb") as answer:
-                connection.sendall(f"{request}\n".encode())
+                connection.sendall(" ".join([request, *map(str, numbers)]).encode() + b"\n")
                 return msgspec.convert(json.loads(answer.readline(_ANSWER_BYTES_MAX)), Answer)
         except (FileNotFoundError, ConnectionError, ValueError):  # an answer is cut off if the node ends
             return None

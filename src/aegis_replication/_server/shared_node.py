@@ -62,9 +62,9 @@ class SharedNode:
     """
 
     def __init__(self, order: Order, classes: dict[str, type[StateMachine]]) -> None:
-        self._files, self._sources = SharedFiles(order.root), ImportedSources(order.given_ns)
-        code = order.wishes.code
-        # It reports what it has really imported. A class without a folder tells others not to try it again.
+        self._files, code = SharedFiles(order.root), order.wishes.code
+        self._sources = ImportedSources(order.given_ns, filter(None, [*code.import_path, *code.folders()]))
+        # It reports what it has really imported. A class without a folder tells release 0.2.0 not to try it again.
         places = {
             name: replace(place, folder=folder_of(classes[name].__module__) if name in classes else "")
             for name, place in code.classes.items()
@@ -149,15 +149,22 @@ class SharedNode:
             faulthandler.cancel_dump_traceback_later()
 
     def _save_record(self) -> None:
-        """Record this node for later starters, unless the record is that of a later process."""
-        wishes, code, record = self._wishes, self._wishes.code, read_record(self._files, sys.executable)
-        if wishes.opened_ns >= (record["wishes"]["opened_ns"] if record else 1):  # a command's node has 0
-            imported = replace(code, classes={name: each for name, each in code.classes.items() if each.folder})
-            description = Description(replace(wishes, code=imported), self._sources.current())
+        """Record this node for later starters, unless the recorded code outranks it, or only a command has given it."""
+        code, record = self._wishes.code, msgspec.convert(read_record(self._files, sys.executable), Description | None)
+        if code.opened_ns and not (record and record.wishes.code.outranks(code)):
+            description = Description(self._wishes, self._sources.current()).as_imported()
             try:
                 write_record(self._files, sys.executable, msgspec.to_builtins(description))
             except OSError as error:
                 log.warning("the launch record can't be saved (%s): other processes will start their own code", error)
+
+    def _confirm(self, known_ns: int, opened_ns: int) -> None:
+        """Give the code the rank of a later process that has it too, if that process has compared it with this node."""
+        wishes = self._wishes
+        if known_ns == wishes.code.opened_ns < opened_ns:
+            code = replace(wishes.code, opened_ns=opened_ns)
+            self._wishes = replace(wishes, code=code, opened_ns=max(wishes.opened_ns, opened_ns))
+            self._save_record()
 
     def _is_abandoned(self) -> bool:
         """Return whether the node has been without clients for long enough, or can't be reached any more.
@@ -177,10 +184,12 @@ class SharedNode:
     async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Answer one control request."""
         with contextlib.closing(writer), contextlib.suppress(OSError, ValueError):
-            request, answer = (await reader.readline()).decode().strip(), Answer()
+            (request, *numbers), answer = (await reader.readline()).decode().split(), Answer()
             if request == "connect":
                 self._unused_checks = -_CONNECT_CHECKS
                 answer = Answer(wishes=msgspec.to_builtins(self._wishes), sources=self._sources.current())
+            elif request == "confirm" and len(numbers) == 2:
+                self._confirm(*map(int, numbers))
             elif request == "stop-if-unused":
                 await asyncio.sleep(0.005)  # the ends of the caller's connections may not have been read yet
             if request == "stop" or (request == "stop-if-unused" and not self._port.open_connections):
@@ -216,7 +225,7 @@ def main() -> None:
         _end_if_hung()
         classes = import_classes(order)
         if order.owner is not None:
-            become_owner(files, *order.owner)
+            become_owner(files, *order.owner, order.wishes.code.folders())
             open_log(files)
         node = SharedNode(order, classes)
         faulthandler.cancel_dump_traceback_later()  # a large state may need longer to load

@@ -9,6 +9,7 @@ import pwd
 import resource
 import sys
 import threading
+from collections.abc import Iterable
 from importlib import import_module
 from logging.handlers import RotatingFileHandler
 from pathlib import Path
@@ -21,8 +22,9 @@ from aegis_replication._client.sharing.dialer import other_owner_error
 from aegis_replication._client.sharing.launch import LOCK_DESCRIPTOR, REPORT_DESCRIPTOR
 from aegis_replication._client.sharing.succession import Order
 from aegis_replication._client.sharing.wishes import ClassPlace, folder_of
-from aegis_replication.errors import ConfigError
+from aegis_replication.errors import AegisError, ConfigError
 from aegis_replication.state_machine._user.api import StateMachine
+from aegis_replication.state_machine._user.replaying import ReplayingRunner
 
 log: Final = logging.getLogger("aegis.node")
 
@@ -73,13 +75,12 @@ def import_classes(order: Order) -> dict[str, type[StateMachine]]:
         threading.Thread(target=_end_with_starter, args=[is_done], name="aegis-starter", daemon=True).start()
         # Python would take a cached file for that of a later source with the same size and time.
         sys.dont_write_bytecode = True
-    # The classes of other processes may lie outside of the ordered path.
-    sys.path += sorted(code.folders().difference(sys.path))
-    for name, place in sorted(code.classes.items(), key=lambda item: item[0] not in order.required):
+    # Those of other releases come last, so that they find the ordered release's modules imported.
+    for name, place in sorted(code.classes.items(), key=lambda item: item[1].folder not in sys.path):
         try:
-            classes[name] = _import_class(place, is_exact=name in order.required)
+            classes[name] = _import_class(place)
         except (Exception, SystemExit) as error:
-            why = str(error) if isinstance(error, ConfigError) else repr(error)
+            why = str(error) if isinstance(error, AegisError) else repr(error)
             problem = f"the node of {order.root} can't import a class in its own process: {place.spec}: {why}"
             if name in order.required:
                 raise ConfigError(problem) from error
@@ -88,14 +89,20 @@ def import_classes(order: Order) -> dict[str, type[StateMachine]]:
     return classes
 
 
-def _import_class(place: ClassPlace, *, is_exact: bool) -> type[StateMachine]:
-    """Import a class. Raises ConfigError if there is none, or if it `is_exact` and is found in another folder."""
+def _import_class(place: ClassPlace) -> type[StateMachine]:
+    """Import a class. Raises ConfigError if there is none, or another copy on the path hides it."""
     module, _, name = place.spec.partition(":")
-    found = getattr(import_module(module), name, None)
+    is_on_path = place.folder in sys.path
+    with contextlib.ExitStack() as restore:
+        if place.folder and not is_on_path:  # only for now, or it would supply modules that a release has deleted
+            sys.path.append(place.folder)
+            restore.callback(sys.path.remove, place.folder)
+        found = getattr(import_module(module), name, None)
     if not (isinstance(found, type) and issubclass(found, StateMachine)):
         raise ConfigError(f"{module} has no StateMachine {name}")
-    if is_exact and place.folder not in ("", folder := folder_of(module)):
+    if is_on_path and place.folder != (folder := folder_of(module)):
         raise ConfigError(f"sys.path leads to {folder} instead of {place.folder}: remove that copy of {module}")
+    ReplayingRunner(found)  # raises InvalidArgument unless the class can be replicated
     return found
 
 
@@ -107,17 +114,18 @@ def _end_with_starter(is_done: threading.Event) -> None:
         os._exit(1)
 
 
-def become_owner(files: SharedFiles, user: int, group: int) -> None:
+def become_owner(files: SharedFiles, user: int, group: int, folders: Iterable[str]) -> None:
     """Change from root to the directory's owner, and create what a starter that isn't root creates.
 
-    Raises StorageError if that user can't run this Python, unless the database is new: it is then root's.
+    Raises StorageError if that user can't read Python or the classes' `folders`, unless the database is new.
+    It is then root's.
     """
     groups: list[int] = []
     with contextlib.suppress(KeyError):  # a container's user often has no name
         group = (entry := pwd.getpwuid(user)).pw_gid
         groups = os.getgrouplist(entry.pw_name, group)
     with storage_errors(files.root):
-        if _could_serve(files, user, group, groups):
+        if _could_serve(files, folders, user, group, groups):
             os.setgroups(groups)
             os.setgid(group)
             os.setuid(user)
@@ -131,10 +139,11 @@ def become_owner(files: SharedFiles, user: int, group: int) -> None:
         os.close(descriptor)
 
 
-def _could_serve(files: SharedFiles, user: int, group: int, groups: list[int]) -> bool:
-    """Return whether a user could write the directory, and import further modules of Python and this package."""
+def _could_serve(files: SharedFiles, folders: Iterable[str], user: int, group: int, groups: list[int]) -> bool:
+    """Return whether a user could write the directory, and import further modules."""
     place = next(path for path in (Path(files.root), *Path(files.root).parents) if path.exists())
-    needs = ((place, os.W_OK | os.X_OK), (os.__file__, os.R_OK), (__file__, os.R_OK))
+    needs = [(str(place), os.W_OK | os.X_OK), (os.__file__, os.R_OK), (__file__, os.R_OK)]
+    needs += [(folder, os.R_OK) for folder in folders if os.path.exists(folder)]
     own_group, own_groups = os.getegid(), os.getgroups()
     with contextlib.ExitStack() as restore, contextlib.suppress(OSError):  # root of a container may lack that right
         os.setgroups(groups)

@@ -63,6 +63,7 @@ def test_only_a_required_class_must_be_importable(tmp_path, caplog):
 @pytest.mark.usefixtures("_own_imports")
 def test_class_from_another_folder_than_the_ordered_one_is_refused(tmp_path):
     wishes = Wishes(code=Code(classes={"Tally": ClassPlace(f"{__name__}:Tally", str(tmp_path))}))
+    sys.path.append(str(tmp_path))
 
     with pytest.raises(aegis.ConfigError, match=f"instead of {tmp_path}"):
         shared_process.import_classes(Order(str(tmp_path), wishes, required=("Tally",)))

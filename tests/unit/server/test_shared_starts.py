@@ -49,7 +49,7 @@ class FakeNodes:
 @pytest.fixture
 def nodes(monkeypatch):
     fake = FakeNodes()
-    monkeypatch.setattr(SharedFiles, "ask", lambda files, request: fake.answer)
+    monkeypatch.setattr(SharedFiles, "ask", lambda files, *request: fake.answer)
     monkeypatch.setattr(dialer, "Launch", fake.launch)
     monkeypatch.setattr(dialer, "time", SimpleNamespace(monotonic=lambda: fake.now))
     return fake
@@ -113,13 +113,24 @@ async def test_starter_falls_back_on_its_own_code_unless_the_recorded_one_was_ki
     nodes, tmp_path, monkeypatch, error, tried
 ):
     monkeypatch.setattr(dialer, "read_record", lambda *_: {"wishes": msgspec.to_builtins(process(2, "Till"))})
-    monkeypatch.setattr(succession, "_may_follow", lambda *_, **__: True)
+    monkeypatch.setattr(succession, "_recorded_code", lambda own, record, running: record.wishes.code)
     nodes.error = error
 
     with pytest.raises(type(error)):
         await SharedDialer(tmp_path, process(1, "Till")).ensure_node()
 
     assert [order.wishes.code.opened_ns for order in nodes.orders] == tried
+
+
+async def test_older_process_tries_once_to_add_a_class_that_a_rollback_has_removed(nodes, tmp_path, monkeypatch):
+    monkeypatch.setattr(succession, "are_own", lambda _: True)
+    nodes.answer, nodes.error = answer_of(process(2, "Till")), ConfigError("the node can't import Cart")
+    client = SharedDialer(tmp_path, process(1, "Till", "Cart"))
+
+    await client.ensure_node()
+    await client.ensure_node()
+
+    assert [order.required for order in nodes.orders] == [("Till", "Cart")]
 
 
 async def test_close_fails_a_call_that_waits_for_the_start(nodes, tmp_path):

@@ -14,7 +14,7 @@ import pytest
 from aegis_replication._base.shared_files import SharedFiles
 from aegis_replication._client.sharing import succession
 from aegis_replication._client.sharing.record import read_record, write_record
-from aegis_replication._client.sharing.sources import ImportedSources, are_unchanged
+from aegis_replication._client.sharing.sources import ImportedSources, are_own, are_unchanged
 from aegis_replication._client.sharing.succession import Description, orders_for, will_do
 from aegis_replication._client.sharing.wishes import ClassPlace, Code, Wishes, first_opened_ns
 
@@ -38,6 +38,7 @@ def releases(own, running=None, record=None):
 @pytest.fixture(autouse=True)
 def _named_sources(monkeypatch):
     monkeypatch.setattr(succession, "are_unchanged", UNCHANGED.__eq__)
+    monkeypatch.setattr(succession, "are_own", UNCHANGED.__eq__)
 
 
 OLD, NEW, COMMAND = process(1, "Till"), process(2, "Till", release="/v2"), process(0, release="/cli")
@@ -70,11 +71,16 @@ def test_record_of_changed_files_is_ignored():
     assert releases(OLD, record=node(NEW, CHANGED)) == ["/v1"]
 
 
-def test_later_starter_runs_its_own_code_with_the_recorded_classes():
+def test_later_starter_drops_the_recorded_classes():
     [order] = orders_for("/data", process(3, "Cart", release="/v3"), None, node(NEW))
 
-    assert (order.wishes.code.package, order.required) == ("/v3", ("Cart",))
-    assert order.wishes.code.classes.keys() == {"Cart", "Till"}
+    assert (order.wishes.code, order.required) == (process(3, "Cart", release="/v3").code, ("Cart",))
+
+
+def test_command_starts_a_changed_state_machine_with_the_lowest_rank():
+    [order] = orders_for("/data", COMMAND, None, node(process(2, ""), CHANGED))
+
+    assert (order.required, order.wishes.code.opened_ns) == (("",), 0)
 
 
 def test_later_release_without_classes_supersedes_the_record():
@@ -89,15 +95,20 @@ def test_only_a_later_starter_resets_an_omitted_setting(opened, settings):
     assert order.wishes.settings == settings
 
 
-def test_class_of_an_older_process_is_optional_in_the_later_code():
-    [order] = orders_for("/data", process(1, "Till", "Cart"), node(NEW), node(NEW))
+@pytest.mark.parametrize(("running", "required"), [(None, ("Till",)), (node(NEW), ("Till", "Cart"))])
+def test_older_process_adds_its_class_to_the_later_code(running, required):
+    [order, *_] = orders_for("/data", process(1, "Till", "Cart"), running, node(NEW))
 
-    assert (order.wishes.code.package, order.required) == ("/v2", ("Till",))
+    assert (order.wishes.code.package, order.required) == ("/v2", required)
     assert order.wishes.code.classes.keys() == {"Till", "Cart"}
 
 
 def test_older_process_never_displaces_later_code_that_it_cannot_start():
     assert releases(process(1, "Till", "Cart"), node(NEW)) == []
+
+
+def test_older_process_that_finds_a_later_node_without_classes_starts_the_recorded_code():
+    assert releases(OLD, node(process(3)), node(NEW)) == ["/v2", "/v1"]
 
 
 def test_no_path_is_taken_from_an_answer():
@@ -120,7 +131,7 @@ def test_processes_never_take_turns(has_record):
                     running = node(orders[0].wishes)
                     replacers.append(each)
 
-            assert len(replacers) <= (1 if has_record else 2), pair
+            assert len(replacers) <= 2, pair
             assert not any(each.code.outranks(running.wishes.code) and not will_do(each, running) for each in processes)
 
 
@@ -190,8 +201,9 @@ def import_from(monkeypatch):
     del sys.modules["sources_shop"]
 
 
-def sources_below(folder, began_ns=2**63):
-    return {path: each for path, each in ImportedSources(began_ns).current().items() if path.startswith(str(folder))}
+def sources_below(folder, began_ns=2**63, *, is_deployed=True):
+    found = ImportedSources(began_ns, [str(folder)] if is_deployed else []).current()
+    return {name: each for name, each in found.items() if str(folder) in each[0]}
 
 
 def test_sources_change_only_with_the_content_of_a_file(tmp_path, import_from):
@@ -206,17 +218,31 @@ def test_sources_change_only_with_the_content_of_a_file(tmp_path, import_from):
     assert not are_unchanged(sources)
 
 
+def test_sources_are_not_those_of_a_process_that_imports_a_module_from_another_folder(tmp_path, import_from):
+    (tmp_path / "sources_shop.py").write_text("PRICE = 1")
+    import_from(tmp_path)
+    sources = sources_below(tmp_path)
+    assert are_own(sources)
+
+    sys.modules["sources_shop"].__file__ = str(tmp_path / "other" / "sources_shop.py")
+
+    assert (are_unchanged(sources), are_own(sources)) == (True, False)
+
+
 def test_sources_include_the_archive_of_a_zipped_module(tmp_path, import_from):
     with zipfile.ZipFile(tmp_path / "shop.pyz", "w") as archive:
         archive.writestr("sources_shop.py", "PRICE = 1")
     import_from(tmp_path / "shop.pyz")
 
-    assert [*sources_below(tmp_path)] == [str(tmp_path / "shop.pyz")]
+    assert sources_below(tmp_path)["sources_shop"][0] == str(tmp_path / "shop.pyz")
 
 
-def test_file_that_was_written_during_the_start_matches_no_source(tmp_path, import_from, monkeypatch):
+def test_file_that_was_written_during_the_start_matches_nothing_unless_it_is_generated(
+    tmp_path, import_from, monkeypatch
+):
     (module := tmp_path / "sources_shop.py").write_text("PRICE = 1")
     import_from(tmp_path)
     monkeypatch.setattr(time, "time_ns", lambda: 2**63)
 
-    assert not are_unchanged(sources_below(tmp_path, module.stat().st_ctime_ns))
+    assert sources_below(tmp_path, module.stat().st_ctime_ns) == {"sources_shop": (str(module), "")}
+    assert sources_below(tmp_path, module.stat().st_ctime_ns, is_deployed=False) == {}

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -26,7 +26,7 @@ from aegis_replication._client.rpc.links import Channel, Link, ignore_error
 from aegis_replication._client.rpc.tokens import Login
 from aegis_replication._client.sharing.launch import Launch
 from aegis_replication._client.sharing.record import read_record
-from aegis_replication._client.sharing.succession import Description, Order, orders_for, will_do
+from aegis_replication._client.sharing.succession import Description, Order, is_earlier, orders_for, will_do
 from aegis_replication._client.sharing.wishes import Wishes
 from aegis_replication.errors import AegisError, ConfigError, DirectoryInUse, StorageError, Unavailable
 from aegis_replication.transport.client_connection import ClientConnection, OnLost, OnReplies, connect_socket
@@ -37,6 +37,13 @@ _RETRY_TAKEOVER_SECONDS: Final = 60.0  # after one that had stopped the node of 
 
 _TRANSIENT: Final = (Unavailable, DirectoryInUse)
 """The errors of a start that was killed, or found the directory still held by a killed node."""
+
+
+class _Plan(NamedTuple):
+    """What a process does in order to get a node."""
+
+    orders: list[Order]  # to try in turn
+    tolerable: Wishes | None  # of the running node, if the process uses it when all orders fail
 
 
 class SharedDialer(TcpDialer):
@@ -51,6 +58,7 @@ class SharedDialer(TcpDialer):
         self.on_failed: Callable[[str], None] = lambda why: None  # hears why waiting for a node is useless
         self.failure: AegisError | None = None  # of the last start, until a node is reached
         self._retry_at = self._retry_takeover_at = 0.0
+        self._tolerated: Wishes | None = None  # of a node that this process has failed to add its classes to
         self._starting: asyncio.Task[None] | None = None  # shared by concurrent calls, and outlasts cancelled ones
 
     async def dial(self, address: str, *, timeout: float, on_replies: OnReplies, on_lost: OnLost) -> ClientConnection:
@@ -110,20 +118,25 @@ class SharedDialer(TcpDialer):
     async def _reach_node(self) -> None:
         """Start or replace the node if that is necessary, and no other process does it first."""
         with storage_errors(self.files.root):
-            if await run_in_thread(self._plan) and not await self._start_node():
-                await self._start_node(is_fallback=True)
+            failed_count = 0
+            while (await run_in_thread(self._plan)).orders and not await self._start_node(failed_count):
+                failed_count += 1
         self.failure, self._has_served = None, True
 
-    def _plan(self) -> list[Order]:
+    def _plan(self) -> _Plan:
         """Return the nodes to try in turn; none if the running one is to be used. Blocks, and raises OSError."""
         own, root, answer = self._wishes, self.files.root, self.files.ask("connect")
         if answer is not None and answer.is_stalled:
             raise Unavailable(f"the node of {root} doesn't answer: it is paused or overloaded")
         running = None
         if answer is not None and not answer.is_stopping:
-            running = Description(msgspec.convert(answer.wishes, Wishes), answer.sources)
+            running = Description(msgspec.convert(answer.wishes, Wishes), answer.sources).as_imported()
+            if running.wishes == self._tolerated:
+                return _Plan([], None)
             if will_do(own, running):
-                return []
+                if own.code.outranks(running.wishes.code):  # after a rollback, it must prevail over a process between
+                    self.files.ask("confirm", running.wishes.code.opened_ns, own.code.opened_ns)
+                return _Plan([], None)
             if (obstacle := self._obstacle_to_replacing(running.wishes)) is not None:
                 if (stopped := self.files.stop()) is not None and not stopped.is_stopping:
                     raise obstacle
@@ -131,7 +144,8 @@ class SharedDialer(TcpDialer):
         if not has_identity(root) and (self._has_served or not self._creates):
             raise self._removed_error() if self._has_served else no_database_error(root)
         record = msgspec.convert(read_record(self.files, own.code.python), Description | None)
-        return orders_for(root, own, running, record)
+        tolerable = running.wishes if running is not None and is_earlier(own, running.wishes) else None
+        return _Plan(orders_for(root, own, running, record), tolerable)
 
     def _obstacle_to_replacing(self, running: Wishes) -> AegisError | None:
         """Return why this process must leave a node to the processes that use it, if it must."""
@@ -143,19 +157,20 @@ class SharedDialer(TcpDialer):
         """Return the error for a database that this client has used, and that is gone."""
         return StorageError(f"{self.files.root} was removed or replaced while it was in use: restart the application")
 
-    async def _start_node(self, *, is_fallback: bool = False) -> bool:
-        """Start the first planned node, or else the last one. Return False if it has failed, and another is planned."""
+    async def _start_node(self, failed_count: int) -> bool:
+        """Start the planned node after those that have failed. Return False if it fails, but something else remains."""
         if (owner := _other_owner(self.files.root)) is None:
             self.files.make_folder()
         with contextlib.ExitStack() as locked:
             start_lock = locked.enter_context(_lock_file(self.files.start_lock, creates=owner is None))
             while not try_lock(start_lock):  # noqa: ASYNC110  # another node is starting
                 await asyncio.sleep(_POLL_SECONDS)
-            if not (orders := await run_in_thread(self._plan)):
+            orders, tolerable = await run_in_thread(self._plan)
+            if not orders:
                 return True
             if self.failure is not None and time.monotonic() < self._retry_at:
                 raise self.failure
-            order, launch = orders[-1 if is_fallback else 0], None
+            order, launch = orders[min(failed_count, len(orders) - 1)], None
             try:
                 with storage_errors(self.files.root):
                     launch = Launch(self.files, replace(order, owner=owner), start_lock)
@@ -163,6 +178,9 @@ class SharedDialer(TcpDialer):
                 await launch.wait_ready()
             except AegisError as error:
                 if order is not orders[-1] and not isinstance(error, _TRANSIENT):
+                    return False
+                if tolerable is not None and isinstance(error, ConfigError):  # a later release has removed a class
+                    self._tolerated = tolerable
                     return False
                 self.failure, self._retry_at = error, time.monotonic() + _RETRY_SECONDS
                 if launch is not None and launch.has_taken_over:

@@ -8,54 +8,74 @@ import hashlib
 import os
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from functools import cache
 from importlib.machinery import EXTENSION_SUFFIXES
 from typing import TypeAlias
 
-Sources: TypeAlias = dict[str, str]
-"""The digests of files, by their paths. An empty digest matches no file."""
+Sources: TypeAlias = dict[str, tuple[str, str]]
+"""The path and the digest of each module's file, by the module's name. An empty digest matches no file."""
 
 
 class ImportedSources:
-    """The files from which this process has imported modules, apart from the standard library."""
+    """The files from which this process has imported modules since `began_ns`, apart from the standard library.
 
-    def __init__(self, began_ns: int) -> None:
+    `folders` are those that a deploy may write to.
+    """
+
+    def __init__(self, began_ns: int, folders: Iterable[str]) -> None:
+        self._folders = tuple(os.path.join(each, "") for each in folders)
         self._found: Sources = {}
-        self._scanned_ns = began_ns  # each module that isn't in `_found` was imported after this
+        self._seen: set[str] = set()
+        self._scanned_ns = began_ns  # each module that isn't in `_seen` was imported after this
         self._module_count = 0
 
     def current(self) -> Sources:
         """Return the digests, each as of the file's import."""
-        now_ns = time.time_ns()
+        now_ns, digest_of = time.time_ns(), cache(_digest)
         if len(sys.modules) != self._module_count:
             self._module_count = len(sys.modules)
-            for path in set(_imported_files()).difference(self._found):
-                with contextlib.suppress(OSError):
-                    digest = _digest(path)
-                    # The file may have been another at its import. A time in the future comes from another clock.
-                    is_changed = self._scanned_ns <= os.stat(path).st_ctime_ns <= time.time_ns()
-                    self._found[path] = "" if is_changed else digest
+            for name, path in _imported_files():
+                if name not in self._seen:
+                    self._seen.add(name)
+                    with contextlib.suppress(OSError):
+                        self._add(name, path, digest_of(path))
         self._scanned_ns = now_ns
         return self._found
+
+    def _add(self, name: str, path: str, digest: str) -> None:
+        """Add a newly imported module. Raises OSError."""
+        if not self._scanned_ns <= os.stat(path).st_ctime_ns <= time.time_ns():  # a later time is another clock's
+            self._found[name] = path, digest
+        elif f"{path}/".startswith(self._folders):  # it may have been another file at its import
+            self._found[name] = path, ""
+        # Otherwise a library has generated it for this process, as PyTorch does.
 
 
 def are_unchanged(sources: Sources) -> bool:
     """Return whether there are sources, and this process sees the same content at each of their paths."""
     try:
-        return bool(sources) and all(_digest(path) == digest for path, digest in sources.items())
+        return bool(sources) and all(_digest(path) == digest for path, digest in set(sources.values()))
     except (OSError, ValueError):
         return False
 
 
-def _imported_files() -> Iterator[str]:
-    """Yield the file or the archive of each imported module that isn't Python's own."""
+def are_own(sources: Sources) -> bool:
+    """Return whether the sources are unchanged, and this process has imported none of their modules from elsewhere."""
+    paths = [(path, sources[name][0]) for name, path in _imported_files() if name in sources]
+    is_in_place = all(own == other or os.path.realpath(own) == os.path.realpath(other) for own, other in paths)
+    return is_in_place and are_unchanged(sources)
+
+
+def _imported_files() -> Iterator[tuple[str, str]]:
+    """Yield the name, and the file or archive, of each imported module that isn't Python's own."""
     for name, module in [*sys.modules.items()]:
         if name.partition(".")[0] not in sys.stdlib_module_names:
             # Not `getattr`, which makes a lazy module load itself.
             with contextlib.suppress(AttributeError, KeyError):
                 attributes = object.__getattribute__(module, "__dict__")
                 if isinstance(path := getattr(attributes.get("__loader__"), "archive", attributes["__file__"]), str):
-                    yield path
+                    yield name, path
 
 
 def _digest(path: str) -> str:

@@ -12,8 +12,8 @@ import time
 import msgspec
 from msgspec.structs import replace
 
-from aegis_replication._client.sharing.sources import Sources, are_unchanged
-from aegis_replication._client.sharing.wishes import Code, Wishes
+from aegis_replication._client.sharing.sources import Sources, are_own, are_unchanged
+from aegis_replication._client.sharing.wishes import SOLE_CLASS, Code, Wishes
 
 
 class Description(msgspec.Struct, frozen=True):
@@ -21,6 +21,12 @@ class Description(msgspec.Struct, frozen=True):
 
     wishes: Wishes
     sources: Sources = {}
+
+    def as_imported(self) -> "Description":
+        """Return the description without the classes that the node has failed to import."""
+        code = self.wishes.code
+        classes = {name: place for name, place in code.classes.items() if place.folder}
+        return replace(self, wishes=replace(self.wishes, code=replace(code, classes=classes)))
 
 
 class Order(msgspec.Struct, frozen=True):
@@ -37,46 +43,53 @@ def will_do(own: Wishes, running: Description) -> bool:
     """Return whether a process with the wishes `own` uses a running node as it is."""
     if not own.is_met_by(running.wishes):
         return False
-    return not own.code.outranks(running.wishes.code) or are_unchanged(running.sources)
+    return not own.code.outranks(running.wishes.code) or are_own(running.sources)
+
+
+def is_earlier(own: Wishes, running: Wishes) -> bool:
+    """Return whether a process has to make do with a running node if it can't add what that node lacks."""
+    return own.opened_ns <= running.opened_ns and not own.code.outranks(running.code)
 
 
 def orders_for(root: str, own: Wishes, running: Description | None, record: Description | None) -> list[Order]:
     """Return the nodes that a process tries to start in turn; none if it has to make do with the `running` one."""
-    if record is not None and not _may_follow(own, record, is_running=running is not None):
-        record = None
-    # A process that is later than all others, and finds no node, resets the settings that it omits.
+    # A process that is later than all others, and finds no node, resets the settings and classes that it omits.
     last = running or (record if record is not None and record.wishes.opened_ns >= own.opened_ns else None)
     wishes = own if last is None else own.merged(last.wishes)
     code = own.code if running is None else _beside(own.code, running)
-    choices = [(code, own.code)]  # each with the code whose classes are required
-    if record is not None:
-        recorded = record.wishes.code
-        # The recorded code may fail here, for example because this process lacks an environment variable.
-        is_later = recorded.outranks(code)
-        choices = [(code.merged(recorded), recorded), *choices] if is_later else [(code.merged(recorded), own.code)]
-    # The latest process gets its settings even if it can't start the others' classes. They then add those again.
-    if running is not None and own.opened_ns <= running.wishes.opened_ns:
-        choices = [choice for choice in choices if not running.wishes.code.outranks(choice[0])]
-    return [Order(root, replace(wishes, code=each), tuple(required.classes)) for each, required in choices]
+    orders = [Order(root, replace(wishes, code=code), tuple(own.code.classes))]
+    if (recorded := _recorded_code(own, record, running)) is not None and not code.outranks(recorded):
+        # A running node is replaced for this process's classes only if they can be added.
+        required = recorded.classes if running is None else recorded.classes | own.code.classes
+        following = Order(root, replace(wishes, code=recorded.merged(code)), tuple(required))
+        # The recorded code may fail here, for example for lack of an environment variable. Keys can be served without
+        # classes, but a `state_machine` can't.
+        orders = [following, *orders] if own.code.classes or SOLE_CLASS not in recorded.classes else [following]
+    if running is not None and is_earlier(own, running.wishes):
+        return [each for each in orders if not running.wishes.code.outranks(each.wishes.code)]
+    return orders
 
 
-def _may_follow(own: Wishes, record: Description, *, is_running: bool) -> bool:
-    """Return whether the recorded code is still there, and may serve a process with the wishes `own`."""
+def _recorded_code(own: Wishes, record: Description | None, running: Description | None) -> Code | None:
+    """Return the recorded code if it is still there, and may serve a process with the wishes `own`."""
+    if record is None or own.conflict_with(record.wishes) or not os.path.exists(record.wishes.code.python):
+        return None
     code = record.wishes.code
-    # Otherwise an application that no longer has classes would stay on the last release that had some.
-    is_superseded = not (is_running or own.code.classes) and own.opened_ns > code.opened_ns
-    if (is_superseded and own.code.package != code.package) or own.conflict_with(record.wishes):
-        return False
-    return os.path.exists(code.python) and are_unchanged(record.sources)
+    if SOLE_CLASS in code.classes:  # it is needed in any version. A changed one ranks below that of each process.
+        return code if are_unchanged(record.sources) else replace(code, opened_ns=0)
+    # An application that no longer has classes must not stay on the last release of this package that ran some.
+    is_superseded = running is None and own.opened_ns > code.opened_ns and own.code.package != code.package
+    return code if not is_superseded and are_unchanged(record.sources) else None
 
 
 def _beside(own: Code, running: Description) -> Code:
-    """Return a process's code with what it shares with a running node, for the case that no record says that.
+    """Return a process's code with the running node's classes from the same folders, and with its rank if it is equal.
 
     An answer isn't sealed, so no path is taken from it.
     """
     theirs, folders = running.wishes.code, own.folders()
     siblings = {name: place for name, place in theirs.classes.items() if place.folder in folders}
-    is_same = own.package == theirs.package and theirs.folders() <= folders and are_unchanged(running.sources)
+    is_alike = own.package == theirs.package and theirs.folders() <= folders and bool(siblings) == bool(folders)
+    is_same = is_alike and are_own(running.sources)
     opened_ns = max(own.opened_ns, theirs.opened_ns) if is_same else own.opened_ns
     return replace(own, classes=siblings | own.classes, opened_ns=opened_ns)

@@ -50,8 +50,8 @@ class Code(msgspec.Struct, frozen=True):
     working_directory: str = ""  # of that process; release 0.2.0 gives none
 
     def folders(self) -> set[str]:
-        """Return the folders of the classes, but for those that a node couldn't import."""
-        return {place.folder for place in self.classes.values() if place.folder}
+        """Return the folders of the classes."""
+        return {place.folder for place in self.classes.values()}
 
     def outranks(self, other: "Code") -> bool:
         """Return whether this code is the later one. Code with classes prevails: its path can import them."""
