@@ -38,6 +38,8 @@ class Till(sync.StateMachine):
         return %d
 """
 
+IN_NODE = "import os, time\nif 'AEGIS_SHARED_NODE' in os.environ: "
+
 WORKER = """
 import sys
 from aegis_replication import sync
@@ -152,10 +154,10 @@ def test_worker_starts_its_own_code_after_the_recorded_release_was_removed(site)
 @long
 @pytest.mark.parametrize("kind", ["machines", "state_machine"])
 def test_command_backs_up_a_directory_whose_application_has_no_node(site, kind):
-    application = site.start(site.install(1), kind)
+    application = site.start(site.install(1, IN_NODE + "time.sleep(6)"), kind)  # longer than the default timeout
     application("add"), application("close")
 
-    words = "backup", str(site.folder / "nightly.backup"), "--directory", str(site.data), "--timeout", "60"
+    words = "backup", str(site.folder / "nightly.backup"), "--directory", str(site.data)
     done = ORIGINAL.run(*words, timeout=2 * HUNG_SECONDS, text=True)
 
     assert done.returncode == 0, done.stderr
@@ -175,9 +177,6 @@ def test_node_starts_for_a_worker_whose_working_directory_is_gone(site):
 @long
 def test_node_ignores_the_optimize_flag_of_its_starter(site):
     assert "AssertionError" in site.start(site.install(1), PYTHONOPTIMIZE="1")("take")
-
-
-IN_NODE = "import os, time\nif 'AEGIS_SHARED_NODE' in os.environ: "
 
 
 @long

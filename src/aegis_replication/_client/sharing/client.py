@@ -1,6 +1,7 @@
 """The client of a shared directory."""
 
 import contextlib
+from typing import Self
 
 from aegis_replication._base.forks import notice_fork
 from aegis_replication._base.ids import NodeId
@@ -11,7 +12,7 @@ from aegis_replication._client.rpc.tokens import Login
 from aegis_replication._client.sharding.shards import ShardedRouter
 from aegis_replication._client.sharing.dialer import SharedDialer
 from aegis_replication._client.sharing.wishes import Wishes, own_code
-from aegis_replication.errors import Unavailable
+from aegis_replication.errors import AegisError, Unavailable
 
 
 class SharedClient(Client):
@@ -48,6 +49,16 @@ class SharedClient(Client):
             raise
 
 
+class _CommandClient(SharedClient):
+    """The client of one `aegis` command."""
+
+    async def __aenter__(self) -> Self:
+        """Wait for the node's start, which may take longer than a request's timeout. A request reports its failure."""
+        with contextlib.suppress(AegisError):
+            await self._dialer.ensure_node()
+        return self
+
+
 def client_of(root: str, node: NodeId, cluster: str, timeout: float, token: str) -> Client:
     """Return a client of an existing shared directory, which takes the running or the recorded node as it is."""
-    return SharedClient(SharedDialer(root, Wishes(code=own_code()), cluster, creates=False), node, timeout, token)
+    return _CommandClient(SharedDialer(root, Wishes(code=own_code()), cluster, creates=False), node, timeout, token)
