@@ -1,12 +1,20 @@
-"""The part of a queue's layout that clients write and that a node's metrics read. No command depends on it."""
+"""The layout of a queue's jobs, and the command that claims them: all that clients and nodes both need.
 
+A job is an ordinary key: a prefix, its due time, and a suffix. Its value is a header followed by a Body, on which no
+command depends. All times are Unix milliseconds of the entries' stamps.
+"""
+
+from struct import Struct
 from typing import Final
 
 import msgspec
 
-from aegis_replication.errors import UNDECODABLE
-from aegis_replication.state_machine.commands import KeyValue
-from aegis_replication.state_machine.queues import decode_job, encode_job
+from aegis_replication.errors import UNDECODABLE, InvalidCommand
+from aegis_replication.log import FORMAT_QUEUES
+from aegis_replication.state_machine.commands import KeyValue, _Result, prefix_end
+from aegis_replication.state_machine.coordination import WAIT_MS_MAX
+from aegis_replication.state_machine.limits import TTL_MS_MAX, KeyValueLimits, check_between
+from aegis_replication.state_machine.message import Footprint, Message
 
 ROOT: Final = "queues"
 SUFFIX_BYTES: Final = 14  # of a job's key: the producer's sequence number (6), and its random name (8)
@@ -57,3 +65,72 @@ def parse(found: KeyValue) -> tuple[int, Body]:
         return attempt, msgspec.msgpack.decode(body, type=Body)
     except UNDECODABLE:
         return attempt, Body(found.key[-SUFFIX_BYTES:].hex(), body)
+
+
+DUE_BYTES: Final = 8
+JOBS_PER_CLAIM_MAX: Final = 256
+
+_HEADER: Final = Struct(">BIQ")  # format, attempt, claimed-until
+_JOB_FORMAT: Final = 1
+_ATTEMPT_HIGHEST: Final = 2**32 - 1
+
+
+def job_key(prefix: bytes, due_ms: int, suffix: bytes = b"") -> bytes:
+    """Return the key of a job that is due at `due_ms`."""
+    return prefix + due_ms.to_bytes(DUE_BYTES, "big") + suffix
+
+
+def due_ms_of(prefix: bytes, key: bytes) -> int:
+    """Return the due time in a job's key. A short key is padded with zeros, so that times ascend with the keys."""
+    return int.from_bytes(key[len(prefix) : len(prefix) + DUE_BYTES].ljust(DUE_BYTES, b"\0"), "big")
+
+
+def encode_job(attempt: int, claimed_until_ms: int, body: bytes) -> bytes:
+    """Return the value of a job. A new job has attempt 0, and an unclaimed one has `claimed_until_ms` 0."""
+    return _HEADER.pack(_JOB_FORMAT, min(attempt, _ATTEMPT_HIGHEST), claimed_until_ms) + body
+
+
+def decode_job(value: bytes) -> tuple[int, int, bytes]:
+    """Return the arguments of `encode_job`. A value without a header is the body of a new job."""
+    if len(value) < _HEADER.size or value[0] != _JOB_FORMAT:
+        return 0, 0, value
+    _, attempt, claimed_until_ms = _HEADER.unpack_from(value)
+    return attempt, claimed_until_ms, value[_HEADER.size :]
+
+
+class Claimed(_Result, frozen=True):
+    """The time of a claim, and the jobs that it took, with their new values and versions."""
+
+    now_ms: int
+    jobs: tuple[KeyValue, ...] = ()
+
+
+class Claim(Message, frozen=True, tag=64):
+    """Claim the first `count` available jobs of [start, end) for `visibility_ms`, and count an attempt for each.
+
+    A job is available if it is due, has no current claim, and isn't locked. The result may have fewer jobs than are
+    available. If there is none, the leader holds the command for up to `wait_ms`. Result: Claimed.
+    """
+
+    prefix: bytes
+    start: bytes
+    end: bytes
+    count: int
+    visibility_ms: int
+    wait_ms: int = 0
+
+    result = Claimed
+    format_lowest = FORMAT_QUEUES
+
+    def footprint(self) -> Footprint:
+        """Return the range, as written. The handler skips locked keys instead of waiting for them."""
+        return Footprint(cleared=((self.start, self.end),))
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Check the range, the count and the times."""
+        limits.check(self.prefix)
+        if not self.prefix <= self.start < self.end <= (prefix_end(self.prefix) or b""):
+            raise InvalidCommand(f"the range of a claim must be a nonempty part of its prefix {self.prefix[:100]!r}")
+        check_between("count", self.count, 0, JOBS_PER_CLAIM_MAX)
+        check_between("visibility_ms", self.visibility_ms, min(self.count, 1), TTL_MS_MAX)
+        check_between("wait_ms", self.wait_ms, 0, WAIT_MS_MAX)

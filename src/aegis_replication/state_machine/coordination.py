@@ -27,14 +27,7 @@ from aegis_replication.state_machine.limits import (
     KeyValueLimits,
     check_between,
 )
-from aegis_replication.state_machine.message import (
-    Footprint,
-    Message,
-    Span,
-    accept_any,
-    no_keys,
-    reads_range,
-)
+from aegis_replication.state_machine.message import Footprint, Message, Span, accept_any, no_keys, reads_range
 
 LEASE_TTL_MS_MIN: Final = 1_000
 LEASE_TTL_MS_MAX: Final = 9 * 10**12  # as in etcd
@@ -464,3 +457,7 @@ class TrackingStats(Message, frozen=True, tag=45):
 
 
 TrackingQuery: TypeAlias = Select | SelectLock | AsOf | Changes | Leases | LeaseKeys | TrackingStats
+
+
+OVERDUE_EXPIRES_MS: Final = 1
+"""The `expires_ms` of a key whose lease ended while a transaction had locked the key."""

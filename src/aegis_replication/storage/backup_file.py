@@ -15,7 +15,8 @@ from zlib import crc32
 
 import msgspec
 
-from aegis_replication._base.ids import OWN_GROUP, GroupId, NodeId
+from aegis_replication._base.ids import OWN_GROUP, GroupId
+from aegis_replication._core.protocol.backup_head import BackupHead as BackupHead
 from aegis_replication.errors import UNDECODABLE, CorruptRecord, IncompatibleVersion, StorageError
 from aegis_replication.log import SnapshotMeta
 from aegis_replication.storage.files import Files, RealFiles
@@ -36,22 +37,6 @@ _OTHER_FORMATS: Final = {
     b"\x28\xb5\x2f\xfd": "this is compressed with zstd: pipe it through `zstd -dc`, and give - as the file",
     b"\xfd7zXZ": "this is compressed with xz: pipe it through `xz -dc`, and give - as the file",
 }
-
-
-class BackupHead(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
-    """The description of a backup, which its file holds as JSON. Fields of later formats have a default."""
-
-    cluster: str
-    node: NodeId  # the node that it was read from
-    group: GroupId
-    term: int
-    index: int  # the last entry in it
-    taken_unix_ms: int
-    snapshot_bytes: int
-    version: str  # of the program that wrote it
-    shards: int = 0  # how many follow the catalog, which `node`, `group`, `term` and `index` are about; 0: no shards
-    has_objects: bool = False  # whether a snapshot of the CRDT objects comes last
-    objects_missing: tuple[NodeId, ...] = ()  # unreachable members: updates that only they have aren't included
 
 
 def backup_draft(path: str, *, overwrite: bool) -> Draft:

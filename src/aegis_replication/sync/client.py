@@ -33,12 +33,12 @@ from aegis_replication._client.transactions.unresolved import UnsettledTransacti
 from aegis_replication._core.auth.rules import Level, User
 from aegis_replication._core.consensus.cluster_settings import ClusterSettings, DefaultLevel
 from aegis_replication._core.protocol.admin import MemberList
+from aegis_replication._core.protocol.backup_head import BackupHead
 from aegis_replication._core.protocol.management import EnableShards, ManagementRequest, ShardOverview
 from aegis_replication.shard.map import ShardMap
 from aegis_replication.state_machine._user.api import StateMachine
 from aegis_replication.state_machine._user.signatures import BlockingProxy, MethodCall, R
 from aegis_replication.state_machine.commands import BatchResult, Condition, KeyValue, Operation, Page, Swap
-from aegis_replication.storage.backup_file import BackupHead
 from aegis_replication.sync._twin import GeneratedTwin
 from aegis_replication.sync.collections.collection import Collection
 from aegis_replication.sync.coordination import CoordinationClient

@@ -15,9 +15,10 @@ from aegis_replication._client.admin.file_work import in_thread
 from aegis_replication._client.admin.object_backup import ObjectBackup, fetch_objects
 from aegis_replication._client.base import ClientBase
 from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.backup_head import BackupHead
 from aegis_replication.errors import CommandFailed, DeadlineExceeded, DiskFull, InvalidCommand, StorageError
 from aegis_replication.log import EntryId
-from aegis_replication.storage.backup_file import BackupHead, BackupWriter, CorruptBackup, backup_draft
+from aegis_replication.storage.backup_file import BackupWriter, CorruptBackup, backup_draft
 from aegis_replication.storage.snapshot_writing import writing_snapshot
 
 BACKUP_SECONDS: Final = 3600.0

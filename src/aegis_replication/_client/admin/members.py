@@ -8,7 +8,14 @@ from aegis_replication._base.ids import NodeId, parse_node_id
 from aegis_replication._client.arguments import seconds_until
 from aegis_replication._client.base import ClientBase
 from aegis_replication._client.rpc.timeouts import RETRY_SECONDS
-from aegis_replication._core.consensus.changes import (
+from aegis_replication._core.consensus.cluster_settings import (
+    DEFAULT_SETTINGS,
+    ClusterSettings,
+    DefaultLevel,
+    checked_settings,
+    merged,
+)
+from aegis_replication._core.consensus.messages import (
     AddLearner,
     Demote,
     MemberChange,
@@ -16,13 +23,6 @@ from aegis_replication._core.consensus.changes import (
     Remove,
     Replace,
     SetAddress,
-)
-from aegis_replication._core.consensus.cluster_settings import (
-    DEFAULT_SETTINGS,
-    ClusterSettings,
-    DefaultLevel,
-    checked_settings,
-    merged,
 )
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.admin import (

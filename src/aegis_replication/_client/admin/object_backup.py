@@ -9,9 +9,10 @@ import msgspec
 from aegis_replication._base.ids import OWN_GROUP, NodeId
 from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.statuses import NodeStatus, ask_statuses
+from aegis_replication._core.protocol.backup_head import BackupHead
 from aegis_replication.errors import DeadlineExceeded, Unavailable
 from aegis_replication.log import SnapshotMeta
-from aegis_replication.storage.backup_file import BackupHead, BackupWriter
+from aegis_replication.storage.backup_file import BackupWriter
 
 _GATHER_MS: Final = 500  # how long an absent member delays a backup
 _WHAT: Final = "back up objects"

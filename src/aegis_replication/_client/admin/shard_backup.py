@@ -17,6 +17,7 @@ from aegis_replication._client.admin.object_backup import ObjectBackup
 from aegis_replication._client.rpc.exchange import ASK_SECONDS, Exchange
 from aegis_replication._client.rpc.routes import RouteTable
 from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.backup_head import BackupHead
 from aegis_replication.errors import AegisError, DeadlineExceeded, Unavailable
 from aegis_replication.shard.backups import (
     KEPT_MS,
@@ -34,7 +35,7 @@ from aegis_replication.shard.backups import (
     check_coverage,
     choose_leaders,
 )
-from aegis_replication.storage.backup_file import BackupHead, BackupWriter
+from aegis_replication.storage.backup_file import BackupWriter
 from aegis_replication.storage.snapshot_format import PIECE_BYTES_MAX
 
 _KEEPALIVE_SECONDS: Final = KEPT_MS / 1000 / 6  # interval of keepalives to the nodes whose parts aren't copied yet

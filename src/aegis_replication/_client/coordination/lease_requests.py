@@ -15,9 +15,9 @@ from aegis_replication._client.sharding.topology import ALL_KEYS, Topology
 from aegis_replication._core.coordination.client.cursors import Span
 from aegis_replication.errors import InvalidCommand, PermissionDenied, Unavailable
 from aegis_replication.shard.map import Shard
-from aegis_replication.state_machine._coordination.items import OVERDUE_EXPIRES_MS
 from aegis_replication.state_machine.commands import KeyValue
 from aegis_replication.state_machine.coordination import (
+    OVERDUE_EXPIRES_MS,
     Annul,
     Grant,
     LeasePage,

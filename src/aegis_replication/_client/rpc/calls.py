@@ -44,9 +44,9 @@ from aegis_replication.errors import (
     WrongObjectType,
 )
 from aegis_replication.state_machine._instances.messages import DeleteInstance, QueryInstance
+from aegis_replication.state_machine._queue_layout import Claim
 from aegis_replication.state_machine.commands import SESSION_BYTES, DeleteRange, Get, Operation, encode_command, keys_of
 from aegis_replication.state_machine.message import Message
-from aegis_replication.state_machine.queues import Claim
 from aegis_replication.transport.addresses import is_unreachable
 
 Refusal: TypeAlias = Callable[[], AegisError]

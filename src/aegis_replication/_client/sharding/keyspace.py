@@ -15,7 +15,7 @@ from aegis_replication._client.transactions.confirmation import Leaders
 from aegis_replication._client.transactions.tickets import Ticket
 from aegis_replication._client.transactions.transaction import READ, Found
 from aegis_replication.errors import InvalidCommand, PermissionDenied
-from aegis_replication.state_machine._lookups import GetWithTerm
+from aegis_replication.state_machine._lookup_queries import GetWithTerm
 from aegis_replication.state_machine.commands import CheckRange, Item, KeyValue, Page, Range, Summarize
 from aegis_replication.state_machine.message import Footprint, Span, contains, intersection
 

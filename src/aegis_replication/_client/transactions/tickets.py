@@ -13,8 +13,7 @@ from aegis_replication._client.arguments import seconds_until
 from aegis_replication._client.rpc.groups import Group
 from aegis_replication._client.rpc.links import ignore_error
 from aegis_replication._core.protocol import wire
-from aegis_replication._core.transactions.commands import ABORT_AFTER_MS_MAX
-from aegis_replication._core.transactions.reservations import POLL_MS, ReservationStatus, Reserve
+from aegis_replication._core.transactions.commands import ABORT_AFTER_MS_MAX, POLL_MS, ReservationStatus, Reserve
 from aegis_replication.errors import AegisError
 from aegis_replication.state_machine.commands import KeyValue, Priority
 from aegis_replication.state_machine.message import NO_KEYS, Footprint

@@ -11,6 +11,13 @@ import msgspec
 
 from aegis_replication._base.ids import NodeId, parse_node_id
 from aegis_replication._core.consensus.configuration import Configuration
+from aegis_replication._core.consensus.messages import AddLearner as AddLearner
+from aegis_replication._core.consensus.messages import Demote as Demote
+from aegis_replication._core.consensus.messages import MemberChange as MemberChange
+from aegis_replication._core.consensus.messages import Promote as Promote
+from aegis_replication._core.consensus.messages import Remove as Remove
+from aegis_replication._core.consensus.messages import Replace as Replace
+from aegis_replication._core.consensus.messages import SetAddress as SetAddress
 from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication.errors import InvalidArgument, MemberExists, UnknownMember, WouldLoseQuorum
 from aegis_replication.log import FORMAT_COORDINATION, FORMAT_HIGHEST, FORMAT_LOWEST
@@ -28,51 +35,6 @@ ADDRESS_CHARACTERS_MAX = 300
 _PORT_PATTERN = r"(?!0+$)(?:[0-9]{1,4}|[0-5][0-9]{4}|6[0-4][0-9]{3}|65[0-4][0-9]{2}|655[0-2][0-9]|6553[0-5])"
 _ADDRESS_PATTERN = re.compile(r"(?:[^\s:\[\]]+|\[[0-9a-fA-F:.%]+\]):" + _PORT_PATTERN)
 
-
-class AddLearner(msgspec.Struct, frozen=True, gc=False, array_like=True, tag="add"):
-    """Start replicating to `node`. With `promote`, it becomes a voter as soon as it has caught up."""
-
-    node: NodeId
-    address: str = ""  # where its peers connect; empty where names suffice
-    incarnation: int = 0  # of its data directory; 0: whatever it turns out to be
-    promote: bool = False
-
-
-class Promote(msgspec.Struct, frozen=True, gc=False, array_like=True, tag="promote"):
-    """Promote a learner that has caught up to a voter."""
-
-    node: NodeId
-
-
-class Demote(msgspec.Struct, frozen=True, gc=False, array_like=True, tag="demote"):
-    """Demote a voter to a learner."""
-
-    node: NodeId
-
-
-class Remove(msgspec.Struct, frozen=True, gc=False, array_like=True, tag="remove"):
-    """Remove `node` from the group. Replication to it stops, and its messages are ignored."""
-
-    node: NodeId
-
-
-class Replace(msgspec.Struct, frozen=True, gc=False, array_like=True, tag="replace"):
-    """Add `new` as a learner. Once it has caught up, it replaces the voter `old` in one joint change."""
-
-    old: NodeId
-    new: NodeId
-    address: str = ""
-    incarnation: int = 0
-
-
-class SetAddress(msgspec.Struct, frozen=True, gc=False, array_like=True, tag="address"):
-    """Change the address of `node`."""
-
-    node: NodeId
-    address: str
-
-
-MemberChange: TypeAlias = AddLearner | Promote | Demote | Remove | Replace | SetAddress
 
 Change: TypeAlias = MemberChange
 """The name that MemberChange had first. It stays importable."""

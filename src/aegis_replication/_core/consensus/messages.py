@@ -1,6 +1,7 @@
 """The messages between the replicas of a group (Raft Figure 2, RequestVote, AppendEntries; §7 InstallSnapshot).
 
-A message doesn't name its sender, because the connection identifies it.
+A message doesn't name its sender, because the connection identifies it. The membership changes that a client
+can request are defined here too, so that the protocol needs none of Raft's logic.
 """
 
 from typing import ClassVar, NamedTuple, TypeAlias
@@ -194,3 +195,49 @@ Message: TypeAlias = (
     | ComparisonMessage
     | Blocked
 )
+
+
+class AddLearner(msgspec.Struct, frozen=True, gc=False, array_like=True, tag="add"):
+    """Start replicating to `node`. With `promote`, it becomes a voter as soon as it has caught up."""
+
+    node: NodeId
+    address: str = ""  # where its peers connect; empty where names suffice
+    incarnation: int = 0  # of its data directory; 0: whatever it turns out to be
+    promote: bool = False
+
+
+class Promote(msgspec.Struct, frozen=True, gc=False, array_like=True, tag="promote"):
+    """Promote a learner that has caught up to a voter."""
+
+    node: NodeId
+
+
+class Demote(msgspec.Struct, frozen=True, gc=False, array_like=True, tag="demote"):
+    """Demote a voter to a learner."""
+
+    node: NodeId
+
+
+class Remove(msgspec.Struct, frozen=True, gc=False, array_like=True, tag="remove"):
+    """Remove `node` from the group. Replication to it stops, and its messages are ignored."""
+
+    node: NodeId
+
+
+class Replace(msgspec.Struct, frozen=True, gc=False, array_like=True, tag="replace"):
+    """Add `new` as a learner. Once it has caught up, it replaces the voter `old` in one joint change."""
+
+    old: NodeId
+    new: NodeId
+    address: str = ""
+    incarnation: int = 0
+
+
+class SetAddress(msgspec.Struct, frozen=True, gc=False, array_like=True, tag="address"):
+    """Change the address of `node`."""
+
+    node: NodeId
+    address: str
+
+
+MemberChange: TypeAlias = AddLearner | Promote | Demote | Remove | Replace | SetAddress

@@ -7,8 +7,8 @@ import msgspec
 from aegis_replication._base.arguments import encoding_text
 from aegis_replication._base.ids import NodeId
 from aegis_replication._base.typed_decoders import Decoder, decoder_of
-from aegis_replication._core.consensus.changes import MemberChange
 from aegis_replication._core.consensus.cluster_settings import ClusterSettings
+from aegis_replication._core.consensus.messages import MemberChange
 from aegis_replication._core.protocol.management import EnableShards
 from aegis_replication.errors import (
     AegisError,

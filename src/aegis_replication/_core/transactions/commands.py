@@ -1,4 +1,4 @@
-"""The commands, queries and results of two-phase commit. Only the machines of shards take them.
+"""The commands, queries and results of two-phase commit, which only shards take, and the messages of reservations.
 
 Their tags continue those in `commands`. docs/internals/why-it-is-safe.md describes the protocol.
 """
@@ -12,9 +12,9 @@ import msgspec
 from aegis_replication._base.ids import GroupId, SessionId
 from aegis_replication.errors import InvalidArgument, InvalidCommand
 from aegis_replication.log import FORMAT_COORDINATION
-from aegis_replication.state_machine.commands import SESSION_BYTES, Batch, _Result
+from aegis_replication.state_machine.commands import SESSION_BYTES, Batch, Item, _Result
 from aegis_replication.state_machine.limits import KeyValueLimits
-from aegis_replication.state_machine.message import Footprint, Message, accept_any, no_keys
+from aegis_replication.state_machine.message import NO_KEYS, Footprint, Message, StrictArray, accept_any, no_keys
 
 ABORT_AFTER_MS: Final = 1_000
 ABORT_AFTER_MS_MAX: Final = 16_000
@@ -190,3 +190,29 @@ def parse_id(text: str) -> TransactionId:
     except (ValueError, struct.error):
         pass
     raise InvalidArgument(f"{text!r} is not a transaction id: give the complete id, as `aegis tx list` prints it")
+
+
+POLL_MS: Final = 500
+"""A Reserve is answered after this time at the latest, and keeps its place for as long again while the client repeats
+it. All queued reservations of a dead client therefore lapse together."""
+
+
+class Reserve(StrictArray, frozen=True):
+    """Request or renew the reservation of `owner`, or release it if `hold_ms` is 0. The reply is a Standing."""
+
+    owner: int  # a random number
+    since_us: int = 0  # from the first Standing in any shard; 0 in the first request
+    hold_ms: Annotated[int, msgspec.Meta(ge=0, le=ABORT_AFTER_MS_MAX)] = 0
+    keys: Footprint = NO_KEYS
+
+    def footprint(self) -> Footprint:
+        """Return the keys and ranges that the transaction expects to access."""
+        return self.keys
+
+
+class ReservationStatus(msgspec.Struct, frozen=True, array_like=True):
+    """The reply to a Reserve. If `since_us` is 0, the leader keeps no reservation."""
+
+    since_us: int = 0
+    is_granted: bool = False
+    values: tuple[Item | None, ...] = ()  # of all keys that are read, or none. Leadership is not confirmed for them.

@@ -8,7 +8,7 @@ locks in another shard never waits for one. Nor does a commit with external reso
 from collections.abc import Sequence
 from math import inf
 from operator import attrgetter
-from typing import Annotated, Any, Final, Protocol, TypeAlias
+from typing import Any, Final, Protocol, TypeAlias
 
 import msgspec
 
@@ -17,7 +17,10 @@ from aegis_replication._base.typed_decoders import Decoder, decoder_of
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import Caller, Reply, reply_with
-from aegis_replication._core.transactions.commands import ABORT_AFTER_MS_MAX, Commit, Defer, Prepare, Vote
+from aegis_replication._core.transactions.commands import POLL_MS as POLL_MS
+from aegis_replication._core.transactions.commands import Commit, Defer, Prepare, Vote
+from aegis_replication._core.transactions.commands import ReservationStatus as ReservationStatus
+from aegis_replication._core.transactions.commands import Reserve as Reserve
 from aegis_replication._core.transactions.decision_keys import DECISIONS_PREFIX, is_fence
 from aegis_replication._core.transactions.lock_waits import STUCK_MS, WAITERS_MAX, WAITING_BYTES_MAX
 from aegis_replication.errors import InvalidArgument
@@ -32,11 +35,6 @@ from aegis_replication.state_machine.commands import (
     encode_command,
 )
 from aegis_replication.state_machine.footprints import LockSet, locks_of
-from aegis_replication.state_machine.message import NO_KEYS, Footprint, StrictArray
-
-POLL_MS: Final = 500
-"""A Reserve is answered after this time at the latest, and keeps its place for as long again while the client repeats
-it. All queued reservations of a dead client therefore lapse together."""
 
 VALUES_MAX: Final = 100
 VALUE_BYTES_MAX: Final = 64 * 1024
@@ -46,27 +44,6 @@ _SKEW_US_MAX: Final = 60_000_000  # how far the ages from other leaders may adva
 
 Age: TypeAlias = tuple[int, int]
 """The `since_us` and `owner` of a reservation. The lower pair is older."""
-
-
-class Reserve(StrictArray, frozen=True):
-    """Request or renew the reservation of `owner`, or release it if `hold_ms` is 0. The reply is a Standing."""
-
-    owner: int  # a random number
-    since_us: int = 0  # from the first Standing in any shard; 0 in the first request
-    hold_ms: Annotated[int, msgspec.Meta(ge=0, le=ABORT_AFTER_MS_MAX)] = 0
-    keys: Footprint = NO_KEYS
-
-    def footprint(self) -> Footprint:
-        """Return the keys and ranges that the transaction expects to access."""
-        return self.keys
-
-
-class ReservationStatus(msgspec.Struct, frozen=True, array_like=True):
-    """The reply to a Reserve. If `since_us` is 0, the leader keeps no reservation."""
-
-    since_us: int = 0
-    is_granted: bool = False
-    values: tuple[Item | None, ...] = ()  # of all keys that are read, or none. Leadership is not confirmed for them.
 
 
 decode_reserve: Decoder[Reserve] = decoder_of(Reserve, "not a reservation", InvalidArgument)

@@ -1,11 +1,7 @@
 """The metadata of stored items. An item whose metadata has the default values is always stored in its short form."""
 
-from typing import Final
-
+from aegis_replication.state_machine.coordination import OVERDUE_EXPIRES_MS as OVERDUE_EXPIRES_MS
 from aegis_replication.state_machine.store import Stored
-
-OVERDUE_EXPIRES_MS: Final = 1
-"""The `expires_ms` of a key whose lease ended while a transaction had locked the key."""
 
 
 def make_item(value: bytes, version: int, created: int, writes: int, lease: int, expires_ms: int) -> Stored:

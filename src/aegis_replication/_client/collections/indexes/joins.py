@@ -22,7 +22,7 @@ from aegis_replication._client.sharding.layouts import Layout
 from aegis_replication._client.spans import covered, cursor_after, range_query, resumed
 from aegis_replication._core.consensus.peer_info import JOINS_RECORDS
 from aegis_replication.errors import InvalidCommand, InvalidValue, PermissionDenied
-from aegis_replication.state_machine._lookups import (
+from aegis_replication.state_machine._lookup_queries import (
     DOUBTED_MAX,
     GetIfUnchanged,
     Join,

@@ -1,0 +1,21 @@
+"""The description of a backup, which a client returns and a backup file stores."""
+
+import msgspec
+
+from aegis_replication._base.ids import GroupId, NodeId
+
+
+class BackupHead(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
+    """The description of a backup, which its file holds as JSON. Fields of later formats have a default."""
+
+    cluster: str
+    node: NodeId  # the node that it was read from
+    group: GroupId
+    term: int
+    index: int  # the last entry in it
+    taken_unix_ms: int
+    snapshot_bytes: int
+    version: str  # of the program that wrote it
+    shards: int = 0  # how many follow the catalog, which `node`, `group`, `term` and `index` are about; 0: no shards
+    has_objects: bool = False  # whether a snapshot of the CRDT objects comes last
+    objects_missing: tuple[NodeId, ...] = ()  # unreachable members: updates that only they have aren't included
