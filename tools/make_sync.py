@@ -10,6 +10,7 @@ import sys
 import textwrap
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 PACKAGE = Path(__file__).parents[1] / "src" / "aegis_replication"
 
@@ -29,13 +30,11 @@ FILES = {
         ("Client", "_client.client"),
         ("connect", "_client.client"),
     ),
-    "sync/local.py": (
-        ("Database", "_server.local"),
-        ("LocalCluster", "_server.local"),
-        ("open", "_server.local"),
-        ("restore", "_server.local"),
-    ),
+    "sync/database.py": (("Database", "_database.opening"), ("open", "_database.opening")),
+    "sync/local.py": (("LocalCluster", "_server.local"), ("restore", "_server.local")),
 }
+# By file: the names that a release had there, and that it still exports.
+MOVED = {"sync/local.py": ("aegis_replication.sync.database", ("Database", "open"))}
 # Modules that use only the public async API. Each is translated as a whole, so the user's code runs in its own thread.
 TRANSLATED = {
     "_client/collections/collection.py": "sync/collections/collection.py",
@@ -50,7 +49,8 @@ SUBJECTS = {
     "sync/coordination.py": "Watches, expiry, leases and locks without `await`: a part of the blocking Client.",
     "sync/transactions.py": "Batches, transactions and snapshots without `await`.",
     "sync/client.py": "The client of a cluster without `await`, for any number of threads.",
-    "sync/local.py": "A database or a cluster inside a blocking program: open(), restore() and LocalCluster.",
+    "sync/database.py": "An embedded or shared database in a blocking program: open() and Database.",
+    "sync/local.py": "Nodes inside a blocking program: restore() and LocalCluster.",
 }
 TWINS = {
     "Watch": "aegis_replication.sync.watch",
@@ -71,9 +71,8 @@ TWINS = {
     "MachineProxy": "aegis_replication.sync.objects",
     "ObjectHandle": "aegis_replication.sync.objects",
     "Collection": "aegis_replication.sync.collections.collection",
-    "Queue": "aegis_replication.sync.queues",
     "on_loop": "aegis_replication.sync._twin",
-    "Database": "aegis_replication.sync.local",
+    "Database": "aegis_replication.sync.database",
     "LocalCluster": "aegis_replication.sync.local",
 }
 
@@ -86,9 +85,7 @@ COPIED = {
     "transact": "from aegis_replication._client.arguments import blocking_result\n"
     "from aegis_replication._client.transactions.own_writes import running\n"
     "from aegis_replication._client.transactions.transaction import defer_confirmation",
-    "collection": f"from {TWINS['Collection']} import Collection\n"
-    "from aegis_replication._client.collections.indexes.layout import IndexSet\n"
-    "from aegis_replication._client.collections.schema import Schema",
+    "collection": "",
 }
 
 # Methods that begin on the caller's thread, by class. They must keep the rules of _base/short_paths.py.
@@ -119,6 +116,9 @@ Written by `make sync` (tools/make_sync.py) from the async twins: change those.
 {imports}
 '''
 
+# How the annotations begin whose types are imported at their first use. They stay in quotes.
+LATE = ("server.", "aegis_replication.")
+
 TWIN_MODULE = "aegis_replication.sync._twin"
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
@@ -136,11 +136,17 @@ def module_of(file: str) -> str:
     return f"aegis_replication.{file.rpartition('.')[0].replace('/', '.')}"
 
 
+def with_translated_modules(text: str) -> str:
+    """Return `text` with the blocking module in place of each one that is translated as a whole."""
+    for source, target in TRANSLATED.items():
+        text = text.replace(module_of(source), module_of(target))
+    return text
+
+
 def translate(file: str) -> str:
     """Return the text of `file` without `await`, and with the blocking twins in place of the async classes."""
     subject, _, text = (PACKAGE / file).read_text(encoding="utf-8").partition("\n")
-    for source, target in TRANSLATED.items():
-        text = text.replace(module_of(source), module_of(target))
+    text = with_translated_modules(text)
     for name, home in TWINS.items():
         text = re.sub(rf"from \S+ import {name}\n", f"from {home} import {name}\n", text)
     for pattern, replacement in (*WORDS, (r"__a(enter|exit|iter|next)__", r"__\1__"), ("AsyncIterator", "Iterator")):
@@ -152,8 +158,9 @@ def make_stub() -> str:
     """Return the public list of the blocking API for type checkers: the twins, and the names that both APIs share."""
     package = Source("sync.__init__")
     async_only = package.constant("_ASYNC_ONLY")
+    late = {name: f"from aegis_replication.{home} import {name}" for name, home in package.constant("_LATE").items()}
     imports = [
-        f"{package.import_of(name) or f'from aegis_replication import {name}'} as {name}"
+        f"{package.import_of(name) or late.get(name) or f'from aegis_replication import {name}'} as {name}"
         for name in Source("__init__").constant("_HOMES")
         if name not in (*async_only, *PROXIES.values())
     ]
@@ -169,6 +176,8 @@ def make_stub() -> str:
 def make_file(name: str) -> str:
     writer = Writer(module_of(name))
     parts = [writer.twin(each, module) for each, module in FILES[name]]
+    home, moved = MOVED.get(name, ("", ()))
+    writer.needed |= {f"from {home} import {each} as {each}" for each in moved}
     head = HEAD.format(subject=SUBJECTS[name], imports="\n".join(writer.imports()))
     return formatted(name, head + "\n\n" + "\n\n\n".join(parts) + "\n")
 
@@ -276,7 +285,7 @@ class Writer:
         returns = for_blocking(ast.unparse(method.returns)) if method.returns else "None"
         decorators = [ast.unparse(each) for each in method.decorator_list]
         head = "".join(f"    @{each}\n" for each in decorators)
-        annotation = repr(returns) if returns == owner else returns
+        annotation = repr(returns) if returns == owner or returns.startswith(LATE) else returns
         head += f"    def {name}(self{', ' * bool(signature(method))}{signature(method)}) -> {annotation}:\n"
         if "overload" in decorators:
             self.needed.add("from typing import overload")
@@ -301,8 +310,8 @@ class Writer:
             self.needed.add("from typing import cast")
             made = f"{proxy}.around({there}({arguments}), self._thread)"
             return f"return cast({returns!r}, {made})"
-        if (twin := returns.partition("[")[0]) in TWINS:
-            self.need_twins([twin])
+        if (twin := returns.partition("[")[0]) in TWINS or twin.startswith("aegis_replication.sync."):
+            self.need_twins([twin] if twin in TWINS else [])
             inner = f"{there}({arguments})"
             if isinstance(method, ast.AsyncFunctionDef):
                 inner = f"self._thread.call({inner})"
@@ -323,6 +332,8 @@ class Writer:
         parts: list[ast.AST] = [node.args]
         if node.returns is not None:
             parts.append(node.returns)
+        annotations = [node.returns, *(each.annotation for each in ast.walk(node.args) if isinstance(each, ast.arg))]
+        parts += [ast.parse(str(each.value)) for each in annotations if isinstance(each, ast.Constant)]
         for part in parts:
             for each in ast.walk(part):
                 if isinstance(each, ast.Name) and each.id not in (*TWINS, "Awaitable"):
@@ -344,10 +355,10 @@ class Source:
     def find(self, name: str) -> ast.stmt:
         return next(node for node in self.tree.body if getattr(node, "name", "") == name)
 
-    def constant(self, name: str) -> list[str]:
-        """Return the items of the literal that the module assigns to `name`."""
+    def constant(self, name: str) -> Any:
+        """Return the literal that the module assigns to `name`."""
         node = next(node for node in self.tree.body if isinstance(node, ast.Assign) and name in defined(node))
-        return list(ast.literal_eval(node.value))
+        return ast.literal_eval(node.value)
 
     def import_of(self, name: str) -> str | None:
         """How `name` is imported there, or from there; None for a builtin."""
@@ -403,6 +414,7 @@ def docstring(node: Function | ast.ClassDef, depth: int) -> str:
 
 def for_blocking(annotation: str) -> str:
     annotation = re.sub(r"\bAwaitable\[(\w+)\]", r"\1", re.sub(r"^'(.*)'$", r"\1", annotation))
+    annotation = re.sub(r"^aegis_replication\.", "aegis_replication.sync.", annotation)
     return annotation.replace("AsyncIterator", "Iterator").replace("AsyncProxy", "BlockingProxy")
 
 
@@ -410,7 +422,7 @@ def copied(method: Function) -> str:
     """The method's own statements without `await`; what isn't a method is asked of the async twin."""
     text = "\n".join(ast.unparse(each) for each in method.body[1:])
     text = re.sub(r"\bawait |\basync (?=with|for)", "", text).replace("self.timeout", "self._inner.timeout")
-    text = text.replace("awaitable_result(", "blocking_result(")
+    text = with_translated_modules(text.replace("awaitable_result(", "blocking_result("))
     return textwrap.indent(text, " " * 8)
 
 

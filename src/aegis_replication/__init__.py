@@ -14,8 +14,8 @@ _HOMES = {
     # a database: connected to, embedded, or as a cluster in a test
     "connect": "_client.client",
     "Client": "_client.client",
-    "open": "_server.local",
-    "Database": "_server.local",
+    "open": "_database.opening",
+    "Database": "_database.opening",
     "LocalCluster": "_server.local",
     "restore": "_server.local",
     "Sharding": "shard.catalog",

@@ -62,9 +62,9 @@ from aegis_replication._client.queues.queue import QueueTransaction as QueueTran
 from aegis_replication._client.sharding.snapshot import Snapshot as Snapshot
 from aegis_replication._core.consensus.config import RaftConfig as RaftConfig
 from aegis_replication._core.coordination.client.feed import Change as Change
-from aegis_replication._server.local import Database as Database
+from aegis_replication._database.opening import Database as Database
+from aegis_replication._database.opening import open as open
 from aegis_replication._server.local import LocalCluster as LocalCluster
-from aegis_replication._server.local import open as open
 from aegis_replication._server.local import restore as restore
 from aegis_replication.cluster import Cluster as Cluster
 from aegis_replication.config import NodeConfig as NodeConfig

@@ -12,6 +12,9 @@ NodeId: TypeAlias = str
 GroupId: TypeAlias = int
 """The number of a Raft group, whose replicas share one log. An unsigned 32-bit number."""
 
+DEFAULT_NODE_ID: NodeId = "n1"
+"""The name of a node that was given none."""
+
 CATALOG_GROUP: GroupId = 0
 """The group that replicates the catalog of a sharded cluster, to every node."""
 

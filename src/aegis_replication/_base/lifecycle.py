@@ -4,6 +4,8 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
+from aegis_replication.errors import NodeFailed
+
 T = TypeVar("T")
 
 
@@ -50,3 +52,16 @@ class LifecycleLock:
             await run_shielded(cleanup())
         finally:
             lock.release()
+
+
+def raise_failure(failure: NodeFailed | None, error: BaseException | None) -> None:
+    """Raise a node's `failure` at the end of a block, unless the block ends with an unrelated `error`.
+
+    The node's failure cancels the calls that the block awaits. So a cancellation that was not requested for this task
+    counts as related.
+    """
+    if failure is None:
+        return
+    task = asyncio.current_task()
+    if error is None or (isinstance(error, asyncio.CancelledError) and task is not None and not task.cancelling()):
+        raise failure

@@ -1,6 +1,6 @@
 """The types of the options that many calls of the client share."""
 
-from typing import Literal, TypeAlias, TypedDict
+from typing import Final, Literal, TypeAlias, TypedDict
 
 ReadLevel: TypeAlias = Literal["one", "quorum", "linearizable", "all"]
 """The consistency level of a read. "linearizable" is another name for "quorum"."""
@@ -36,3 +36,7 @@ class ObjectOptions(TypedDict, total=False):
 
     consistency: ObjectLevel | None
     timeout: float | None
+
+
+BUFFERED_EVENTS_DEFAULT: Final = 256
+"""How many unread events a stream keeps by default. When one more comes, the oldest is dropped."""

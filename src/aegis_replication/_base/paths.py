@@ -36,3 +36,11 @@ def absolute_path(path: str | os.PathLike[str]) -> str:
     while steps and steps[0] in (os.curdir, os.pardir):
         start = os.path.normpath(os.path.join(start, steps.pop(0)))
     return os.path.join(start, *steps)
+
+
+def directory_of(storage: object) -> str:
+    """Return the data directory that a `path` or `storage` argument names; "" for other storage."""
+    if storage == "memory" or not isinstance(storage, str | os.PathLike):
+        return ""
+    directory: str = os.fspath(storage)
+    return "./memory" if directory == "memory" else directory  # a Path is always a directory, and drops its "./"

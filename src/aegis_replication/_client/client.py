@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Self, TypeAlias, overload  # noqa: TID251
 
 import msgspec
 
+import aegis_replication
 from aegis_replication._base.arguments import several
 from aegis_replication._base.forks import call_after_fork, keep_inherited, notice_fork
 from aegis_replication._base.ids import DATA_GROUP, GroupId, NodeId
@@ -35,20 +36,13 @@ from aegis_replication._client.arguments import (
     whole,
 )
 from aegis_replication._client.batch import WriteBatch
-from aegis_replication._client.collections.codecs import Codec, T
-from aegis_replication._client.collections.collection import Collection
-from aegis_replication._client.collections.generics import K
-from aegis_replication._client.collections.indexes.cleanup import finish_sweeps
-from aegis_replication._client.collections.indexes.layout import Index, IndexSet
-from aegis_replication._client.collections.schema import Schema
+from aegis_replication._client.closing import finish_claims, finish_sweeps
+from aegis_replication._client.collections.generics import K, T
 from aegis_replication._client.coordination.calls import CoordinationClient
 from aegis_replication._client.counters import write_counters
 from aegis_replication._client.guards import Guards, LeaseLike, Ttl, ttl_ms_of
 from aegis_replication._client.instances import InstancesClient
 from aegis_replication._client.objects.signatures import Kind
-from aegis_replication._client.queues.layout import ROOT, QueueKeys
-from aegis_replication._client.queues.queue import Queue, queue_names
-from aegis_replication._client.queues.settings import QueueSettings, finish_claims
 from aegis_replication._client.rpc.calls import describe
 from aegis_replication._client.rpc.channel import SocketChannel
 from aegis_replication._client.rpc.endpoints import joined_addresses, parse_endpoints
@@ -81,6 +75,7 @@ from aegis_replication._core.protocol.management import (
 from aegis_replication._core.transactions.commands import parse_id
 from aegis_replication.errors import ConfigError, InvalidArgument
 from aegis_replication.shard.map import ShardMap
+from aegis_replication.state_machine._queue_layout import ROOT
 from aegis_replication.state_machine.commands import (
     Batch,
     BatchResult,
@@ -548,9 +543,9 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         kind: type[T],
         *,
         key: type[K] | Callable[[Any], K] = ...,
-        indexes: Iterable[Index] = (),
-        codec: Codec[T] | None = None,
-    ) -> Collection[T, K]: ...
+        indexes: "Iterable[aegis_replication.Index]" = (),
+        codec: "aegis_replication.Codec[T] | None" = None,
+    ) -> "aegis_replication.Collection[T, K]": ...
     @overload
     def collection(
         self,
@@ -558,18 +553,18 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         kind: object,
         *,
         key: type[K] | Callable[[Any], K] = ...,
-        indexes: Iterable[Index] = (),
-        codec: Codec[Any] | None = None,
-    ) -> Collection[Any, K]: ...
+        indexes: "Iterable[aegis_replication.Index]" = (),
+        codec: "aegis_replication.Codec[Any] | None" = None,
+    ) -> "aegis_replication.Collection[Any, K]": ...
     def collection(
         self,
         prefix: Text,
         kind: object,
         *,
         key: object = str,
-        indexes: Iterable[Index] = (),
-        codec: Codec[Any] | None = None,
-    ) -> Collection[Any, Any]:
+        indexes: "Iterable[aegis_replication.Index]" = (),
+        codec: "aegis_replication.Codec[Any] | None" = None,
+    ) -> "aegis_replication.Collection[Any, Any]":
         """Return a view of the keys that begin with `prefix`, whose values are objects of the type `kind`.
 
             orders = db.collection("orders/", Order)
@@ -582,6 +577,10 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         `tuple[str, int]`. Keys sort in the natural order of their type, and enums by value. Every write maintains
         `indexes`, which serve `find` once `build_indexes` has completed.
         """
+        from aegis_replication._client.collections.collection import Collection
+        from aegis_replication._client.collections.indexes.layout import IndexSet
+        from aegis_replication._client.collections.schema import Schema
+
         schema: Schema[Any, Any] = Schema(prefix, kind, codec, key)
         return Collection(self, schema, lambda: self.timeout, IndexSet(self, schema, kind, indexes))
 
@@ -596,9 +595,9 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         visibility: Ttl = 30,
         attempts: int = 5,
         backoff: Ttl = 1,
-        codec: Codec[T] | None = None,
+        codec: "aegis_replication.Codec[T] | None" = None,
         root: Text = ROOT,
-    ) -> Queue[T]: ...
+    ) -> "aegis_replication.Queue[T]": ...
     @overload
     def queue(
         self,
@@ -608,9 +607,9 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         visibility: Ttl = 30,
         attempts: int = 5,
         backoff: Ttl = 1,
-        codec: Codec[Any] | None = None,
+        codec: "aegis_replication.Codec[Any] | None" = None,
         root: Text = ROOT,
-    ) -> Queue[Any]: ...
+    ) -> "aegis_replication.Queue[Any]": ...
     def queue(
         self,
         name: Text,
@@ -619,19 +618,26 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         visibility: Ttl = 30,
         attempts: int = 5,
         backoff: Ttl = 1,
-        codec: Codec[Any] | None = None,
+        codec: "aegis_replication.Codec[Any] | None" = None,
         root: Text = ROOT,
-    ) -> Queue[Any]:
+    ) -> "aegis_replication.Queue[Any]":
         """Return the work queue `name`, whose keys begin with `root`. `kind` and `codec` are those of `collection`.
 
         A job is delivered again if its worker neither ends nor extends the claim for `visibility` seconds. A failed job
         waits `backoff` seconds, doubled each time up to an hour, and becomes a dead letter after `attempts` deliveries.
         """
+        from aegis_replication._client.collections.schema import Schema
+        from aegis_replication._client.queues.layout import QueueKeys
+        from aegis_replication._client.queues.queue import Queue
+        from aegis_replication._client.queues.settings import QueueSettings
+
         keys = QueueKeys(root, name)
         return Queue(QueueSettings(self, keys, visibility, attempts, backoff), Schema(keys.prefix, kind, codec))
 
     async def queues(self, *, root: Text = ROOT, timeout: float | None = None) -> Names:
         """Return the sorted names of the queues in `root` that have jobs or dead letters."""
+        from aegis_replication._client.queues.queue import queue_names
+
         return await queue_names(self, root, self._deadline(timeout))
 
     # --- batches and transactions ---

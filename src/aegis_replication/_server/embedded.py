@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from aegis_replication._base.forks import is_inherited, notice_fork, require_own_node
 from aegis_replication._base.ids import CATALOG_GROUP, NodeId
 from aegis_replication._base.lifecycle import LifecycleLock, run_shielded
+from aegis_replication._base.lifecycle import raise_failure as raise_failure
 from aegis_replication._core.replica.effects import RoleChanged
 from aegis_replication._server.assembly import (
     AdminPort,
@@ -34,6 +35,7 @@ from aegis_replication.errors import AegisError, ConfigError, NodeFailed
 from aegis_replication.state_machine._user.machine import UserMachine
 from aegis_replication.state_machine.base import wrapped_by
 from aegis_replication.state_machine.durable_sessions import DurableSessionMachine
+from aegis_replication.state_machine.key_value import key_value_of
 from aegis_replication.storage.directory import DirectoryStorage, absolute_path
 from aegis_replication.storage.memory import MemoryStorage
 from aegis_replication.transport.memory import MemoryNetwork, default_network
@@ -100,6 +102,15 @@ class EmbeddedNode:
     def is_inherited(self) -> bool:
         """Whether this process was forked while the node ran. Stopping the node does nothing then."""
         return is_inherited(self._process)
+
+    def holds_keys_alone(self) -> bool:
+        """Return whether the node runs as the only voter of its groups, and has a log that may hold keys."""
+        if self.config.peers or not self.is_running:
+            return False
+        replicas = [each for each in [*self.node.engine.replicas.values()] if key_value_of(each.machine) is not None]
+        if all(each.raft.log.last_index <= 1 for each in replicas):
+            return False  # a new node has no keys, so `open` needn't wait for its first election
+        return all(set(each.raft.configuration.voters) == {self.id} for each in replicas)
 
     def require_own(self) -> None:
         """Raise InvalidArgument if the node `is_inherited`."""
@@ -339,19 +350,6 @@ def embed(config: NodeConfig, parts: NodeParts, *, is_shared: bool = False) -> E
         if parts.transport is None:
             parts = replace(parts, transport=default_network(config.cluster.name))
     return EmbeddedNode(config, replace(parts, local_ports=local_ports), start_warnings(config))
-
-
-def raise_failure(failure: NodeFailed | None, error: BaseException | None) -> None:
-    """Raise a node's `failure` at the end of a block, unless the block ends with an unrelated `error`.
-
-    The node's failure cancels the calls that the block awaits. So a cancellation that was not requested for this task
-    counts as related.
-    """
-    if failure is None:
-        return
-    task = asyncio.current_task()
-    if error is None or (isinstance(error, asyncio.CancelledError) and task is not None and not task.cancelling()):
-        raise failure
 
 
 async def _wait_for_first_shards(node: Node) -> None:

@@ -22,18 +22,14 @@ from aegis_replication._base.forks import cancel_close_on_fork
 from aegis_replication._base.greenlets import threads_are_greenlets
 from aegis_replication._base.shared_files import ORDER_VARIABLE, Answer, SharedFiles
 from aegis_replication._base.thread_pool import run_in_thread
-from aegis_replication._client.sharing.launch import (
-    LOCK_DESCRIPTOR,
-    report,
-    report_takeover,
-)
+from aegis_replication._client.sharing.launch import LOCK_DESCRIPTOR, report, report_takeover
 from aegis_replication._client.sharing.record import read_record, write_record
 from aegis_replication._client.sharing.sources import ImportedSources
 from aegis_replication._client.sharing.succession import Description, Order
 from aegis_replication._client.sharing.wishes import SOLE_CLASS, folder_of
+from aegis_replication._database.opening import Database
 from aegis_replication._server.assembly import NodeParts
 from aegis_replication._server.embedded import embed
-from aegis_replication._server.local import Database
 from aegis_replication._server.shared_process import become_owner, detach, import_classes, open_log
 from aegis_replication.config.arguments import config_from_arguments
 from aegis_replication.config.remembered import stored_identity

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
+from aegis_replication._base.paths import directory_of as directory_of
 from aegis_replication.config.loading import load_config
 from aegis_replication.config.settings import NodeConfig
 from aegis_replication.storage.base import Identity
@@ -52,14 +53,6 @@ def with_stored_names(config: NodeConfig) -> NodeConfig:
         if not config.cluster.node_id:
             config = config.with_value("cluster.node_id", identity.node, origin)
     return config
-
-
-def directory_of(storage: object) -> str:
-    """Return the data directory that a `path` or `storage` argument names; "" for other storage."""
-    if storage == "memory" or not isinstance(storage, str | os.PathLike):
-        return ""
-    directory: str = os.fspath(storage)
-    return "./memory" if directory == "memory" else directory  # a Path is always a directory, and drops its "./"
 
 
 def stored_identity(directory: str) -> Identity | None:

@@ -7,7 +7,7 @@ from typing import Annotated, Any, Final, Literal, NamedTuple
 import msgspec
 from msgspec import Meta
 
-from aegis_replication._base.ids import NodeId
+from aegis_replication._base.ids import DEFAULT_NODE_ID, NodeId
 from aegis_replication._core.consensus.cluster_settings import ClusterSettings, checked_settings
 from aegis_replication._core.consensus.config import DEFAULTS, SETTINGS, InFile, RaftConfig, Setting
 from aegis_replication._core.protocol.wire import Limits
@@ -360,7 +360,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def node_id(self) -> NodeId:
         """This node's name; "n1" by default for a single node."""
-        return self.cluster.node_id or "n1"
+        return self.cluster.node_id or DEFAULT_NODE_ID
 
     @property
     def peers(self) -> dict[NodeId, str]:

@@ -1,61 +1,40 @@
-"""Consistent hashing: eight algorithms that implement the `Placement` protocol. See docs/reference/hash.md."""
+"""Consistent hashing: eight algorithms that implement the `Placement` protocol. See docs/reference/hash.md.
 
-from aegis_replication.hash.anchor import AnchorHash
-from aegis_replication.hash.bounded_load import BoundedLoad
-from aegis_replication.hash.functions import HASH_FUNCTIONS, HashFunction, Key
-from aegis_replication.hash.jump import JumpHash
-from aegis_replication.hash.ketama import KetamaRing
-from aegis_replication.hash.maglev import MaglevHash
-from aegis_replication.hash.model import (
-    Explanation,
-    Move,
-    MovementPlan,
-    Node,
-    NodeShare,
-    Placement,
-    PlacementStats,
-    PositionRange,
-    Replicas,
-    Unmet,
-)
-from aegis_replication.hash.multi_probe import MultiProbeHash
-from aegis_replication.hash.registry import ALGORITHMS, placement_from_bytes
-from aegis_replication.hash.rendezvous import RendezvousHash
-from aegis_replication.hash.ring import HashRing, VirtualNode
+Names are imported at their first use, because a client needs few of them. `__init__.pyi` lists them for type checkers.
+"""
 
-# Aliases.
-ConsistentHash = Placement
-Maglev = MaglevHash
-MultiProbe = MultiProbeHash
-Rendezvous = RendezvousHash
+from aegis_replication._base.lazy import lazy_names
 
-__all__ = [
-    "Placement",
-    "HashRing",
-    "KetamaRing",
-    "JumpHash",
-    "RendezvousHash",
-    "MaglevHash",
-    "AnchorHash",
-    "MultiProbeHash",
-    "BoundedLoad",
-    "placement_from_bytes",
-    "ALGORITHMS",
-    "Node",
-    "Replicas",
-    "Unmet",
-    "MovementPlan",
-    "Move",
-    "PositionRange",
-    "PlacementStats",
-    "NodeShare",
-    "Explanation",
-    "VirtualNode",
-    "HashFunction",
-    "HASH_FUNCTIONS",
-    "Key",
-    "ConsistentHash",
-    "Maglev",
-    "MultiProbe",
-    "Rendezvous",
-]
+_HOMES = {
+    "Placement": "hash.model",
+    "HashRing": "hash.ring",
+    "KetamaRing": "hash.ketama",
+    "JumpHash": "hash.jump",
+    "RendezvousHash": "hash.rendezvous",
+    "MaglevHash": "hash.maglev",
+    "AnchorHash": "hash.anchor",
+    "MultiProbeHash": "hash.multi_probe",
+    "BoundedLoad": "hash.bounded_load",
+    "placement_from_bytes": "hash.registry",
+    "ALGORITHMS": "hash.registry",
+    "Node": "hash.model",
+    "Replicas": "hash.model",
+    "Unmet": "hash.model",
+    "MovementPlan": "hash.model",
+    "Move": "hash.model",
+    "PositionRange": "hash.model",
+    "PlacementStats": "hash.model",
+    "NodeShare": "hash.model",
+    "Explanation": "hash.model",
+    "VirtualNode": "hash.ring",
+    "HashFunction": "hash.functions",
+    "HASH_FUNCTIONS": "hash.functions",
+    "Key": "hash.functions",
+    "ConsistentHash": "hash.model:Placement",
+    "Maglev": "hash.maglev:MaglevHash",
+    "MultiProbe": "hash.multi_probe:MultiProbeHash",
+    "Rendezvous": "hash.rendezvous:RendezvousHash",
+}
+
+__all__ = [*_HOMES]
+__getattr__, __dir__ = lazy_names(__name__, _HOMES)

@@ -1,56 +1,38 @@
-"""One group's replicated log: entry encoding, the in-memory log, and the records exchanged with storage."""
+"""One group's replicated log: entry encoding, the in-memory log, and the records exchanged with storage.
 
-from aegis_replication.log.frames import (
-    ENTRY_FORMATS,
-    FORMAT_COORDINATION,
-    FORMAT_COUNTED_SPLITS,
-    FORMAT_EFFECTS,
-    FORMAT_HIGHEST,
-    FORMAT_INDEXES,
-    FORMAT_INTERLEAVING,
-    FORMAT_LOWEST,
-    FORMAT_QUEUES,
-    FORMAT_SHARDING,
-    FRAME_HEADER_BYTES,
-    NOTHING,
-    Entry,
-    EntryId,
-    FrameHeader,
-    Kind,
-    check_format,
-    decode_entry,
-    frame_checksum,
-    make_entry,
-    read_frame_header,
-)
-from aegis_replication.log.replicated import ReplicatedLog
-from aegis_replication.log.stored import HardState, LogWrite, RecoveredGroup, SnapshotMeta
+Names are imported at their first use, because a client needs few of them. `__init__.pyi` lists them for type checkers.
+"""
 
-__all__ = [
-    "ENTRY_FORMATS",
-    "FORMAT_COORDINATION",
-    "FORMAT_COUNTED_SPLITS",
-    "FORMAT_EFFECTS",
-    "FORMAT_HIGHEST",
-    "FORMAT_INDEXES",
-    "FORMAT_INTERLEAVING",
-    "FORMAT_LOWEST",
-    "FORMAT_QUEUES",
-    "FORMAT_SHARDING",
-    "FRAME_HEADER_BYTES",
-    "NOTHING",
-    "Entry",
-    "EntryId",
-    "FrameHeader",
-    "HardState",
-    "Kind",
-    "LogWrite",
-    "RecoveredGroup",
-    "ReplicatedLog",
-    "SnapshotMeta",
-    "check_format",
-    "decode_entry",
-    "frame_checksum",
-    "make_entry",
-    "read_frame_header",
-]
+from aegis_replication._base.lazy import lazy_names
+
+_HOMES = {
+    "ENTRY_FORMATS": "log.frames",
+    "FORMAT_COORDINATION": "log.frames",
+    "FORMAT_COUNTED_SPLITS": "log.frames",
+    "FORMAT_EFFECTS": "log.frames",
+    "FORMAT_HIGHEST": "log.frames",
+    "FORMAT_INDEXES": "log.frames",
+    "FORMAT_INTERLEAVING": "log.frames",
+    "FORMAT_LOWEST": "log.frames",
+    "FORMAT_QUEUES": "log.frames",
+    "FORMAT_SHARDING": "log.frames",
+    "FRAME_HEADER_BYTES": "log.frames",
+    "NOTHING": "log.frames",
+    "Entry": "log.frames",
+    "EntryId": "log.frames",
+    "FrameHeader": "log.frames",
+    "HardState": "log.stored",
+    "Kind": "log.frames",
+    "LogWrite": "log.stored",
+    "RecoveredGroup": "log.stored",
+    "ReplicatedLog": "log.replicated",
+    "SnapshotMeta": "log.stored",
+    "check_format": "log.frames",
+    "decode_entry": "log.frames",
+    "frame_checksum": "log.frames",
+    "make_entry": "log.frames",
+    "read_frame_header": "log.frames",
+}
+
+__all__ = [*_HOMES]
+__getattr__, __dir__ = lazy_names(__name__, _HOMES)

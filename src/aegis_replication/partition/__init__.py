@@ -1,42 +1,31 @@
-"""Ordered partition keys, and strategies that map them to token ranges. See docs/reference/partition.md."""
+"""Ordered partition keys, and strategies that map them to token ranges. See docs/reference/partition.md.
 
-from aegis_replication.partition.calendar import TimeBucket, TimeStrategy
-from aegis_replication.partition.encoding import KeyValue
-from aegis_replication.partition.key import KeyExtractor, PartitionKey
-from aegis_replication.partition.map import PartitionMap
-from aegis_replication.partition.ranges import PartitionRange
-from aegis_replication.partition.registry import strategy_from_bytes
-from aegis_replication.partition.slots import SLOT_COUNT, SlotStrategy, hash_tag, slot_of
-from aegis_replication.partition.strategies import (
-    CompositeStrategy,
-    HashStrategy,
-    ListStrategy,
-    RangeStrategy,
-    RoundRobinStrategy,
-)
-from aegis_replication.partition.strategy import Strategy
+Names are imported at their first use, because a client needs few of them. `__init__.pyi` lists them for type checkers.
+"""
 
-# An alias.
-PartitionStrategy = Strategy
+from aegis_replication._base.lazy import lazy_names
 
-__all__ = [
-    "PartitionKey",
-    "KeyValue",
-    "KeyExtractor",
-    "Strategy",
-    "strategy_from_bytes",
-    "HashStrategy",
-    "RangeStrategy",
-    "ListStrategy",
-    "CompositeStrategy",
-    "TimeStrategy",
-    "TimeBucket",
-    "RoundRobinStrategy",
-    "SlotStrategy",
-    "SLOT_COUNT",
-    "slot_of",
-    "hash_tag",
-    "PartitionRange",
-    "PartitionMap",
-    "PartitionStrategy",
-]
+_HOMES = {
+    "PartitionKey": "partition.key",
+    "KeyValue": "partition.encoding",
+    "KeyExtractor": "partition.key",
+    "Strategy": "partition.strategy",
+    "strategy_from_bytes": "partition.registry",
+    "HashStrategy": "partition.strategies",
+    "RangeStrategy": "partition.strategies",
+    "ListStrategy": "partition.strategies",
+    "CompositeStrategy": "partition.strategies",
+    "TimeStrategy": "partition.calendar",
+    "TimeBucket": "partition.calendar",
+    "RoundRobinStrategy": "partition.strategies",
+    "SlotStrategy": "partition.slots",
+    "SLOT_COUNT": "partition.slots",
+    "slot_of": "partition.slots",
+    "hash_tag": "partition.slots",
+    "PartitionRange": "partition.ranges",
+    "PartitionMap": "partition.map",
+    "PartitionStrategy": "partition.strategy:Strategy",
+}
+
+__all__ = [*_HOMES]
+__getattr__, __dir__ = lazy_names(__name__, _HOMES)

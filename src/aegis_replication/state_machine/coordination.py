@@ -52,6 +52,10 @@ PUT, DELETE, EXPIRY = range(3)
 LOCK_HOLDERS, LOCK_SLOTS, LOCK_WAITERS = b"holder/", b"slots", b"waiting/"
 """The key segments that follow the prefix of a lock or semaphore."""
 
+OVERDUE_EXPIRES_MS: Final = 1
+"""The `expires_ms` of a key whose lease ended while a transaction had locked the key."""
+
+
 MERGE_ID_BITS: Final = 24
 """Each merge changes so many low bits of a history's id. The others are its lineage."""
 
@@ -457,7 +461,3 @@ class TrackingStats(Message, frozen=True, tag=45):
 
 
 TrackingQuery: TypeAlias = Select | SelectLock | AsOf | Changes | Leases | LeaseKeys | TrackingStats
-
-
-OVERDUE_EXPIRES_MS: Final = 1
-"""The `expires_ms` of a key whose lease ended while a transaction had locked the key."""

@@ -98,9 +98,9 @@ from aegis_replication.sync.collections.streams import CollectionWatch as Collec
 from aegis_replication.sync.collections.views import CollectionBatch as CollectionBatch
 from aegis_replication.sync.collections.views import CollectionReader as CollectionReader
 from aegis_replication.sync.collections.views import CollectionTransaction as CollectionTransaction
-from aegis_replication.sync.local import Database as Database
+from aegis_replication.sync.database import Database as Database
+from aegis_replication.sync.database import open as open
 from aegis_replication.sync.local import LocalCluster as LocalCluster
-from aegis_replication.sync.local import open as open
 from aegis_replication.sync.local import restore as restore
 from aegis_replication.sync.locks import Election as Election
 from aegis_replication.sync.locks import Held as Held

@@ -1,16 +1,22 @@
 """Starting a blocking database or cluster: at its first call, or at the entry of its block."""
 
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from aegis_replication._base.loop_thread import BackgroundThreadProxy, LoopThread, background_thread
-from aegis_replication._server.local import Database, LocalCluster
 from aegis_replication.errors import AegisError
 
 T = TypeVar("T")
 
 
-def enter_or_close(thread: LoopThread, inner: Database | LocalCluster) -> None:
+class Startable(Protocol):
+    """An async Database or LocalCluster."""
+
+    async def __aenter__(self) -> object: ...
+    async def close(self) -> None: ...
+
+
+def enter_or_close(thread: LoopThread, inner: Startable) -> None:
     """Enter the block of `inner`. If a signal handler interrupts that, close it, and wait until it is closed.
 
     Python calls no `__exit__` then, and the program may have no reference with which to close it. Cancelling the start

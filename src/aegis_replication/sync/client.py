@@ -7,23 +7,20 @@ import os
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Self, cast, overload
 
+import aegis_replication
 from aegis_replication._base.ids import GroupId, NodeId
 from aegis_replication._base.loop_thread import BackgroundThreadProxy
 from aegis_replication._base.options import ObjectLevel, ReadLevel, ReadReplica, WriteLevel
 from aegis_replication._client import client, instances
 from aegis_replication._client.admin import backup, members, users
-from aegis_replication._client.admin.backup import BACKUP_SECONDS, OnBackup
+from aegis_replication._client.admin.backup import BACKUP_SECONDS
 from aegis_replication._client.admin.members import OnProgress
 from aegis_replication._client.arguments import LEADER, TIMEOUT_SECONDS, Result, Text, blocking_result
 from aegis_replication._client.client import Names, NamesAndTypes
-from aegis_replication._client.collections.codecs import Codec, T
-from aegis_replication._client.collections.generics import K
-from aegis_replication._client.collections.indexes.layout import Index, IndexSet
-from aegis_replication._client.collections.schema import Schema
+from aegis_replication._client.collections.generics import K, T
 from aegis_replication._client.guards import LeaseLike, Ttl
 from aegis_replication._client.machines import M
 from aegis_replication._client.objects.signatures import Kind
-from aegis_replication._client.queues.layout import ROOT
 from aegis_replication._client.rpc.statuses import NodeStatus
 from aegis_replication._client.transactions.own_writes import running
 from aegis_replication._client.transactions.recovery import RecoveryReport
@@ -33,17 +30,16 @@ from aegis_replication._client.transactions.unresolved import UnsettledTransacti
 from aegis_replication._core.auth.rules import Level, User
 from aegis_replication._core.consensus.cluster_settings import ClusterSettings, DefaultLevel
 from aegis_replication._core.protocol.admin import MemberList
-from aegis_replication._core.protocol.backup_head import BackupHead
+from aegis_replication._core.protocol.backup_head import BackupHead, OnBackup
 from aegis_replication._core.protocol.management import EnableShards, ManagementRequest, ShardOverview
 from aegis_replication.shard.map import ShardMap
+from aegis_replication.state_machine._queue_layout import ROOT
 from aegis_replication.state_machine._user.api import StateMachine
 from aegis_replication.state_machine._user.signatures import BlockingProxy, MethodCall, R
 from aegis_replication.state_machine.commands import BatchResult, Condition, KeyValue, Operation, Page, Swap
 from aegis_replication.sync._twin import GeneratedTwin
-from aegis_replication.sync.collections.collection import Collection
 from aegis_replication.sync.coordination import CoordinationClient
 from aegis_replication.sync.objects import InstanceProxy, MachineProxy, ObjectHandle
-from aegis_replication.sync.queues import Queue
 from aegis_replication.sync.transactions import Snapshot, Transaction, WriteBatch
 from aegis_replication.transport.tls import Tls
 
@@ -737,9 +733,9 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         kind: type[T],
         *,
         key: type[K] | Callable[[Any], K] = ...,
-        indexes: Iterable[Index] = (),
-        codec: Codec[T] | None = None,
-    ) -> Collection[T, K]: ...
+        indexes: "Iterable[aegis_replication.Index]" = (),
+        codec: "aegis_replication.Codec[T] | None" = None,
+    ) -> "aegis_replication.sync.Collection[T, K]": ...
 
     @overload
     def collection(
@@ -748,9 +744,9 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         kind: object,
         *,
         key: type[K] | Callable[[Any], K] = ...,
-        indexes: Iterable[Index] = (),
-        codec: Codec[Any] | None = None,
-    ) -> Collection[Any, K]: ...
+        indexes: "Iterable[aegis_replication.Index]" = (),
+        codec: "aegis_replication.Codec[Any] | None" = None,
+    ) -> "aegis_replication.sync.Collection[Any, K]": ...
 
     def collection(
         self,
@@ -758,9 +754,9 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         kind: object,
         *,
         key: object = str,
-        indexes: Iterable[Index] = (),
-        codec: Codec[Any] | None = None,
-    ) -> Collection[Any, Any]:
+        indexes: "Iterable[aegis_replication.Index]" = (),
+        codec: "aegis_replication.Codec[Any] | None" = None,
+    ) -> "aegis_replication.sync.Collection[Any, Any]":
         """Return a view of the keys that begin with `prefix`, whose values are objects of the type `kind`.
 
             orders = db.collection("orders/", Order)
@@ -773,6 +769,10 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         `tuple[str, int]`. Keys sort in the natural order of their type, and enums by value. Every write maintains
         `indexes`, which serve `find` once `build_indexes` has completed.
         """
+        from aegis_replication._client.collections.indexes.layout import IndexSet
+        from aegis_replication._client.collections.schema import Schema
+        from aegis_replication.sync.collections.collection import Collection
+
         schema: Schema[Any, Any] = Schema(prefix, kind, codec, key)
         return Collection(self, schema, lambda: self._inner.timeout, IndexSet(self, schema, kind, indexes))
 
@@ -785,9 +785,9 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         visibility: Ttl = 30,
         attempts: int = 5,
         backoff: Ttl = 1,
-        codec: Codec[T] | None = None,
+        codec: "aegis_replication.Codec[T] | None" = None,
         root: Text = ROOT,
-    ) -> Queue[T]: ...
+    ) -> "aegis_replication.sync.Queue[T]": ...
 
     @overload
     def queue(
@@ -798,9 +798,9 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         visibility: Ttl = 30,
         attempts: int = 5,
         backoff: Ttl = 1,
-        codec: Codec[Any] | None = None,
+        codec: "aegis_replication.Codec[Any] | None" = None,
         root: Text = ROOT,
-    ) -> Queue[Any]: ...
+    ) -> "aegis_replication.sync.Queue[Any]": ...
 
     def queue(
         self,
@@ -810,15 +810,15 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         visibility: Ttl = 30,
         attempts: int = 5,
         backoff: Ttl = 1,
-        codec: Codec[Any] | None = None,
+        codec: "aegis_replication.Codec[Any] | None" = None,
         root: Text = ROOT,
-    ) -> Queue[Any]:
+    ) -> "aegis_replication.sync.Queue[Any]":
         """Return the work queue `name`, whose keys begin with `root`. `kind` and `codec` are those of `collection`.
 
         A job is delivered again if its worker neither ends nor extends the claim for `visibility` seconds. A failed job
         waits `backoff` seconds, doubled each time up to an hour, and becomes a dead letter after `attempts` deliveries.
         """
-        return Queue.around(
+        return aegis_replication.sync.Queue.around(
             self._inner.queue(
                 name, kind, visibility=visibility, attempts=attempts, backoff=backoff, codec=codec, root=root
             ),

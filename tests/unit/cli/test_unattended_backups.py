@@ -18,7 +18,7 @@ import msgspec
 import pytest
 
 from aegis_replication import sync
-from aegis_replication._client.admin import backup as client_backup
+from aegis_replication._client.admin import backup_copy as client_backup
 from aegis_replication._core.protocol import wire
 from aegis_replication._server.local import LocalCluster
 from aegis_replication._server.node.metrics import node_metrics

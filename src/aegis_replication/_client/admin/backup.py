@@ -2,34 +2,19 @@
 
 import asyncio
 import os
-import time
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, closing, suppress
-from typing import Final, TypeAlias
+from contextlib import suppress
+from typing import Final
 
-from aegis_replication import __version__
 from aegis_replication._base.arguments import encoding_text
 from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP
-from aegis_replication._base.typed_decoders import decoder_of
-from aegis_replication._client.admin.file_work import in_thread
-from aegis_replication._client.admin.object_backup import ObjectBackup, fetch_objects
 from aegis_replication._client.base import ClientBase
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.backup_head import BackupHead
-from aegis_replication.errors import CommandFailed, DeadlineExceeded, DiskFull, InvalidCommand, StorageError
-from aegis_replication.log import EntryId
-from aegis_replication.storage.backup_file import BackupWriter, CorruptBackup, backup_draft
-from aegis_replication.storage.snapshot_writing import writing_snapshot
+from aegis_replication._core.protocol.backup_head import OnBackup as OnBackup
+from aegis_replication.errors import DeadlineExceeded
 
 BACKUP_SECONDS: Final = 3600.0
 """The default timeout of a whole backup."""
-
-OnBackup: TypeAlias = Callable[[int, int], None]
-"""A callback that receives the bytes copied and the total. The count resets if the backup restarts."""
-
-_TIMED_OUT: Final = "the backup timed out: give a longer timeout"
-_decode_snapshot_id = decoder_of(tuple[int, int], "malformed reply to a backup request")
-_decode_chunk = decoder_of(tuple[int, bytes, str, str], "malformed chunk of a backup")
 
 
 class BackupClient(ClientBase):
@@ -66,12 +51,14 @@ class BackupClient(ClientBase):
         Raises StorageError if the file exists or can't be written. Raises Unavailable or DeadlineExceeded if no leader
         replies at the start within the client's default timeout, or if `timeout` expires.
         """
+        from aegis_replication._client.admin.backup_copy import BackupCopy, until
+
         with encoding_text("path"):
             os.fsencode(path)
         deadline = self._deadline(timeout)
-        head = await self._save_backup(os.fspath(path), overwrite, on_progress, timeout)
+        head = await BackupCopy(self).save(os.fspath(path), overwrite, on_progress, timeout)
         with suppress(DeadlineExceeded):
-            async with _until(deadline):
+            async with until(deadline):
                 await self._report_backup()
         return head
 
@@ -81,105 +68,3 @@ class BackupClient(ClientBase):
         request = (wire.BACKUP, group, wire.BACKUP_DONE, "report a backup")
         asked = [self._exchange.ask_node(address, *request) for address in self._routes.all_addresses()]
         await asyncio.gather(*asked, return_exceptions=True)
-
-    async def _save_backup(
-        self, path: str, overwrite: bool, on_progress: OnBackup | None, timeout: float
-    ) -> BackupHead:
-        """Write a backup, and name it `path` once it is verified."""
-        with closing(backup_draft(path, overwrite=overwrite)) as draft:
-            head = await self._write_backup(BackupWriter(path, draft.handle), on_progress, timeout)
-            with writing_snapshot(path, "backup"):
-                await in_thread(draft.publish)
-        return head
-
-    async def _write_backup(self, file: BackupWriter, on_progress: OnBackup | None, timeout: float) -> BackupHead:
-        """Write a backup to `file`, and verify it."""
-        seconds = self._seconds(timeout)
-        deadline = asyncio.get_running_loop().time() + seconds
-        left = await self._routes.fetch("make a backup", min(self.timeout, seconds))
-        if self._routes.map is None:
-            try:
-                await self._home.members(left, "make a backup")  # fails early if there is no leader
-                return await self._back_up_group(file, deadline, on_progress)
-            except InvalidCommand:
-                if not self._exchange.links.is_sharded:  # else the cluster has gained shards meanwhile
-                    raise
-        return await self._back_up_shards(file, deadline, on_progress)
-
-    async def _back_up_group(self, file: BackupWriter, deadline: float, on_progress: OnBackup | None) -> BackupHead:
-        """Write the only group of a cluster without shards to `file`."""
-        async with _until(deadline):
-            objects, was_damaged = await fetch_objects(self._exchange, self.timeout), False
-        while True:
-            reply = await self._ask_leader("make a backup", b"", deadline)
-            snapshot = EntryId(*_decode_snapshot_id(reply))
-            head = await self._copy(snapshot, objects, file, deadline, on_progress)
-            if head is None:
-                continue
-            try:
-                return await in_thread(objects.finish, file)
-            except CorruptBackup as error:  # the leader's disk damaged the snapshot: the next one is written anew
-                if was_damaged:
-                    raise StorageError(
-                        f"{file.path}: the snapshot from {head.node} was damaged in two attempts: check the disks of "
-                        "that node and of this machine"
-                    ) from error
-                was_damaged = True
-
-    async def _back_up_shards(self, file: BackupWriter, deadline: float, on_progress: OnBackup | None) -> BackupHead:
-        """Write the catalog and all shards to `file`."""
-        from aegis_replication._client.admin.shard_backup import ShardBackup
-
-        async with _until(deadline):
-            objects = await fetch_objects(self._exchange, self.timeout)
-            return await ShardBackup(self._exchange, self._routes, file, self.timeout, on_progress).take(objects)
-
-    async def _copy(
-        self,
-        snapshot: EntryId,
-        objects: ObjectBackup,
-        file: BackupWriter,
-        deadline: float,
-        on_progress: OnBackup | None,
-    ) -> BackupHead | None:
-        """Copy the snapshot to `file`. None if the serving node dropped it or no longer leads: begin again."""
-        head: BackupHead | None = None
-        offset = 0
-        while head is None or offset < head.snapshot_bytes:
-            reply = await self._ask_leader("read a backup", wire.encode_backup_read(snapshot, offset), deadline)
-            total, data, cluster, node = _decode_chunk(reply)
-            if not data or (head is not None and (total, node) != (head.snapshot_bytes, head.node)):
-                return None
-            if head is None:
-                now_ms = time.time_ns() // 1_000_000
-                head = BackupHead(cluster, node, DATA_GROUP, snapshot.term, snapshot.index, now_ms, total, __version__)
-                await in_thread(file.begin, objects.describe(head))
-            await in_thread(file.append, data)
-            offset += len(data)
-            if on_progress is not None:
-                on_progress(offset, total)
-        return head
-
-    async def _ask_leader(self, what: str, body: bytes, deadline: float) -> bytes:
-        """Send the leader a BACKUP request, and return the body of its answer."""
-        left = deadline - asyncio.get_running_loop().time()
-        if left <= 0:
-            raise DeadlineExceeded(_TIMED_OUT)
-        call = self._home.router.new_call(wire.BACKUP, what, body, left)
-        self._home.router.send(call)
-        try:
-            return await call.future
-        except CommandFailed as error:  # the leader avoids the status DISK_FULL, which would be retried for an hour
-            if error.kind == DiskFull.__name__:
-                raise DiskFull(f"{what}: {error.message}") from None
-            raise
-
-
-@asynccontextmanager
-async def _until(deadline: float) -> AsyncIterator[None]:
-    """Cancel the block at `deadline`, and raise DeadlineExceeded."""
-    try:
-        async with asyncio.timeout_at(deadline):
-            yield
-    except TimeoutError:
-        raise DeadlineExceeded(_TIMED_OUT) from None

@@ -7,17 +7,16 @@ from functools import lru_cache, partial
 from importlib import import_module
 from inspect import signature
 from types import UnionType
-from typing import Annotated, Any, Final, Protocol, TypeVar, Union, get_args, get_origin
+from typing import Annotated, Any, Final, Protocol, Union, get_args, get_origin
 
 import msgspec
 
 from aegis_replication._client.collections.annotations import field_types, is_typed_dict, parts_of, unaliased
 from aegis_replication._client.collections.field_errors import FieldError, from_msgspec, from_pydantic
+from aegis_replication._client.collections.generics import T as T
 from aegis_replication._client.collections.nested_rules import NestedRules, has_nested_rules, is_constraint
 from aegis_replication._client.collections.round_trip import RoundTrip
 from aegis_replication.errors import InvalidArgument
-
-T = TypeVar("T")
 
 _UNION_ADVICE: Final = (
     "use one class whose new fields have defaults, or pydantic models for these classes and for any class that "

@@ -1,9 +1,8 @@
-"""The type parameter for a collection's keys. This module's stub declares its default for type checkers."""
+"""The type parameters for a collection's values and keys. The stub declares the latter's default for type checkers."""
 
 from typing import Any, Generic, TypeVar
 
-from aegis_replication._client.collections.codecs import T
-
+T = TypeVar("T")
 K = TypeVar("K")
 
 

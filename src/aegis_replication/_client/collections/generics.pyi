@@ -1,11 +1,10 @@
-"""The type parameter for a collection's keys. Python 3.11 has no defaults for type parameters at run time."""
+"""The type parameters for a collection's values and keys. Python 3.11 has no defaults for them at run time."""
 
 from typing import Generic
 
 from typing_extensions import TypeVar
 
-from aegis_replication._client.collections.codecs import T
-
+T = TypeVar("T")
 K = TypeVar("K", default=str)
 
 class Keyed(Generic[T, K]): ...

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from aegis_replication._client.arguments import deadline_in
 from aegis_replication._client.base import ClientBase
+from aegis_replication._client.closing import RELEASE_SECONDS as RELEASE_SECONDS
 from aegis_replication._client.queues.layout import QueueKeys, parse, span_of
 from aegis_replication._client.rpc.calls import Call, ShardSplit
 from aegis_replication._client.rpc.links import ignore_error
@@ -27,7 +28,6 @@ from aegis_replication.state_machine.commands import CompareAndSet, KeyValue
 from aegis_replication.state_machine.coordination import WAIT_MS_MAX
 
 REQUEST_SECONDS_MIN: Final = 0.5  # a shorter timeout limits only the wait, so that it can get a job that is due
-RELEASE_SECONDS: Final = 1.0  # how long a worker or client that is stopping tries to return its jobs
 _CLOSED: Final = "this client is closed: create a new one"
 OUTAGE: Final = (Retryable, DeadlineExceeded, OutcomeUnknown)
 

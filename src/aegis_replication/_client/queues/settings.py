@@ -7,8 +7,9 @@ from typing import Final
 
 from aegis_replication._client.arguments import seconds_until, whole
 from aegis_replication._client.base import ClientBase
+from aegis_replication._client.closing import finish_claims as finish_claims
 from aegis_replication._client.guards import Ttl, ttl_ms_of
-from aegis_replication._client.queues.claimer import RELEASE_SECONDS, Claimer
+from aegis_replication._client.queues.claimer import Claimer
 from aegis_replication._client.queues.layout import QueueKeys
 from aegis_replication.errors import InvalidArgument, OutcomeUnknown, Unavailable
 from aegis_replication.state_machine._queue_layout import Claim, job_key
@@ -85,9 +86,3 @@ class QueueSettings:
         if (claimer := claimers.get(key)) is None:
             claimer = claimers[key] = Claimer(self.client, self.keys, self.visibility_ms)
         return claimer
-
-
-async def finish_claims(client: ClientBase) -> None:
-    """Before `client` closes, try briefly to release the jobs that it has claimed for no caller."""
-    if claimers := [*client._claimers.values()]:
-        await asyncio.wait([client._exchange.spawn(each.finish()) for each in claimers], timeout=RELEASE_SECONDS)

@@ -4,6 +4,8 @@ from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Protocol
 
+from sortedcontainers import SortedList  # type: ignore[import-untyped]
+
 from aegis_replication._client.spans import covered, cursor_after, resumed
 from aegis_replication._client.transactions.confirmation import Leaders
 from aegis_replication._client.transactions.tickets import Ticket
@@ -19,7 +21,6 @@ from aegis_replication.state_machine.commands import (
     ReverseRange,
 )
 from aegis_replication.state_machine.message import Footprint, Span, contains, intersection
-from aegis_replication.state_machine.sorted_keys import SortedKeys
 
 
 class Keyspace(Protocol):
@@ -56,7 +57,7 @@ class Ranges:
         self.cleared: list[Span] = []  # deleted before any of the buffered writes
         self.scanned: list[Span] = []  # the whole ranges that were asked for; a retry may read other pages of them
         self._cleared_keys = KeyRanges()  # the union of `cleared`
-        self._sorted_writes: SortedKeys | None = None  # the written keys as of the last range read
+        self._sorted_writes: SortedList | None = None  # the written keys as of the last range read
 
     def __len__(self) -> int:
         return len(self.checks) + len(self.cleared)
@@ -85,9 +86,9 @@ class Ranges:
         """Return a value that changes whenever the transaction adds or removes a key of `span`."""
         return self._uncleared(span), {key: written[key] is None for key in self.written_in(span, written)}
 
-    def _sorted(self, written: dict[bytes, bytes | None]) -> SortedKeys:
+    def _sorted(self, written: dict[bytes, bytes | None]) -> SortedList:
         """Return the keys of `written`. Only `clear` may remove keys from that dict, so its new keys are its last."""
-        keys = self._sorted_writes = self._sorted_writes or SortedKeys()
+        keys = self._sorted_writes = self._sorted_writes or SortedList()
         if added := len(written) - len(keys):
             keys.update(islice(reversed(written), added))
         return keys

@@ -13,6 +13,12 @@ DefaultLevel: TypeAlias = Literal["one", "quorum", "all"]
 VALUE_BYTES_LOWEST: Final = 1024
 SETTING_NAMES: Final = ("consistency_level", "value_bytes")
 
+CLOCK_DRIFT_MAX: Final = 0.1
+"""No node's clock runs more than a tenth too fast or too slow: far more than quartz and its corrections ever do."""
+
+SAFE_LEASE_FRACTION: Final = (1 - CLOCK_DRIFT_MAX) / (1 + CLOCK_DRIFT_MAX)
+"""The fraction of `lease_ms` that is safe with the slowest allowed leader clock and the fastest voter clocks."""
+
 
 class ClusterSettings(msgspec.Struct, frozen=True, gc=False):
     """The default consistency level and the value size limit. None means that a setting was not given."""

@@ -9,12 +9,8 @@ from collections import deque
 from typing import Final
 
 from aegis_replication._base.renamed import Renamed
-
-CLOCK_DRIFT_MAX: Final = 0.1
-"""No node's clock runs more than a tenth too fast or too slow: far more than quartz and its corrections ever do."""
-
-SAFE_LEASE_FRACTION: Final = (1 - CLOCK_DRIFT_MAX) / (1 + CLOCK_DRIFT_MAX)
-"""The fraction of `lease_ms` that is safe with the slowest allowed leader clock and the fastest voter clocks."""
+from aegis_replication._core.consensus.cluster_settings import CLOCK_DRIFT_MAX as CLOCK_DRIFT_MAX
+from aegis_replication._core.consensus.cluster_settings import SAFE_LEASE_FRACTION as SAFE_LEASE_FRACTION
 
 NEVER: Final = float("-inf")
 

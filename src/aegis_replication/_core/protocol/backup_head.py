@@ -1,8 +1,14 @@
 """The description of a backup, which a client returns and a backup file stores."""
 
+from collections.abc import Callable
+from typing import TypeAlias
+
 import msgspec
 
 from aegis_replication._base.ids import GroupId, NodeId
+
+OnBackup: TypeAlias = Callable[[int, int], None]
+"""A callback that receives the bytes copied and the total. The count resets if the backup restarts."""
 
 
 class BackupHead(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):

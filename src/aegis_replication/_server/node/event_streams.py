@@ -13,11 +13,12 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
-from typing import Final, Self
+from typing import Self
 from weakref import WeakSet
 
 from aegis_replication._base.forks import require_own
 from aegis_replication._base.ids import DATA_GROUP, FIRST_SHARD, GroupId, NodeId, Term
+from aegis_replication._base.options import BUFFERED_EVENTS_DEFAULT as BUFFERED_EVENTS_DEFAULT
 from aegis_replication._base.short_paths import running_loop
 from aegis_replication._core.replica.effects import RoleChanged
 from aegis_replication.errors import InvalidArgument
@@ -31,9 +32,6 @@ from aegis_replication.events import (
     SnapshotInstalled,
     SnapshotMade,
 )
-
-BUFFERED_EVENTS_DEFAULT: Final = 256
-"""How many unread events a stream keeps by default. When one more comes, the oldest is dropped."""
 
 
 class EventStream:

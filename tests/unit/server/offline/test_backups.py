@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from aegis_replication._client.admin import backup as client_backup
+from aegis_replication._client.admin import backup_copy as client_backup
 from aegis_replication._core.consensus.configuration import decode_configuration
 from aegis_replication._server.local import LocalCluster
 from aegis_replication._server.local import open as open_database

@@ -9,8 +9,11 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextvars import Context
 from functools import partial
 from typing import Any, Final
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary
 
+from aegis_replication._client.closing import CLOSE_SECONDS as CLOSE_SECONDS
+from aegis_replication._client.closing import SWEEPS, Sweeps
+from aegis_replication._client.closing import finish_sweeps as finish_sweeps
 from aegis_replication._client.collections.indexes.layout import IndexSet, StoredIndex
 from aegis_replication._client.transactions.transaction import Transaction
 from aegis_replication.errors import AegisError, LimitExceeded, PermissionDenied
@@ -20,23 +23,12 @@ STEP_ENTRIES: Final = 500
 WRITES_PER_STEP: Final = 64  # far fewer than a step visits, so that orphans stay a small part of an index
 OWN_STEPS_MAX: Final = 200  # per sweep, for the client's own writes
 LEFT_STEPS_MAX: Final = 20  # per sweep, for other clients; few enough for a client that is about to close
-CLOSE_SECONDS: Final = 1.0  # how long a closing client keeps sweeping
 
 _Finder = Callable[[Any, StoredIndex, Sequence[KeyValue]], Awaitable[list[bytes]]]
 
 
-class _Sweeps:
-    """The sweeps of one client."""
-
-    def __init__(self) -> None:
-        self.due: dict[bytes, int] = {}  # the steps that no sweep has begun, by the `sweep_key` of their index
-        self.tasks = WeakSet[asyncio.Task[None]]()  # weak, because a task refers to the client
-
-
 STARTED: Final = WeakKeyDictionary[object, set[object]]()
 """The running and the denied cleanups of each client's Exchange. A forked child has a new one."""
-
-_SWEEPS: Final = WeakKeyDictionary[object, _Sweeps]()  # likewise by Exchange
 
 
 async def find_stale(source: Any, index: StoredIndex, entries: Sequence[KeyValue]) -> list[bytes]:
@@ -95,17 +87,11 @@ def sweep_for_write(indexes: IndexSet) -> None:
     client = indexes.client
     if client._random.randrange(WRITES_PER_STEP):
         return
-    sweeps = _SWEEPS.setdefault(client._exchange, _Sweeps())
+    sweeps = SWEEPS.setdefault(client._exchange, Sweeps())
     for index in indexes.declared:
         sweeps.due[index.sweep_key] = min(sweeps.due.get(index.sweep_key, 0) + 1, OWN_STEPS_MAX)
         if task := _start(client._exchange, index.sweep_key, partial(_sweep_while_due, client, index, sweeps)):
             sweeps.tasks.add(task)
-
-
-async def finish_sweeps(client: Any) -> None:
-    """Before `client` closes, wait briefly for its sweeps. Other cleanups aren't waited for."""
-    if (sweeps := _SWEEPS.get(client._exchange)) and (running := [each for each in sweeps.tasks if not each.done()]):
-        await asyncio.wait(running, timeout=CLOSE_SECONDS)
 
 
 def _start(exchange: Any, job: object, clean: Callable[[], Awaitable[Any]]) -> asyncio.Task[None] | None:
@@ -128,7 +114,7 @@ def _start(exchange: Any, job: object, clean: Callable[[], Awaitable[Any]]) -> a
     return task
 
 
-async def _sweep_while_due(client: Any, index: StoredIndex, sweeps: _Sweeps) -> None:
+async def _sweep_while_due(client: Any, index: StoredIndex, sweeps: Sweeps) -> None:
     """Remove the orphans in the next part of `index`, until no step is due.
 
     The steps that became due during one sweep run concurrently in the next, so more writers get larger sweeps.

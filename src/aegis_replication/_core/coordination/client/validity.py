@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from math import inf
 from typing import Final
 
-from aegis_replication._core.consensus.leader_lease import SAFE_LEASE_FRACTION
+from aegis_replication._core.consensus.cluster_settings import SAFE_LEASE_FRACTION
 from aegis_replication.shard.map import Shard
 from aegis_replication.state_machine.commands import Condition
 from aegis_replication.state_machine.message import contains, intersection

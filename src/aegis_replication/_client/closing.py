@@ -1,0 +1,36 @@
+"""The background work of queues and indexes that a closing client waits for.
+
+A client imports their code only when it uses them. Closing must import nothing, since it may run at the program's exit.
+"""
+
+import asyncio
+from typing import Any, Final
+from weakref import WeakKeyDictionary, WeakSet
+
+from aegis_replication._client.base import ClientBase
+
+RELEASE_SECONDS: Final = 1.0  # how long a worker or client that is stopping tries to return its jobs
+CLOSE_SECONDS: Final = 1.0  # how long a closing client keeps sweeping
+
+
+async def finish_claims(client: ClientBase) -> None:
+    """Before `client` closes, try briefly to release the jobs that it has claimed for no caller."""
+    if claimers := [*client._claimers.values()]:
+        await asyncio.wait([client._exchange.spawn(each.finish()) for each in claimers], timeout=RELEASE_SECONDS)
+
+
+class Sweeps:
+    """The sweeps of one client."""
+
+    def __init__(self) -> None:
+        self.due: dict[bytes, int] = {}  # the steps that no sweep has begun, by the `sweep_key` of their index
+        self.tasks = WeakSet[asyncio.Task[None]]()  # weak, because a task refers to the client
+
+
+SWEEPS: Final = WeakKeyDictionary[object, Sweeps]()  # by the client's Exchange; a forked child has a new one
+
+
+async def finish_sweeps(client: Any) -> None:
+    """Before `client` closes, wait briefly for its sweeps. Other cleanups aren't waited for."""
+    if (sweeps := SWEEPS.get(client._exchange)) and (running := [each for each in sweeps.tasks if not each.done()]):
+        await asyncio.wait(running, timeout=CLOSE_SECONDS)

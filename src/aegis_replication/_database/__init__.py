@@ -1,0 +1,1 @@
+"""`open` and `Database`, which load the server only for a node in this process."""

@@ -1,0 +1,27 @@
+"""The names of a node's code that `opening` uses, each imported at its first use.
+
+This is the only way from this package up to `_server`. Annotations name these types in quotes, so that defining a
+function loads nothing, and `typing.get_type_hints` still resolves them. `server.pyi` lists them for type checkers.
+"""
+
+from aegis_replication._base.lazy import lazy_names
+
+# All through one module: threads that enter the server's packages at different modules can deadlock on import locks.
+_FROM_SERVER = (
+    "ConfigLike",
+    "EmbeddedDatabase",
+    "EmbeddedNode",
+    "EventStream",
+    "MachineLike",
+    "Node",
+    "NodeParts",
+    "RaftOptions",
+    "ShardCount",
+    "StoreKind",
+    "checked_node_id",
+    "config_from_arguments",
+    "embed",
+)
+_HOMES = {**dict.fromkeys(_FROM_SERVER, "_server.local"), "check_classes": "state_machine._user.class_lists"}
+
+__getattr__, __dir__ = lazy_names(__name__, _HOMES)
