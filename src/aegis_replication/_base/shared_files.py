@@ -39,7 +39,7 @@ class Answer(msgspec.Struct, frozen=True):
 
     is_stopping: bool = False
     wishes: dict[str, Any] = {}
-    sources: dict[str, tuple[str, str]] = {}  # of the modules that it has imported; release 0.2.0 reports none
+    sources: dict[str, tuple[str, str, str]] = {}  # of the modules that it has imported; release 0.2.0 reports none
     is_stalled: bool = False  # stands for no answer in time
 
 

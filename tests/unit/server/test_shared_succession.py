@@ -213,8 +213,9 @@ def test_sources_change_only_with_the_content_of_a_file(tmp_path, import_from):
 
     os.link(module, tmp_path / "link")
     assert are_unchanged(sources)
-    module.write_text("PRICE = 2")
-    os.utime(module, ns=(before.st_atime_ns, before.st_mtime_ns))
+    (other := tmp_path / "other").write_text("PRICE = 2")
+    os.utime(other, ns=(before.st_atime_ns, before.st_mtime_ns))
+    other.replace(module)
     assert not are_unchanged(sources)
 
 
@@ -244,5 +245,5 @@ def test_file_that_was_written_during_the_start_matches_nothing_unless_it_is_gen
     import_from(tmp_path)
     monkeypatch.setattr(time, "time_ns", lambda: 2**63)
 
-    assert sources_below(tmp_path, module.stat().st_ctime_ns) == {"sources_shop": (str(module), "")}
+    assert sources_below(tmp_path, module.stat().st_ctime_ns) == {"sources_shop": (str(module), "", "")}
     assert sources_below(tmp_path, module.stat().st_ctime_ns, is_deployed=False) == {}

@@ -13,8 +13,8 @@ from functools import cache
 from importlib.machinery import EXTENSION_SUFFIXES
 from typing import TypeAlias
 
-Sources: TypeAlias = dict[str, tuple[str, str]]
-"""The path and the digest of each module's file, by the module's name. An empty digest matches no file."""
+Sources: TypeAlias = dict[str, tuple[str, str, str]]
+"""The path, the `_stamp` and the digest of each module's file, by the module's name. Empty ones match no file."""
 
 
 class ImportedSources:
@@ -39,23 +39,24 @@ class ImportedSources:
                 if name not in self._seen:
                     self._seen.add(name)
                     with contextlib.suppress(OSError):
-                        self._add(name, path, digest_of(path))
+                        self._add(name, path, _stamp(path), digest_of(path))
         self._scanned_ns = now_ns
         return self._found
 
-    def _add(self, name: str, path: str, digest: str) -> None:
+    def _add(self, name: str, path: str, stamp: str, digest: str) -> None:
         """Add a newly imported module. Raises OSError."""
         if not self._scanned_ns <= os.stat(path).st_ctime_ns <= time.time_ns():  # a later time is another clock's
-            self._found[name] = path, digest
+            self._found[name] = path, stamp, digest
         elif f"{path}/".startswith(self._folders):  # it may have been another file at its import
-            self._found[name] = path, ""
+            self._found[name] = path, "", ""
         # Otherwise a library has generated it for this process, as PyTorch does.
 
 
 def are_unchanged(sources: Sources) -> bool:
     """Return whether there are sources, and this process sees the same content at each of their paths."""
     try:
-        return bool(sources) and all(_digest(path) == digest for path, digest in set(sources.values()))
+        files = set(sources.values())
+        return bool(files) and all(_stamp(path) == stamp or _digest(path) == digest for path, stamp, digest in files)
     except (OSError, ValueError):
         return False
 
@@ -76,6 +77,12 @@ def _imported_files() -> Iterator[tuple[str, str]]:
                 attributes = object.__getattribute__(module, "__dict__")
                 if isinstance(path := getattr(attributes.get("__loader__"), "archive", attributes["__file__"]), str):
                     yield name, path
+
+
+def _stamp(path: str) -> str:
+    """Return a text that changes whenever a file does, and spares reading it. Raises OSError."""
+    found = os.stat(path)
+    return f"{found.st_ino} {found.st_size} {found.st_mtime_ns} {found.st_ctime_ns}"
 
 
 def _digest(path: str) -> str:
