@@ -59,7 +59,7 @@ class SharedNode:
 
     def __init__(self, order: Order, classes: dict[str, type[StateMachine]]) -> None:
         self._files, code = SharedFiles(order.root), order.wishes.code
-        self._sources = ImportedSources(order.given_ns, filter(None, [*code.import_path, *code.folders()]))
+        self._sources = ImportedSources(order.given_ns, [*code.import_path, *code.folders()])
         # It reports what it has really imported. A class without a folder tells release 0.2.0 not to try it again.
         places = {
             name: replace(place, folder=folder_of(classes[name].__module__) if name in classes else "")

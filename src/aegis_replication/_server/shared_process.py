@@ -82,11 +82,19 @@ def import_classes(order: Order) -> dict[str, type[StateMachine]]:
         except (Exception, SystemExit) as error:
             why = str(error) if isinstance(error, AegisError) else repr(error)
             problem = f"the node of {order.root} can't import a class in its own process: {place.spec}: {why}"
-            if name in order.required:
+            if name in order.required or (order.is_takeover and not _is_removed(place, error)):
                 raise ConfigError(problem) from error
             log.warning("%s; it runs without that class", problem)
     is_done.set()
     return classes
+
+
+def _is_removed(place: ClassPlace, error: BaseException) -> bool:
+    """Return whether an error of `_import_class` says that the release has no such class, and not that it is broken."""
+    module = place.spec.partition(":")[0]
+    if isinstance(error, ModuleNotFoundError):
+        return f"{module}.".startswith(f"{error.name}.")
+    return module in sys.modules  # a module whose import fails doesn't stay there
 
 
 def _import_class(place: ClassPlace) -> type[StateMachine]:

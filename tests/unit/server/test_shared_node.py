@@ -61,6 +61,20 @@ def test_only_a_required_class_must_be_importable(tmp_path, caplog):
 
 
 @pytest.mark.usefixtures("_own_imports")
+def test_takeover_does_without_a_removed_class_but_not_without_a_broken_one(tmp_path):
+    def take_over(spec):
+        wishes = Wishes(code=Code(classes={"Till": ClassPlace(spec, "")}))
+        return shared_process.import_classes(Order(str(tmp_path), wishes, is_takeover=True))
+
+    (tmp_path / "broken_shop.py").write_text("import missing_dependency")
+    sys.path.append(str(tmp_path))
+
+    assert take_over("removed.shop:Till") == take_over(f"{__name__}:Till") == {}
+    with pytest.raises(aegis.ConfigError, match="missing_dependency"):
+        take_over("broken_shop:Till")
+
+
+@pytest.mark.usefixtures("_own_imports")
 def test_class_from_another_folder_than_the_ordered_one_is_refused(tmp_path):
     wishes = Wishes(code=Code(classes={"Tally": ClassPlace(f"{__name__}:Tally", str(tmp_path))}))
     sys.path.append(str(tmp_path))

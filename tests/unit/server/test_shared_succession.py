@@ -111,6 +111,20 @@ def test_older_process_that_finds_a_later_node_without_classes_starts_the_record
     assert releases(OLD, node(process(3)), node(NEW)) == ["/v2", "/v1"]
 
 
+def test_takeover_seeks_the_recorded_classes_on_its_own_path():
+    running = node(process(1, "Till", "Cart"))
+
+    [order] = orders_for("/data", NEW, running, running)
+
+    assert (order.wishes.code.classes["Cart"], order.is_takeover) == (ClassPlace("shop:Cart", ""), True)
+
+
+def test_command_takes_no_settings_from_a_record_whose_files_are_gone():
+    [order] = orders_for("/data", COMMAND, None, node(process(2, "Till", store="memory"), CHANGED))
+
+    assert order.wishes.settings == {}
+
+
 def test_no_path_is_taken_from_an_answer():
     [order] = orders_for("/data", process(3, "Cart", release="/v3"), node(NEW), None)
 
@@ -123,7 +137,7 @@ def test_processes_never_take_turns(has_record):
     kinds = [*product([(), ("Till",), ("Cart",), ("Till", "Cart")], ["/v1", "/v2"], [{}, {"a": 1}, {"a": 2}])]
     for pair in product(kinds, repeat=2):
         processes = [process(at, *classes, release=path, **given) for at, (classes, path, given) in enumerate(pair, 1)]
-        for starter, other in permutations(processes):
+        for starter, other in () if processes[0].conflict_with(processes[1]) else permutations(processes):
             running, replacers = node(starter), []
             for each in (other, starter) * 2:
                 orders = orders_for("/data", each, running, running if has_record else None)

@@ -20,11 +20,13 @@ def test_later_process_decides_a_setting_and_removes_nothing() -> None:
     assert (merged.settings, set(merged.code.classes)) == ({"a": 1, "b": 2}, {"Till", "Cart"})
 
 
-def test_only_a_state_machine_conflicts_with_other_classes() -> None:
+def test_classes_conflict_only_with_a_state_machine_or_with_those_of_another_program() -> None:
     assert "a state_machine, but the others have Till" in process(2, "").conflict_with(process(1, "Till"))
     assert process(2, "Till").conflict_with(process(1, ""))
     assert not process(2).conflict_with(process(1, ""))
     assert not process(2, "Cart").conflict_with(process(1, "Till"))
+    assert not process(2, "Cart", release="/v2").conflict_with(process(1, "Cart", "Till"))
+    assert process(2, "Cart", release="/jobs").conflict_with(process(1, "Till"))
 
 
 @pytest.mark.parametrize("python", ["/opt/app/python3", "/opt/app/Python", "/opt/app/pypy3"])

@@ -13,7 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from aegis_replication._client.sharing.sources import Sources, are_own, are_unchanged
-from aegis_replication._client.sharing.wishes import SOLE_CLASS, Code, Wishes
+from aegis_replication._client.sharing.wishes import SOLE_CLASS, ClassPlace, Code, Wishes
 
 
 class Description(msgspec.Struct, frozen=True):
@@ -36,6 +36,7 @@ class Order(msgspec.Struct, frozen=True):
     wishes: Wishes
     required: tuple[str, ...] = ()  # the classes that it must import; the others may belong to a removed release
     given_ns: int = msgspec.field(default_factory=time.time_ns)
+    is_takeover: bool = False  # whether it must also import each other class that its release still has
     owner: tuple[int, int] | None = None  # the user and group that it is to become, if root starts it for them
 
 
@@ -53,12 +54,13 @@ def is_earlier(own: Wishes, running: Wishes) -> bool:
 
 def orders_for(root: str, own: Wishes, running: Description | None, record: Description | None) -> list[Order]:
     """Return the nodes that a process tries to start in turn; none if it has to make do with the `running` one."""
+    recorded = _recorded_code(own, record, running)
     # A process that is later than all others, and finds no node, resets the settings and classes that it omits.
-    last = running or (record if record is not None and record.wishes.opened_ns >= own.opened_ns else None)
+    last = running or (record if record and recorded and record.wishes.opened_ns >= own.opened_ns else None)
     wishes = own if last is None else own.merged(last.wishes)
-    code = own.code if running is None else _beside(own.code, running)
-    orders = [Order(root, replace(wishes, code=code), tuple(own.code.classes))]
-    if (recorded := _recorded_code(own, record, running)) is not None and not code.outranks(recorded):
+    code = own.code if running is None else _beside(own.code, running, record)
+    orders = [Order(root, replace(wishes, code=code), tuple(own.code.classes), is_takeover=running is not None)]
+    if recorded is not None and not code.outranks(recorded):
         # A running node is replaced for this process's classes only if they can be added.
         required = recorded.classes if running is None else recorded.classes | own.code.classes
         following = Order(root, replace(wishes, code=recorded.merged(code)), tuple(required))
@@ -82,14 +84,17 @@ def _recorded_code(own: Wishes, record: Description | None, running: Description
     return code if not is_superseded and are_unchanged(record.sources) else None
 
 
-def _beside(own: Code, running: Description) -> Code:
-    """Return a process's code with the running node's classes from the same folders, and with its rank if it is equal.
+def _beside(own: Code, running: Description, record: Description | None) -> Code:
+    """Return a process's code with the running node's other classes, and with the node's rank if the code is the same.
 
-    An answer isn't sealed, so no path is taken from it.
+    Those classes are sought on this process's path. An answer isn't sealed, so it counts only for this process's
+    folders.
     """
     theirs, folders = running.wishes.code, own.folders()
+    recorded = record.wishes.code.classes if record and folders else {}
+    others = {name: ClassPlace(place.spec, "") for name, place in recorded.items() if name in theirs.classes}
     siblings = {name: place for name, place in theirs.classes.items() if place.folder in folders}
     is_alike = own.package == theirs.package and theirs.folders() <= folders and bool(siblings) == bool(folders)
     is_same = is_alike and are_own(running.sources)
     opened_ns = max(own.opened_ns, theirs.opened_ns) if is_same else own.opened_ns
-    return replace(own, classes=siblings | own.classes, opened_ns=opened_ns)
+    return replace(own, classes=others | siblings | own.classes, opened_ns=opened_ns)

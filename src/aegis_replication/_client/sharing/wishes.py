@@ -36,7 +36,7 @@ class ClassPlace(msgspec.Struct, frozen=True):
     """The import name and the folder of a class."""
 
     spec: str  # "module:Class"
-    folder: str  # that holds its top-level package, without symbolic links; "" if a node couldn't import it
+    folder: str  # that holds its top-level package, without symbolic links; "" if it isn't known
 
 
 class Code(msgspec.Struct, frozen=True):
@@ -51,7 +51,7 @@ class Code(msgspec.Struct, frozen=True):
 
     def folders(self) -> set[str]:
         """Return the folders of the classes."""
-        return {place.folder for place in self.classes.values()}
+        return {place.folder for place in self.classes.values() if place.folder}
 
     def outranks(self, other: "Code") -> bool:
         """Return whether this code is the later one. Code with classes prevails: its path can import them."""
@@ -78,9 +78,13 @@ class Wishes(msgspec.Struct, frozen=True):
         return Wishes({**first.settings, **last.settings}, raft, self.code.merged(other.code), last.opened_ns)
 
     def conflict_with(self, running: "Wishes") -> str:
-        """Return why no node can serve both these wishes and those of the `running` one; "" if one can."""
+        """Return why no node should serve both these wishes and those of the `running` one; "" if one can.
+
+        Processes without a common class or folder are two programs, and not two releases of one.
+        """
         own, theirs = self.code.classes.keys(), running.code.classes.keys()
-        if own and (SOLE_CLASS in own) != (SOLE_CLASS in theirs):
+        are_unrelated = theirs and own.isdisjoint(theirs) and self.code.folders().isdisjoint(running.code.folders())
+        if own and (are_unrelated or (SOLE_CLASS in own) != (SOLE_CLASS in theirs)):
             return f"this process has {_listed(own)}, but the others have {_listed(theirs)}"
         return ""
 
