@@ -175,6 +175,11 @@ def test_node_starts_for_a_worker_whose_working_directory_is_gone(site):
 
 
 @long
+def test_node_starts_for_a_worker_whose_sockets_have_a_default_timeout(site):
+    assert site.start(site.install(1, "import socket; socket.setdefaulttimeout(600)"))("add") == 1
+
+
+@long
 def test_node_ignores_the_optimize_flag_of_its_starter(site):
     assert "AssertionError" in site.start(site.install(1), PYTHONOPTIMIZE="1")("take")
 

@@ -38,6 +38,7 @@ def detach(order: Order) -> None:
     for descriptor in (REPORT_DESCRIPTOR, LOCK_DESCRIPTOR):
         os.set_inheritable(descriptor, False)
         close_file_on_fork(descriptor)
+    os.set_blocking(REPORT_DESCRIPTOR, True)  # it isn't if the starter uses gevent, or has set a default timeout
     try:
         os.chdir(order.wishes.code.working_directory or os.curdir)  # classes may read files by relative paths
     except OSError:
