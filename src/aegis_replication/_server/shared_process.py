@@ -1,5 +1,6 @@
 """Preparing the process of a shared directory's node, so that it doesn't depend on the process that has started it."""
 
+import _thread
 import contextlib
 import faulthandler
 import fcntl
@@ -73,7 +74,8 @@ def import_classes(order: Order) -> dict[str, type[StateMachine]]:
     """Return the ordered classes that can be imported, and log the others. Raises ConfigError for a required one."""
     code, classes, is_done = order.wishes.code, {}, threading.Event()
     if code.classes:
-        threading.Thread(target=_end_with_starter, args=[is_done], name="aegis-starter", daemon=True).start()
+        # Not through `threading`: gevent's patches break the running import if that module knows a second thread.
+        _thread.start_new_thread(_end_with_starter, (is_done,))
         # Python would take a cached file for that of a later source with the same size and time.
         sys.dont_write_bytecode = True
     # Those of other releases come last, so that they find the ordered release's modules imported.
