@@ -11,6 +11,7 @@ from aegis_replication._core.replica.calls import Calls
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication.simulation.cluster import Cluster
 from aegis_replication.simulation.faults.injector import Injector
+from aegis_replication.simulation.host import Host
 from aegis_replication.state_machine._instances.messages import Effect, SoleEffect
 from aegis_replication.state_machine.commands import encode_command
 
@@ -38,16 +39,17 @@ class EffectFaults(Injector):
         for host in self._cluster.hosts.values():
             for replica in host.engine.replicas.values() if host.is_up else ():
                 if replica.raft.is_leader and replica.calls is not None and replica.calls.is_busy:
-                    self._cluster.faults[self._inject(replica, replica.calls)] += 1
+                    self._cluster.faults[self._inject(host, replica, replica.calls)] += 1
         self.begin()
 
-    def _inject(self, replica: Replica, calls: Calls) -> str:
+    def _inject(self, host: Host, replica: Replica, calls: Calls) -> str:
         """Inject a random fault, and return its name."""
         if self._stages and calls.part_bytes != _PART_BYTES:
             calls.part_bytes = _PART_BYTES
             return "effects_staged"
         if (choice := self._random.random()) < 0.3:
-            vars(calls)["advance"] = partial(_repeat_effect, replica, calls)  # entries can be proposed only in a turn
+            # Entries can be proposed only in a turn.
+            vars(calls)["advance"] = partial(_repeat_effect, host, replica, calls)
             return "effect_repeated"
         if choice < 0.7:
             calls._newest.clear()
@@ -56,7 +58,7 @@ class EffectFaults(Injector):
         return "resent_call_forgotten"
 
 
-def _repeat_effect(replica: Replica, calls: Calls, replies: list[Reply]) -> None:
+def _repeat_effect(host: Host, replica: Replica, calls: Calls, replies: list[Reply]) -> None:
     """Do as `Calls.advance`. Once the leader may propose, log its last command again if that is an effect."""
     Calls.advance(calls, replies)
     log = replica.raft.log
@@ -67,3 +69,5 @@ def _repeat_effect(replica: Replica, calls: Calls, replies: list[Reply]) -> None
     if last.count and bytes(body := _decode_entry(last.payload)[-1][3])[1:].startswith(_EFFECT_PREFIXES):
         # Without its session, so that only the token stands in its way.
         replica.commands.propose_own(encode_command(b"", 0, 0, body), replica.now_ms, replica.wall_ms)
+        # The turn may end without a check, and the next one would take the entry for one of its own time.
+        host.watcher.stamps[replica.group].on_turn(host.node, replica)
