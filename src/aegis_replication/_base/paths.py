@@ -1,4 +1,4 @@
-"""What a client needs to know about the path of a data directory. `storage.directory` opens one."""
+"""Functions on the path of a data directory, for clients too. `storage.directory` opens the directory."""
 
 import contextlib
 import os

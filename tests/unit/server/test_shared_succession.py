@@ -1,4 +1,4 @@
-"""Which node a process of a shared directory uses or starts, and which launch records and sources it believes."""
+"""Tests of the choice of a shared directory's node, of the launch record's seal, and of the comparison of sources."""
 
 import os
 import shutil

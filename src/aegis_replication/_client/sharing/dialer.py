@@ -40,7 +40,7 @@ _TRANSIENT: Final = (Unavailable, DirectoryInUse)
 
 
 class _Plan(NamedTuple):
-    """What a process does in order to get a node."""
+    """The nodes that a process tries to start, and the running one that it may use instead."""
 
     orders: list[Order]  # to try in turn
     tolerable: Wishes | None  # of the running node, if the process uses it when all orders fail

@@ -30,7 +30,7 @@ class Description(msgspec.Struct, frozen=True):
 
 
 class Order(msgspec.Struct, frozen=True):
-    """What a starter passes to the node's process. Starters of other releases write it too."""
+    """The directory and the wishes that a starter passes to the node's process. Other releases write it too."""
 
     root: str
     wishes: Wishes

@@ -44,7 +44,7 @@ from aegis_replication.state_machine.key_value import make_history_id
 from aegis_replication.state_machine.sessions import sessions_of
 
 _CALLS_PER_TURN: Final = 8  # of those that have waited. Others run as they arrive, within the time of a turn.
-_EFFECTS_PER_ENTRY: Final = 32
+_EFFECTS_PER_ENTRY: Final = 32  # see `Calls.is_entry_due`; an entry may hold more
 _NO_STATE: Final = -1  # a token that no instance has
 
 _WAIT: Final = 0
