@@ -31,7 +31,7 @@ ENTRY_FORMATS = {
     FORMAT_SHARDING: "changes to shards in a running cluster",
     FORMAT_INTERLEAVING: "merges that keep versions and histories",
     FORMAT_INDEXES: "indexes that notice bypassing writes",
-    FORMAT_EFFECTS: "effects of replicated classes in place of their calls",
+    FORMAT_EFFECTS: "effects of replicated classes, writes that keep an expiry, and seals with marks",
 }
 """The entry formats that this release reads and writes, with what each adds, as error messages name it.
 

@@ -12,7 +12,7 @@ import msgspec
 from aegis_replication._base.arguments import as_builtin_value, as_real_number, as_whole_number
 from aegis_replication._base.ids import SessionId
 from aegis_replication.errors import InvalidArgument, InvalidCommand, LimitExceeded
-from aegis_replication.log import FORMAT_COORDINATION, FORMAT_LOWEST
+from aegis_replication.log import FORMAT_COORDINATION, FORMAT_EFFECTS, FORMAT_LOWEST
 from aegis_replication.state_machine.index_commands import AnyIndexGuard, FlagStatus, Indexed, ReadMarks, is_status_key
 from aegis_replication.state_machine.limits import (
     INTEGER_HIGHEST,
@@ -269,6 +269,32 @@ class CompareAndStore(Message, frozen=True, tag=18):
         _validate_expiry(self.lease, self.ttl_ms)
 
 
+class Rewrite(Message, frozen=True, tag=88):
+    """Write like CompareAndStore, but keep the lease or the deadline of an existing key. Result: Swap.
+
+    The comparison is optional, and `lease` and `ttl_ms` apply only to a new key.
+    """
+
+    key: bytes
+    value: bytes
+    expect: bytes | None = None
+    expect_version: int | None = None
+    lease: int = 0
+    ttl_ms: int = 0
+
+    result = Swap
+    needs_tracking = True
+    format_lowest = FORMAT_EFFECTS
+    footprint = writes_key
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Check the sizes, the expected version and the expiry."""
+        limits.check(self.key, self.value)
+        if self.expect_version is not None:
+            _validate_comparison(self)
+        _validate_expiry(self.lease, self.ttl_ms)
+
+
 class Touch(Message, frozen=True, tag=19):
     """Rewrite `key` with its value, no lease and a new ttl (0: none). Result: the new version, or 0 if it is absent."""
 
@@ -356,7 +382,7 @@ Guard: TypeAlias = CheckRange | MarkRevision | Priority | AnyIndexGuard
 
 Operation: TypeAlias = (
     Put | Delete | Take | CompareAndSet | Increment | DeleteRange | Store | CompareAndStore | Touch | Guard
-) | (Indexed | FlagStatus)
+) | (Rewrite | Indexed | FlagStatus)
 
 
 class Batch(Message, frozen=True, tag=7):
@@ -449,7 +475,7 @@ def _validate_expiry(lease: int, ttl_ms: int) -> None:
         raise InvalidCommand("a key can't have both a lease and a ttl: give one of them")
 
 
-def _validate_comparison(condition: CompareAndSet | CompareAndStore | Condition) -> None:
+def _validate_comparison(condition: CompareAndSet | CompareAndStore | Rewrite | Condition) -> None:
     """Raise InvalidCommand if a comparison expects nothing, or a negative version."""
     if condition.expect is None and condition.expect_version is None:
         raise InvalidCommand("nothing to compare with: give expect or expect_version (0: absent)")

@@ -10,7 +10,7 @@ from typing import Any, Final, TypeAlias
 import msgspec
 
 from aegis_replication.errors import InvalidCommand
-from aegis_replication.log import FORMAT_INDEXES
+from aegis_replication.log import FORMAT_EFFECTS, FORMAT_INDEXES
 from aegis_replication.state_machine.limits import KeyValueLimits
 from aegis_replication.state_machine.message import (
     Footprint,
@@ -29,7 +29,10 @@ STATUS_COPIES: Final = 8
 
 TOKEN_BYTES: Final = 8
 SEALED, MARKED = b"s", b"m"
-"""The value of a status key is the random token of its build and, if the index is registered, one of these states."""
+"""The value of a status key is the random token of its build and, if the index is registered, one of these states.
+
+A seal follows the state: bytes that no other seal has. SEALED always has one, and MARKED after a SealWithMarks.
+"""
 
 _STATUS_KEY: Final = re.compile(re.escape(ROOT) + rb"(?:[^\0]|\0\xff)*\0[^\0]+\0[0-7]")
 
@@ -60,6 +63,12 @@ def state_of(status: bytes | None) -> bytes:
     return status[TOKEN_BYTES : TOKEN_BYTES + 1] if status else b""
 
 
+def has_seal(status: bytes | None) -> bool:
+    """Return whether no write can bypass an index while its status keys have the value `status`."""
+    state = state_of(status)
+    return state == SEALED or (state == MARKED and len(status or b"") > TOKEN_BYTES + 1)
+
+
 def overlaps_indexes(prefix: bytes) -> bool:
     """Return whether a collection with `prefix` could contain the keys of indexes."""
     return ROOT.startswith(prefix) or prefix.startswith(ROOT)
@@ -82,7 +91,7 @@ class Indexed(Message, frozen=True, tag=70):
 
 
 class FlagStatus(Message, frozen=True, tag=71):
-    """Change the status key `key` to MARKED if it is SEALED. Result: None."""
+    """Change the status key `key` to MARKED without a seal, if it has a seal. Result: None."""
 
     key: bytes
 
@@ -160,11 +169,20 @@ class CheckMarks(IndexGuard, frozen=True, tag=75):
 
 
 class SealIndex(IndexGuard, frozen=True, tag=76):
-    """Accept no bypassing write until the status keys are MARKED. Fails with marks, and shortly after an unsealing."""
+    """Accept no bypassing write until the status keys are flagged. Fails with marks, and soon after an unsealing."""
 
     def footprint(self) -> Footprint:
         """Return the records as read, so that none is written between the check and the commit."""
         return Footprint(scanned=_reads_records(self).scanned, cleared=_writes_marks(self).cleared)
+
+
+class SealWithMarks(SealIndex, frozen=True, tag=89):
+    """Seal like SealIndex, but tolerate the marks up to `sequence`: those of records that can't get an entry."""
+
+    sequence: int
+
+    result, footprint, validate = bool, SealIndex.footprint, _check_index
+    format_lowest = FORMAT_EFFECTS
 
 
 class UnsealIndex(IndexGuard, frozen=True, tag=77):
@@ -175,7 +193,9 @@ class UnsealIndex(IndexGuard, frozen=True, tag=77):
     result, footprint, validate = bool, _writes_marks, _check_index
 
 
-AnyIndexGuard: TypeAlias = RegisterIndex | UnregisterIndex | ClearMarks | CheckMarks | SealIndex | UnsealIndex
+AnyIndexGuard: TypeAlias = (
+    RegisterIndex | UnregisterIndex | ClearMarks | CheckMarks | SealIndex | SealWithMarks | UnsealIndex
+)
 
 
 class Marks(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -186,6 +206,7 @@ class Marks(msgspec.Struct, frozen=True, gc=False, array_like=True):
     sequence: int  # no mark is newer
     revision: int
     is_sealed: bool
+    entry_format: int = 0  # that of the last applied entry; 0: not told
 
 
 class ReadMarks(Message, frozen=True, tag=78):

@@ -3,7 +3,7 @@
 The machine can't compute an index's entries, because only clients can decode the records. It only remembers which
 records were written without an Indexed operation, until a client has indexed them.
 
-While an index's status keys say SEALED, every shard is sealed and has no marks, so clients needn't ask for any.
+While an index's status keys have a seal, every shard is sealed and gets no new marks, so clients needn't ask for any.
 """
 
 from collections.abc import Callable, Generator, Iterable, Iterator
@@ -23,6 +23,7 @@ from aegis_replication.state_machine.index_commands import (
     ReadMarks,
     RegisterIndex,
     SealIndex,
+    SealWithMarks,
     UnregisterIndex,
     UnsealIndex,
 )
@@ -101,9 +102,10 @@ class Registration(msgspec.Struct, array_like=True):
         """The sequence of the newest mark; 0 if there is none."""
         return max(self.span_sequence if self.span else 0, max(self.marked.numbers.values(), default=0))
 
-    def may_seal(self, now_ms: int) -> bool:
-        """Return whether the index has no marks, and no bypassing write is waiting."""
-        return not (self.newest or self.unsealing or (self.unsealed_ms and now_ms < self.unsealed_ms + UNSEALED_MS))
+    def may_seal(self, now_ms: int, sequence: int = 0) -> bool:
+        """Return whether the index has no mark that is newer than `sequence`, and no bypassing write is waiting."""
+        is_awaited = self.unsealing or (self.unsealed_ms and now_ms < self.unsealed_ms + UNSEALED_MS)
+        return self.newest <= sequence and not is_awaited
 
     def mark(self, key: bytes, sequence: int) -> None:
         """Mark one key."""
@@ -177,7 +179,7 @@ class IndexMarks:
                 return True
         return False
 
-    def read(self, query: ReadMarks, revision: int) -> Marks | None:
+    def read(self, query: ReadMarks, revision: int, entry_format: int = 0) -> Marks | None:
         """Answer `query` in a machine at `revision`."""
         if (index := self.get(query.prefix, query.name)) is None:
             return None
@@ -186,7 +188,7 @@ class IndexMarks:
             keys += index.cleared.above(query.cleared_after)
             if index.forgotten > query.cleared_after:
                 span = index.prefix, prefix_end(index.prefix)
-        return Marks(tuple(keys), span, self.sequence, revision, index.is_sealed)
+        return Marks(tuple(keys), span, self.sequence, revision, index.is_sealed, entry_format)
 
     # --- one command ---
 
@@ -200,8 +202,10 @@ class IndexMarks:
                 return Failure(INVALID, f"this shard has {INDEXES_MAX:,} indexes: drop those that aren't used")
             case CheckMarks() if index is None or index.newest > operation.sequence:
                 return False
-            case SealIndex() if index is None or not index.may_seal(now_ms):
-                return False
+            case SealIndex():
+                tolerated = operation.sequence if isinstance(operation, SealWithMarks) else 0
+                if index is None or not index.may_seal(now_ms, tolerated):
+                    return False
         self.pending.append(operation)
         return True
 

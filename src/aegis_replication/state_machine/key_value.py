@@ -95,6 +95,7 @@ from aegis_replication.state_machine.commands import (
     Priority,
     Put,
     Query,
+    Rewrite,
     Stats,
     Store,
     Swap,
@@ -104,7 +105,6 @@ from aegis_replication.state_machine.commands import (
 from aegis_replication.state_machine.coordination import DELETE, PUT, Track, TrackingQuery
 from aegis_replication.state_machine.index_commands import (
     MARKED,
-    SEALED,
     TOKEN_BYTES,
     AnyIndexGuard,
     ClearMarks,
@@ -112,7 +112,7 @@ from aegis_replication.state_machine.index_commands import (
     Indexed,
     IndexGuard,
     ReadMarks,
-    state_of,
+    has_seal,
     status_keys_of,
 )
 from aegis_replication.state_machine.index_marks import Bypass, IndexMarks, Registration
@@ -195,6 +195,7 @@ class KeyValueMachine(MachineBase):
             DeleteRange: self._delete_range,
             Store: self._store,
             CompareAndStore: self._compare_and_store,
+            Rewrite: self._rewrite,
             Touch: self._reset_ttl,
             CheckRange: self._check_range,
             MarkRevision: self._mark_revision,
@@ -220,7 +221,7 @@ class KeyValueMachine(MachineBase):
             Keys: self._range_keys,
             Count: self._count,
             Stats: lambda query: MachineStats(len(self.store), self._revision),
-            ReadMarks: lambda query: self.marks.read(query, self._revision),
+            ReadMarks: lambda query: self.marks.read(query, self._revision, self.entry_format),
             Join: lambda query: join(self.store, self._revision, query),
             RangeWithRevision: lambda query: (self._read(query.query), self._revision),
             GetIfUnchanged: lambda query: get_if_unchanged(self.store, self._revision, self.tracked, query),
@@ -385,12 +386,19 @@ class KeyValueMachine(MachineBase):
             return self._put(command, 0, OVERDUE_EXPIRES_MS)
         return Failure(LEASE_NOT_FOUND, f"lease {command.lease} has ended or was never granted: use a new lease")
 
-    def _compare_and_store(self, command: CompareAndStore) -> Swap | Failure:
+    def _compare_and_store(self, command: CompareAndStore | Rewrite) -> Swap | Failure:
         """Set a key with a lease or a ttl if the comparison holds."""
         if not self._matches_expected(command):
             return Swap(False, self._version(command.key))
         result = self._store(Store(command.key, command.value, command.lease, command.ttl_ms))
         return result if isinstance(result, Failure) else Swap(True, result)
+
+    def _rewrite(self, command: Rewrite) -> Swap | Failure:
+        """Set a key if the comparison holds. An existing key keeps its lease or its deadline."""
+        stored = self._view.get(command.key)
+        if stored is None or not self._matches_expected(command):
+            return self._compare_and_store(command)
+        return Swap(True, self._put(Put(command.key, command.value), *expiry_of(stored)))
 
     def _reset_ttl(self, command: Touch) -> int | Failure:
         """Give a key a new ttl. Return its new version, or 0 if the key is absent."""
@@ -417,7 +425,7 @@ class KeyValueMachine(MachineBase):
         self._delete(Delete(key))
         return Swap(True, 0)
 
-    def _matches_expected(self, condition: CompareAndSet | CompareAndStore | Condition) -> bool:
+    def _matches_expected(self, condition: CompareAndSet | CompareAndStore | Rewrite | Condition) -> bool:
         """Whether a key has the value and the version that are expected of it."""
         value, version = (self._view.get(condition.key) or (None, 0))[:2]
         return (condition.expect is None or condition.expect == value) and (
@@ -485,8 +493,8 @@ class KeyValueMachine(MachineBase):
         return self.marks.stage(command, self.now_ms, is_decided=is_decided)
 
     def _flag_status(self, command: FlagStatus) -> None:
-        """Change a status key from SEALED to MARKED."""
-        if (stored := self._view.get(command.key)) and state_of(stored[0]) == SEALED:
+        """Remove the seal from a status key."""
+        if (stored := self._view.get(command.key)) and has_seal(stored[0]):
             self._put(Put(command.key, stored[0][:TOKEN_BYTES] + MARKED))
 
     def _unseal(self, indexes: Iterable[Registration]) -> Failure | None:
