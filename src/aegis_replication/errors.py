@@ -43,6 +43,10 @@ class AegisError(Exception):
         """Support process pools: rebuild the error from `args`, bypassing `__init__`, whose signature differs."""
         return _rebuild, (type(self), self.args, self.__dict__)
 
+    def extend(self, text: str) -> None:
+        """Append `text` to the message, for a caller that knows more about the circumstances."""
+        self.args = (f"{self}{text}",)
+
 
 def _rebuild(kind: type[AegisError], args: tuple[Any, ...], facts: dict[str, Any]) -> AegisError:
     error = kind.__new__(kind, *args)

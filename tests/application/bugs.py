@@ -43,10 +43,10 @@ def old_index_entries_stay(*_: Any, **__: Any) -> dict[Any, Any]:
 
 
 @bugs.around(JobCommit, "__call__")
-async def lost_claim_still_writes(commit: Any, self: JobCommit, batch: Any, *rest: Any, name: str) -> Any:
+async def lost_claim_still_writes(commit: Any, self: JobCommit, write: Any, batch: Any, *rest: Any, name: str) -> Any:
     """A transaction's writes are committed apart from its acknowledgement."""
-    if name == self.jobs[0]._label or not (result := await self._write(batch, *rest, name=name)):
-        return await commit(self, batch, *rest, name=name)
+    if name == self.jobs[0]._label or not (result := await write(batch, *rest, name=name)):
+        return await commit(self, write, batch, *rest, name=name)
     await self.jobs[0].ack()
     return result
 

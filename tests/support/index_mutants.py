@@ -8,7 +8,7 @@ from aegis_replication._client.collections.indexes.maintenance import Maintenanc
 from aegis_replication.state_machine.commands import Batch
 
 _check, _bounds, _expiry_of_entries = Maintenance.check, queries._bounds, writes._expiry_of_entries
-_send = writes.ClientWrites._send
+_send = writes._Commit.__call__  # only the commit of a transaction has a name
 
 
 def _halved_ttl(indexes: Any, ttl: float | None, lease: Any) -> Any:
@@ -20,16 +20,12 @@ def _inclusive_end(*arguments: Any) -> tuple[bytes, bytes]:
     return low, high + b"\xff"
 
 
-def _is_insert(arguments: tuple[Any, ...]) -> bool:
-    return len(arguments) == 4  # a transaction's commit also passes its name
+def _only_first_condition(self: Any, write: Any, batch: Batch, *arguments: Any, name: str) -> Any:
+    return _send(self, write, batch if name else Batch(batch.operations, batch.conditions[:1]), *arguments, name=name)
 
 
-def _only_first_condition(self: Any, batch: Batch, *arguments: Any) -> Any:
-    return _send(self, Batch(batch.operations, batch.conditions[:1]) if _is_insert(arguments) else batch, *arguments)
-
-
-def _unvalidated_reads(self: Any, batch: Batch, *arguments: Any) -> Any:
-    return _send(self, batch if _is_insert(arguments) else Batch(batch.operations, ()), *arguments)
+def _unvalidated_reads(self: Any, write: Any, batch: Batch, *arguments: Any, name: str) -> Any:
+    return _send(self, write, Batch(batch.operations, ()) if name else batch, *arguments, name=name)
 
 
 Patch = tuple[object, str, Any]
@@ -45,6 +41,6 @@ SEQUENTIAL: dict[str, Patch] = {
 }
 CONCURRENT: dict[str, Patch] = {
     "old entries stay": (writes, "_stored_entries", lambda *_: {}),
-    "an insert ignores unique entries": (writes.ClientWrites, "_send", _only_first_condition),
-    "an update doesn't validate its reads": (writes.ClientWrites, "_send", _unvalidated_reads),
+    "an insert ignores unique entries": (writes._Commit, "__call__", _only_first_condition),
+    "an update doesn't validate its reads": (writes._Commit, "__call__", _unvalidated_reads),
 }

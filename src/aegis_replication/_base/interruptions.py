@@ -12,6 +12,9 @@ handler that interrupts the repetition too, or raises the same class of exceptio
 import asyncio
 import threading
 from collections.abc import Callable
+from inspect import getargvalues
+from traceback import walk_tb
+from types import FrameType
 from typing import Final
 
 from aegis_replication.errors import AegisError
@@ -66,8 +69,19 @@ def note_interruption(error: BaseException) -> None:
 
 
 def is_interruption(error: BaseException) -> bool:
-    """Return whether `note_interruption` has marked `error`. No retry may hide such an exception."""
-    return _MARK in vars(error)
+    """Return whether `error` is marked, or was raised in a signal handler. No retry may hide such an exception.
+
+    A handler is recognized by its argument: Python passes it the frame that precedes it in the traceback.
+    """
+    frames = [frame for frame, _ in walk_tb(error.__traceback__)]
+    return _MARK in vars(error) or any(map(_has_received, frames[1:], frames))
+
+
+def _has_received(called: FrameType, argument: object) -> bool:
+    """Return whether a parameter of the function in the frame `called` holds `argument`, also among its `*args`."""
+    names, rest, _, values = getargvalues(called)
+    given = [*map(values.get, names), *(more if isinstance(more := values.get(rest or ""), tuple) else ())]
+    return any(each is argument for each in given)
 
 
 def pass_failure(error: BaseException, on_failed: Callable[[BaseException], None]) -> None:

@@ -41,6 +41,7 @@ class ClientBase:
         self._login, self._random = login, random
         self._connector = Connector(dialer, ClusterIdentity(), login.log_in)
         self._indexed = IndexedRanges()
+        self._takes_rewrites = False  # whether the cluster is known to have the entry format for Rewrite
         self._assemble(AddressBook(endpoints))
 
     def _assemble(self, addresses: AddressBook) -> None:
@@ -98,6 +99,12 @@ class ClientBase:
     def _may_be_local(self, options: ReadOptions | None) -> bool:
         """Return False: only an embedded database can answer a read without a request."""
         return False
+
+    async def _read_locally(
+        self, query: Any, keys: list[bytes], options: ReadOptions | None, timeout: float | None
+    ) -> bytes | None:
+        """Return None. An embedded database returns the reply body of a query on `keys`, if it needs no request."""
+        return None
 
     def _offers_unconfirmed(self) -> bool:
         """Return whether the nodes are known to answer GetWithTerm, and a confirmed read would need a request."""

@@ -57,11 +57,12 @@ from aegis_replication._client.sharding.key_router import scan_range
 from aegis_replication._client.sharding.keyspace import ClusterKeyspace
 from aegis_replication._client.sharding.snapshot import Snapshot
 from aegis_replication._client.spans import at_most, range_query, scan_query
+from aegis_replication._client.transactions.attempt import Found
 from aegis_replication._client.transactions.decisions import LogKeys
 from aegis_replication._client.transactions.own_writes import running
 from aegis_replication._client.transactions.recovery import Recovery, RecoveryReport
 from aegis_replication._client.transactions.resources import Resource
-from aegis_replication._client.transactions.transaction import Found, Transaction, defer_confirmation
+from aegis_replication._client.transactions.transaction import Retrying, Transaction, defer_confirmation
 from aegis_replication._client.transactions.unresolved import UnsettledTransactions
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.management import (
@@ -712,6 +713,9 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         aren't idempotent, such as sending mail. `work` is never retried after OutcomeUnknown. Each attempt gets a new
         `tx`. If `work` returns a lazy result, such as a generator, nothing is written and InvalidArgument is raised.
 
+        What `work` returns or raises reaches the caller only if its reads were current; otherwise it runs again. Only
+        KeyboardInterrupt, a cancellation and the exception of a signal handler end the call without that check.
+
         Inside `work`, write through `tx` or `collection.within(tx)`. A write through this client to a key that `tx` has
         read takes effect at once, and causes a conflict and a RuntimeWarning. After the second such attempt,
         InvalidArgument is raised.
@@ -723,8 +727,9 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
                 async with tx:
                     with running(work, tx):
                         return await awaitable_result(work, tx)
-            except Exception as error:
-                tx = await tx.next_attempt(error)
+            except (Exception, SystemExit) as error:
+                with Retrying(tx, error) as failure:
+                    tx = await tx.next_attempt(failure)
 
     async def recover_resources(
         self, resources: Iterable[Resource], *, grace: float = 1.0, timeout: float | None = None

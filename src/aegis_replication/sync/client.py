@@ -22,10 +22,11 @@ from aegis_replication._client.guards import LeaseLike, Ttl
 from aegis_replication._client.machines import M
 from aegis_replication._client.objects.signatures import Kind
 from aegis_replication._client.rpc.statuses import NodeStatus
+from aegis_replication._client.transactions.attempt import Found
 from aegis_replication._client.transactions.own_writes import running
 from aegis_replication._client.transactions.recovery import RecoveryReport
 from aegis_replication._client.transactions.resources import Resource
-from aegis_replication._client.transactions.transaction import Found, defer_confirmation
+from aegis_replication._client.transactions.transaction import Retrying, defer_confirmation
 from aegis_replication._client.transactions.unresolved import UnsettledTransactions
 from aegis_replication._core.auth.rules import Level, User
 from aegis_replication._core.consensus.cluster_settings import ClusterSettings, DefaultLevel
@@ -890,6 +891,9 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         aren't idempotent, such as sending mail. `work` is never retried after OutcomeUnknown. Each attempt gets a new
         `tx`. If `work` returns a lazy result, such as a generator, nothing is written and InvalidArgument is raised.
 
+        What `work` returns or raises reaches the caller only if its reads were current; otherwise it runs again. Only
+        KeyboardInterrupt, a cancellation and the exception of a signal handler end the call without that check.
+
         Inside `work`, write through `tx` or `collection.within(tx)`. A write through this client to a key that `tx` has
         read takes effect at once, and causes a conflict and a RuntimeWarning. After the second such attempt,
         InvalidArgument is raised.
@@ -900,8 +904,9 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
             try:
                 with tx, running(work, tx):
                     return blocking_result(work, tx)
-            except Exception as error:
-                tx = tx.next_attempt(error)
+            except (Exception, SystemExit) as error:
+                with Retrying(tx, error) as failure:
+                    tx = tx.next_attempt(failure)
 
     def recover_resources(
         self, resources: Iterable[Resource], *, grace: float = 1.0, timeout: float | None = None

@@ -12,9 +12,9 @@ from aegis_replication._client.arguments import Text
 from aegis_replication._client.guards import Fence, LeaseLike, Ttl
 from aegis_replication._client.sharding import snapshot
 from aegis_replication._client.transactions import transaction
+from aegis_replication._client.transactions.attempt import Found
 from aegis_replication._client.transactions.enclosing import note_entry
 from aegis_replication._client.transactions.resources import Resource
-from aegis_replication._client.transactions.transaction import Found
 from aegis_replication._core.transactions.atomic_commit import TransactionState
 from aegis_replication.state_machine.commands import BatchResult, KeyValue, Page
 from aegis_replication.sync._twin import GeneratedTwin
@@ -253,11 +253,9 @@ class Transaction(GeneratedTwin):
         """If another client's write caused `error`, reserve the keys and return a new attempt. The deadline stays.
 
         `transact` calls this; call it only in a retry loop of your own. This transaction stays ended, so tasks or
-        threads that still use it get TransactionEnded. Besides a Conflict, an InvalidValue, NotAnInteger,
-        UniqueViolation or exception of your own code is retried if the transaction had read outdated values. Raises
-        Conflict if the timeout leaves no time for that. Raises `error` if it has another cause, and always after a
-        commit, including one of unknown outcome. An exception with which a signal handler has interrupted a blocking
-        call is never retried.
+        threads that still use it get TransactionEnded. Besides a Conflict, any exception is retried if the transaction
+        had read outdated values. Raises Conflict if the timeout leaves no time for that. Raises `error` if the reads
+        were current, if a signal handler has raised it, and always after a commit, including one of unknown outcome.
         """
         return Transaction.around(self._thread.call(self._inner.next_attempt(error)), self._thread)
 
@@ -270,7 +268,7 @@ class Transaction(GeneratedTwin):
 
     def __enter__(self) -> Self:
         self._thread.call_short(self._inner.__aenter__())
-        note_entry(self._inner)  # the call may have run in a copy of the context
+        note_entry(self._inner._attempt)  # the call may have run in a copy of the context
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:

@@ -1,7 +1,9 @@
 """Tests the writes of a collection that keep a record's ttl or lease."""
 
+import asyncio
 import math
 from collections.abc import AsyncIterator
+from contextvars import Context
 from dataclasses import dataclass
 from typing import Any
 
@@ -9,9 +11,9 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication import Index, sync
-from aegis_replication._client.collections import collection
-from aegis_replication._client.collections.expiries import Expiries
+from aegis_replication._client.collections import expiries
 from aegis_replication.state_machine.commands import Swap
+from aegis_replication.state_machine.coordination import Select
 
 HOUR = 3_600
 ABOUT_AN_HOUR = pytest.approx(HOUR, rel=0.1)
@@ -86,37 +88,63 @@ async def test_a_cas_that_removes_its_key_refuses_an_expiry(sessions: Any) -> No
     assert await sessions.get("ada") == Session("a")
 
 
-async def test_a_write_that_keeps_the_ttl_stops_retrying_at_its_deadline(sessions: Any, monkeypatch: Any) -> None:
-    read = Expiries.read
-
-    async def read_then_fall_behind(*arguments: Any) -> Any:
-        monkeypatch.setattr(Expiries, "read", read)
-        found = await read(*arguments)
-        await sessions.put("ada", Session("other"))
-        monkeypatch.setattr(collection, "loop_time", lambda: math.inf)
-        return found
-
-    monkeypatch.setattr(Expiries, "read", read_then_fall_behind)
-
-    with pytest.raises(aegis.Conflict, match="other writers kept changing"):
-        await sessions.put("ada", Session("own"), keep_ttl=True)
-    assert await sessions.get("ada") == Session("other")
+async def deadline_of(db: aegis.Client, key: bytes) -> int:
+    topology = await db._topology("test")
+    span = key, key + b"\0"
+    pages = await topology.each(lambda shard: topology.ask(shard, Select(*span)), span)
+    return next(item.expires_ms for page in pages.values() for _, item in page.items)
 
 
-async def test_a_ttl_that_changes_during_the_write_is_kept(db: aegis.Client, sessions: Any, monkeypatch: Any) -> None:
-    await sessions.put("ada", Session("a"), ttl=9 * HOUR)
-    read, pending = Expiries.read, [HOUR]
+async def test_writes_keep_the_deadline_exactly(db: aegis.Client, sessions: Any, monkeypatch: Any) -> None:
+    async def twice(tx: aegis.Transaction) -> None:
+        await sessions.within(tx).put("ada", Session("d"), keep_ttl=True)
+        await sessions.within(tx).cas("ada", Session("e"), expect=Session("d"), keep_ttl=True)
 
-    async def read_then_touch(*arguments: Any) -> Any:
-        found = await read(*arguments)
+    await sessions.put("ada", Session("a"), ttl=HOUR)
+    before, expiry = await deadline_of(db, b"s/ada"), expiries._expiry
+    monkeypatch.setattr(expiries, "_expiry", lambda lease, ttl_ms, is_kept: expiry(lease, ttl_ms + 50, is_kept))
+
+    version = await sessions.put("ada", Session("b"), keep_ttl=True)
+    assert await sessions.cas("ada", Session("c"), expect_version=version, keep_ttl=True)
+    await db.transact(twice)
+
+    assert (await sessions.get("ada"), await deadline_of(db, b"s/ada")) == (Session("e"), before)
+
+
+async def test_a_put_that_keeps_the_ttl_is_one_request(db: aegis.Client, monkeypatch: Any) -> None:
+    counters = db.collection("c/", int)
+    await counters.put("ada", 0, ttl=HOUR, keep_ttl=True)
+    for name in ("_read", "_get_many", "_topology"):
+        monkeypatch.setattr(db, name, None)
+
+    assert await counters.put("ada", 1, keep_ttl=True)
+
+
+async def test_a_ttl_that_changes_during_a_transaction_is_kept(db: aegis.Client, sessions: Any) -> None:
+    async def update(tx: aegis.Transaction) -> None:
+        await sessions.within(tx).put("ada", Session("b"), keep_ttl=True)
         if pending:
-            await sessions.touch("ada", pending.pop())
-        return found
+            await asyncio.create_task(sessions.touch("ada", pending.pop()), context=Context())
 
-    monkeypatch.setattr(Expiries, "read", read_then_touch)
-    await sessions.put("ada", Session("b"), keep_ttl=True)
+    pending = [HOUR]
+    await sessions.put("ada", Session("a"), ttl=9 * HOUR)
+
+    await db.transact(update)
 
     assert (await sessions.get("ada"), await db.ttl("s/ada")) == (Session("b"), ABOUT_AN_HOUR)
+
+
+@pytest.mark.parametrize("indexes", [[], [Index("page")]], ids=["plain", "indexed"])
+async def test_writes_keep_the_remaining_time_before_entry_format_9(tmp_path: Any, indexes: list[Index]) -> None:
+    (config := tmp_path / "node.toml").write_text("[raft]\nformat_highest = 8\n")
+    async with aegis.open(tmp_path / "data", config=config) as db:
+        sessions = db.collection("s/", Session, indexes=indexes)
+        await sessions.put("ada", Session("a"), ttl=HOUR, keep_ttl=True)
+
+        version = await sessions.put("ada", Session("b"), ttl=9 * HOUR, keep_ttl=True)
+
+        assert await sessions.cas("ada", Session("x"), expect_version=0, keep_ttl=True) == Swap(False, version)
+        assert (await sessions.get("ada"), await db.ttl("s/ada")) == (Session("b"), ABOUT_AN_HOUR)
 
 
 def test_blocking_writes_keep_the_ttl() -> None:

@@ -18,7 +18,7 @@ from aegis_replication._client.collections.indexes import cleanup, lookups, main
 from aegis_replication._client.rpc.groups import Group
 from aegis_replication._client.rpc.interruptions import InterruptedWrites
 from aegis_replication._client.sharding.layouts import Layout
-from aegis_replication._client.transactions import transaction
+from aegis_replication._client.transactions import attempt
 from aegis_replication.errors import OutcomeUnknown, Settled
 from aegis_replication.state_machine.commands import GetMany, Range, Swap
 
@@ -185,7 +185,7 @@ async def test_only_one_task_of_a_transaction_takes_a_record(db: aegis.Client, u
 @one_group
 async def test_a_range_too_large_for_a_transaction_stays_whole(db: Any, users: Users, monkeypatch: Any) -> None:
     await fill(users, 10)
-    monkeypatch.setattr(transaction, "OPERATIONS_PER_BATCH_MAX", 40)
+    monkeypatch.setattr(attempt, "OPERATIONS_PER_BATCH_MAX", 40)
 
     async with db.transaction() as tx:
         with pytest.raises(aegis.LimitExceeded):
@@ -212,7 +212,7 @@ async def test_a_partial_delete_range_is_not_reported_as_committed(db: Any, user
 @one_group
 async def test_a_delete_range_whose_first_step_is_refused_has_a_known_outcome(users: Users, monkeypatch: Any) -> None:
     await fill(users, 3)
-    monkeypatch.setattr(aegis.Transaction, "_submit", AsyncMock(side_effect=aegis.PermissionDenied("read only")))
+    monkeypatch.setattr(attempt.Attempt, "_submit", AsyncMock(side_effect=aegis.PermissionDenied("read only")))
 
     with pytest.raises(aegis.PermissionDenied):
         await users.delete_range(all_keys=True)
@@ -663,7 +663,7 @@ async def test_a_build_names_an_invalid_record(db: aegis.Client) -> None:
 @one_group
 async def test_a_build_halves_steps_that_are_too_large(db: aegis.Client, monkeypatch: Any) -> None:
     keys, users = await fill(declare(db), 40), declare(db, BY_CITY)
-    monkeypatch.setattr("aegis_replication._client.transactions.transaction.OPERATIONS_PER_BATCH_MAX", 40)
+    monkeypatch.setattr("aegis_replication._client.transactions.attempt.OPERATIONS_PER_BATCH_MAX", 40)
 
     await users.build_indexes()
 

@@ -291,13 +291,13 @@ async def test_a_datetime_of_the_other_kind_causes_a_warning(
 
 async def test_polling_a_datetime_field_rarely_checks_its_kind(db: aegis.Client, monkeypatch: Any) -> None:
     records = await filled(db, make_dataclass("Record", [("value", datetime)]), [Index("value", unique=True)])
-    list_page, reads = db.list, []
-    monkeypatch.setattr(db, "list", lambda **arguments: reads.append(arguments) or list_page(**arguments))
+    source, reads = mistakes.LiveReads, []
+    monkeypatch.setattr(mistakes, "LiveReads", lambda *arguments: reads.append(arguments) or source(*arguments))
 
     for _ in range(20):
         await records.find_one(value=NOON)
 
-    assert len([each for each in reads if "prefix" in each]) == 5
+    assert len(reads) == 5
 
 
 async def test_a_client_remembers_a_limited_number_of_indexes(db: Any, monkeypatch: Any) -> None:

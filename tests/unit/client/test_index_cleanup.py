@@ -259,6 +259,7 @@ async def test_close_does_not_wait_for_other_cleanups() -> None:
         await users_of(db := cluster.client()).put("ada", User("ada@x"), ttl=100)
         await cleaned(db)
 
-        cleanup.clean_in_background(users_of(db)._indexes, partial(asyncio.Event().wait))
+        indexes = users_of(db)._indexes
+        cleanup.clean_in_background(indexes, indexes.declared[0], partial(asyncio.Event().wait))
 
         assert await seconds_to_close(db) < 0.1

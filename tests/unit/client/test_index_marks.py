@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator
 from contextvars import Context
 from dataclasses import dataclass
 from enum import Enum
@@ -24,50 +23,17 @@ from aegis_replication._client.collections.indexes.uses import IndexUse
 from aegis_replication.state_machine import index_marks
 from aegis_replication.state_machine.index_commands import MARKED, SEALED, state_of
 from aegis_replication.state_machine.store import Cut
-
-BY_EMAIL, BY_CITY = Index("email", unique=True), Index("city")
-
-
-@dataclass
-class User:
-    email: str | None
-    city: str = "York"
-
-
-@pytest.fixture(params=[{}, {"shards": 3}], ids=["one group", "shards"])
-async def db(request: pytest.FixtureRequest) -> AsyncIterator[aegis.Client]:
-    async with aegis.open(**request.param) as database:
-        yield database
-
-
-one_group = pytest.mark.parametrize("db", [{}], indirect=True, ids=["one group"])
-
-
-@pytest.fixture
-async def users(db: aegis.Client) -> Any:
-    users = db.collection("users/", User, indexes=[BY_EMAIL, BY_CITY])
-    await users.build_indexes()
-    return users
-
-
-@pytest.fixture
-def old(db: aegis.Client) -> Any:
-    """The collection as a release without the declaration has it."""
-    return db.collection("users/", User)
+from tests.support.indexed_users import BY_CITY, BY_EMAIL, User, _db, _old, _users, found, one_group  # noqa: F401
 
 
 @pytest.fixture(autouse=True)
 def repairs(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     """Collect the background repairs instead of starting them, so that each test decides when they run."""
     started: list[Any] = []
-    monkeypatch.setattr(maintenance, "clean_in_background", lambda indexes, repair: started.append(repair))
+    monkeypatch.setattr(maintenance, "clean_in_background", lambda indexes, index, repair: started.append(repair))
     monkeypatch.setattr(maintenance, "REPAIR_PAUSE_SECONDS", 0)
     monkeypatch.setattr(index_marks, "UNSEALED_MS", 0)
     return started
-
-
-async def found(source: Any, **query: Any) -> list[str]:
-    return [entry.key for entry in await source.find(**query)]
 
 
 async def states(db: aegis.Client, users: Any) -> set[bytes]:
@@ -193,13 +159,14 @@ async def test_transact_with_a_lookup_commits_beside_bypassing_writes(
         if len(attempts) == 1:
             await old.put("bob", User("b@x"))
 
-    async def checks_then_write(use: Any, tx: Any) -> Any:
+    async def renew_then_write(use: Any) -> Any:
+        status = await renew(use)
         for _ in range(writes_per_commit if len(attempts) == 1 else 0):
             await old.put("bob", User("b@x"))
-        return await checks(use, tx)
+        return status
 
-    attempts, checks = [], IndexUse.checks
-    monkeypatch.setattr(IndexUse, "checks", checks_then_write)
+    attempts, renew = [], IndexUse.renew
+    monkeypatch.setattr(IndexUse, "renew", renew_then_write)
 
     await db.transact(work)
 
@@ -553,30 +520,11 @@ async def test_dropping_an_index_aborts_a_transaction_that_has_looked_up(db: Any
         await tx.commit()
 
 
-@one_group
-async def test_a_commit_conflicts_if_the_marks_that_it_must_check_were_dropped(db: Any, users: Any, old: Any) -> None:
+async def test_a_write_commits_in_a_block_if_its_marked_index_is_dropped(db: Any, users: Any, old: Any) -> None:
     await old.put("bob", User("b@x"))
-    await users.within(tx := db.transaction()).put("eve", User("a@x"))
+    await users.within(tx := db.transaction()).put("ada", User("a@x"))
 
     await old.drop_undeclared_indexes()
-
-    with pytest.raises(aegis.Conflict, match="dropped during this transaction"):
-        await tx.commit()
-
-
-async def test_a_write_commits_if_its_marked_index_is_dropped_during_the_commit(
-    db: Any, users: Any, old: Any, monkeypatch: Any
-) -> None:
-    async def checks_then_drop(use: Any, tx: Any) -> Any:
-        result = await checks(use, tx)
-        await old.drop_undeclared_indexes()
-        return result
-
-    checks, tx = IndexUse.checks, db.transaction()
-    await old.put("bob", User("b@x"))
-    await users.within(tx).put("ada", User("a@x"))
-    monkeypatch.setattr(IndexUse, "checks", checks_then_drop)
-
     await tx.commit()
 
     assert await users.get("ada") == User("a@x")
@@ -785,13 +733,13 @@ async def test_a_write_is_retried_if_its_index_is_dropped_meanwhile(
     db: Any, users: Any, old: Any, monkeypatch: Any
 ) -> None:
     await old.put("bob", User("b@x"))
-    read_marked = IndexUse.read_marked
+    read_marks = IndexUse.read_marks
 
     async def drop_first(*arguments: Any, **options: Any) -> None:
         await asyncio.create_task(old.drop_undeclared_indexes(), context=Context())
-        await read_marked(*arguments, **options)
+        await read_marks(*arguments, **options)
 
-    monkeypatch.setattr(IndexUse, "read_marked", drop_first)
+    monkeypatch.setattr(IndexUse, "read_marks", drop_first)
 
     await db.transact(lambda tx: users.within(tx).put("ada", User("a@x")))
 

@@ -176,7 +176,7 @@ MUTANTS = {
 
 
 def test_a_count_stays_on_the_short_path_after_one_concurrent_write(monkeypatch):
-    monkeypatch.delattr(LookupReads, "list")
+    monkeypatch.setattr(LookupReads, "list", None)
     monkeypatch.delattr(LookupReads, "snapshot")
 
     move_between_replies(monkeypatch)

@@ -15,6 +15,7 @@ import aegis_replication as aegis
 from aegis_replication import Index
 from aegis_replication._client.collections.indexes import cleanup, joins, lookups, records
 from aegis_replication._client.collections.indexes.values import encode_value
+from aegis_replication._client.transactions.attempt import Attempt
 from aegis_replication.state_machine import _lookups, _reading
 from aegis_replication.state_machine.commands import GetMany
 
@@ -142,7 +143,7 @@ async def test_a_transaction_validates_the_large_records_that_it_does_not_keep(d
     await view.put(1, Note("t1", "bob"))
 
     assert await view.count(owner="ada") == COUNT - 1
-    assert notes.key(0) not in tx._read
+    assert notes.key(0) not in tx._attempt.read
     await notes.put(0, Note("t0", text="changed, with the same entries"))
 
     with pytest.raises(aegis.Conflict):
@@ -192,7 +193,7 @@ async def test_a_lookup_that_needs_a_write_says_so_on_a_full_disk(db: Any, notes
 
     assert await notes.find_one(title="t0") is None
     assert await notes.count(owner="ada", rank=1) == 1
-    with pytest.raises(aegis.DiskFull, match=r"this lookup needs a write.*the disk is full"):
+    with pytest.raises(aegis.DiskFull, match=r"the disk is full.*this lookup needs a write"):
         await notes.find(owner="ada")
 
 
@@ -209,7 +210,7 @@ async def test_a_record_that_moves_behind_stale_entries_is_found(db: Any, notes:
 @one_group
 async def test_a_failed_cas_reads_without_a_commit(notes: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     version = await notes.put(1, Note("old"))
-    monkeypatch.setattr(aegis.Transaction, "_submit", submit := AsyncMock())
+    monkeypatch.setattr(Attempt, "_submit", submit := AsyncMock())
 
     swap = await notes.cas(1, Note("new"), expect_version=version + 1)
 

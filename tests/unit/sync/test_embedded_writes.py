@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from aegis_replication import TransactionEnded, sync
-from aegis_replication._client.transactions.transaction import Transaction
+from aegis_replication._client.transactions.attempt import Attempt
 from aegis_replication.simulation.checkers.linearizability import Operation, check
 from tests.support.interruptions import DROPS_COROUTINES, Interrupted, interrupted_at
 
@@ -90,7 +90,7 @@ def races_with_commit(db: Any) -> Iterator[tuple[bool, bool]]:
         tx.put("other", "v")
 
         def trace(frame: Any, *_: object, tx: Any = tx, lines: Any = lines, point: int = point) -> Callable[..., Any]:
-            if frame.f_globals["__name__"] == Transaction.__module__ and next(lines) == point:
+            if frame.f_globals["__name__"] == Attempt.__module__ and next(lines) == point:
                 tx.commit()
             return trace
 
@@ -112,6 +112,6 @@ def test_put_that_races_with_a_commit_is_applied_or_raises(db: Any) -> None:
 
 
 def test_mutant_that_never_confines_writes_to_the_loop_loses_a_put(db: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Transaction, "_is_confined", property(lambda _: False, lambda *_: None))
+    monkeypatch.setattr(Attempt, "_is_confined", property(lambda _: False, lambda *_: None), raising=False)
 
     assert (True, False) in set(races_with_commit(db))

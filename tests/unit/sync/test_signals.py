@@ -182,7 +182,7 @@ def test_transact_does_not_retry_the_exception_of_a_signal_handler(db, monkeypat
             with ThreadPoolExecutor(1) as other:
                 other.submit(db.increment, "hot").result()
             monkeypatch.setattr(_Job, "wait", interrupt)
-            tx.count(prefix="k") if is_in_call else interrupt()
+            tx.count(prefix="k") if is_in_call else interrupt(0, sys._getframe())
 
     attempts = []
     with pytest.raises(kind):

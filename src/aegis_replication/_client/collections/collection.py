@@ -2,15 +2,14 @@
 
 import builtins
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from functools import partial
 from typing import Any, Protocol, Unpack, overload
 
 from aegis_replication._base.arguments import several
 from aegis_replication._base.options import ReadLevel, ReadOptions, ReadReplica, WriteOptions
-from aegis_replication._base.short_paths import loop_time
-from aegis_replication._client.arguments import TIMEOUT_SECONDS, comparison, deadline_in, seconds_of, seconds_until
+from aegis_replication._client.arguments import TIMEOUT_SECONDS, async_form, deadline_in, seconds_of, seconds_until
 from aegis_replication._client.batch import WriteBatch
 from aegis_replication._client.collections.codecs import T
-from aegis_replication._client.collections.expiries import Expiries, Expiry
 from aegis_replication._client.collections.finder import Finder
 from aegis_replication._client.collections.generics import K, Keyed
 from aegis_replication._client.collections.indexes.calls import on_loop
@@ -28,7 +27,7 @@ from aegis_replication._client.guards import LeaseLike, Ttl
 from aegis_replication._client.outcomes import settled_as
 from aegis_replication._client.sharding.snapshot import Snapshot
 from aegis_replication._client.transactions.transaction import Transaction
-from aegis_replication.errors import Conflict, InvalidArgument
+from aegis_replication.errors import InvalidArgument
 from aegis_replication.state_machine.commands import KeyValue, Page, Swap
 
 
@@ -52,8 +51,9 @@ class Collection(Keyed[T, K]):
         indexes: IndexSet | None = None,
     ) -> None:
         self._client, self._schema, self._default_timeout = client, schema, default_timeout
-        self._indexes = indexes = indexes or IndexSet(client, schema)
-        self._writes: _Client = on_loop(client, ClientWrites(indexes)) if indexes.declared else client
+        self._indexes = indexes = indexes or IndexSet(async_form(client), schema)
+        self._all_writes: _Client = on_loop(client, ClientWrites(indexes))
+        self._writes = self._all_writes if indexes.declared else client  # for those without `keep_ttl`
         self._finder = Finder(client, indexes)
         if indexes.declared:
             self._finder.guard_argument_names(self)
@@ -218,15 +218,14 @@ class Collection(Keyed[T, K]):
     ) -> int:
         """Set `key` to `value`, and return the key's new version. The key expires after `ttl` or with `lease`.
 
-        Without either, the key becomes permanent. With `keep_ttl`, an existing key keeps its lease or the time that it
-        has left, and `ttl` or `lease` applies only to a new key. That costs a read.
+        Without either, the key becomes permanent. With `keep_ttl`, an existing key keeps its lease or its deadline,
+        and `ttl` or `lease` applies only to a new key.
         """
         name = self.key(key)
         data = self._schema.encode(name, value)
-        if not keep_ttl:
-            return await self._writes.put(name, data, ttl=ttl, lease=lease, **options)
-        with settled_as(lambda swap: swap.version if swap else None):
-            return (await self._swap_keeping_expiry(name, data, None, None, Expiry(ttl, lease), options)).version
+        if keep_ttl:
+            return await self._all_writes.put(name, data, ttl=ttl, lease=lease, keep_ttl=True, **options)
+        return await self._writes.put(name, data, ttl=ttl, lease=lease, **options)
 
     async def cas(
         self,
@@ -253,12 +252,8 @@ class Collection(Keyed[T, K]):
             if found is None or not self._schema.holds(found, expect):
                 return Swap(False, 0 if found is None else found.version)
             stored = found.value
-        if keep_ttl and data is not None:
-            expected = comparison(stored, expect_version)
-            return await self._swap_keeping_expiry(name, data, *expected, Expiry(ttl, lease), options)
-        return await self._writes.cas(
-            name, data, expect=stored, expect_version=expect_version, ttl=ttl, lease=lease, **options
-        )
+        cas = partial(self._all_writes.cas, keep_ttl=True) if keep_ttl and data is not None else self._writes.cas
+        return await cas(name, data, expect=stored, expect_version=expect_version, ttl=ttl, lease=lease, **options)
 
     async def delete(self, key: K, **options: Unpack[WriteOptions]) -> int:
         """Remove `key`, and return the version that it had; 0 if it was absent."""
@@ -298,43 +293,13 @@ class Collection(Keyed[T, K]):
         bounds = self._schema.bounds_to_delete(prefix, start, end, all_keys)
         return await self._writes.delete_range(**bounds, limit=limit, **options)
 
-    def _deadline(self, options: WriteOptions) -> float:
-        """Return the deadline of a write that starts now, which all of its requests share."""
-        timeout = options.get("timeout")
-        return deadline_in(seconds_of(self._default_timeout() if timeout is None else timeout))
-
     async def _read_before_write(self, name: bytes, options: WriteOptions) -> KeyValue | None:
         """Read the stored key `name`, and leave the rest of the timeout in `options`."""
-        deadline = self._deadline(options)
-        found = await self._client.get(name, consistency="quorum", timeout=options.get("timeout"))
+        timeout = options.get("timeout")
+        deadline = deadline_in(seconds_of(self._default_timeout() if timeout is None else timeout))
+        found = await self._client.get(name, consistency="quorum", timeout=timeout)
         options["timeout"] = seconds_until(deadline)
         return found
-
-    async def _swap_keeping_expiry(
-        self,
-        name: bytes,
-        data: bytes,
-        expect: bytes | None,
-        expect_version: int | None,
-        if_absent: Expiry,
-        options: WriteOptions,
-    ) -> Swap:
-        """Set the stored key `name` with the expiry that it has, unless it differs from what is expected."""
-        expiries = on_loop(self._client, Expiries(self._indexes.client))
-        deadline = self._deadline(options)
-        while True:
-            found, (ttl, lease) = await expiries.read(name, if_absent, seconds_until(deadline))
-            value, version = (None, 0) if found is None else (found.value, found.version)
-            if expect not in (None, value) or expect_version not in (None, version):
-                return Swap(False, version)
-            options["timeout"] = seconds_until(deadline)
-            swap = await self._writes.cas(
-                name, data, expect=None, expect_version=version, ttl=ttl, lease=lease, **options
-            )
-            if swap:
-                return swap
-            if loop_time() >= deadline:
-                raise Conflict(name, f"other writers kept changing the key {name[:60]!r}, and nothing was written")
 
     # --- indexes ---
 

@@ -2,12 +2,12 @@
 
 import builtins
 from collections.abc import AsyncIterator, Iterable, Mapping
-from typing import Self
+from functools import partial
+from typing import Any, Self
 
 from aegis_replication._base.arguments import several
 from aegis_replication._client.batch import WriteBatch
 from aegis_replication._client.collections.codecs import T
-from aegis_replication._client.collections.expiries import Expiries, Expiry
 from aegis_replication._client.collections.finder import Finder
 from aegis_replication._client.collections.generics import K, Keyed
 from aegis_replication._client.collections.indexes.calls import on_loop
@@ -156,7 +156,7 @@ class CollectionTransaction(CollectionReader[T, K]):
         super().__init__(transaction, schema, indexes)
         self._transaction = transaction
         if indexes and indexes.declared:
-            self._transaction = on_loop(transaction, TransactionWrites(indexes, transaction))
+            self._transaction = self._all_writes()
 
     async def put(
         self, key: K, value: T, *, ttl: Ttl | None = None, lease: LeaseLike | None = None, keep_ttl: bool = False
@@ -165,8 +165,9 @@ class CollectionTransaction(CollectionReader[T, K]):
         name = self._schema.whole_key(key)
         data = self._schema.encode(name, value)
         if keep_ttl:
-            ttl, lease = await self._kept_expiry(name, Expiry(ttl, lease))
-        await self._transaction.put(name, data, ttl=ttl, lease=lease)
+            await self._all_writes().put(name, data, ttl=ttl, lease=lease, keep_ttl=True)
+        else:
+            await self._transaction.put(name, data, ttl=ttl, lease=lease)
 
     async def delete(self, key: K) -> None:
         """Remove `key` when the transaction commits."""
@@ -210,14 +211,10 @@ class CollectionTransaction(CollectionReader[T, K]):
             if found is None or not self._schema.holds(found, expect):
                 return False
             stored = found.value
-        if keep_ttl and data is not None:
-            ttl, lease = await self._kept_expiry(name, Expiry(ttl, lease))
-        return await self._transaction.cas(
-            name, data, expect=stored, expect_version=expect_version, ttl=ttl, lease=lease
-        )
+        cas = partial(self._all_writes().cas, keep_ttl=True) if keep_ttl and data is not None else self._transaction.cas
+        is_set: bool = await cas(name, data, expect=stored, expect_version=expect_version, ttl=ttl, lease=lease)
+        return is_set
 
-    async def _kept_expiry(self, name: bytes, if_absent: Expiry) -> Expiry:
-        """Return the expiry that the stored key `name` has in this transaction."""
-        expiries = on_loop(self._source, Expiries(self._indexes.client))
-        expiry: Expiry = await expiries.read_in(self._source, name, if_absent)
-        return expiry
+    def _all_writes(self) -> Any:
+        """Return the writes that maintain indexes and can keep an expiry."""
+        return on_loop(self._source, TransactionWrites(self._indexes, self._source))

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from contextvars import Context
 from functools import cached_property
 from operator import attrgetter
-from typing import Any, Final
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -211,12 +211,16 @@ class JobClaim:
 
 
 class JobCommit:
-    """A Write for a batch that also deletes the keys of `jobs`, and raises ClaimLost unless they are still claimed."""
+    """The CommitHook that deletes the keys of `jobs` with a batch, and raises ClaimLost unless they are claimed."""
 
-    def __init__(self, write: Write, jobs: list[JobClaim]) -> None:
-        self._write, self.jobs = write, jobs
+    has_writes = True
 
-    async def __call__(self, command: Any, consistency: str | None, timeout: float | None, *, name: str) -> BatchResult:
+    def __init__(self, *jobs: JobClaim) -> None:
+        self.jobs = [*jobs]
+
+    async def __call__(
+        self, write: Write, command: Batch, /, consistency: str | None, timeout: float | None, *, name: str
+    ) -> BatchResult:
         deadline, held = self.jobs[0]._queue.client._deadline(timeout), list[JobClaim]()
         try:
             for job in sorted(self.jobs, key=attrgetter("_key")) if self.jobs[1:] else self.jobs:
@@ -225,7 +229,7 @@ class JobCommit:
             deletions = [CompareAndSet(job._key, None, None, job._version) for job in held]
             is_alone = not (deletions[1:] or command.operations or command.conditions)  # a batch would cost more
             batch = deletions[0] if is_alone else Batch((*deletions, *command.operations), command.conditions)
-            result = self._note(command, await self._write(batch, consistency, seconds_until(deadline), name=name))
+            result = self._note(command, await write(batch, consistency, seconds_until(deadline), name=name))
         except OutcomeUnknown as error:
             convert_settled(error, lambda settled: self._note(command, settled))
             raise

@@ -4,6 +4,7 @@ import asyncio
 import os
 import sys
 from contextvars import Context
+from functools import partial
 from typing import Any, Final, Generic, Self
 
 from msgspec.structs import replace
@@ -20,8 +21,8 @@ from aegis_replication._client.queues.layout import Body, parse
 from aegis_replication._client.queues.settings import VISIBILITY_MS_MIN, QueueSettings
 from aegis_replication._client.rpc.levels import QUORUM
 from aegis_replication._client.rpc.timeouts import RETRY_SECONDS
-from aegis_replication._client.transactions.enclosing import enclosing_transactions
-from aegis_replication._client.transactions.transaction import Transaction
+from aegis_replication._client.transactions.attempt import Attempt
+from aegis_replication._client.transactions.enclosing import enclosing_attempts
 from aegis_replication._core.transactions.atomic_commit import TransactionState
 from aegis_replication.errors import (
     AegisError,
@@ -79,11 +80,11 @@ class Job(JobClaim, Generic[T]):
     def __init__(self, queue: QueueSettings, delivery: Delivery) -> None:
         super().__init__(queue, delivery)
         self._claimer = delivery.claimer
-        self._transaction: Transaction | None = None  # the last one that was told to end the job
+        self._transaction: Attempt | None = None  # the last one that was told to end the job
         self._is_in_block = False
         # Of the latest block:
         self._process = 0  # not necessarily the one that has claimed the job
-        self._enclosing: list[Transaction] = []
+        self._enclosing: list[Attempt] = []
         self._cancellations = 0  # of its task, at the entry
         self._owner: object = None  # its task or thread, for as long as that holds the job
         self._earlier_error: BaseException | None = None  # being handled at the entry
@@ -180,8 +181,8 @@ class Job(JobClaim, Generic[T]):
         try:
             if cancellations := _cancellations():
                 await asyncio.sleep(0)  # one may be on its way, and would look like the job's own
-            for transaction in (enclosing := enclosing_transactions()):
-                await transaction._confirm_early()  # an exception in the block ends the job's attempt for good
+            for transaction in (enclosing := enclosing_attempts()):
+                await transaction.confirm_early()  # an exception in the block ends the job's attempt for good
             if self._is_ended or self._is_lost or self._is_older_than(AGE_AT_ENTRY):
                 await self._confirm()
         except BaseException:
@@ -265,9 +266,9 @@ class Job(JobClaim, Generic[T]):
         self._claimer.running[self] = self._refund
         self._start_extending()
 
-    def _transactions(self) -> list[Transaction]:
+    def _transactions(self) -> list[Attempt]:
         """Return the transactions around the block, and the latest attempt of the one that was told to end the job."""
-        return [*self._enclosing, self._transaction._latest_attempt()] if self._transaction else self._enclosing
+        return [*self._enclosing, self._transaction.latest()] if self._transaction else self._enclosing
 
     async def _finish(self) -> None:
         """After a block without an exception, acknowledge the job once all of its transactions have committed."""
@@ -275,8 +276,8 @@ class Job(JobClaim, Generic[T]):
             return
         states = [each.state for each in self._transactions()]
         for transaction, state in zip(self._enclosing, states, strict=False):
-            if transaction._endings is not None and state is TransactionState.PREPARING:
-                transaction._endings.append(self._after_transaction)
+            if transaction.endings is not None and state is TransactionState.PREPARING:
+                transaction.endings.append(self._after_transaction)
                 self._hold()
                 return
         if all(state is TransactionState.COMMITTED for state in states):
@@ -432,7 +433,7 @@ class Job(JobClaim, Generic[T]):
 
     async def _end(self, writes: Writes, deadline: float, level: str | None = None) -> None:
         """Delete the job's key together with `writes`. An error text that makes the value too large is left out."""
-        commit = JobCommit(self._queue.client._write, [self])
+        commit = partial(JobCommit(self), self._queue.client._write)
         try:
             try:
                 await commit(Batch(tuple(writes)), level, seconds_until(deadline), name=self._label)

@@ -31,8 +31,8 @@ from aegis_replication._client.queues.search import JobSearch
 from aegis_replication._client.queues.settings import QueueSettings
 from aegis_replication._client.queues.suspects import current_suspects
 from aegis_replication._client.spans import range_query, resumed, scan_query
-from aegis_replication._client.transactions.enclosing import enclosing_transactions
-from aegis_replication._client.transactions.transaction import Transaction
+from aegis_replication._client.transactions.enclosing import enclosing_attempts
+from aegis_replication._client.transactions.transaction import Transaction, attempt_of
 from aegis_replication.errors import (
     ClaimLost,
     InvalidArgument,
@@ -99,8 +99,8 @@ class Queue(Generic[T]):
             raise InvalidArgument(f"timeout = {timeout!r}: give seconds, 0 to try once, or None to wait indefinitely")
         deadline = deadline_in(seconds) if seconds else None
         note_progress(owner)
-        for transaction in enclosing_transactions():
-            await transaction._confirm_early()  # a rerun would leave the job claimed
+        for attempt in enclosing_attempts():
+            await attempt.confirm_early()  # a rerun would leave the job claimed
         while claimed := await self._settings.claimer.get(seconds_until(deadline) if deadline else seconds):
             job: Job[T] = Job(self._settings, claimed)
             try:
@@ -389,12 +389,12 @@ class QueueTransaction(Generic[T]):
         if held is not None and held.version:  # the version is 0 if this transaction has queued a job with the id
             # The commit validates only the id's key. Reading the job through the transaction would make each claim
             # and extension a conflict.
-            holder = await self._queue._search(id, transaction._time_left()).holder(held)
+            holder = await self._queue._search(id, attempt_of(transaction).time_left()).holder(held)
         # The transaction itself may have written the key, also in another task during the search.
         if (latest := await transaction.get(id_key)) is not None and not latest.version:
             return False
         if holder is None or latest is None:
-            transaction._require_capacity(2)  # the id must not be buffered without its job
+            attempt_of(transaction).require_capacity(2)  # the id must not be buffered without its job
             await transaction.put(id_key, keys.hint(job_key))
             return True
         if latest.value != keys.hint(holder.key):
@@ -403,7 +403,7 @@ class QueueTransaction(Generic[T]):
 
     def _deadline(self) -> float:
         """Return the deadline of the transaction's next request."""
-        return self._queue._client._deadline(self._transaction._time_left())
+        return self._queue._client._deadline(attempt_of(self._transaction).time_left())
 
     def _checked(self, job: object) -> Job[Any]:
         """Return `job`. Raises InvalidArgument unless it is from this queue."""
@@ -413,18 +413,17 @@ class QueueTransaction(Generic[T]):
 
     def _end(self, job: Job[Any], writes: list[Put | Delete]) -> None:
         """Make the commit delete the key of `job`, and apply `writes`."""
-        transaction = self._transaction
-        transaction._require_open()
+        attempt = attempt_of(self._transaction)
+        attempt.require_open()
         # A caller may catch LimitExceeded, and the commit would then delete the job without writing its successor.
-        transaction._require_capacity(len(writes))
-        if not isinstance(commit := transaction._write_commit, JobCommit):
-            commit = transaction._write_commit = JobCommit(transaction._write_batch, [])
+        attempt.require_capacity(len(writes))
+        commit = attempt.hook(JobCommit, JobCommit)
         if job in commit.jobs:
             raise InvalidArgument(f"this transaction already ends {job._label}: end a job only once")
         commit.jobs.append(job)
-        job._transaction = transaction
+        job._transaction = attempt
         for each in writes:
-            transaction._write(each.key, each.value if isinstance(each, Put) else None)
+            attempt.write(each.key, each.value if isinstance(each, Put) else None)
 
 
 async def queue_names(client: ClientBase, root: Text, deadline: float) -> list[str]:

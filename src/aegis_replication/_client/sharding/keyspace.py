@@ -11,9 +11,9 @@ from aegis_replication._client.rpc.groups import key_values
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS, UNCONFIRMED
 from aegis_replication._client.sharding.layouts import Layout
 from aegis_replication._client.spans import covered
+from aegis_replication._client.transactions.attempt import READ, Found
 from aegis_replication._client.transactions.confirmation import Leaders
 from aegis_replication._client.transactions.tickets import Ticket
-from aegis_replication._client.transactions.transaction import READ, Found
 from aegis_replication.errors import InvalidCommand, PermissionDenied
 from aegis_replication.state_machine._lookup_queries import GetWithTerm
 from aegis_replication.state_machine.commands import CheckRange, Item, KeyValue, Page, Range, Summarize

@@ -21,9 +21,9 @@ from aegis_replication._client.rpc.timeouts import PAUSE_MAX_SECONDS
 from aegis_replication._client.sharding.key_router import retry_on_split
 from aegis_replication._client.sharding.layouts import Layout, Layouts, gather_by_shard
 from aegis_replication._client.sharding.merging import Merge
+from aegis_replication._client.transactions.attempt import COMMIT
 from aegis_replication._client.transactions.commits import Commits, KeyReserved
 from aegis_replication._client.transactions.tickets import Ticket
-from aegis_replication._client.transactions.transaction import COMMIT
 from aegis_replication._client.transactions.unresolved import UnsettledTransactions, find_unsettled
 from aegis_replication._core.transactions.commands import TransactionId, primary_of
 from aegis_replication._core.transactions.coordinator import Part, split_by_shard

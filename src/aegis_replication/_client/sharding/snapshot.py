@@ -21,7 +21,7 @@ from aegis_replication._client.sharding.keyspace import OnLayout, count_keys, re
 from aegis_replication._client.sharding.layouts import Layout, gather_by_shard
 from aegis_replication._client.sharding.shards import read_keys
 from aegis_replication._client.spans import at_most, range_query, scan_pages, scan_query
-from aegis_replication._client.transactions.transaction import Found
+from aegis_replication._client.transactions.attempt import Found
 from aegis_replication._core.coordination.client.cursors import Position, combined, translated
 from aegis_replication.errors import (
     Compacted,

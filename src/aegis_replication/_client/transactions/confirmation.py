@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable, Container
 from typing import Final, TypeAlias
 
 from aegis_replication._base.ids import Term
-from aegis_replication.errors import Conflict, DeadlineExceeded, Overloaded, Unavailable
+from aegis_replication.errors import Conflict
 from aegis_replication.shard.map import Shard
 
 CONFIRM_SECONDS_MIN: Final = 1.0
@@ -45,13 +45,3 @@ class Confirmation:
                 self.is_due, self._has_failed = False, not is_confirmed
         if self._has_failed:
             raise LeaderChanged
-
-    async def may_have_caused(self, error: Exception, still_lead: StillLead) -> bool:
-        """Return whether unconfirmed reads may have caused `error`. Raises if the cluster can't tell."""
-        if isinstance(error, Conflict | DeadlineExceeded | Overloaded | Unavailable):
-            return isinstance(error, LeaderChanged)
-        try:
-            await self.confirm(still_lead)
-        except LeaderChanged:
-            return True
-        return False

@@ -25,12 +25,13 @@ _STANDING: Final = msgspec.msgpack.Decoder(ReservationStatus)
 class Ticket:
     """The age of one transaction, and its reservations in any number of shards."""
 
-    __slots__ = ("_asked", "_owner", "_since_us", "values")
+    __slots__ = ("_asked", "_owner", "_since_us", "keys", "values")
 
     def __init__(self) -> None:
         self._owner = secrets.randbits(63)
         self._since_us = 0  # assigned by the first leader that is asked
         self._asked: dict[GroupId, Group] = {}
+        self.keys = NO_KEYS  # what the transaction has asked for last
         self.values: dict[bytes, KeyValue | None] = {}  # sent with the last grants, and possibly outdated
 
     def priorities(self) -> list[Priority]:

@@ -10,7 +10,8 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication import Client, LocalCluster
-from aegis_replication._client.transactions import transaction
+from aegis_replication._client.queues.claim import JobCommit
+from aegis_replication._client.transactions import attempt
 from aegis_replication.transaction import CommitIncomplete, TransactionState
 from tests.support.fake_resources import FakeResource
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
@@ -118,13 +119,13 @@ async def test_write_that_exceeds_the_limit_buffers_nothing(db: Client) -> None:
         for limit in range(16):
             tx = db.transaction()
             with pytest.MonkeyPatch.context() as patch:
-                patch.setattr(transaction, "OPERATIONS_PER_BATCH_MAX", limit)
+                patch.setattr(attempt, "OPERATIONS_PER_BATCH_MAX", limit)
                 try:
                     await write(tx)
                     outcomes.add("buffered")
                 except aegis.LimitExceeded:
                     outcomes.add("refused")
-                    assert (tx._written, tx._write_commit) == ({}, None), (name, limit)
+                    assert (tx._attempt.written, JobCommit in tx._attempt._hooks) == ({}, False), (name, limit)
             await tx.rollback()
         assert outcomes == {"buffered", "refused"}, name
 

@@ -12,9 +12,9 @@ import pytest
 
 from aegis_replication import LocalCluster, Sharding
 from aegis_replication._client.transactions import decisions
+from aegis_replication._client.transactions.attempt import COMMIT
 from aegis_replication._client.transactions.resources import Receipt
 from aegis_replication._client.transactions.tickets import Ticket
-from aegis_replication._client.transactions.transaction import COMMIT
 from aegis_replication._core.transactions.commands import Prepare
 from aegis_replication.cluster import Cluster
 from aegis_replication.errors import (
@@ -79,7 +79,7 @@ class Shop:
 
     async def reserve(self, keys: Footprint) -> None:
         """Reserve `keys` for half a second, as the retry of another transaction does."""
-        assert await self.other.transaction()._keyspace.reserve(Ticket(), keys, 0, None)
+        assert await self.other.transaction()._attempt.requests.keyspace.reserve(Ticket(), keys, 0, None)
 
     async def order_with_resend(self, meanwhile: Callable[[], Awaitable[object]]) -> None:
         """Commit an order, lose the reply, and run `meanwhile` before the client resends the commit."""

@@ -143,7 +143,7 @@ async def test_transact_timeout_bounds_direct_writes_and_reports_that_they_remai
             await db.transact(work, timeout=2)
 
         assert now() - began < 2.5
-        assert "nothing was written" not in str(raised.value)
+        assert "That concerns only the transaction" in str(raised.value)
 
 
 @story

@@ -8,6 +8,8 @@ from typing import Any
 import msgspec
 import pytest
 
+from aegis_replication._client.transactions.attempt import Attempt
+from aegis_replication._client.transactions.retries import Retries
 from aegis_replication._client.transactions.transaction import Transaction
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.transactions.atomic_commit import TransactionState
@@ -82,32 +84,32 @@ def test_concurrent_transactions_never_double_count_or_double_claim(seed: int) -
 
 
 def trust_absent_keys(carry_out: Callable[..., Any]) -> Callable[..., Any]:
-    async def without_absent_keys(self: Transaction) -> None:
-        self._read = {name: item for name, item in self._read.items() if item is not None}
+    async def without_absent_keys(self: Attempt) -> None:
+        self.read = {name: item for name, item in self.read.items() if item is not None}
         await carry_out(self)
 
     return without_absent_keys
 
 
-def run_again_after_silence(restart_after: Callable[..., Any]) -> Callable[..., Any]:
-    async def always(self: Transaction, error: Exception) -> None:
+def run_again_after_silence(next_attempt: Callable[..., Any]) -> Callable[..., Any]:
+    async def always(self: Retries, failed: Attempt, error: Exception) -> Attempt:
         if isinstance(error, OutcomeUnknown):
-            self._deadline, self._state, error = None, TransactionState.ABORTED, Conflict(b"")
-        await restart_after(self, error)
+            failed.deadline, failed.state, error = None, TransactionState.ABORTED, Conflict(b"")
+        return await next_attempt(self, failed, error)
 
     return always
 
 
 @pytest.mark.parametrize(
-    ("method", "mistake"),
-    [("_submit", trust_absent_keys), ("restart_after", run_again_after_silence)],
+    ("owner", "method", "mistake"),
+    [(Attempt, "_submit", trust_absent_keys), (Retries, "next_attempt", run_again_after_silence)],
     ids=["a key read as absent isn't checked", "work runs again although it may have counted"],
 )
 def test_known_transaction_bugs_violate_the_invariants(
-    method: str, mistake: Any, monkeypatch: pytest.MonkeyPatch
+    owner: type, method: str, mistake: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    original = getattr(Transaction, method)
-    monkeypatch.setattr(Transaction, method, mistake(original))
+    original = getattr(owner, method)
+    monkeypatch.setattr(owner, method, mistake(original))
 
     def play_all() -> None:
         for seed in SEEDS:

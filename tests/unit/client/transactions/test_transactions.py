@@ -15,6 +15,7 @@ import pytest
 import aegis_replication as aegis
 from aegis_replication import sync
 from aegis_replication._client.sharding.keyspace import ClusterKeyspace
+from aegis_replication._client.transactions.attempt import Attempt
 from aegis_replication._client.transactions.transaction import Transaction
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.transactions.atomic_commit import TransactionState
@@ -402,7 +403,7 @@ def test_retries_reserve_the_keys_of_earlier_attempts_up_to_a_limit(monkeypatch:
 
     unread, reserved = iter([b"a", b"b", b"c"]), list[bytes]()
     monkeypatch.setattr(ClusterKeyspace, "reserve", reserve)
-    monkeypatch.setattr("aegis_replication._client.transactions.transaction.OPERATIONS_PER_BATCH_MAX", 2)
+    monkeypatch.setattr("aegis_replication._client.transactions.retries.OPERATIONS_PER_BATCH_MAX", 2)
 
     run(FakeCluster().client().transact(work))
 
@@ -627,20 +628,20 @@ async def test_manual_examples_never_sell_more_than_the_stock(example: int) -> N
 
 
 def test_mutant_that_treats_unknown_outcome_as_conflict_is_detected() -> None:
-    async def mistake(carry_out: Any, tx: Transaction, decision: None = None) -> None:
+    async def mistake(carry_out: Any, tx: Attempt, decision: None = None) -> None:
         try:
             await carry_out(tx)
         except OutcomeUnknown:
             raise Conflict(b"unknown") from None
 
-    with around(Transaction, "_submit", mistake).applied(), pytest.raises(Conflict, match="unknown"):
+    with around(Attempt, "_submit", mistake).applied(), pytest.raises(Conflict, match="unknown"):
         test_transact_retries_only_after_a_definite_conflict()
 
 
 async def test_mutant_that_skips_checks_of_absent_keys_is_detected(aegis_cluster: LocalCluster) -> None:
-    async def mistake(carry_out: Any, tx: Transaction, decision: None = None) -> None:
-        tx._read = {key: item for key, item in tx._read.items() if item is not None}
+    async def mistake(carry_out: Any, tx: Attempt, decision: None = None) -> None:
+        tx.read = {key: item for key, item in tx.read.items() if item is not None}
         await carry_out(tx)
 
-    with around(Transaction, "_submit", mistake).applied(), pytest.raises(pytest.fail.Exception, match="NOT RAISE"):
+    with around(Attempt, "_submit", mistake).applied(), pytest.raises(pytest.fail.Exception, match="NOT RAISE"):
         await test_concurrent_insert_of_a_key_read_as_absent_is_a_conflict(aegis_cluster)

@@ -24,7 +24,9 @@ range_story = partial(story, strategy="range")
 
 async def reserve(db, *keys, seconds=0.0):
     ticket = Ticket()
-    is_granted = await db.transaction()._keyspace.reserve(ticket, Footprint(written=keys), seconds, None)
+    is_granted = await db.transaction()._attempt.requests.keyspace.reserve(
+        ticket, Footprint(written=keys), seconds, None
+    )
     return ticket if is_granted else None
 
 
@@ -257,7 +259,7 @@ async def test_reservation_reply_omits_large_values(cluster, db):
 
     tx = await retry_of(db, [cluster.a], change=large)
 
-    assert tx._ticket.values == {}
+    assert tx._attempt.ticket.values == {}
     assert await values(tx, [cluster.a]) == [large]
 
 

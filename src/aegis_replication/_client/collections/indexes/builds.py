@@ -2,15 +2,15 @@
 
 from collections.abc import AsyncIterator
 from secrets import token_bytes
-from typing import Any, Final
+from typing import Final
 
 from aegis_replication._client.collections.indexes.layout import StoredIndex
-from aegis_replication._client.collections.indexes.live import LiveReads
 from aegis_replication._client.collections.indexes.registry import Registry
 from aegis_replication._client.collections.indexes.repairs import Repair
+from aegis_replication._client.collections.indexes.sources import IndexClient, LiveReads
 from aegis_replication.errors import AegisError, InvalidCommand, Unavailable
 from aegis_replication.state_machine.commands import Condition, Delete, Operation, Put
-from aegis_replication.state_machine.index_commands import MARKED, SEALED, TOKEN_BYTES, FlagStatus, state_of
+from aegis_replication.state_machine.index_commands import MARKED, TOKEN_BYTES, FlagStatus, has_seal, state_of
 
 # The values of the build key. A release that stores its position there reads both as "at the first record".
 REGISTERED: Final = b"00 "
@@ -22,7 +22,7 @@ _PASSES_MAX: Final = 3  # bypassing writers can mark a range again while it is b
 class Build:
     """Makes one index complete, whatever state an earlier build, writer or release has left it in."""
 
-    def __init__(self, client: Any, index: StoredIndex, step_records: int) -> None:
+    def __init__(self, client: IndexClient, index: StoredIndex, step_records: int) -> None:
         self._client, self._index, self._step_records = client, index, step_records
         self._registry = Registry(client, index.schema.prefix, index.name.encode())
         self._statuses: list[bytes | None] = []
@@ -105,13 +105,14 @@ class Build:
         return True
 
     async def _seal(self) -> None:
-        """Make the status keys say whether there are marks."""
+        """Seal the index if all marks that remain are on records that can't be indexed, and unseal it otherwise."""
         await self.read_status()
-        states, marks = {*map(state_of, self._statuses)}, await self._registry.read()
-        if marks is None or not self._is_finished or (states == {SEALED} and marks.is_sealed and marks.is_empty):
+        marks = await self._registry.read()
+        if marks is None or not self._is_finished or all(map(marks.is_sealed_by, self._statuses)):
             return
-        is_sealed = marks.is_empty and await self._registry.seal(self._statuses[0] or b"")
-        if not is_sealed and SEALED in states:  # as after a copy of all keys, which includes these
+        is_due = marks.can_be_sealed and self.repair.left_marked.issuperset(marks.keys)
+        is_sealed = is_due and await self._registry.seal(self._statuses[0] or b"", marks)
+        if not is_sealed and any(map(has_seal, self._statuses)):  # as after a copy of all keys, which includes these
             await self._registry.write(map(FlagStatus, self._index.status_keys))
 
 

@@ -9,42 +9,45 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextvars import Context
 from functools import partial
 from typing import Any, Final
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, ref
 
+from aegis_replication._base.short_paths import loop_time
 from aegis_replication._client.closing import CLOSE_SECONDS as CLOSE_SECONDS
 from aegis_replication._client.closing import SWEEPS, Sweeps
 from aegis_replication._client.closing import finish_sweeps as finish_sweeps
 from aegis_replication._client.collections.indexes.layout import IndexSet, StoredIndex
+from aegis_replication._client.collections.indexes.sources import IndexClient, Keys, LiveReads
+from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.transactions.transaction import Transaction
 from aegis_replication.errors import AegisError, LimitExceeded, PermissionDenied
-from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX, KeyValue
+from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX, CompareAndSet, Increment, KeyValue, prefix_end
 
 STEP_ENTRIES: Final = 500
 WRITES_PER_STEP: Final = 64  # far fewer than a step visits, so that orphans stay a small part of an index
 OWN_STEPS_MAX: Final = 200  # per sweep, for the client's own writes
 LEFT_STEPS_MAX: Final = 20  # per sweep, for other clients; few enough for a client that is about to close
 
-_Finder = Callable[[Any, StoredIndex, Sequence[KeyValue]], Awaitable[list[bytes]]]
+_Finder = Callable[[Keys, StoredIndex, Sequence[KeyValue]], Awaitable[list[bytes]]]
 
 
-STARTED: Final = WeakKeyDictionary[object, set[object]]()
-"""The running and the denied cleanups of each client's Exchange. A forked child has a new one."""
+STARTED: Final = WeakKeyDictionary[Exchange, dict[object, "ref[asyncio.Task[None]]"]]()
+"""The tasks of the running and of the denied cleanups of each client. A forked child has a new Exchange."""
 
 
-async def find_stale(source: Any, index: StoredIndex, entries: Sequence[KeyValue]) -> list[bytes]:
-    """Return the keys of those `entries` that are stale in `source`, a client or a transaction."""
+async def find_stale(source: Keys, index: StoredIndex, entries: Sequence[KeyValue]) -> list[bytes]:
+    """Return the keys of those `entries` that are stale in `source`."""
     owners = await source.get_many([index.owner_of(entry) for entry in entries])
     return [entry.key for entry, owner in zip(entries, owners, strict=True) if index.is_stale(entry.key, owner)]
 
 
-async def find_orphans(source: Any, index: StoredIndex, entries: Sequence[KeyValue]) -> list[bytes]:
-    """Return the keys of those `entries` whose record is absent in `source`, a client or a transaction."""
+async def find_orphans(source: Keys, index: StoredIndex, entries: Sequence[KeyValue]) -> list[bytes]:
+    """Return the keys of those `entries` whose record is absent in `source`."""
     owners = await source.get_many([index.owner_of(entry) for entry in entries])
     return [entry.key for entry, owner in zip(entries, owners, strict=True) if owner is None]
 
 
 async def confirm_stale(
-    client: Any, index: StoredIndex, suspects: list[bytes], *, remove: bool, find: _Finder = find_stale
+    client: IndexClient, index: StoredIndex, suspects: list[bytes], *, remove: bool, find: _Finder = find_stale
 ) -> int:
     """Return how many of the entries `suspects` are stale at one moment, and optionally remove those."""
 
@@ -56,7 +59,7 @@ async def confirm_stale(
         return len(stale)
 
     try:
-        return int(await client.transact(confirm)) if suspects else 0
+        return await client.transact(confirm) if suspects else 0
     except LimitExceeded:
         if not (half := len(suspects) // 2):
             raise
@@ -64,19 +67,26 @@ async def confirm_stale(
     return sum([await confirm_stale(client, index, part, remove=remove, find=find) for part in parts])
 
 
-async def remove_orphans(client: Any, index: StoredIndex, suspects: list[bytes]) -> None:
+async def remove_orphans(client: IndexClient, index: StoredIndex, suspects: list[bytes]) -> None:
     """Remove those of the entries `suspects` whose record is absent."""
     await confirm_stale(client, index, suspects, remove=True, find=find_orphans)
 
 
 def remove_orphans_later(indexes: IndexSet, index: StoredIndex, suspects: list[bytes]) -> None:
     """Start `remove_orphans` in the background, for one step's worth of `suspects`."""
-    clean_in_background(indexes, partial(remove_orphans, indexes.client, index, suspects[:STEP_ENTRIES]))
+    clean_in_background(indexes, index, partial(remove_orphans, indexes.client, index, suspects[:STEP_ENTRIES]))
 
 
-def clean_in_background(indexes: IndexSet, clean: partial[Coroutine[Any, Any, Any]]) -> None:
-    """Start `clean`, unless the client runs it for this collection or was denied it. No result depends on it."""
-    _start(indexes.client._exchange, (indexes.root, clean.func), clean)
+def clean_in_background(indexes: IndexSet, index: StoredIndex, clean: partial[Coroutine[Any, Any, Any]]) -> None:
+    """Start `clean`, unless the client runs it for `index` or was denied it. No result depends on it."""
+    _start(indexes.client._exchange, (index.base, clean.func), clean)
+
+
+async def wait_for_cleanup(indexes: IndexSet, index: StoredIndex, function: object, deadline: float) -> None:
+    """Wait until `deadline` for the end of a cleanup of `index` with `function`, if one is running."""
+    started = STARTED.get(indexes.client._exchange, {}).get((index.base, function))
+    if started and (task := started()):
+        await asyncio.wait([task], timeout=deadline - loop_time())
 
 
 def sweep_for_write(indexes: IndexSet) -> None:
@@ -94,7 +104,7 @@ def sweep_for_write(indexes: IndexSet) -> None:
             sweeps.tasks.add(task)
 
 
-def _start(exchange: Any, job: object, clean: Callable[[], Awaitable[Any]]) -> asyncio.Task[None] | None:
+def _start(exchange: Exchange, job: object, clean: Callable[[], Awaitable[Any]]) -> asyncio.Task[None] | None:
     """Return a new task that runs `clean`; None if `job` is running or was denied, or the client is closed."""
 
     async def run() -> None:
@@ -105,16 +115,16 @@ def _start(exchange: Any, job: object, clean: Callable[[], Awaitable[Any]]) -> a
             return
         except AegisError:
             pass
-        started.remove(job)
+        del started[job]
 
-    if job in (started := STARTED.setdefault(exchange, set())) or exchange.is_closed:
+    if job in (started := STARTED.setdefault(exchange, {})) or exchange.is_closed:
         return None
-    started.add(job)
     task: asyncio.Task[None] = Context().run(exchange.spawn, run())  # outside the caller's transaction and lease
+    started[job] = ref(task)  # weak, because the task refers to the client
     return task
 
 
-async def _sweep_while_due(client: Any, index: StoredIndex, sweeps: Sweeps) -> None:
+async def _sweep_while_due(client: IndexClient, index: StoredIndex, sweeps: Sweeps) -> None:
     """Remove the orphans in the next part of `index`, until no step is due.
 
     The steps that became due during one sweep run concurrently in the next, so more writers get larger sweeps.
@@ -122,7 +132,7 @@ async def _sweep_while_due(client: Any, index: StoredIndex, sweeps: Sweeps) -> N
 
     async def step(entries: Sequence[KeyValue]) -> None:
         """Remove the orphans among `entries`. Only those take part in a transaction."""
-        await remove_orphans(client, index, await find_orphans(client, index, entries))
+        await remove_orphans(client, index, await find_orphans(LiveReads(client), index, entries))
 
     while due := sweeps.due.pop(index.sweep_key, 0):
         entries = await _claim_entries(client, index, due)
@@ -132,24 +142,25 @@ async def _sweep_while_due(client: Any, index: StoredIndex, sweeps: Sweeps) -> N
                 raise error
 
 
-async def _claim_entries(client: Any, index: StoredIndex, steps: int) -> list[KeyValue]:
+async def _claim_entries(client: IndexClient, index: StoredIndex, steps: int) -> list[KeyValue]:
     """Return the entries for the next `steps` steps, and move the position that all clients share past them.
 
     If another client moves it first, return none, and leave the steps to the next sweep of any client.
     """
-    left_key = index.sweep_key + b"-left"
-    position, counter = await client.get_many([index.sweep_key, left_key])
+    left_key, reads = index.sweep_key + b"-left", LiveReads(client)
+    position, counter = await reads.get_many([index.sweep_key, left_key])
     left = max(int(counter.value), 0) if counter else 0  # negative if two sweeps have taken the same steps
     wanted, entries = (steps + min(left, LEFT_STEPS_MAX)) * STEP_ENTRIES, list[KeyValue]()
     cursor: bytes | None = position.value if position else b""
     while cursor is not None and len(entries) < wanted:
         limit = min(wanted - len(entries), KEYS_PER_REPLY_MAX)
-        page = await client.list(prefix=index.entries, cursor=cursor, limit=limit)
+        page = await reads.list(start=index.entries, end=prefix_end(index.entries), cursor=cursor, limit=limit)
         entries += page.items
         cursor = page.cursor
-    if not await client.cas(index.sweep_key, cursor or b"", expect_version=position.version if position else 0):
-        await client.increment(left_key, steps)
+    move = CompareAndSet(index.sweep_key, cursor or b"", None, position.version if position else 0)
+    if not await client._write(move, None, None):
+        await client._write(Increment(left_key, steps), None, None)
         return []
     if left:
-        await client.increment(left_key, -left)
+        await client._write(Increment(left_key, -left), None, None)
     return entries

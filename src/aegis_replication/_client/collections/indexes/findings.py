@@ -1,10 +1,11 @@
 """The comparison of records with their entries."""
 
 from collections.abc import Iterable, Mapping
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from aegis_replication._client.collections.indexes.cleanup import find_stale
 from aegis_replication._client.collections.indexes.layout import EXPIRING, StoredIndex
+from aegis_replication._client.collections.indexes.sources import Keys
 from aegis_replication.errors import InvalidValue
 from aegis_replication.state_machine.commands import KeyValue
 
@@ -23,14 +24,14 @@ class Findings(NamedTuple):
 
 
 async def examine(
-    source: Any,
+    source: Keys,
     index: StoredIndex,
     records: Iterable[KeyValue | None],
     assumed: Mapping[bytes, bytes] | None = None,
     *,
     are_marked: bool = False,
 ) -> Findings:
-    """Compare `records` with their entries in `source`, which is a transaction, a snapshot or a LiveReads.
+    """Compare `records` with their entries in `source`.
 
     `assumed` names the owners of absent entries that an earlier comparison has found missing. If the records
     `are_marked`, no expiring entry is trusted: one commit may have written it, and then rewritten its record.
@@ -41,20 +42,32 @@ async def examine(
             wanted[each.key], versions[each.key] = index.stored_entry_of(each), each.version
         except InvalidValue as error:
             found.invalid[each.key] = error
-    stored = [*await source.get_many([*wanted.values()])]
-    for position, (key, entry) in enumerate(wanted.items()) if assumed else ():
-        if stored[position] is None and (owner := (assumed or {}).get(entry, key)) != key:
-            stored[position] = KeyValue(entry, index.value_of(owner), 0)
-    foreign = [held for key, held in zip(wanted, stored, strict=True) if held and index.owner_of(held) != key]
-    stale = {*await find_stale(source, index, foreign)}
-    for held in stored:  # a record that was rewritten without its expiring entry may outlive that entry
-        version = versions.get(index.owner_of(held)) if held and held.value[:1] == EXPIRING else None
+    entries = await _held_entries(source, index, wanted, assumed or {})
+    for held in [each for each in entries.values() if each.value[:1] == EXPIRING]:
+        version = versions.get(index.owner_of(held))
+        # A record that was rewritten without its expiring entry may outlive that entry.
         if version is not None and (are_marked or version != held.version):
-            stale.add(held.key)
-    owners = {held.key: index.owner_of(held) for held in stored if held and held.key not in stale}
+            del entries[held.key]
+    holders = {entry: index.owner_of(held) for entry, held in entries.items()}
     for key, entry in wanted.items():
-        if entry not in owners:
-            owners[entry], found.missing[key] = key, entry
-        elif owners[entry] != key:
-            found.duplicates[key] = owners[entry]
+        if entry not in holders:
+            holders[entry], found.missing[key] = key, entry
+        elif holders[entry] != key:
+            found.duplicates[key] = holders[entry]
     return found
+
+
+async def _held_entries(
+    source: Keys, index: StoredIndex, wanted: Mapping[bytes, bytes], assumed: Mapping[bytes, bytes]
+) -> dict[bytes, KeyValue]:
+    """Return those of the entries that the records in `wanted` need which exist, unless another has left them stale."""
+    entries, foreign = dict[bytes, KeyValue](), list[KeyValue]()
+    for (key, entry), held in zip(wanted.items(), await source.get_many([*wanted.values()]), strict=True):
+        if held is None and (owner := assumed.get(entry, key)) != key:
+            held = KeyValue(entry, index.value_of(owner), 0)
+        if held is not None:
+            entries[entry] = held
+            if index.owner_of(held) != key:
+                foreign.append(held)
+    stale = {*await find_stale(source, index, foreign)}
+    return {entry: held for entry, held in entries.items() if entry not in stale}

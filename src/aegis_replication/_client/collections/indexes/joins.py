@@ -1,4 +1,4 @@
-"""The short paths of lookups, which wait for one round trip between nodes. They need an index without marks.
+"""The short paths of lookups, which wait for one round trip between nodes. They need a sealed index.
 
 They handle only plain success, and return None for all else: a stale entry on a page, a concurrent change, or a node
 that refuses their queries. docs/internals/why-it-is-safe.md has the argument.
@@ -14,7 +14,8 @@ from aegis_replication._client.collections.indexes.layout import StoredIndex
 from aegis_replication._client.collections.indexes.lookup_reads import LookupReads
 from aegis_replication._client.collections.indexes.overlay import Matches, Paging
 from aegis_replication._client.collections.indexes.queries import Query
-from aegis_replication._client.collections.indexes.records import LINEARIZABLE, LOOKUP
+from aegis_replication._client.collections.indexes.records import LOOKUP
+from aegis_replication._client.collections.indexes.sources import LINEARIZABLE, layout_of
 from aegis_replication._client.collections.pages import Entry
 from aegis_replication._client.rpc.calls import ShardSplit
 from aegis_replication._client.rpc.levels import UNCONFIRMED
@@ -57,12 +58,12 @@ async def read_joined(query: Query, paging: Paging, live: LookupReads) -> Matche
     if not live.client._exchange.links.all_support(JOINS_RECORDS):  # a node logs a user's unknown query as denied
         return None
     try:
-        if live.client._routes.map is None:
+        if (layout := layout_of(live.client)) is None:
             return await (_page_in_group(query, paging, live) if paging.limit else _count_in_group(query, live))
         if query.is_point:
             return await _unique_in_shards(query, live)
         if paging.limit and paging.limit < KEYS_PER_REPLY_MAX:  # one request may hold all records and the status
-            return await _page_in_shards(query, paging, live)
+            return await _page_in_shards(query, paging, live, layout)
     except (InvalidCommand, PermissionDenied):  # an earlier release, or a role on only a part of the collection
         known.join_at = loop_time() + REFUSED_SECONDS
     except (ShardSplit, InvalidValue):  # the general path follows the split, or reports the record if it must
@@ -94,7 +95,7 @@ def _page_of(index: StoredIndex, rows: list[JoinedRow], cursor: bytes | None) ->
 async def _join(live: LookupReads, entries: Range, checked: int = 0, doubted: tuple[bytes, ...] = ()) -> Joined:
     """Read `entries` with their records and the status."""
     asked = Join(live.status_key, live.indexes.schema.prefix, entries, checked, doubted)
-    joined: Joined = await live.client._unsharded.read(asked, LINEARIZABLE, live.seconds, LOOKUP)
+    joined: Joined = await live.client._unsharded.read(asked, LINEARIZABLE, live.timeout, LOOKUP)
     live.status = joined.status
     return joined
 
@@ -160,9 +161,9 @@ async def _unique_in_shards(query: Query, live: LookupReads) -> Matches | None:
     return _page_of(index, [(entry.key, key, owner.value, owner.version)], None) if owner else None
 
 
-async def _page_in_shards(query: Query, paging: Paging, live: LookupReads) -> Matches | None:
+async def _page_in_shards(query: Query, paging: Paging, live: LookupReads, layout: Layout) -> Matches | None:
     """Return a page from unconfirmed entries, which their shards confirm while they read the records."""
-    index, asked, layout = query.stored, _range_of(query, paging), live.client._key_router.layout
+    index, asked = query.stored, _range_of(query, paging)
     page, revisions = await _read_entries(asked, layout, live.deadline)
     if len(revisions) == 1:
         live.choose_status_key(asked.start)

@@ -1,22 +1,27 @@
-"""The declarations of indexes, and the keys in which they are stored. docs/data-files.md describes the layout.
+"""The declarations of indexes, and the keys in which they are stored. docs/data-files.md describes the layout."""
 
-Every record has its entries, or is marked in its shard. An entry whose record is absent or doesn't match is stale: it
-is ignored, and may be replaced.
-"""
-
+from bisect import bisect_left
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 
 from aegis_replication._client.arguments import async_form
+from aegis_replication._client.collections.indexes.sources import BlockingClient, IndexClient
 from aegis_replication._client.collections.indexes.values import NONE, Field, encode_value
 from aegis_replication._client.collections.schema import Schema
 from aegis_replication._client.indexed_ranges import KnownStatus
 from aegis_replication.errors import IndexNotReady, InvalidArgument, InvalidValue, PermissionDenied, UniqueViolation
 from aegis_replication.state_machine.commands import KeyValue
-from aegis_replication.state_machine.index_commands import base_of, overlaps_indexes, root_of, status_keys_of
+from aegis_replication.state_machine.index_commands import (
+    MARKED,
+    base_of,
+    overlaps_indexes,
+    root_of,
+    state_of,
+    status_keys_of,
+)
 from aegis_replication.state_machine.limits import KEY_BYTES_HIGHEST
-from aegis_replication.state_machine.message import Span
+from aegis_replication.state_machine.message import Span, contains
 
 PERMANENT, EXPIRING = b"p", b"x"  # the first byte of an entry's value; the record's key follows
 
@@ -43,7 +48,7 @@ class Index:
 class StoredIndex:
     """The keys of one index. Its `name` states the whole definition, so a changed definition is a new index."""
 
-    def __init__(self, declared: Index, schema: Schema[Any, Any], kind: Any, client: Any) -> None:
+    def __init__(self, declared: Index, schema: Schema[Any, Any], kind: object, client: IndexClient | None) -> None:
         self.declared, self.schema = declared, schema
         self.fields = [Field(kind, path) for path in declared.fields]
         self.name = "unique " * declared.unique + ",".join(f"{each.path}:{each.type_name}" for each in self.fields)
@@ -53,6 +58,8 @@ class StoredIndex:
         self.known: KnownStatus = KnownStatus() if client is None else client._indexed.status_of(base)
         # For each recently counted range: the revision of that count, and the entries that didn't match their records.
         self.checked: dict[Span, tuple[int, tuple[bytes, ...]]] = {}
+        # A status that seals marked records, and the sorted entries that those lack by this collection's class.
+        self.unindexed: tuple[bytes | None, list[bytes]] = None, []
 
     def __str__(self) -> str:
         return f"{self.declared!r} of {self.schema!r}"
@@ -83,6 +90,14 @@ class StoredIndex:
             return self.stored_entry_of(stored)
         except InvalidValue:
             return None
+
+    def may_lack(self, status: bytes | None, span: Span) -> bool:
+        """Return whether, while the index has `status`, a record may belong in `span` without having an entry there."""
+        if state_of(status) != MARKED:
+            return False
+        sealed, entries = self.unindexed
+        first = bisect_left(entries, span[0])
+        return status != sealed or (first < len(entries) and contains(span, entries[first]))
 
     def value_of(self, key: bytes, lifetime: bytes = PERMANENT) -> bytes:
         """Return the value of an entry for the record at `key`."""
@@ -117,8 +132,14 @@ class StoredIndex:
 class IndexSet:
     """The declared indexes of a collection. As a context manager, it adds the role to grant to a PermissionDenied."""
 
-    def __init__(self, client: Any, schema: Schema[Any, Any], kind: Any = None, declared: object = ()) -> None:
-        self.client = async_form(client)
+    def __init__(
+        self,
+        client: IndexClient | BlockingClient | None,
+        schema: Schema[Any, Any],
+        kind: object = None,
+        declared: object = (),
+    ) -> None:
+        self.client: IndexClient = async_form(client)  # None only in a view that was created without its collection
         self.schema, self.root = schema, root_of(schema.prefix)
         given = [*declared] if isinstance(declared, Iterable) else None
         if given is None or not all(isinstance(each, Index) for each in given):
@@ -141,4 +162,4 @@ class IndexSet:
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if isinstance(error, PermissionDenied):
             prefix = self.root[:-1].decode(errors="backslashreplace")
-            error.args = (f"{error}. The indexes of {self.schema!r} also need that role on the prefix {prefix!r}",)
+            error.extend(f". The indexes of {self.schema!r} also need that role on the prefix {prefix!r}")

@@ -1,38 +1,33 @@
 """The lookups of an indexed collection. Most take a short path of `joins`; this is the general one."""
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Any, Final
+from itertools import count
+from typing import Any, Final, TypeAlias
 
 from aegis_replication._client.arguments import async_form, page_limit
 from aegis_replication._client.collections.indexes.cleanup import STEP_ENTRIES, remove_orphans_later
 from aegis_replication._client.collections.indexes.joins import read_joined
 from aegis_replication._client.collections.indexes.layout import IndexSet, StoredIndex
-from aegis_replication._client.collections.indexes.live import LiveReads
 from aegis_replication._client.collections.indexes.lookup_reads import LookupReads
 from aegis_replication._client.collections.indexes.maintenance import repair_in_background
-from aegis_replication._client.collections.indexes.overlay import (
-    Matches,
-    Paging,
-    marked_in_snapshot,
-    marked_in_transaction,
-    marked_meanwhile,
-    overlaid,
-)
+from aegis_replication._client.collections.indexes.marked import RENEWALS_MAX, MarkedRecords
+from aegis_replication._client.collections.indexes.overlay import Matches, Paging, overlaid, placed
 from aegis_replication._client.collections.indexes.queries import Query
 from aegis_replication._client.collections.indexes.records import read_first_in
+from aegis_replication._client.collections.indexes.sources import LiveReads, Source
 from aegis_replication._client.collections.indexes.statuses import await_registration
-from aegis_replication._client.collections.indexes.uses import IndexUse
+from aegis_replication._client.collections.indexes.uses import IndexUpkeep
 from aegis_replication._client.collections.pages import Entry, EntryPage, decode_cursor, encode_cursor
 from aegis_replication._client.sharding.snapshot import Snapshot
-from aegis_replication.state_machine.commands import (
-    KEYS_PER_REPLY_MAX,
-    REPLY_BYTES_MAX,
-    KeyValue,
-    Page,
-    prefix_end,
-)
-from aegis_replication.state_machine.index_commands import MARKED, SEALED, TOKEN_BYTES, state_of
+from aegis_replication._client.transactions.attempt import Found
+from aegis_replication._client.transactions.transaction import Transaction, attempt_of
+from aegis_replication.errors import IndexNotReady
+from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX, REPLY_BYTES_MAX, KeyValue, Page, prefix_end
+from aegis_replication.state_machine.index_commands import MARKED, TOKEN_BYTES, has_seal, state_of
+from aegis_replication.state_machine.message import Span
+
+_Scope: TypeAlias = Transaction | Snapshot
 
 _FIRST: Final = Paging(1)
 _LAST: Final = Paging(1, reverse=True)
@@ -45,8 +40,9 @@ class _Unsure(Exception):
 class Lookups:
     """Finds records through the indexes, in a transaction or snapshot `scope`, or else through the client."""
 
-    def __init__(self, indexes: IndexSet, scope: Any = None) -> None:
-        self._indexes, self._client, self._scope = indexes, indexes.client, async_form(scope)
+    def __init__(self, indexes: IndexSet, scope: object = None) -> None:
+        self._indexes, self._client = indexes, indexes.client
+        self._scope: _Scope | None = async_form(scope)
 
     async def find(
         self, query: Query, limit: int, cursor: str | None, reverse: bool, timeout: float | None
@@ -67,55 +63,104 @@ class Lookups:
 
     async def _read(self, query: Query, paging: Paging, timeout: float | None) -> Matches:
         """Return the matches of `query`. Raises IndexNotReady unless the index was built during all reads."""
-        index, known = query.stored, query.stored.known
         with self._indexes:
-            if self._scope is not None:
-                return await self._read_in_scope(query, paging)
-            live = LookupReads(self._indexes, index, timeout)
-            has_changed = False
-            if known.value is None or known.state == MARKED:
-                await live.get_many([])
-                live.learn_status()
-            if not known.state and known.is_unregistered:
-                await await_registration(self._indexes, index, timeout)
-            while (status := known.value) is not None:
-                # Each seal has its own value. If that is still there after the reads, no write has bypassed the index.
-                if known.state == MARKED or (known.state and has_changed):
-                    found = await self._read_with_marks(query, paging, live)
-                    is_valid = live.status is not None and live.status[:TOKEN_BYTES] == status[:TOKEN_BYTES]
-                else:
-                    found = await read_joined(query, paging, live) or await self._collect_live(query, paging, live)
-                    if live.status == status:
-                        return found
-                    is_valid, has_changed = False, True
-                live.learn_status()
-                if is_valid:
+            if self._scope is None:
+                return await self._read_live(query, paging, timeout)
+            if isinstance(self._scope, Snapshot):
+                return await self._read_in_snapshot(query, paging, self._scope)
+            return await self._read_in_transaction(query, paging, self._scope)
+
+    async def _read_live(self, query: Query, paging: Paging, timeout: float | None) -> Matches:
+        """Return the matches without a scope."""
+        index, known = query.stored, query.stored.known
+        live, has_changed = LookupReads(self._indexes, index, timeout), False
+        if known.value is None or index.may_lack(known.value, query.span):  # a repair may have ended meanwhile
+            await live.get_many([])
+            live.learn_status()
+        if not known.state and known.is_unregistered:
+            await await_registration(self._indexes, index, timeout)
+        while (status := known.value) is not None:
+            # Each seal has its own value. If that is still there after the reads, no write has bypassed the index.
+            if index.may_lack(status, query.span) or (known.state and has_changed):
+                found = await self._read_with_marks(query, paging, live, status)
+                is_valid = live.status is not None and live.status[:TOKEN_BYTES] == status[:TOKEN_BYTES]
+            else:
+                found = await read_joined(query, paging, live) or await self._collect_live(query, paging, live)
+                if live.status == status:
                     return found
-            raise index.not_built()
+                is_valid, has_changed = False, True
+            live.learn_status()
+            if is_valid:
+                return found
+        raise index.not_built()
 
-    async def _read_with_marks(self, query: Query, paging: Paging, live: LookupReads) -> Matches:
-        """Return the matches among the entries and among the marked records."""
-        paging = paging._replace(counted=set())
-        collect = partial(self._collect_live, query, paging, live)
-        found, marked = await marked_meanwhile(query, LiveReads(self._client, live.deadline), collect)
-        return overlaid(query, paging, found, marked)
+    async def _read_with_marks(self, query: Query, paging: Paging, live: LookupReads, status: bytes) -> Matches:
+        """Return the matches among the entries and among the marked records, by the protocol of `marked`."""
+        paging, reads = paging._replace(counted=set()), LiveReads(self._client, live.deadline)
+        for renewals in count():
+            marked = MarkedRecords(query.stored, reads)
+            before = await marked.read(status)
+            found = await self._collect_live(query, paging, live)
+            after = await marked.read_marks(newer_than=before, since=before.revisions)
+            if has_newer := after.sequences != before.sequences:
+                if after.span != before.span:  # after a split, a merge or a repaired range, the marks are unknown
+                    continue
+                await marked.add(after)
+            records = await reads.get_many(marked.keys_within(query.span))
+            found = overlaid(query, paging, found, await placed(query, records, reads))
+            # All records that match throughout the call are found now. But a unique value may have passed from one
+            # record to another between the reads, so that none or two seem to have it.
+            if not query.is_point or found[1] == 1 or (not has_newer and marked.are_unchanged(records)):
+                return found
+            if renewals >= RENEWALS_MAX:
+                break
+        async with live.snapshot(query.span, _records_of(query)) as view:
+            await live.get_many([])
+            return await self._read_with_marks_of(query, paging, view)
 
-    async def _read_in_scope(self, query: Query, paging: Paging) -> Matches:
-        """Return the matches in the transaction or snapshot."""
-        indexes, index, scope = self._indexes, query.stored, self._scope
-        use = None if isinstance(scope, Snapshot) else IndexUse.of(scope, indexes, index)
-        status = await scope.get(use.status_key if use else self._client._random.choice(index.status_keys))
-        if status is None:
+    async def _read_in_snapshot(self, query: Query, paging: Paging, view: Snapshot) -> Matches:
+        """Return the matches in a snapshot."""
+        index = query.stored
+        if (status := await view.get(self._client._random.choice(index.status_keys))) is None:
             raise index.not_built()
-        if (state := state_of(status.value)) != SEALED:
-            repair_in_background(indexes, index)
-        if use is not None:
-            if not state:
-                await await_registration(indexes, index, scope._time_left())
-            marked = await marked_in_transaction(query, use, scope, has_marks=state == MARKED)
-        else:
-            marked = await marked_in_snapshot(query, LiveReads(self._client), scope) if state == MARKED else []
-        if not marked:
+        if not has_seal(status.value):
+            repair_in_background(self._indexes, index)
+        if state_of(status.value) != MARKED:  # `may_lack` may know only of a later time
+            return await self._collect(query, paging, view, view)
+        try:
+            return await self._read_with_marks_of(query, paging, view)
+        except IndexNotReady as error:
+            error.extend(". Then take a new snapshot")
+            raise
+
+    async def _read_with_marks_of(self, query: Query, paging: Paging, view: Snapshot) -> Matches:
+        """Return the matches among the entries of `view`, and among the records that were marked at its time."""
+        marked = MarkedRecords(query.stored, LiveReads(self._client))
+        await marked.add(await marked.read_marks(since=view._revisions()), view)
+        return await self._collect_with(query, paging, view, marked.keys_within(query.span))
+
+    async def _read_in_transaction(self, query: Query, paging: Paging, tx: Transaction) -> Matches:
+        """Return the matches in a transaction, including the records that it has written past the index."""
+        index, attempt = query.stored, attempt_of(tx)
+        upkeep = IndexUpkeep.of(attempt)
+        use = upkeep.use(self._indexes, index)
+        if await tx.get(use.status_key) is None:
+            raise index.not_built()
+        use.has_lookups = True
+        use.learn_status(use.status)
+        if not state_of(use.status):
+            await await_registration(self._indexes, index, attempt.time_left())
+        await upkeep.repair_first(self._indexes)
+        if use.needs_marks(query.span):
+            await use.read_marks()
+        keys = sorted({*use.marked_within(query.span), *upkeep.bypassed(index)})
+        found = await self._collect_with(query, paging, tx, keys)
+        use.depend_on(_covered(query, paging, found[2]), keys)
+        return found
+
+    async def _collect_with(self, query: Query, paging: Paging, scope: _Scope, keys: list[bytes]) -> Matches:
+        """Return the matches in `scope`, among its entries and among its records at `keys`."""
+        if not (marked := await placed(query, await scope.get_many(keys), scope) if keys else []):
             return await self._collect(query, paging, scope, scope)
         paging = paging._replace(counted=set())
         return overlaid(query, paging, await self._collect(query, paging, scope, scope), marked)
@@ -136,8 +181,8 @@ class Lookups:
             async with live.snapshot(query.span) as view:
                 return await self._collect(query, paging, view, live, is_tentative=True)
         except _Unsure:
-            prefix = self._indexes.schema.prefix
-        async with live.snapshot(query.span, (prefix, prefix_end(prefix))) as view:
+            pass
+        async with live.snapshot(query.span, _records_of(query)) as view:
             await live.get_many([])
             return await self._collect(query, paging, view, view)
 
@@ -159,7 +204,13 @@ class Lookups:
         return [Entry(schema.short_key(owner.key), record, owner.version)] if paging.limit else [], 1, None
 
     async def _collect(
-        self, query: Query, paging: Paging, entries: Any, records: Any, *, is_tentative: bool = False
+        self,
+        query: Query,
+        paging: Paging,
+        entries: Source,
+        records: _Scope | LookupReads,
+        *,
+        is_tentative: bool = False,
     ) -> Matches:
         """Return the matches in two sources. If `is_tentative`, raise _Unsure if a record may have been missed.
 
@@ -170,6 +221,7 @@ class Lookups:
         index, (start, end), (limit, cursor, reverse, _) = query.stored, query.span, paging
         needs_one_read = is_tentative and not query.is_fixed
         found, size = _Tally(index, paging), limit or KEYS_PER_REPLY_MAX
+        read = records.get_many if isinstance(records, LookupReads) else partial(read_first_in, records, self._client)
         while True:
             if query.is_point and cursor is None:
                 page = Page((entry,) if (entry := await entries.get(start)) else (), None)
@@ -177,7 +229,7 @@ class Lookups:
                 page = await entries.list(start=start, end=end, limit=size, cursor=cursor, reverse=reverse)
             if needs_one_read and page.cursor and not limit:
                 raise _Unsure
-            stale, rest = await found.add(page.items, records)
+            stale, rest = await found.add(page.items, read)
             if stale:
                 await self._skip(index, stale, records if is_tentative else None)
             if rest:
@@ -191,13 +243,26 @@ class Lookups:
             else:
                 raise _Unsure
 
-    async def _skip(self, index: StoredIndex, entries: list[KeyValue], live: LookupReads | None) -> None:
+    async def _skip(self, index: StoredIndex, entries: list[KeyValue], live: Source | None) -> None:
         """Start the cleanup of stale `entries`. With `live`, first raise _Unsure if any of them has changed."""
         stale = [each.key for each in entries]
         if live is not None and await live.get_many(stale) != entries:
             raise _Unsure
         if self._scope is None:
             remove_orphans_later(self._indexes, index, stale)
+
+
+def _records_of(query: Query) -> Span:
+    """Return the range of all records of the collection that `query` searches."""
+    return (prefix := query.stored.schema.prefix), prefix_end(prefix)
+
+
+def _covered(query: Query, paging: Paging, cursor: bytes | None) -> Span:
+    """Return the entries that could change a page, which began at the cursor of `paging` and ended at `cursor`."""
+    low, high = (cursor, paging.cursor) if paging.reverse else (paging.cursor, cursor)
+    if low is None or query.stored.declared.unique:  # a duplicate's place is after its entry, so maybe on a later page
+        low = query.span[0]
+    return low, high or query.span[1]
 
 
 class _Tally:
@@ -213,10 +278,11 @@ class _Tally:
         self.items: list[Entry[Any, Any]] = []
         self.is_full = False  # whether the page has reached its limit, or the size of a page of `list`
 
-    async def add(self, entries: Sequence[KeyValue], source: Any) -> tuple[list[KeyValue], Sequence[KeyValue]]:
+    async def add(
+        self, entries: Sequence[KeyValue], read: Callable[[list[bytes]], Awaitable[Found]]
+    ) -> tuple[list[KeyValue], Sequence[KeyValue]]:
         """Add the records of `entries` until the page is full. Return the stale entries, and the remaining ones."""
         index, schema, limit = self._index, self._index.schema, self._limit
-        read = source.get_many if type(source) is LookupReads else partial(read_first_in, source)
         stale: list[KeyValue] = []
         # Between two reads, a record can move to a stale entry of its own.
         seen = set[bytes]() if self._counted is None else self._counted

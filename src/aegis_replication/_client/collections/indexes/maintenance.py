@@ -15,10 +15,12 @@ from aegis_replication._client.collections.indexes.cleanup import (
     clean_in_background,
     confirm_stale,
     find_stale,
+    wait_for_cleanup,
 )
 from aegis_replication._client.collections.indexes.layout import IndexSet, StoredIndex
 from aegis_replication._client.collections.indexes.registry import Registry
 from aegis_replication._client.collections.indexes.repairs import LISTED_MAX, Repair
+from aegis_replication._client.collections.indexes.sources import LiveReads
 from aegis_replication._client.transactions.transaction import Transaction
 from aegis_replication.errors import (
     AegisError,
@@ -80,6 +82,7 @@ class Maintenance:
             raise InvalidArgument(f"progress = {progress!r:.60}: give a plain function, such as print")
         self.progress = progress or (lambda step: None)
         self._indexes, self._client, self._steps = indexes, indexes.client, work(self)
+        self._reads = LiveReads(self._client)
         self.report, self.dropped = IndexReport(), list[str]()
 
     async def step(self) -> IndexProgress | None:
@@ -109,7 +112,7 @@ class Maintenance:
         if duplicates := self.report.duplicates:
             first = duplicates[0]
             first.duplicates = tuple((each.key, each.other_key) for each in duplicates)
-            first.args = (f"{first}, then build again. The error's `duplicates` lists {len(duplicates):,} such pairs",)
+            first.extend(f", then build again. The error's `duplicates` lists {len(duplicates):,} such pairs")
             raise first
 
     async def check(self, repair: bool) -> AsyncIterator[IndexProgress]:
@@ -130,22 +133,29 @@ class Maintenance:
             self.report.missing += records.missing
             again = "" if index.known.state else ", then repair again"  # only a marked record is indexed by itself
             self._report_problems(index, records, f"change or delete one of them{again}")
-            total, done, cursor = await client.count(prefix=index.entries), 0, b""
-            while cursor is not None:
-                page = await client.list(prefix=index.entries, cursor=cursor, limit=STEP_ENTRIES)
-                suspects, cursor = await find_stale(client, index, page.items), page.cursor
-                self.report.stale += await confirm_stale(client, index, suspects, remove=repair)
-                yield IndexProgress(index.name, "entries", done := done + len(page.items), max(done, total))
+            async for done, total in self._check_entries(index, repair):
+                yield IndexProgress(index.name, "entries", done, total)
+
+    async def _check_entries(self, index: StoredIndex, repair: bool) -> AsyncIterator[tuple[int, int]]:
+        """Count the stale entries of `index`, remove them if `repair`, and yield (done, total)."""
+        start, end = index.entries, prefix_end(index.entries)
+        total, done = await self._reads.count(start=start, end=end), 0
+        cursor: bytes | None = start
+        while cursor is not None:
+            page = await self._reads.list(start=cursor, end=end, limit=STEP_ENTRIES)
+            suspects, cursor = await find_stale(self._reads, index, page.items), page.cursor
+            self.report.stale += await confirm_stale(self._client, index, suspects, remove=repair)
+            yield (done := done + len(page.items)), max(done, total)
 
     async def drop(self) -> AsyncIterator[IndexProgress]:
         """Remove all keys of the stored indexes that aren't declared."""
         root, declared = self._indexes.root, {index.name for index in self._indexes.declared}
         start = root
-        while items := (await self._client.list(start=start, end=root + b"\xff", limit=1)).items:
+        while items := (await self._reads.list(start=start, end=root + b"\xff", limit=1)).items:
             name = items[0].key[len(root) :].partition(b"\0")[0]
             base, start, text = root + name + b"\0", root + name + b"\1", name.decode(errors="replace")
             if text not in declared:
-                total, done = await self._client.count(prefix=base), 0
+                total, done = await self._reads.count(start=base, end=prefix_end(base)), 0
                 while count := await self._client.transact(partial(_drop_step, base, not done)):
                     if not done:
                         await self._unregister(name, base)
@@ -172,7 +182,12 @@ class Maintenance:
 def repair_in_background(indexes: IndexSet, index: StoredIndex) -> None:
     """Start a build of `index`, which is built but not sealed, unless the client's last one has only just ended."""
     if loop_time() >= index.known.repair_at:
-        clean_in_background(indexes, partial(_repair, indexes, index))
+        clean_in_background(indexes, index, partial(_repair, indexes, index))
+
+
+async def wait_for_repair(indexes: IndexSet, index: StoredIndex, deadline: float) -> None:
+    """Wait until `deadline` for the end of this client's background repair of `index`, if one is running."""
+    await wait_for_cleanup(indexes, index, _repair, deadline)
 
 
 async def _repair(indexes: IndexSet, index: StoredIndex) -> None:

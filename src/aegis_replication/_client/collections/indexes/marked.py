@@ -1,69 +1,88 @@
-"""The marked records of an index, which lookups and unique writes read because they may lack their entries."""
+"""The marked records of an index, which may lack their entries, and the one protocol that accounts for them.
 
-from collections.abc import AsyncIterator, Iterable, Mapping
-from typing import Any, Final, NamedTuple
+1. Read the marks, and the entries that their records should have.
+2. Read the index, and the marked records that belong in the same range.
+3. The result holds if no shard has a newer mark. A lookup reads the marks again for that, and a commit checks them.
 
-from aegis_replication._client.collections.indexes.findings import examine
+Otherwise, read the newer marks and their records. If that keeps happening, make the writers wait.
+"""
+
+from bisect import bisect_left
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from typing import Final
+
 from aegis_replication._client.collections.indexes.layout import StoredIndex
-from aegis_replication._client.collections.indexes.live import LiveReads
 from aegis_replication._client.collections.indexes.registry import Generation, MarkSet, Registry
+from aegis_replication._client.collections.indexes.sources import LiveReads, Source
 from aegis_replication.errors import IndexNotReady
 from aegis_replication.state_machine.commands import KeyValue
-from aegis_replication.state_machine.message import Span, contains
+from aegis_replication.state_machine.index_commands import has_seal
+from aegis_replication.state_machine.message import Span
 
 RECORDS_MAX: Final = 10_000
 """The most marked records that one call reads."""
 
+RENEWALS_MAX: Final = 4
+"""How often a call reads newer marks before it makes the bypassing writers wait."""
+
 _PAGE_RECORDS: Final = 500
 
 
-class Match(NamedTuple):
-    """A marked record that matches a query, at its place in the order of the index."""
-
-    position: bytes
-    stored: KeyValue
-
-
 class MarkedRecords:
-    """Reads the marks of `index` and their records."""
+    """The valid marked records of `index`, as far as one lookup or transaction has read them."""
 
     def __init__(self, index: StoredIndex, reads: LiveReads) -> None:
         self._index, self.reads = index, reads
         self.registry = Registry(reads.client, index.schema.prefix, index.name.encode())
+        self._records: dict[bytes, tuple[bytes, int]] = {}  # the entry and the version of each
+        self._sorted: list[tuple[bytes, bytes]] = []  # their entries and keys
 
-    async def marks(self, since: Mapping[Generation, int] | None = None) -> MarkSet:
+    async def read_marks(
+        self, newer_than: MarkSet | None = None, since: Mapping[Generation, int] | None = None
+    ) -> MarkSet:
         """Return the result of `Registry.read`. Raises IndexNotReady if the index isn't registered."""
-        if (marks := await self.registry.read(self.reads.timeout, since=since)) is None:
+        if (marks := await self.registry.read(self.reads.timeout, newer_than=newer_than, since=since)) is None:
             raise self._index.not_built()
         return marks
 
-    async def keys_by_entry(self, marks: MarkSet | None = None) -> dict[bytes, list[bytes]]:
-        """Return the keys of the marked records by the entries that they should have."""
-        keys: dict[bytes, list[bytes]] = {}
-        async for entry, stored in self._with_entries(self.reads, marks or await self.marks()):
-            keys.setdefault(entry, []).append(stored.key)
-        return keys
+    async def add(self, marks: MarkSet, source: Source | None = None) -> None:
+        """Read the records of `marks` from `source`, or else from the leaders. Raises IndexNotReady for too many."""
+        async for records in self._pages(marks, source or self.reads):
+            for each in records:
+                if each and (entry := self._index.entry_if_valid(each)):
+                    self._records[each.key] = entry, each.version
+        self._sorted = sorted([(entry, key) for key, (entry, _) in self._records.items()])
 
-    async def within(self, span: Span, marks: MarkSet, source: Any = None) -> list[KeyValue]:
-        """Return the marked records whose entries would lie in `span`, as `source` has them, or else the leaders."""
-        return [each async for entry, each in self._with_entries(source or self.reads, marks) if contains(span, entry)]
+    async def read(self, status: bytes | None) -> MarkSet:
+        """Take the first step, after the index was seen with `status`. Return the marks."""
+        await self.add(marks := await self.read_marks())
+        if has_seal(status):  # no other record can lose its entry while that status lasts
+            self._index.unindexed = status, [entry for entry, _ in self._sorted]
+        return marks
 
-    async def placed(self, span: Span, records: Iterable[KeyValue | None], source: Any = None) -> list[Match]:
-        """Return those of `records` that belong in `span`. A duplicate follows the record that has its unique entry."""
-        index, entries = self._index, _entries_of(self._index, records)
-        matches = {each.key: Match(entry, each) for entry, each in entries if contains(span, entry)}
-        if index.declared.unique and matches:
-            found = await examine(source or self.reads, index, [matches[key].stored for key in sorted(matches)])
-            for key in found.duplicates:
-                entry, stored = matches[key]
-                matches[key] = Match(entry + b"\0" + key[len(index.schema.prefix) :], stored)
-        return [*matches.values()]
+    def keys_within(self, span: Span) -> list[bytes]:
+        """Return the keys of the records that belonged in `span` when they were read."""
+        first = bisect_left(self._sorted, (span[0],))
+        last = len(self._sorted) if span[1] is None else bisect_left(self._sorted, (span[1],))
+        return [key for _, key in self._sorted[first:last]]
 
-    async def require_few(self, marks: MarkSet, source: Any = None) -> None:
-        """Raise IndexNotReady if there are too many marked records for one call."""
-        count = len(marks.keys_outside_span)
-        if span := marks.span:
-            count += await (source or self.reads).count(start=span[0], end=span[1])
+    def are_unchanged(self, records: Iterable[KeyValue | None]) -> bool:
+        """Return whether `records`, which were read again, all still have their versions."""
+        return all(each and each.version == self._records[each.key][1] for each in records)
+
+    async def _pages(self, marks: MarkSet, source: Source) -> AsyncIterator[Sequence[KeyValue | None]]:
+        """Yield the marked records in parts."""
+        keys, span = marks.keys_outside_span, marks.span
+        self._require_few(len(keys) + (await source.count(start=span[0], end=span[1]) if span else 0))
+        for first in range(0, len(keys), _PAGE_RECORDS):
+            yield await source.get_many(keys[first : first + _PAGE_RECORDS])
+        while span:
+            page = await source.list(start=span[0], end=span[1], limit=_PAGE_RECORDS)
+            yield page.items
+            span = None if page.cursor is None else (page.cursor, span[1])
+
+    def _require_few(self, count: int) -> None:
+        """Raise IndexNotReady if `count` marked records are too many for one call."""
         if count <= RECORDS_MAX:
             return
         advice = "call build_indexes(), or try again when the background repair is done"
@@ -73,21 +92,3 @@ class MarkedRecords:
                 "them to another prefix, and call build_indexes()"
             )
         raise IndexNotReady(f"{self._index} may lack {count:,} records, because writers have bypassed it: {advice}")
-
-    async def _with_entries(self, source: Any, marks: MarkSet) -> AsyncIterator[tuple[bytes, KeyValue]]:
-        """Yield each valid marked record with its entry. Raises IndexNotReady if there are too many."""
-        await self.require_few(marks, source)
-        keys, span = marks.keys_outside_span, marks.span
-        for first in range(0, len(keys), _PAGE_RECORDS):
-            for pair in _entries_of(self._index, await source.get_many(keys[first : first + _PAGE_RECORDS])):
-                yield pair
-        while span:
-            page = await source.list(start=span[0], end=span[1], limit=_PAGE_RECORDS)
-            for pair in _entries_of(self._index, page.items):
-                yield pair
-            span = page.cursor and (page.cursor, span[1])
-
-
-def _entries_of(index: StoredIndex, records: Iterable[KeyValue | None]) -> list[tuple[bytes, KeyValue]]:
-    """Return each valid one of `records` with its entry."""
-    return [(entry, each) for each in records if each and (entry := index.entry_if_valid(each))]

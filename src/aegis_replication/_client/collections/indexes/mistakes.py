@@ -7,19 +7,23 @@ the query: it may be a secret, and Python remembers each different message that 
 from collections import Counter
 from contextlib import suppress
 from datetime import UTC, datetime
-from typing import Any, Final
+from typing import Final
 from weakref import WeakKeyDictionary
 
-from aegis_replication._client.arguments import deadline_in, seconds_until
+from aegis_replication._client.arguments import deadline_in
 from aegis_replication._client.collections.indexes.layout import IndexSet
 from aegis_replication._client.collections.indexes.queries import Interval, Query
+from aegis_replication._client.collections.indexes.sources import IndexClient, LiveReads
 from aegis_replication._client.collections.indexes.values import encode_value
 from aegis_replication.errors import AegisError
+from aegis_replication.state_machine.message import prefix_end
 
 PROBE_SECONDS_MAX: Final = 1.0
 COUNTED_FIELDS_MAX: Final = 1_000
 
-_EMPTY_RESULTS: Final = WeakKeyDictionary[Any, Counter[object]]()  # by client, then by field and kind of datetime
+_EMPTY_RESULTS: Final = WeakKeyDictionary[
+    IndexClient, Counter[object]
+]()  # by client, then by field and kind of datetime
 
 
 def none_as_identifier(indexes: IndexSet, query: Query) -> str | None:
@@ -64,7 +68,7 @@ def argument_named_like_field(method: str, name: str, indexes: IndexSet) -> str:
 class ZoneCheck:
     """Finds out whether a query has no result because it mixes datetimes with and without a time zone."""
 
-    def __init__(self, client: Any, query: Query) -> None:
+    def __init__(self, client: IndexClient, query: Query) -> None:
         self._client = client
         self._query = query
         self.times: list[tuple[int, bool]] = []  # the position of each datetime, and whether it has a zone
@@ -108,7 +112,7 @@ class ZoneCheck:
         tag = encode_value(datetime(2000, 1, 1, tzinfo=None if has_zone else UTC))[:1]
         prefix = index.entries + b"".join(each.encode_query(values[each.path]) for each in earlier) + tag
         with suppress(AegisError):  # the lookup has succeeded, and must not fail for the sake of a warning
-            if (await self._client.list(prefix=prefix, limit=1, timeout=seconds_until(deadline))).items:
+            if (await LiveReads(self._client, deadline).list(start=prefix, end=prefix_end(prefix), limit=1)).items:
                 counts.pop(key, None)  # so that the next such lookup is checked too
                 return True
         return False

@@ -1,17 +1,14 @@
 """Lookups on an index with marks: the marked records that match are added to the results from the entries."""
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Iterable
 from typing import Any, NamedTuple, TypeAlias
 
-from aegis_replication._client.collections.indexes.live import LiveReads
-from aegis_replication._client.collections.indexes.marked import MarkedRecords, Match
+from aegis_replication._client.collections.indexes.findings import examine
 from aegis_replication._client.collections.indexes.queries import Query
-from aegis_replication._client.collections.indexes.uses import IndexUse
+from aegis_replication._client.collections.indexes.sources import Keys
 from aegis_replication._client.collections.pages import Entry
-from aegis_replication._client.sharding.snapshot import Snapshot
-from aegis_replication._client.transactions.transaction import Transaction
-from aegis_replication.errors import IndexNotReady
-from aegis_replication.state_machine.commands import REPLY_BYTES_MAX
+from aegis_replication.state_machine.commands import REPLY_BYTES_MAX, KeyValue
+from aegis_replication.state_machine.message import contains
 
 
 class Paging(NamedTuple):
@@ -27,44 +24,24 @@ Matches: TypeAlias = tuple[list[Entry[Any, Any]], int, bytes | None]
 """The records, their number, and the next cursor."""
 
 
-async def marked_meanwhile(
-    query: Query, reads: LiveReads, collect: Callable[[], Awaitable[Matches]]
-) -> tuple[Matches, list[Match]]:
-    """Return the result of `collect`, and the matching records that were marked at any time while it ran."""
-    records = MarkedRecords(query.stored, reads)
-    while True:
-        before = await records.marks()
-        await records.require_few(before)
-        found = await collect()
-        marks = await records.marks(since=before.revisions)
-        # After a split, a merge or the repair of a range, the marks of that time are unknown.
-        if marks.span == before.span:
-            return found, await records.placed(query.span, await records.within(query.span, marks))
+class Match(NamedTuple):
+    """A marked record that matches a query, at its place in the order of the index."""
+
+    position: bytes
+    stored: KeyValue
 
 
-async def marked_in_snapshot(query: Query, reads: LiveReads, view: Snapshot) -> list[Match]:
-    """Return the matching records that were marked at the time of `view`."""
-    records = MarkedRecords(query.stored, reads)
-    marks = await records.marks(since=view._revisions())
-    try:
-        return await records.placed(query.span, await records.within(query.span, marks, view), view)
-    except IndexNotReady as error:
-        error.args = (f"{error}. Then take a new snapshot",)
-        raise
-
-
-async def marked_in_transaction(query: Query, use: IndexUse, tx: Transaction, *, has_marks: bool) -> list[Match]:
-    """Return the matching records that are marked, or that `tx` has written past the index.
-
-    Only the matches are read through `tx`: any other marked record can come to match only with a new mark or a new
-    entry, and the commit notices both.
-    """
-    index, records = query.stored, use.records(tx)
-    keys = {*tx._index_upkeep().bypassed(index.schema.prefix, index.name.encode())}
-    if has_marks:
-        keys.update(each.key for each in await records.within(query.span, await use.marks_for_lookup(tx)))
-    use.spans[query.span] = keys & use.spans.get(query.span, keys)
-    return await records.placed(query.span, await tx.get_many(sorted(keys)), tx) if keys else []
+async def placed(query: Query, records: Iterable[KeyValue | None], source: Keys) -> list[Match]:
+    """Return those of `records` that match `query`. A duplicate follows the record that has its unique entry."""
+    index, matches = query.stored, dict[bytes, Match]()
+    for each in filter(None, records):
+        if (entry := index.entry_if_valid(each)) and contains(query.span, entry):
+            matches[each.key] = Match(entry, each)
+    if index.declared.unique and matches:
+        for key in (await examine(source, index, [matches[key].stored for key in sorted(matches)])).duplicates:
+            entry, stored = matches[key]
+            matches[key] = Match(entry + b"\0" + key[len(index.schema.prefix) :], stored)
+    return [*matches.values()]
 
 
 def overlaid(query: Query, paging: Paging, found: Matches, marked: list[Match]) -> Matches:

@@ -5,69 +5,65 @@ Each function returns the items of the first `keys`: at least one, and as many a
 
 from functools import partial
 from itertools import takewhile
-from typing import Any, Final
+from typing import Final
 
 from aegis_replication._base.short_paths import move_to_loop
 from aegis_replication._client.arguments import deadline_in
+from aegis_replication._client.collections.indexes.sources import LINEARIZABLE, IndexClient
 from aegis_replication._client.rpc.groups import key_values
-from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS
 from aegis_replication._client.sharding.layouts import Layout
 from aegis_replication._client.sharding.snapshot import Snapshot
-from aegis_replication._client.transactions.transaction import Found
+from aegis_replication._client.transactions.attempt import Attempt, Found
+from aegis_replication._client.transactions.transaction import Transaction, attempt_of
 from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX, CheckRange, GetMany, KeyValue
 
 FEW_KEYS: Final = 8  # so many are read in the ordinary way, which is a little faster
 KEPT_BYTES_MAX: Final = 16 * 1024  # a transaction keeps only the version of a larger record
 
-LINEARIZABLE: Final = READ_OPTIONS[QUORUM]
 LOOKUP: Final = "a lookup"
 
 
-async def read_first(client: Any, keys: list[bytes], seconds: float) -> Found:
+async def read_first(client: IndexClient, keys: list[bytes], seconds: float) -> Found:
     """Return the items of the first `keys`, with a linearizable read."""
     if client._may_be_local(LINEARIZABLE):  # an embedded node needs no request
         query = GetMany(tuple(keys[:KEYS_PER_REPLY_MAX]))
         if body := await client._read_locally(query, keys, LINEARIZABLE, seconds):
             return key_values(keys, GetMany.decode_result(body))
     await move_to_loop()
-    found: Found = await client._on_layout(partial(_ask_shards, keys), seconds, LOOKUP)
-    return found
+    return await client._on_layout(partial(_ask_shards, keys), seconds, LOOKUP)
 
 
-async def read_first_in(scope: Any, keys: list[bytes]) -> Found:
-    """Return the items of the first `keys`, as the snapshot or transaction `scope` sees them."""
+async def read_first_in(scope: Transaction | Snapshot, client: IndexClient, keys: list[bytes]) -> Found:
+    """Return the items of the first `keys`, as `scope` sees them."""
     if len(keys) <= FEW_KEYS:
-        found: Found = await scope.get_many(keys)
-        return found
+        return await scope.get_many(keys)
     if not isinstance(scope, Snapshot):
-        return await _read_first_in_transaction(scope, keys)
+        return await _read_first_in_attempt(attempt_of(scope), client, keys)
     scope._has_keys((min(keys), max(keys) + b"\0"))  # raises for keys outside the snapshot
     return await scope._read(partial(_ask_shards, keys), [(key, key + b"\0") for key in keys])
 
 
-async def _read_first_in_transaction(tx: Any, keys: list[bytes]) -> Found:
-    """Return the items of the first `keys`. The commit validates a large one as a range, so `tx` needn't keep it."""
-    keyspace, attempt = tx._open_keyspace(), tx._tries
-    unknown = [key for key in dict.fromkeys(keys) if not (key in tx._read or key in tx._written)]
-    unknown = [key for key in unknown if not tx._ranges.is_cleared(key)]
-    large: dict[bytes, KeyValue] = {}
+async def _read_first_in_attempt(attempt: Attempt, client: IndexClient, keys: list[bytes]) -> Found:
+    """Return the items of the first `keys`. The commit validates a large one as a range, so it needn't be kept."""
+    attempt.require_open()
+    unknown, large = attempt.unread(keys), dict[bytes, KeyValue]()
 
     async def fetch(layout: Layout, seconds: float) -> int:
         """Add the first of the unknown keys to the transaction's reads, and return their number."""
         found = await _ask_shards(unknown, layout, seconds)
-        tx._require_attempt(attempt)
-        tx._require_capacity(len(found))
+        attempt.require_open()
+        attempt.require_capacity(len(found))
         for key, item in zip(unknown, found, strict=False):
             if item is None or len(item.value) <= KEPT_BYTES_MAX:
-                tx._read.setdefault(key, item)
+                attempt.read.setdefault(key, item)
             else:
                 shard, large[key] = layout.map.shard_for_key(key), item
-                tx._ranges.checks[CheckRange(shard.id, shard.generation, key, key + b"\0", 1, item.version)] = None
+                attempt.ranges.checks[CheckRange(shard.id, shard.generation, key, key + b"\0", 1, item.version)] = None
         return len(found)
 
-    if unknown and (count := await keyspace._on_layout(fetch, tx._time_left(), LOOKUP)) < len(unknown):
+    if unknown and (count := await client._on_layout(fetch, attempt.time_left(), LOOKUP)) < len(unknown):
         keys = keys[: keys.index(unknown[count])]
-    return [large.get(key) or tx._visible_item(key) for key in keys]
+    return [large.get(key) or attempt.visible(key) for key in keys]
 
 
 async def _ask_shards(keys: list[bytes], layout: Layout, seconds: float) -> Found:

@@ -1,16 +1,20 @@
 """The requests by which a client registers an index in its shards, and reads and clears their marks."""
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from secrets import token_bytes
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
+from zlib import crc32
 
 from aegis_replication._base.ids import GroupId
 from aegis_replication._client.arguments import deadline_in
+from aegis_replication._client.collections.indexes.sources import IndexClient
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS
 from aegis_replication._client.sharding.layouts import Layout, gather_by_shard
 from aegis_replication.errors import Conflict
+from aegis_replication.log import FORMAT_EFFECTS
 from aegis_replication.state_machine.commands import Batch, Condition, Operation, Put
 from aegis_replication.state_machine.index_commands import (
+    MARKED,
     SEALED,
     TOKEN_BYTES,
     CheckMarks,
@@ -19,7 +23,9 @@ from aegis_replication.state_machine.index_commands import (
     ReadMarks,
     RegisterIndex,
     SealIndex,
+    SealWithMarks,
     UnregisterIndex,
+    state_of,
     status_keys_of,
 )
 from aegis_replication.state_machine.message import Span, contains, hull, prefix_end
@@ -59,9 +65,25 @@ class MarkSet(NamedTuple):
         return not any(marks.keys or marks.span for marks in self.by_shard.values())
 
     @property
-    def is_sealed(self) -> bool:
-        """Whether all shards are sealed."""
-        return all(marks.is_sealed for marks in self.by_shard.values())
+    def can_be_sealed(self) -> bool:
+        """Whether the shards accept a seal with these marks."""
+        formats = [marks.entry_format for marks in self.by_shard.values()]
+        return self.is_empty or (self.span is None and min(formats) >= FORMAT_EFFECTS)
+
+    def is_sealed_by(self, status: bytes | None) -> bool:
+        """Return whether all shards are sealed, and `status` has a seal of exactly these marks."""
+        is_same = state_of(status) == SEALED if self.is_empty else (status or b"").endswith(self.digest)
+        return is_same and all(marks.is_sealed for marks in self.by_shard.values())
+
+    @property
+    def digest(self) -> bytes:
+        """The end of a seal with these marks. A scan can mark further records while the shards are sealed."""
+        return crc32(repr((self.keys, self.span)).encode()).to_bytes(4, "big")
+
+    @property
+    def sequences(self) -> dict[Generation, int]:
+        """The sequence of each shard. It rises with every new mark."""
+        return {shard: marks.sequence for shard, marks in self.by_shard.items()}
 
     @property
     def revisions(self) -> dict[Generation, int]:
@@ -75,7 +97,7 @@ class Registry:
     A change returns False if a condition has failed, or if a shard has split or merged meanwhile.
     """
 
-    def __init__(self, client: Any, prefix: bytes, name: bytes) -> None:
+    def __init__(self, client: IndexClient, prefix: bytes, name: bytes) -> None:
         self._client, self._index = client, (prefix, name)
         self._records: Span = prefix, prefix_end(prefix)
         self._status_keys = status_keys_of(prefix, name)
@@ -106,8 +128,7 @@ class Registry:
             found = await layout.read_each(queries, READ_OPTIONS[QUORUM], deadline_in(seconds), _NAME)
             return None if None in found.values() else MarkSet(layout, {shard: found[shard[0]] for shard in shards})
 
-        marks: MarkSet | None = await self._client._on_layout(attempt, timeout, _NAME)
-        return marks
+        return await self._client._on_layout(attempt, timeout, _NAME)
 
     def checks_of(self, marks: MarkSet) -> list[CheckMarks]:
         """Return the operations that fail a commit if a record has been marked since `marks`."""
@@ -121,11 +142,16 @@ class Registry:
         """Remove the index from its shards."""
         return await self._write_everywhere(UnregisterIndex, (), conditions)
 
-    async def seal(self, status: bytes) -> bool:
-        """Seal the shards and the status keys, if the first of these has the value `status` and there are no marks."""
-        sealed = status[:TOKEN_BYTES] + SEALED + token_bytes(TOKEN_BYTES)  # a reader can tell each seal from the last
-        puts = [Put(key, sealed) for key in self._status_keys]
-        return await self._write_everywhere(SealIndex, puts, [Condition(self._status_keys[0], status)])
+    async def seal(self, status: bytes, marks: MarkSet) -> bool:
+        """Seal the shards and the status keys, if the first of these has the value `status`, and no mark is newer."""
+        seal = token_bytes(TOKEN_BYTES)  # a reader can tell each seal from the last
+        if marks.is_empty:
+            guards, state = [SealIndex(*shard, *self._index) for shard in marks.by_shard], SEALED + seal
+        else:  # to earlier releases, the state still says that they must read the marks
+            guards = [SealWithMarks(*shard, *self._index, sequence) for shard, sequence in marks.sequences.items()]
+            state = MARKED + seal + marks.digest
+        puts = [Put(key, status[:TOKEN_BYTES] + state) for key in self._status_keys]
+        return await self.write([*guards, *puts], [Condition(self._status_keys[0], status)])
 
     async def clear(
         self, marks: MarkSet, keys: Collection[bytes], scanned: Span | None, kept: Collection[bytes]
@@ -148,7 +174,7 @@ class Registry:
             return False
 
     async def _write_everywhere(
-        self, kind: type[Any], operations: Iterable[Operation], conditions: Iterable[Condition]
+        self, kind: Callable[..., Operation], operations: Iterable[Operation], conditions: Iterable[Condition]
     ) -> bool:
         """Send one batch with `operations`, and with an operation of `kind` for each shard."""
         router, _ = await self._client._route(_NAME, None)

@@ -7,8 +7,8 @@ from typing import Any, Final
 from aegis_replication._client.collections.indexes.doubts import has_fallback, may_be_record
 from aegis_replication._client.collections.indexes.findings import Findings, examine
 from aegis_replication._client.collections.indexes.layout import StoredIndex
-from aegis_replication._client.collections.indexes.live import LiveReads
 from aegis_replication._client.collections.indexes.registry import MarkSet, Registry
+from aegis_replication._client.collections.indexes.sources import IndexClient, LiveReads
 from aegis_replication._client.transactions.transaction import Transaction
 from aegis_replication.errors import InvalidValue, LimitExceeded
 from aegis_replication.state_machine.commands import KeyValue
@@ -26,7 +26,7 @@ class Repair:
     """
 
     def __init__(
-        self, client: Any, index: StoredIndex, step_records: int, *, is_built: bool = True, is_dry: bool = False
+        self, client: IndexClient, index: StoredIndex, step_records: int, *, is_built: bool = True, is_dry: bool = False
     ) -> None:
         self._client, self._reads, self._index, self._step_records = client, LiveReads(client), index, step_records
         self._is_built, self._is_dry = is_built, is_dry
@@ -34,6 +34,7 @@ class Repair:
         self._records: Span = index.schema.prefix, prefix_end(index.schema.prefix)
         self._lacking: dict[bytes, bytes] = {}  # in a dry run, the owner of each missing unique entry
         self.missing = self.kept = 0  # the entries that were missing, and the records that stay marked
+        self.left_marked: set[bytes] = set()  # those of them whose own keys were marked
         # The first LISTED_MAX of each kind, as in Findings.
         self.duplicates: dict[bytes, bytes] = {}
         self.invalid: dict[bytes, InvalidValue] = {}
@@ -62,7 +63,9 @@ class Repair:
                 records = await self._reads.get_many(part)
                 # A scan doesn't keep these marked, so that they can't fill the limit for good.
                 doubtful = {each.key for each in records if each and has_fallback(self._index, each)}
-                await self._registry.clear(marks, {*part}, None, await self._visit(records, are_marked=True) | doubtful)
+                kept = await self._visit(records, are_marked=True) | doubtful
+                await self._registry.clear(marks, {*part}, None, kept)
+                self.left_marked |= kept
                 if not total:
                     yield first + len(part), len(keys)
             if not span:

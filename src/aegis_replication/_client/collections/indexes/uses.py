@@ -1,110 +1,197 @@
-"""What a transaction has assumed about an index, and how its commit validates that."""
+"""What a transaction has assumed about the indexes that it uses, and how its commit validates that."""
 
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Final, cast
+from collections.abc import AsyncIterator, Iterable
+from contextlib import asynccontextmanager
 
+from aegis_replication._client.arguments import Write
 from aegis_replication._client.collections.indexes.layout import IndexSet, StoredIndex
-from aegis_replication._client.collections.indexes.live import LiveReads
-from aegis_replication._client.collections.indexes.marked import MarkedRecords
+from aegis_replication._client.collections.indexes.marked import RENEWALS_MAX, MarkedRecords
 from aegis_replication._client.collections.indexes.registry import MarkSet
-from aegis_replication._client.collections.indexes.statuses import learn_status, status_key_beside
-from aegis_replication._client.transactions.transaction import Transaction
-from aegis_replication.errors import Conflict
-from aegis_replication.state_machine.commands import KeyValue
-from aegis_replication.state_machine.index_commands import MARKED, TOKEN_BYTES, CheckMarks, state_of
-from aegis_replication.state_machine.message import Span, contains, prefix_end
+from aegis_replication._client.collections.indexes.sources import LiveReads
+from aegis_replication._client.collections.indexes.statuses import await_repairs, learn_status, status_key_beside
+from aegis_replication._client.transactions.attempt import Attempt, failed_part
+from aegis_replication._core.transactions.atomic_commit import TransactionState
+from aegis_replication.errors import Conflict, IndexNotReady
+from aegis_replication.state_machine.commands import Batch, BatchResult, Condition, KeyValue, Operation
+from aegis_replication.state_machine.index_commands import MARKED, TOKEN_BYTES, CheckMarks, Indexed, has_seal, state_of
+from aegis_replication.state_machine.message import Span, prefix_end
 
-_RENEWALS_MAX: Final = 4
+
+class IndexUpkeep:
+    """The CommitHook of all indexes in one attempt. It also tells the writes that maintain them from the others."""
+
+    has_writes = False
+
+    def __init__(self, attempt: Attempt) -> None:
+        self._attempt = attempt
+        self._plain_keys = attempt.plain_keys = {*attempt.written}  # that no indexed collection has written last
+        self._maintained: dict[bytes, Indexed] = {}  # by the record's key
+        self._declarations: set[tuple[bytes, tuple[bytes, ...]]] = set()  # their different prefixes and `names`
+        self._uses: dict[bytes, IndexUse] = {}  # by the prefix of the index's keys
+        self._used_roots: set[bytes] = set()
+
+    @classmethod
+    def of(cls, attempt: Attempt) -> "IndexUpkeep":
+        """Return the upkeep of `attempt`."""
+        return attempt.hook(cls, lambda: cls(attempt))
+
+    async def repair_first(self, indexes: IndexSet) -> None:
+        """Before the first read of a collection's entries, wait for their repair, unless conflicts are retried.
+
+        A repair adds entries, so it would abort the transaction later on.
+        """
+        if not self._attempt.is_retried and indexes.root not in self._used_roots:
+            await await_repairs(indexes, self._attempt.time_left())
+            self._used_roots.add(indexes.root)
+
+    def use(self, indexes: IndexSet, index: StoredIndex, keys: Iterable[bytes] = ()) -> "IndexUse":
+        """Return the use of `index`. The first call chooses a status key beside `keys`."""
+        if index.base not in self._uses:
+            self._uses[index.base] = IndexUse(self._attempt, indexes, index, status_key_beside(indexes, index, keys))
+        return self._uses[index.base]
+
+    def note_maintained(self, keys: Iterable[bytes], operation: Indexed | None) -> None:
+        """Record that a collection has written `keys`, which are a record and its entries."""
+        self._plain_keys.difference_update(keys)
+        if operation is not None:
+            self._maintained[operation.key] = operation
+            self._declarations.add((operation.key[: operation.prefix_bytes], operation.names))
+
+    def bypassed(self, index: StoredIndex) -> list[bytes]:
+        """Return the keys of the records that the transaction has written without maintaining `index`."""
+        keys, prefix, name = {*self._plain_keys}, index.schema.prefix, index.name.encode()
+        if any(name not in names and prefix.startswith(own) for own, names in self._declarations):
+            others = [each for each in self._maintained.values() if each.prefix_bytes <= len(prefix)]
+            keys.update(each.key for each in others if name not in each.names)
+        return sorted(key for key in keys if key.startswith(prefix))
+
+    async def __call__(
+        self, write: Write, batch: Batch, /, consistency: str | None, timeout: float | None, *, name: str
+    ) -> BatchResult:
+        """Send `batch` with the checks of the indexes, and again after each change that is no conflict."""
+        attempt, conditions = self._attempt, batch.conditions
+        operations = batch.operations + self._statements()
+        while True:
+            checks = [check for use in self._uses.values() for check in use.checks]
+            sent = Batch((*operations, *checks), conditions)
+            result: BatchResult = await write(sent, consistency, timeout, name=name)
+            if result or (use := self._use_of(failed_part(sent, result))) is None:
+                return result
+            attempt.read[use.status_key] = status = await use.renew()
+            renewed = Condition(use.status_key, None, status.version if status else 0)
+            conditions = tuple([renewed if each.key == use.status_key else each for each in conditions])
+            attempt.require_time()
+            timeout = attempt.time_left()
+
+    def _statements(self) -> tuple[Indexed, ...]:
+        """Return the operations that keep the maintained records from being marked; none in a mere validation."""
+        if self._attempt.state is not TransactionState.COMMITTING:
+            return ()
+        written, plain = self._attempt.written, self._plain_keys
+        return tuple(
+            [each for key, each in self._maintained.items() if written.get(key) is not None and key not in plain]
+        )
+
+    def _use_of(self, failed: Condition | Operation) -> "IndexUse | None":
+        """Return the use whose status or marks the `failed` part of a commit has checked, if any."""
+        key = failed.key if isinstance(failed, Condition) else None
+        return next((use for use in self._uses.values() if key == use.status_key or failed in use.checks), None)
 
 
 class IndexUse:
-    """One index in one attempt of a transaction.
+    """One index in one attempt, which has read `status_key`. It follows the protocol of `marked`.
 
-    The commit depends on the status key, and after a lookup on the marks. A change of these alone is no conflict: a
-    repair causes one, and so does any bypassing write. The commit is sent again unless a marked record matches.
+    Taking a unique value counts as a lookup of that value. A change of the status or of the marks alone is no conflict:
+    a repair causes one, and so does any bypassing write. The commit is sent again unless a marked record matches.
     """
 
-    def __init__(self, indexes: IndexSet, index: StoredIndex, status_key: bytes) -> None:
-        self._indexes, self._index, self.status_key = indexes, index, status_key
-        # The ranges of the index that were looked up, each with the marked keys that all its lookups have included.
-        self.spans: dict[Span, set[bytes]] = {}
+    def __init__(self, attempt: Attempt, indexes: IndexSet, index: StoredIndex, status_key: bytes) -> None:
+        self._attempt, self._indexes, self._index, self.status_key = attempt, indexes, index, status_key
+        self.has_lookups = False  # unlike a write, a lookup needs the index to stay built
+        self.checks: list[CheckMarks] = []  # that no record is marked after `_marks`
+        self._spans: dict[Span, set[bytes]] = {}  # the ranges that were read, with the marked keys that were included
+        self._marked = MarkedRecords(index, LiveReads(indexes.client))
+        self._marks: MarkSet | None = None
         self._renewals = 0
-        self._checks: list[CheckMarks] = []  # that no record was marked after the first lookup
-        # For writes: the unique entries that they take, and the keys of the marked records by their entries, if read.
-        self.taken: set[bytes] = set()
-        self.marked: Mapping[bytes, list[bytes]] | None = None
-        self._is_read_again = False  # whether the commit reads the marked records again
 
-    @classmethod
-    def of(cls, tx: Transaction, indexes: IndexSet, index: StoredIndex, keys: Iterable[bytes] = ()) -> "IndexUse":
-        """Return the use of `index` in `tx`. The first call chooses a status key beside `keys`."""
-        uses = tx._index_upkeep().indexes
-        if index.base not in uses:
-            uses[index.base] = cls(indexes, index, status_key_beside(indexes, index, keys))
-        return cast("IndexUse", uses[index.base])
+    @property
+    def status(self) -> bytes | None:
+        """The value of the status key, as the attempt has read it."""
+        found = self._attempt.visible(self.status_key)
+        return found.value if found else None
 
-    def records(self, tx: Transaction) -> MarkedRecords:
-        """Return a reader of the marked records, outside `tx` but within its timeout."""
-        client = self._indexes.client
-        return MarkedRecords(self._index, LiveReads(client, client._deadline(tx._time_left())))
-
-    async def marks_for_lookup(self, tx: Transaction) -> MarkSet:
-        """Return the marks. The commit notices if another record is marked after the first such call."""
-        marks = await (records := self.records(tx)).marks()
-        self._checks = self._checks or records.registry.checks_of(marks)
-        return marks
-
-    async def read_marked(self, tx: Transaction, *, again_at_commit: bool) -> None:
-        """Fill `marked`. A commit doesn't depend on the marks themselves, or every bypassing write would abort it."""
-        self.marked = await self._marked_for_writes(tx)
-        self._is_read_again |= again_at_commit
-
-    async def _marked_for_writes(self, tx: Transaction) -> Mapping[bytes, list[bytes]]:
-        """Return the marked keys by their entries. Raises Conflict if the index was dropped meanwhile."""
-        records = self.records(tx)
-        marks = await records.registry.read(records.reads.timeout)
-        if marks is None:
-            [status] = await records.reads.get_many([self.status_key])
-            if status != tx._read.get(self.status_key):
-                raise Conflict(self.status_key, f"{self._index} was dropped during this transaction")
-            if status is None:  # the commit has already adapted to the drop
-                return {}
-        return await records.keys_by_entry(marks)
-
-    async def checks(self, tx: Transaction) -> Sequence[CheckMarks]:
-        """Return the checks of the lookups. Raises Conflict if a bypassing write has stored a taken value."""
-        if self._is_read_again and self.taken and tx._written:
-            marked = await self._marked_for_writes(tx)
-            for entry in self.taken & marked.keys():
-                for key in marked[entry]:
-                    if key not in tx._written and key not in (self.marked or {}).get(entry, ()):
-                        raise Conflict(key)
-        return self._checks
-
-    async def renew(self, tx: Transaction) -> KeyValue | None:
-        """Return the current status, and adapt the checks to it. Raises Conflict if a lookup's result has changed."""
-        records, before = self.records(tx), tx._read[self.status_key]
-        [status] = await records.reads.get_many([self.status_key])
-        learn_status(self._indexes, self._index, status)
-        if self.spans and not (status and before and status.value[:TOKEN_BYTES] == before.value[:TOKEN_BYTES]):
-            raise Conflict(self.status_key, f"{self._index} was dropped since this transaction's lookup")
-        if status is not None and state_of(status.value) == MARKED:
-            self._is_read_again = True
-            if self.spans:
-                await self._renew_checks(tx, records)
+    def learn_status(self, status: bytes | None) -> None:
+        """Remember `status` for later calls. Only an attempt that can be retried starts a repair."""
+        if self._attempt.is_retried:
+            learn_status(self._indexes, self._index, status)
         else:
-            self._checks = []  # a sealed status stands for them
-        return status
+            self._index.known.learn(status)
 
-    async def _renew_checks(self, tx: Transaction, records: MarkedRecords) -> None:
-        """Raise Conflict if a marked record matches a lookup that didn't include it. Otherwise accept these marks."""
-        marks, prefix = await records.marks(), self._index.schema.prefix
-        self._renewals += 1
-        if self._renewals > _RENEWALS_MAX:
-            tx._ranges.scanned.append((prefix, prefix_end(prefix)))  # the next attempt makes those writers wait
-            raise Conflict(prefix, f"writers kept bypassing {self._index} during this transaction's commit")
-        for entry, keys in (await records.keys_by_entry(marks)).items():
-            for span, included in self.spans.items():
-                if contains(span, entry) and (missed := {*keys} - included):
-                    raise Conflict(min(missed))
-        self._checks = records.registry.checks_of(marks)
+    def needs_marks(self, span: Span) -> bool:
+        """Return whether `read_marks` must precede a read of `span`."""
+        return self._marks is None and self._index.may_lack(self.status, span)
+
+    async def read_marks(self) -> None:
+        """Read the marked records. They stay as they are for all later reads of the attempt."""
+        marked, status = MarkedRecords(self._index, self._reads()), self.status
+        async with self._unless_dropped():
+            marks = await marked.read(status)
+        if self._marks is None:  # another task of the transaction may have been faster
+            self._marked = marked
+            self._accept(marks, status)
+
+    def marked_within(self, span: Span) -> list[bytes]:
+        """Return the keys of the marked records that belong in `span`. The caller reads them through the attempt.
+
+        Any other marked record can come to match only with a new mark or a new entry, and the commit notices both.
+        """
+        return self._marked.keys_within(span)
+
+    def depend_on(self, span: Span, included: Iterable[bytes]) -> None:
+        """Make the commit conflict if a marked record belongs in `span`, unless its key was `included` in each read."""
+        self._spans[span] = self._spans[span].intersection(included) if span in self._spans else {*included}
+
+    async def renew(self) -> KeyValue | None:
+        """Return the current status, and adapt the checks to it. Raises Conflict if a read's result has changed."""
+        self._marked.reads = self._reads()
+        before, found = self.status, await self._marked.reads.get(self.status_key)
+        self.learn_status(status := found.value if found else None)
+        if self.has_lookups and (status or b"")[:TOKEN_BYTES] != (before or b"")[:TOKEN_BYTES]:
+            raise Conflict(self.status_key, f"{self._index} was dropped since this transaction's lookup")
+        self.checks = []
+        if self._spans and state_of(status) == MARKED:
+            async with self._unless_dropped():
+                await self._marked.add(marks := await self._marked.read_marks(newer_than=self._marks))
+            self._require_unaffected()
+            self._accept(marks, status)
+        return found
+
+    @asynccontextmanager
+    async def _unless_dropped(self) -> AsyncIterator[None]:
+        """Raise Conflict if the marks are gone with their index, since a write succeeds without that."""
+        try:
+            yield
+        except IndexNotReady:
+            if not self.has_lookups and await self._reads().get(self.status_key) is None:
+                raise Conflict(self.status_key, f"{self._index} was dropped during this transaction") from None
+            raise
+
+    def _require_unaffected(self) -> None:
+        """Raise Conflict if a marked record belongs in a range whose read has missed it, or if marks keep coming."""
+        prefix, self._renewals = self._index.schema.prefix, self._renewals + 1
+        missed = [
+            key for span, included in self._spans.items() for key in self.marked_within(span) if key not in included
+        ]
+        if missed or self._renewals > RENEWALS_MAX:
+            self._attempt.ranges.scanned.append((prefix, prefix_end(prefix)))  # the next attempt makes writers wait
+            why = f"writers kept bypassing {self._index} during this transaction's commit"
+            raise Conflict(min(missed)) if missed else Conflict(prefix, why)
+
+    def _accept(self, marks: MarkSet, status: bytes | None) -> None:
+        """Make the commit check that no mark is newer than `marks`. The condition on a sealed status does that."""
+        self._marks, self.checks = marks, [] if has_seal(status) else self._marked.registry.checks_of(marks)
+
+    def _reads(self) -> LiveReads:
+        """Return a source outside the attempt, but within its timeout."""
+        client = self._indexes.client
+        return LiveReads(client, client._deadline(self._attempt.time_left()))

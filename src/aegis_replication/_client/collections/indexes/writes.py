@@ -1,27 +1,33 @@
-"""The writes of an indexed collection. They have the signatures of the client's and the transaction's writes."""
+"""The writes of a collection that need more than one plain command: with indexes, or with `keep_ttl`.
+
+They have the signatures of the client's and the transaction's writes.
+"""
 
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext, suppress
 from functools import partial
+from operator import attrgetter
 from typing import Any, Final
 
-from aegis_replication._client.arguments import NOTHING_TO_COMPARE, async_form, seconds_until, whole
+from aegis_replication._client.arguments import NOTHING_TO_COMPARE, Write, async_form, comparison, seconds_until, whole
+from aegis_replication._client.collections.expiries import Expiry, kept_expiry, read_expiry
 from aegis_replication._client.collections.indexes.cleanup import sweep_for_write
 from aegis_replication._client.collections.indexes.layout import EXPIRING, PERMANENT, IndexSet, StoredIndex
-from aegis_replication._client.collections.indexes.live import LiveReads
+from aegis_replication._client.collections.indexes.sources import IndexClient, LiveReads
 from aegis_replication._client.collections.indexes.statuses import (
     await_registration,
     learn_status,
     maintained,
     status_key_beside,
 )
-from aegis_replication._client.collections.indexes.uses import IndexUse
+from aegis_replication._client.collections.indexes.uses import IndexUpkeep
 from aegis_replication._client.guards import Guards, LeaseLike, Ttl, ttl_ms_of
-from aegis_replication._client.outcomes import convert_settled
+from aegis_replication._client.outcomes import convert_settled, settled_as
 from aegis_replication._client.rpc.interruptions import unknown_if_interrupted
 from aegis_replication._client.rpc.levels import UNCONFIRMED
 from aegis_replication._client.rpc.locators import UNSHARDED
-from aegis_replication._client.transactions.transaction import Transaction
+from aegis_replication._client.transactions.attempt import Attempt
+from aegis_replication._client.transactions.transaction import Transaction, attempt_of
 from aegis_replication.errors import (
     AegisError,
     Conflict,
@@ -38,16 +44,15 @@ from aegis_replication.state_machine.commands import (
     CheckRange,
     Condition,
     Delete,
-    Get,
     KeyValue,
     Operation,
     Put,
+    Rewrite,
     Store,
     Swap,
-    keys_of,
 )
-from aegis_replication.state_machine.index_commands import MARKED
 from aegis_replication.state_machine.limits import TTL_MS_MAX
+from aegis_replication.state_machine.message import Span
 
 TTL_MARGIN_MS: Final = 1_000  # keys with one deadline may be removed in several steps
 DELETE_STEP_KEYS: Final = 2_000  # records and entries
@@ -56,135 +61,186 @@ BLIND_INSERTS_AFTER: Final = 16
 """After so many inserts in a row, a put presumes that its key is new too. That saves a bulk load its reads."""
 
 _Entries = dict[bytes, tuple[StoredIndex, bool]]  # by its key, the index of an entry and whether the entry is unique
-_Expiry = tuple[Ttl | None, LeaseLike | None]
+_Comparison = Callable[[KeyValue | None], bool]
 
 
 class TransactionWrites:
-    """Adds records to a transaction, together with the changes of their entries.
+    """Adds records to an async or a blocking transaction, together with the changes of their entries."""
 
-    The transaction `is_one_call` if it commits within the call of its user that has begun it.
-    """
-
-    def __init__(self, indexes: IndexSet, tx: Any, *, is_one_call: bool = False) -> None:
-        self._indexes, self._is_one_call = indexes, is_one_call
+    def __init__(self, indexes: IndexSet, tx: object) -> None:
+        self._indexes = indexes
         self._tx: Transaction = async_form(tx)
 
     async def put(
-        self, key: bytes, data: bytes | None, *, ttl: Ttl | None = None, lease: LeaseLike | None = None
+        self, key: bytes, data: bytes, *, ttl: Ttl | None = None, lease: LeaseLike | None = None, keep_ttl: bool = False
     ) -> None:
-        """Set the record at `key`, or remove it if `data` is None. After an error, the transaction is unchanged."""
-        await self._write(key, data, _entries_of(self._indexes, key, data), (ttl, lease))
+        """Set the record at `key`. After an error, the transaction is unchanged."""
+        await self.replace(key, data, _entries_of(self._indexes, key, data), Expiry(ttl, lease), keep_ttl=keep_ttl)
 
-    async def delete(self, key: bytes) -> KeyValue | None:
-        """Remove the record at `key`, and return it."""
-        return await self._write(key, None, {}, (None, None))
+    async def delete(self, key: bytes) -> None:
+        """Remove the record at `key`."""
+        await self.replace(key, None, {}, Expiry())
 
     async def cas(
-        self, key: bytes, new: bytes | None, *, expect: bytes | None, expect_version: int | None = None, **expiry: Any
+        self,
+        key: bytes,
+        new: bytes | None,
+        *,
+        expect: bytes | None,
+        expect_version: int | None = None,
+        ttl: Ttl | None = None,
+        lease: LeaseLike | None = None,
+        keep_ttl: bool = False,
     ) -> bool:
-        """Call `put` if the record is as expected, and return whether it was."""
-        _check_comparison(expect, expect_version)
+        """Set or remove the record at `key` if it is as expected, and return whether it was."""
+        is_expected = partial(_is_expected, *_comparison(expect, expect_version))
         found, entries = await self._tx.get(key), _entries_of(self._indexes, key, new)
-        is_expected = partial(_is_expected, expect, expect_version)
-        return is_expected(found) and is_expected(
-            await self._write(key, new, entries, (expiry.get("ttl"), expiry.get("lease")), is_expected)
-        )
+        if is_expected(found):  # another task of the transaction may still change it
+            found = await self.replace(key, new, entries, Expiry(ttl, lease), is_expected, keep_ttl=keep_ttl)
+        return is_expected(found)
 
     async def touch(self, key: bytes, ttl: Ttl | None) -> KeyValue | None:
         """Give the record at `key` and its entries a new ttl, and return the record."""
         if found := await self._tx.get(key):
-            await self._write(key, found.value, _stored_entries(self._indexes, found), (ttl, None))
+            await self.replace(key, found.value, _stored_entries(self._indexes, found), Expiry(ttl), is_touch=True)
         return found
 
     async def delete_range(self, *, start: bytes, end: bytes | None, limit: int | None = None) -> int:
         """Remove the records of a range, or the first `limit` of them, all or none, and return their number."""
+        attempt = attempt_of(self._tx)
+        await IndexUpkeep.of(attempt).repair_first(self._indexes)
         most = limit or OPERATIONS_PER_BATCH_MAX + 1  # enough to exceed the transaction's capacity
         keys = [each.key async for each in self._tx.scan(start=start, end=end, page_size=limit, max_items=most)]
-        found = [each for each in await self._tx.get_many(keys) if each]
+        found = [each for each in await attempt.get_many(keys) if each]
         with self._indexes:  # one request reads all unique entries
             entries = [pair for each in found for pair in _stored_entries(self._indexes, each).items()]
-            await self._tx.get_many([entry for entry, (_, is_unique) in entries if is_unique])
-        self._tx._require_capacity(len(keys) + len(entries))
+            await attempt.get_many([entry for entry, (_, is_unique) in entries if is_unique])
+        attempt.require_capacity(len(keys) + len(entries))
         for key in keys:
             await self.delete(key)
         return len(keys)
 
-    async def _write(
+    async def replace(
         self,
         key: bytes,
         data: bytes | None,
         new: _Entries,
-        expiry: _Expiry,
-        is_expected: Callable[[KeyValue | None], bool] = lambda found: True,
+        expiry: Expiry,
+        is_expected: _Comparison = lambda found: True,
+        *,
+        keep_ttl: bool = False,
+        is_touch: bool = False,
     ) -> KeyValue | None:
-        """Replace the record at `key` and its entries if the record `is_expected`. Return the previous record."""
-        Guards().expiry(key, *expiry)
-        tx, (found, old, owners) = self._tx, await self._read(key, new)
-        if not is_expected(found[key]):
-            return found[key]
-        taken = _taken(key, new, old, owners)
-        for entry, index in taken.items():
-            if (owner := owners.get(entry, key)) != key and not index.is_stale(entry, found[owner]):
-                raise index.violation(key, owner, "nothing was written")
-            for other in self._unindexed(index, entry):
-                if other != key and (stored := found[other]) and index.entry_if_valid(stored) == entry:
-                    raise index.violation(key, other, "nothing was written")
-        lifetime, ttl, lease = _expiry_of_entries(self._indexes, *expiry)
-        checks = checks_for(self._indexes.root, lifetime)
-        tx._require_capacity(1 + len(old | new) + len(checks))
-        tx._ranges.checks |= dict.fromkeys(checks)
-        await (tx.delete(key) if data is None else tx.put(key, data, ttl=expiry[0], lease=expiry[1]))
-        for entry, (index, _) in new.items():
-            value, held = index.value_of(key, lifetime), found[entry]
-            if held is None or held.value != value or lifetime == EXPIRING:
-                await tx.put(entry, value, ttl=ttl, lease=lease)
-        for entry in old:
-            if entry not in new and owners.get(entry, key) == key:
-                await tx.delete(entry)
-        upkeep = tx._index_upkeep()
-        upkeep.note_maintained((key, *new, *old), None if data is None else maintained(self._indexes, key))
-        for entry, index in taken.items():
-            IndexUse.of(tx, self._indexes, index).taken.add(entry)
-        return found[key]
+        """Replace the record at `key` with `data` and the entries `new`, if it `is_expected`. Return the old record."""
+        indexes, attempt = self._indexes, attempt_of(self._tx)
+        Guards().expiry(key, expiry.ttl, expiry.lease)  # a bad argument is an error even if it isn't used
+        if keep_ttl:
+            expiry = await kept_expiry(indexes.client, attempt, key, expiry)
+        write = _RecordWrite(indexes, attempt, key, new)
+        if is_expected(found := await write.read()):
+            # The value of a touched record may come from another class, which computes other entries. Unless the
+            # record has all that this class expects, it is marked, so that a repair gives it entries that last.
+            write.apply(data, expiry, is_maintained=not is_touch or write.has_all_entries)
+        return found
 
-    def _unindexed(self, index: StoredIndex, entry: bytes) -> list[bytes]:
-        """Return the keys of the records that might have the values of a unique `entry` without owning it."""
-        marked = IndexUse.of(self._tx, self._indexes, index).marked or {}
-        return [*marked.get(entry, ()), *self._tx._index_upkeep().bypassed(index.schema.prefix, index.name.encode())]
 
-    async def _read(
-        self, key: bytes, new: _Entries
-    ) -> tuple[dict[bytes, KeyValue | None], _Entries, dict[bytes, bytes]]:
-        """Return the items on which a write depends, the record's old entries, and the owner of each entry read.
+class _RecordWrite:
+    """One write in a transaction, which gives the record at `key` the entries `new`. Call `read`, and then `apply`."""
 
-        The last round reads all items again from the transaction, so that none of its other tasks can intervene.
+    def __init__(self, indexes: IndexSet, attempt: Attempt, key: bytes, new: _Entries) -> None:
+        self._indexes, self._attempt, self._key, self._new = indexes, attempt, key, new
+        self._upkeep = upkeep = IndexUpkeep.of(attempt)
+        # The indexes whose status is read: for uniqueness, or to learn of their registration.
+        checked = [index for index, is_unique in new.values() if is_unique or not index.known.state]
+        self._uses = {index: upkeep.use(indexes, index, (key, *new)) for index in checked}
+        self._found: dict[bytes, KeyValue | None] = {}
+        self._old: _Entries = {}
+        self._owners: dict[bytes, bytes] = {}  # of each old or new entry that was found
+
+    @property
+    def has_all_entries(self) -> bool:
+        """Whether the record already has the new entry of each index."""
+        return [self._owners.get(entry) for entry in self._new] == [self._key] * len(self._indexes.declared)
+
+    async def read(self) -> KeyValue | None:
+        """Read all items on which the write depends, and return the old record.
+
+        The last round reads them all again from the attempt, so that none of its other tasks can intervene.
         """
-        tx, indexes = self._tx, self._indexes
-        uses = {index: IndexUse.of(tx, indexes, index, (key, *new)) for index in _to_check(new)}
-        statuses = [use.status_key for use in uses.values()]
-        needed, is_first = [key, *new, *statuses], True
+        await self._upkeep.repair_first(self._indexes)
+        first = needed = [self._key, *self._new, *[use.status_key for use in self._uses.values()]]
         while True:
-            with indexes:
-                found = dict(zip(needed, await tx.get_many(needed), strict=True))
-            old = _stored_entries(self._indexes, found[key])
-            owners = {
-                each: index.owner_of(held) for each, (index, _) in (old | new).items() if (held := found.get(each))
-            }
+            with self._indexes:
+                self._found = found = dict(zip(needed, await self._attempt.get_many(needed), strict=True))
+            self._old = old = _stored_entries(self._indexes, found[self._key])
+            entries = (old | self._new).items()
+            self._owners = {each: index.owner_of(held) for each, (index, _) in entries if (held := found.get(each))}
+            has_waited = await self._read_statuses(is_first=needed is first)
             unique = [entry for entry, (_, is_unique) in old.items() if is_unique]
-            taken, is_complete = _taken(key, new, old, owners), True
-            for index, use in uses.items():
-                learn_status(indexes, index, found[use.status_key])
-                if index.known.state == MARKED and use.marked is None and index in taken.values():
-                    await use.read_marked(tx, again_at_commit=not self._is_one_call)
-                    is_complete = False
-                elif index.known.is_unregistered and is_first and not index.known.repair_at:
-                    await await_registration(indexes, index, tx._time_left())  # an entry that it adds fails the commit
-                    is_complete = False
-            is_first = False
-            others = [other for entry, index in taken.items() for other in self._unindexed(index, entry)]
-            needed = [key, *new, *statuses, *unique, *[owners[entry] for entry in new if entry in owners], *others]
-            if is_complete and found.keys() >= {*needed}:
-                return found, old, owners
+            needed = [*first, *unique, *[key for each in self._taken().items() for key in self._rivals(*each)]]
+            if not has_waited and found.keys() >= {*needed}:
+                return found[self._key]
+
+    async def _read_statuses(self, *, is_first: bool) -> bool:
+        """Do what the status of each index calls for, and return whether that has taken a request or a wait."""
+        has_waited = False
+        for index, use in self._uses.items():
+            use.learn_status(use.status)
+            if is_first and index.known.is_unregistered and not index.known.repair_at:
+                await await_registration(self._indexes, index, self._attempt.time_left())  # may fail the commit
+                has_waited = True
+        for entry, index in self._taken().items():
+            if self._uses[index].needs_marks(_point(entry)):
+                await self._uses[index].read_marks()
+                has_waited = True
+        return has_waited
+
+    def _taken(self) -> dict[bytes, StoredIndex]:
+        """Return the new unique entries that the record doesn't have yet, with their indexes."""
+        return {
+            entry: index
+            for entry, (index, is_unique) in self._new.items()
+            if is_unique and not (entry in self._old and self._owners.get(entry) == self._key)
+        }
+
+    def _rivals(self, entry: bytes, index: StoredIndex) -> list[bytes]:
+        """Return the keys of the other records that might have the values of a unique `entry`, its owner first."""
+        unindexed = [*self._uses[index].marked_within(_point(entry)), *self._upkeep.bypassed(index)]
+        return [key for key in (self._owners.get(entry, self._key), *unindexed) if key != self._key]
+
+    def _take(self, entry: bytes, index: StoredIndex) -> None:
+        """Raise UniqueViolation if another record has the values of `entry`. Otherwise, make the commit check that."""
+        for rival in (rivals := self._rivals(entry, index)):
+            stored = self._found[rival]
+            if rival == self._owners.get(entry):
+                is_duplicate = not index.is_stale(entry, stored)
+            else:
+                is_duplicate = stored is not None and index.entry_if_valid(stored) == entry
+            if is_duplicate:
+                raise index.violation(self._key, rival, "nothing was written")
+        self._uses[index].depend_on(_point(entry), [self._key, *rivals])
+
+    def apply(self, data: bytes | None, expiry: Expiry, *, is_maintained: bool) -> None:
+        """Buffer the writes of the record and of its entries: all of them or, after an error, none."""
+        indexes, attempt, key, old, new = self._indexes, self._attempt, self._key, self._old, self._new
+        for entry, index in self._taken().items():
+            self._take(entry, index)
+        lifetime, ttl, lease = _expiry_of_entries(indexes, expiry.ttl, expiry.lease)
+        checks = checks_for(indexes.root, lifetime)
+        attempt.require_capacity(1 + len(old | new) + len(checks))
+        attempt.ranges.checks |= dict.fromkeys(checks)
+        attempt.write(key, data, expiry.ttl, expiry.lease)
+        if expiry.is_kept and data is not None:
+            attempt.forms[key] = Rewrite(key, data, None, None, *Guards().expiry(key, expiry.ttl, None))
+        for entry, (index, _) in new.items():
+            value, held = index.value_of(key, lifetime), self._found[entry]
+            if held is None or held.value != value or lifetime == EXPIRING:
+                attempt.write(entry, value, ttl, lease)
+        for entry in old:
+            if entry not in new and self._owners.get(entry, key) == key:
+                attempt.write(entry, None)
+        if is_maintained and indexes.declared:
+            self._upkeep.note_maintained((key, *new, *old), None if data is None else maintained(indexes, key))
 
 
 class ClientWrites:
@@ -195,16 +251,19 @@ class ClientWrites:
 
     async def put(self, key: bytes, value: bytes, **options: Any) -> Any:
         """Set a record, and return its version."""
+        if options.get("keep_ttl") and await self._is_one_command(key, options):
+            with settled_as(attrgetter("version")):
+                return (await self._rewrite(key, value, (None, None), **options)).version
         return await self._set(key, value, lambda found: True, lambda _, version: version, **options)
 
     async def cas(
         self, key: bytes, new: bytes | None, *, expect: bytes | None, expect_version: int | None, **options: Any
     ) -> Any:
         """Set or remove a record if it is as expected, and return a Swap."""
-        _check_comparison(expect, expect_version)
+        expected = _comparison(expect, expect_version)
         if new is None and (options["ttl"], options["lease"]) != (None, None):
             raise InvalidArgument("new=None removes the key: omit ttl= and lease=")
-        is_expected = partial(_is_expected, expect, expect_version)
+        is_expected = partial(_is_expected, *expected)
 
         def swap(found: KeyValue | None, version: int) -> Swap:
             """Return the result for the record that was compared."""
@@ -212,6 +271,8 @@ class ClientWrites:
                 return Swap(True, 0 if new is None else version)
             return Swap(False, found.version if found else 0)
 
+        if options.get("keep_ttl") and new is not None and await self._is_one_command(key, options):
+            return await self._rewrite(key, new, expected, **options)
         return await self._set(key, new, is_expected, swap, is_insert=expect_version == 0, **options)
 
     async def delete(self, key: bytes, **options: Any) -> Any:
@@ -228,7 +289,13 @@ class ClientWrites:
         return await self._run(key, lambda tx: tx.touch(key, ttl), lambda _, version: version, **options)
 
     async def delete_range(
-        self, *, start: bytes, end: bytes | None, limit: int, consistency: str | None = None, timeout: Any = None
+        self,
+        *,
+        start: bytes,
+        end: bytes | None,
+        limit: int,
+        consistency: str | None = None,
+        timeout: float | None = None,
     ) -> int:
         """Remove the records of a range in atomic steps, and return their number."""
         if whole("limit", limit) < 0:
@@ -251,42 +318,64 @@ class ClientWrites:
                 break
         return total
 
+    async def _is_one_command(self, key: bytes, options: dict[str, Any]) -> bool:
+        """Return whether a Rewrite suffices to keep the expiry of `key`. Leave the rest of the timeout in `options`."""
+        if not (self._indexes.declared or self._client._takes_rewrites):
+            deadline = self._client._deadline(options.get("timeout"))
+            await read_expiry(self._client, key, seconds_until(deadline))
+            options["timeout"] = seconds_until(deadline)
+        return self._client._takes_rewrites and not self._indexes.declared
+
+    async def _rewrite(
+        self, key: bytes, data: bytes, expected: tuple[bytes | None, int | None], **options: Any
+    ) -> Swap:
+        """Set a record without entries if it is as `expected`, and let the node keep its expiry."""
+        guards = Guards()
+        command = Rewrite(key, data, *expected, *guards.expiry(key, options["ttl"], options["lease"]))
+        seconds = await guards.prepare(self._client._seconds(options.get("timeout")))
+        swap: Swap = await self._client._write(command, options.get("consistency"), seconds)
+        return swap
+
     async def _set(
         self,
         key: bytes,
         data: bytes | None,
-        is_expected: Callable[[KeyValue | None], bool],
+        is_expected: _Comparison,
         result: Callable[[Any, int], Any],
         *,
         is_insert: bool = False,
         ttl: Ttl | None = None,
         lease: LeaseLike | None = None,
+        keep_ttl: bool = False,
         consistency: str | None = None,
         timeout: float | None = None,
     ) -> Any:
         """Try one batch that is conditional on the presumed record. If that fails, write in a transaction."""
-        client, entries = self._client, _entries_of(self._indexes, key, data)
-        deadline, guards, known = client._deadline(timeout), Guards(), self._indexes.declared[0].known
+        client, entries, expiry = self._client, _entries_of(self._indexes, key, data), Expiry(ttl, lease)
+        deadline, guards = client._deadline(timeout), Guards()
         record = Delete(key) if data is None else guards.put(key, data, ttl, lease)
         if client._key_router is None:
             await client._route(record, timeout)
         if entries and (unsure := [index for index in self._indexes.declared if not index.known.state]):
             await self._prepare_statuses(unsure, key, deadline)
-        found = None
-        if not (is_insert or (entries and known.inserts >= BLIND_INSERTS_AFTER and is_expected(None))):
-            item = await client._read(Get(key), UNCONFIRMED, seconds_until(deadline))
-            found = item and KeyValue(key, item.value, item.version)
-        is_change = (found or entries) and is_expected(found)  # otherwise no write would validate the read
-        if is_change and (batch := self._replacement(found, record, entries, guards, (ttl, lease))):
-            seconds = await guards.prepare(seconds_until(deadline))
-            with suppress(Conflict):  # the cluster has gained shards
-                if done := await self._send(batch, key, partial(result, found), consistency, seconds):
-                    known.inserts = 0 if found else known.inserts + (not is_insert)
-                    return result(found, done.results[0])
-        known.inserts = 0
-        work = partial(
-            TransactionWrites._write, key=key, data=data, new=entries, expiry=(ttl, lease), is_expected=is_expected
-        )
+        if not keep_ttl:  # the expiry of the entries depends on that of the record, which a transaction reads
+            known, found = self._indexes.declared[0].known, None
+            if not (is_insert or (entries and known.inserts >= BLIND_INSERTS_AFTER and is_expected(None))):
+                found = await LiveReads(client, deadline).get(key, UNCONFIRMED)
+            is_change = (found or entries) and is_expected(found)  # otherwise no write would validate the read
+            if is_change and (batch := self._replacement(found, record, entries, guards, expiry)):
+                seconds = await guards.prepare(seconds_until(deadline))
+                with suppress(Conflict):  # the cluster has gained shards
+                    commit = _Commit(self._indexes, key, partial(result, found), consistency)
+                    if await commit(client._write, batch, None, seconds, name=""):
+                        known.inserts = 0 if found else known.inserts + (not is_insert)
+                        return result(found, commit.version)
+            known.inserts = 0
+
+        def work(writes: TransactionWrites) -> Awaitable[KeyValue | None]:
+            """Write the record in one attempt."""
+            return writes.replace(key, data, entries, expiry, is_expected, keep_ttl=keep_ttl)
+
         return await self._run(key, work, result, consistency, seconds_until(deadline))
 
     async def _prepare_statuses(self, unsure: list[StoredIndex], key: bytes, deadline: float) -> None:
@@ -295,13 +384,13 @@ class ClientWrites:
         keys = [status_key_beside(self._indexes, index, (key,)) for index in unknown]
         with self._indexes:
             for index, status in zip(unknown, await LiveReads(self._client, deadline).get_many(keys), strict=True):
-                learn_status(self._indexes, index, status)
+                learn_status(self._indexes, index, status.value if status else None)
         for index in unsure:
             if index.known.is_unregistered:
                 await await_registration(self._indexes, index, seconds_until(deadline))
 
     def _replacement(
-        self, found: KeyValue | None, record: Put | Store | Delete, new: _Entries, guards: Guards, expiry: _Expiry
+        self, found: KeyValue | None, record: Put | Store | Delete, new: _Entries, guards: Guards, expiry: Expiry
     ) -> Batch | None:
         """Return the batch that replaces `found`, or None if marked records must be read.
 
@@ -309,14 +398,17 @@ class ClientWrites:
         the statuses are as known.
         """
         indexes, key = self._indexes, record.key
-        old, (lifetime, ttl, lease) = _stored_entries(indexes, found), _expiry_of_entries(indexes, *expiry)
+        old, (lifetime, ttl, lease) = (
+            _stored_entries(indexes, found),
+            _expiry_of_entries(indexes, expiry.ttl, expiry.lease),
+        )
         value = indexes.declared[0].value_of(key, lifetime)
         conditions = [Condition(key, None, found.version if found else 0)]
         operations: list[Operation] = [record]
         for entry, (index, is_unique) in new.items():
             known, is_kept = index.known, entry in old
             if is_taken := is_unique and not is_kept:
-                if known.state == MARKED:
+                if index.may_lack(known.value, _point(entry)):
                     return None
                 conditions.append(Condition(entry, None, 0))
             if is_taken or not known.state:
@@ -343,43 +435,51 @@ class ClientWrites:
         timeout: float | None = None,
     ) -> Any:
         """Run `work` in a transaction until it commits. Return `result` of its outcome and of the version of `key`."""
-        tx: Transaction = self._client.transaction(timeout=self._client._seconds(timeout))
-        outcome, version = None, 0
-
-        async def commit(command: Any, level: object, timeout: float | None, *, name: str) -> BatchResult:
-            """Send the transaction's batch at the caller's level, and keep the record's version."""
-            nonlocal version
-            done = await self._send(command, key, partial(result, outcome), consistency, timeout, name)
-            version = _version_of(key, command, done)
-            return done
-
-        tx._write_batch = commit  # type: ignore[assignment]
+        tx = self._client.transaction(timeout=self._client._seconds(timeout))
         while True:
+            attempt = attempt_of(tx)
+            attempt.is_retried = True
             try:
                 async with tx:
-                    outcome = await work(TransactionWrites(self._indexes, tx, is_one_call=True))
-                    if not tx._written:  # the outcome follows from one read, which needs no validation
+                    outcome = await work(TransactionWrites(self._indexes, tx))
+                    commit = attempt.hook(
+                        _Commit, partial(_Commit, self._indexes, key, partial(result, outcome), consistency)
+                    )
+                    if not attempt.written:  # the outcome follows from one read, which needs no validation
                         await tx.rollback()
-                return result(outcome, version)
+                return result(outcome, commit.version)
             except AegisError as error:
-                await tx.restart_after(error)
+                tx = await tx.next_attempt(error)
 
-    async def _send(
-        self, batch: Batch, key: bytes, result: Callable[[int], Any], level: str | None, seconds: Any, name: str = ""
+
+class _Commit:
+    """Sends the write of one record at its caller's `level`. It is the CommitHook if that takes a transaction."""
+
+    has_writes = False
+
+    def __init__(self, indexes: IndexSet, key: bytes, result: Callable[[int], Any], level: str | None) -> None:
+        self._indexes, self._key, self._result, self._level = indexes, key, result, level
+        self.version = 0  # the result of the operation on the record
+
+    async def __call__(
+        self, write: Write, batch: Batch, /, consistency: str | None, timeout: float | None, *, name: str
     ) -> BatchResult:
-        """Send `batch`. If its outcome is unknown, `settle` gives `result` of the version of `key`."""
+        """Send `batch`. If its outcome is unknown, `settle` gives `result` of the record's version."""
         try:
             with self._indexes:
-                done: BatchResult = await self._client._write(batch, level, seconds, name=name)
+                done: BatchResult = await write(batch, self._level, timeout, name=name)
         except OutcomeUnknown as error:
-            convert_settled(error, lambda done: result(_version_of(key, batch, done)) if done else None)
+            convert_settled(error, lambda done: self._result(self._version_in(batch, done)) if done else None)
             raise
+        self.version = self._version_in(batch, done)
         return done
 
-
-def _version_of(key: bytes, batch: Batch, done: BatchResult) -> int:
-    """Return the result of the operation on `key` in `batch`; 0 if there is none."""
-    return next((each for op, each in zip(batch.operations, done.results, strict=False) if key in keys_of(op)), 0)
+    def _version_in(self, batch: Batch, done: BatchResult) -> int:
+        """Return the result of the operation on the record in `batch`; 0 if there is none."""
+        for operation, result in zip(batch.operations, done.results, strict=False):
+            if isinstance(operation, Put | Store | Rewrite | Delete) and operation.key == self._key:
+                return int(result[1] if isinstance(operation, Rewrite) else result)  # a batch doesn't decode a Swap
+        return 0
 
 
 def _entries_of(indexes: IndexSet, key: bytes, data: bytes | None) -> _Entries:
@@ -391,18 +491,9 @@ def _entries_of(indexes: IndexSet, key: bytes, data: bytes | None) -> _Entries:
     return {entry: (index, is_unique) for index, (entry, is_unique) in pairs}
 
 
-def _to_check(entries: _Entries) -> list[StoredIndex]:
-    """Return the indexes whose status a write of `entries` reads: for uniqueness, or to learn of their registration."""
-    return [index for index, is_unique in entries.values() if is_unique or not index.known.state]
-
-
-def _taken(key: bytes, new: _Entries, old: _Entries, owners: dict[bytes, bytes]) -> dict[bytes, StoredIndex]:
-    """Return the unique entries of `new` that the record at `key` doesn't have yet, with their indexes."""
-    return {
-        entry: index
-        for entry, (index, is_unique) in new.items()
-        if is_unique and not (entry in old and owners.get(entry) == key)
-    }
+def _point(entry: bytes) -> Span:
+    """Return the range that holds only `entry`."""
+    return entry, entry + b"\0"
 
 
 def _stored_entries(indexes: IndexSet, found: KeyValue | None) -> _Entries:
@@ -421,7 +512,7 @@ def _expiry_of_entries(indexes: IndexSet, ttl: Ttl | None, lease: LeaseLike | No
     return expiry
 
 
-def expiry_in_layout(client: Any, ttl: Ttl | None, lease: LeaseLike | None) -> tuple[bytes, Any, Any]:
+def expiry_in_layout(client: IndexClient, ttl: Ttl | None, lease: LeaseLike | None) -> tuple[bytes, Any, Any]:
     """Return the lifetime, the ttl and the lease for the entries of a record with this expiry.
 
     Shards expire keys independently, so an entry in another shard could vanish before its record. With shards, entries
@@ -438,10 +529,11 @@ def checks_for(root: bytes, lifetime: bytes) -> list[CheckRange]:
     return [CheckRange(UNSHARDED.id, UNSHARDED.generation, root, root, 0, 0)] if lifetime == EXPIRING else []
 
 
-def _check_comparison(expect: bytes | None, expect_version: int | None) -> None:
-    """Raise InvalidArgument unless a compare-and-set expects a value or a valid version."""
+def _comparison(expect: bytes | None, expect_version: int | None) -> tuple[bytes | None, int | None]:
+    """Return what a compare-and-set expects. Raises InvalidArgument unless that is a value or a valid version."""
     if expect is None if expect_version is None else whole("expect_version", expect_version) < 0:
         raise InvalidArgument(NOTHING_TO_COMPARE)
+    return comparison(expect, expect_version)
 
 
 def _is_expected(expect: bytes | None, expect_version: int | None, found: KeyValue | None) -> bool:

@@ -1,0 +1,439 @@
+"""One attempt of a transaction: what it has read and written, and its commit."""
+
+import asyncio
+import os
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final, NamedTuple, Protocol, TypeAlias, TypeVar, cast
+
+from msgspec.structs import replace
+
+from aegis_replication._base.forks import is_inherited, require_own
+from aegis_replication._base.short_paths import loop_time, move_to_loop, running_loop
+from aegis_replication._client.arguments import Write
+from aegis_replication._client.guards import Guards, LeaseLike, Ttl
+from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS
+from aegis_replication._client.transactions.confirmation import (
+    CONFIRM_SECONDS_MIN,
+    Confirmation,
+    LeaderChanged,
+    Leaders,
+)
+from aegis_replication._client.transactions.decisions import LogKeys
+from aegis_replication._client.transactions.enlistment import Enlistment
+from aegis_replication._client.transactions.ranges import Keyspace, Ranges
+from aegis_replication._client.transactions.tickets import ReadAhead, Ticket
+from aegis_replication._core.transactions.atomic_commit import TransactionState
+from aegis_replication.errors import (
+    Conflict,
+    DeadlineExceeded,
+    InvalidArgument,
+    LimitExceeded,
+    NotEverywhere,
+    OutcomeUnknown,
+    PermissionDenied,
+    TransactionEnded,
+    Unavailable,
+)
+from aegis_replication.state_machine.commands import (
+    OPERATIONS_PER_BATCH_MAX,
+    Batch,
+    BatchResult,
+    CheckRange,
+    Condition,
+    Delete,
+    Increment,
+    KeyValue,
+    Operation,
+    Put,
+    Rewrite,
+    Store,
+    keys_of,
+)
+from aegis_replication.state_machine.index_commands import is_status_key
+from aegis_replication.state_machine.limits import INTEGER_HIGHEST, INTEGER_LOWEST
+from aegis_replication.state_machine.message import Message
+
+# What errors call the requests of a transaction: its caller knows of no batch.
+READ: Final = "a read of the transaction"
+COMMIT: Final = "the transaction's commit"
+
+NO_CLIENT: Final = "this transaction has no client: create it with db.transaction()"
+UNCOMMITTED: Final = (TransactionState.PREPARING, TransactionState.ABORTED)
+
+Found: TypeAlias = list[KeyValue | None]
+
+Ending: TypeAlias = Callable[[BaseException | None], Awaitable[None]]
+"""Work that follows a transaction's block. It receives the exception that leaves the block."""
+
+
+class Requests(NamedTuple):
+    """The requests that a transaction sends through its client."""
+
+    get_many: Callable[..., Awaitable[Found]]
+    write: Write
+    log_keys: Callable[[], LogKeys] | None
+    keyspace: Keyspace | None
+
+
+class CommitHook(Protocol):
+    """A part of the commit that an index or a queue adds. It wraps the write of the batch."""
+
+    has_writes: bool
+    """Whether the hook changes keys. One that doesn't also takes part in a validation without a commit."""
+
+    async def __call__(
+        self, write: Write, batch: Batch, /, consistency: str | None, timeout: float | None, *, name: str
+    ) -> BatchResult:
+        """Pass `batch` to `write`, with any additions. The result's `failed` must be a position in `batch`."""
+
+
+Hook = TypeVar("Hook", bound=CommitHook)
+
+
+class Attempt:
+    """The state behind a Transaction, until its commit or rollback. A retry gets a new one from `Retries`.
+
+    Invariant: the commit is conditional on each item of `read` and each check of `ranges`.
+    """
+
+    def __init__(self, requests: Requests, seconds: float | None, earlier: "Attempt | None" = None) -> None:
+        self.requests, self.state = requests, TransactionState.PREPARING
+        self.process = 0  # that has entered or used the transaction first
+        self.is_retried = earlier is not None  # whether a loop runs the transaction again after a conflict
+        self.successor: Attempt | None = None
+
+        # Time, by the loop's clock. The timeout covers all attempts, from the first request on.
+        self.seconds = seconds  # None: each request has the client's timeout
+        self.deadline: float | None = earlier.deadline if earlier else None
+        self.begun_at: float | None = None  # the time of this attempt's first request
+        self.submitted_at: float | None = None
+
+        # Reads.
+        self.read: dict[bytes, KeyValue | None] = {}  # each key as it was read from the cluster
+        self.ranges = Ranges()
+        self.confirmation: Confirmation = Confirmation(earlier.confirmation if earlier else None)
+        self.ticket: Ticket | None = None  # with the keys that are reserved for this attempt
+        self.ahead: ReadAhead | None = None  # the values that came with them
+
+        # Writes.
+        self.written: dict[bytes, bytes | None] = {}  # the new value of each key; None: it is to be removed
+        self.forms: dict[bytes, Store | Rewrite | Increment] = {}  # the operation, where it isn't a Put or a Delete
+        self.plain_keys: set[bytes] | None = None  # from the first use of an index on: the keys that bypass indexes
+        self.guards = Guards()
+        self._is_confined = False  # whether only the event loop may change `written`
+
+        # What others add.
+        self._hooks: dict[type, CommitHook] = {}
+        self.enlistment: Enlistment | None = None
+        self.endings: list[Ending] | None = None  # None outside the transaction's block
+
+        # The function of `transact` may write through the client to a key that it has read; see `own_writes`.
+        self.bypassed_key: bytes | None = None  # the first such key before the rollback, which is a mistake
+        self.has_outdated_itself = False  # whether it has done so after the rollback, which is legitimate
+
+    def latest(self) -> "Attempt":
+        """Return the attempt that decides the outcome of the transaction."""
+        attempt = self
+        while attempt.successor is not None:
+            attempt = attempt.successor
+        return attempt
+
+    # --- reads ---
+
+    async def get_many(self, names: Sequence[bytes]) -> Found:
+        """Return the items of `names` as this attempt sees them."""
+        self.require_open()
+        if missing := self.unread(names):
+            await self.fetch(missing)
+        return [*map(self.visible, names)]
+
+    def unread(self, names: Sequence[bytes]) -> list[bytes]:
+        """Return those of `names` that this attempt has neither read nor written, without repetitions."""
+        missing = [*dict.fromkeys([name for name in names if name not in self.read and name not in self.written])]
+        return [name for name in missing if not self.ranges.is_cleared(name)] if self.ranges.cleared else missing
+
+    def visible(self, name: bytes) -> KeyValue | None:
+        """Return the item that this attempt sees for a key that it has read or written."""
+        if name not in self.written:
+            return None if self.ranges.cleared and self.ranges.is_cleared(name) else self.read[name]
+        value = self.written[name]
+        return None if value is None else KeyValue(name, value, 0)
+
+    async def fetch(self, missing: list[bytes]) -> None:
+        """Read keys from the cluster, and record them for validation."""
+        self.require_capacity(len(missing))
+        seconds, confirmation = self.time_left(), self.confirmation
+        found = None if self.ahead is None else self.ahead.take(missing)
+        if found is None:
+            if seconds is not None and missing[0] in confirmation.repeated:
+                seconds = max(seconds, CONFIRM_SECONDS_MIN)
+            found = await self._read_keys(missing, seconds)
+            self.require_open()
+        confirmation.is_due |= confirmation.is_deferred and bool(confirmation.leaders)
+        for name, item in zip(missing, found, strict=True):
+            self.read.setdefault(name, item)  # another task of this transaction may have read it meanwhile
+
+    async def _read_keys(self, names: list[bytes], seconds: float | None) -> Found:
+        """Return the items of `names`, without confirmation if that is allowed and possible."""
+        confirmation, keyspace = self.confirmation, self.requests.keyspace
+        if confirmation.is_deferred and keyspace is not None and keyspace.offers_unconfirmed():
+            await move_to_loop()
+            read = await keyspace.get_unconfirmed(names, seconds)
+            if read and confirmation.is_deferred:  # otherwise `confirm_early` has missed this read
+                confirmation.leaders, confirmation.loop = confirmation.leaders | read[1], running_loop()
+                return read[0]
+            seconds = self.time_left()
+        return await self.requests.get_many(names, READ_OPTIONS[QUORUM], seconds, name=READ)
+
+    def open_keyspace(self) -> Keyspace:
+        """Return the Keyspace for reading ranges. Raises TransactionEnded after the commit or a rollback."""
+        self.require_open()
+        if self.requests.keyspace is None:
+            raise InvalidArgument(NO_CLIENT)
+        return self.requests.keyspace
+
+    # --- writes ---
+
+    def write(self, name: bytes, value: bytes | None, ttl: Ttl | None = None, lease: LeaseLike | None = None) -> None:
+        """Buffer a write until the commit; None removes the key."""
+        self.require_open()
+        if name not in self.written:
+            self.require_capacity(1)
+        if value is not None and (ttl is not None or lease is not None):
+            self.forms[name] = Store(name, value, *self.guards.expiry(name, ttl, lease))
+        else:
+            self.forms.pop(name, None)
+        self.written[name] = value
+        if self.plain_keys is not None:
+            self.plain_keys.add(name)
+
+    async def write_from_any_thread(
+        self, name: bytes, value: bytes | None, ttl: Ttl | None = None, lease: LeaseLike | None = None
+    ) -> None:
+        """Buffer a write. A plain one stays on a blocking caller's thread, until the loop has used this attempt."""
+        written = self.written
+        is_short = not self._is_confined and ttl is None and lease is None and running_loop() is None
+        if is_short:
+            self.require_open()
+            if name not in written:
+                self.require_capacity(1)
+            written[name] = value  # the only change, so that an interrupt can't leave half of it
+            if not self._is_confined:
+                return
+        await move_to_loop()
+        if not (is_short and name in self.written and self.written[name] is value):  # else the loop's copy has it
+            self.write(name, value, ttl, lease)
+
+    def _operations(self) -> Iterator[Operation]:
+        """Yield the operations that apply the buffered writes."""
+        for name, value in self.written.items():
+            if value is None:
+                yield Delete(name)
+            elif (form := self.forms.get(name)) is None:
+                yield Put(name, value)
+            elif isinstance(form, Increment):
+                yield from _increments(name, int(value) - int(cast("KeyValue", self.read[name]).value))
+            else:
+                yield replace(form, value=value)
+
+    def hook(self, kind: type[Hook], make: Callable[[], Hook]) -> Hook:
+        """Return this attempt's hook of the class `kind`. The first call adds `make()`. Only the loop may call this."""
+        self.require_open()
+        if kind not in self._hooks:
+            self._hooks[kind] = make()
+        return cast("Hook", self._hooks[kind])
+
+    # --- commit and rollback ---
+
+    async def commit(self) -> None:
+        """Do the work of `Transaction.commit`."""
+        self.require_open()
+        has_writes = self.written or self.ranges.cleared or self.enlistment
+        if not (has_writes or self._needs_validation() or any(each.has_writes for each in self._hooks.values())):
+            self.state = TransactionState.ABORTED  # unless the confirmation succeeds
+            self.release()
+            await self.confirm()
+            self.state = TransactionState.COMMITTED
+            return
+        self.state, is_conflict = TransactionState.COMMITTING, False
+        try:
+            await (self.enlistment.commit(self._submit) if self.enlistment else self._submit())
+        except NotEverywhere:  # committed on a majority, although not applied by every voter
+            self.state = TransactionState.COMMITTED
+            raise
+        except (OutcomeUnknown, asyncio.CancelledError):
+            self.state = TransactionState.UNKNOWN
+            raise
+        except BaseException as error:
+            self.state, is_conflict = TransactionState.ABORTED, isinstance(error, Conflict)
+            raise
+        finally:
+            if is_conflict:  # the error itself says that the reads were outdated
+                self.confirmation.is_due = False
+            else:  # a retry that lost its turn would disturb the next owner
+                self.release()
+        self.state = TransactionState.COMMITTED
+
+    async def _submit(self, decision: Batch | None = None) -> None:
+        """Send the writes as one batch, conditional on what was read. `decision` joins that batch."""
+        self.require_time()
+        operations = [*self.ranges.operations(), *self._operations()]
+        conditions = [*self._conditions(), *self.guards.fences]
+        await self.guards.prepare(self.time_left())
+        if decision is not None:
+            operations += decision.operations
+            conditions += decision.conditions
+        await self._send(Batch(tuple(operations), tuple(conditions)), [*self._hooks.values()])
+
+    def _conditions(self) -> list[Condition]:
+        """Return the conditions that each key still has the version that was read."""
+        read = self.read.copy()  # another thread's `get` may be adding a key
+        return [Condition(name, None, 0 if item is None else item.version) for name, item in read.items()]
+
+    async def _send(self, batch: Batch, hooks: list[CommitHook]) -> None:
+        """Send `batch` through `hooks`. Raises Conflict or LeaseLost if a part of it fails."""
+        write: Callable[..., Any] = self._write_in_turn if self.ticket else self.requests.write
+        for hook in sorted(hooks, key=lambda each: not each.has_writes):  # one with writes may replace the batch
+            write = partial(hook, write)
+        if not (result := await write(batch, None, self.time_left(), name=COMMIT)):
+            self.guards.check(failed := failed_part(batch, result))
+            raise _conflict_at(failed)
+
+    async def _write_in_turn(
+        self, command: Message, level: str | None, timeout: float | None, *, name: str
+    ) -> BatchResult:
+        """Send a batch so that it passes this attempt's own reservations."""
+        if self.ticket and isinstance(command, Batch):
+            command = Batch((*command.operations, *self.ticket.priorities()), command.conditions)
+        return cast("BatchResult", await self.requests.write(command, level, timeout, name=name))
+
+    async def rollback(self) -> None:
+        """End the attempt without writing anything, unless it has ended."""
+        if self.state is TransactionState.PREPARING and not is_inherited(self.process):
+            self.state = TransactionState.ABORTED
+            self.release()
+            if self.enlistment:
+                await self.enlistment.rollback()
+
+    def release(self) -> None:
+        """Release the reservations of this attempt."""
+        if self.ticket is not None:
+            self.ticket.release()
+
+    # --- reads that no commit validates ---
+
+    async def confirm(self) -> None:
+        """Raise LeaderChanged if a value may have come from a replaced leader. This works even after the deadline."""
+        await self.confirmation.confirm(self._still_lead)
+
+    async def _still_lead(self, leaders: Leaders) -> bool:
+        """Return whether majorities confirm `leaders`."""
+        assert self.requests.keyspace is not None, "only a keyspace makes unconfirmed reads"
+        return await self.requests.keyspace.still_lead(leaders, max(self.time_left() or 0.0, CONFIRM_SECONDS_MIN))
+
+    async def confirm_early(self) -> None:
+        """Confirm the reads now, and all later ones at once, before a step that a rerun couldn't undo.
+
+        Raises TransactionEnded if the function must run again. A nested retry loop would take a Conflict for its own.
+        """
+        if self.state not in UNCOMMITTED or is_inherited(self.process):
+            return
+        if self.confirmation.loop not in (None, running_loop()):  # the step is that of a client on another event loop
+            return
+        self.confirmation.is_deferred = False
+        try:
+            await self.confirm()
+        except LeaderChanged as error:
+            if self.state in UNCOMMITTED:  # otherwise the commit validates the reads
+                raise TransactionEnded(TransactionState.ABORTED.value) from error
+
+    async def validate(self) -> None:
+        """Raise Conflict if a read of this aborted attempt was outdated, or the cluster's error if it can't tell."""
+        await self.confirm()
+        if self.has_outdated_itself or not self._needs_validation():
+            return
+        checks = Batch(tuple(self.ranges.checks), tuple(self._conditions()))
+        if (deadline := self.deadline) is not None:
+            self.deadline = max(deadline, loop_time() + CONFIRM_SECONDS_MIN)
+        try:
+            self.require_time()
+            with suppress(InvalidArgument, PermissionDenied, NotEverywhere):  # no later attempt would fare better
+                await self._send(checks, [each for each in self._hooks.values() if not each.has_writes])
+        except OutcomeUnknown as error:  # of a batch without writes
+            raise Unavailable(f"{READ} could not be validated ({error.why}); nothing was written: try again") from error
+        finally:
+            self.deadline = deadline
+
+    @property
+    def has_read_ahead(self) -> bool:
+        """Whether this attempt has used values that came with its reservations."""
+        return self.ahead is not None and self.ahead.was_used
+
+    def _needs_validation(self) -> bool:
+        """Return whether the reads may be outdated or show different moments. A single linearizable read does not."""
+        return len(self.read) + len(self.ranges.checks) > 1 or self.has_read_ahead
+
+    # --- limits ---
+
+    def require_open(self) -> None:
+        """Raise TransactionEnded after the commit or a rollback. The first call on the loop confines the writes."""
+        if self.process != os.getpid():
+            require_own(self.process, "transaction")  # a child's reads and writes would never reach the commit
+            self.process = os.getpid()
+        if not self._is_confined and running_loop() is not None:
+            self._is_confined = True
+            self.written = self.written.copy()  # `write_from_any_thread` may still change the original
+        if self.state is not TransactionState.PREPARING:
+            raise TransactionEnded(self.state.value)
+
+    def require_capacity(self, more: int) -> None:
+        """Raise LimitExceeded if `more` keys are too many for one commit."""
+        count = len(self.read) + len(self.written) + len(self.ranges) + more
+        if count > OPERATIONS_PER_BATCH_MAX and self.plain_keys is not None:
+            count -= sum(map(is_status_key, self.read))  # the caller hasn't asked for these reads
+        if count > OPERATIONS_PER_BATCH_MAX:
+            raise LimitExceeded("a transaction", count, OPERATIONS_PER_BATCH_MAX, "keys read and written")
+
+    def require_time(self) -> None:
+        """Raise DeadlineExceeded if it is too late to send the commit, whose outcome would then be unknown."""
+        self.submitted_at = loop_time()
+        if self.deadline is not None and self.submitted_at >= self.deadline:
+            raise DeadlineExceeded(
+                f"the transaction timed out after {self.seconds:g} s, before its commit; nothing was written: run it "
+                "again, or give it a longer timeout"
+            )
+
+    def time_left(self) -> float | None:
+        """Return the timeout of the next request; None for the client's default."""
+        now = loop_time()
+        self.begun_at = self.begun_at or now
+        if self.seconds is None:
+            return None
+        if self.deadline is None:
+            self.deadline = now + self.seconds
+        return max(self.deadline - now, 0.001)  # a request that is late already ends at once, and says why
+
+
+def failed_part(batch: Batch, result: BatchResult) -> Condition | Operation:
+    """Return the condition or operation at which `batch` has failed."""
+    assert result.failed is not None, "a batch that was not carried out names no condition"
+    return (batch.conditions + batch.operations)[result.failed]
+
+
+def _increments(key: bytes, by: int) -> list[Increment]:
+    """Return the operations that add `by` to `key`. The difference of two 64-bit numbers may need more than one."""
+    first = min(max(by, INTEGER_LOWEST), INTEGER_HIGHEST)
+    return [Increment(key, first), *(_increments(key, by - first) if by != first else ())]
+
+
+def _conflict_at(failed: Condition | Operation) -> Conflict:
+    """Return the error for the condition or range check that failed at the commit."""
+    if not isinstance(failed, CheckRange):
+        return Conflict(keys_of(failed)[0])
+    end = "the last" if failed.end is None else repr(failed.end[:60])
+    why = (
+        f"the keys from {failed.start[:60]!r} to {end} were changed by another writer since this transaction read them"
+    )
+    return Conflict(failed.start, why)

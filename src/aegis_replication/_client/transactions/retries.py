@@ -1,0 +1,172 @@
+"""The retry loop of a transaction: which failures get another attempt, and how that one gets its turn."""
+
+import asyncio
+from collections.abc import Collection
+from random import Random
+from typing import Any, Final
+
+from msgspec.structs import astuple
+
+from aegis_replication._base.interruptions import is_interruption
+from aegis_replication._base.short_paths import loop_time
+from aegis_replication._client.transactions.attempt import Attempt
+from aegis_replication._client.transactions.confirmation import LeaderChanged
+from aegis_replication._client.transactions.tickets import ReadAhead, Ticket
+from aegis_replication._core.transactions.atomic_commit import TransactionState
+from aegis_replication.errors import (
+    AegisError,
+    Conflict,
+    DeadlineExceeded,
+    DiskFull,
+    InvalidArgument,
+    OutcomeUnknown,
+    Overloaded,
+    Unavailable,
+)
+from aegis_replication.state_machine.commands import OPERATIONS_PER_BATCH_MAX
+from aegis_replication.state_machine.message import NO_KEYS, Footprint
+
+PAUSE_SECONDS: Final = 0.002
+PAUSE_SECONDS_MAX: Final = 0.25
+
+IMMEDIATE_RETRIES_MAX: Final = 10
+"""How many retries begin as soon as their keys are reserved. Later ones pause first."""
+
+OWN_WRITE_ATTEMPTS_MAX: Final = 2
+"""How many attempts may write through the client to a key that they have read."""
+
+OWN_WRITE_ADVICE: Final = "write through tx, or through collection.within(tx)"
+
+_TIMEOUTS: Final = (DeadlineExceeded, DiskFull, Overloaded, Unavailable)  # the ways in which a request runs out of time
+
+
+async def conflict_behind(error: Exception, attempt: Attempt) -> Conflict | None:
+    """Return the conflict that may have caused `error` in the aborted `attempt`; None if its reads were current.
+
+    This is the one rule for all exceptions, whoever has raised them. If the cluster can't tell, its error is raised.
+    """
+    if isinstance(error, Conflict):
+        return error
+    if isinstance(error, _TIMEOUTS) and not _has_time(attempt):  # the check would only time out as well
+        return None
+    try:
+        await attempt.validate()
+    except Conflict as conflict:
+        conflict.__cause__ = error
+        return conflict
+    return None
+
+
+def _has_time(attempt: Attempt) -> bool:
+    """Return whether the timeout of a transaction has yet to end. Without one, each request has used up its own."""
+    return attempt.deadline is not None and attempt.deadline > loop_time() + 0.001  # timers may fire a little early
+
+
+class Retries:
+    """What a transaction keeps from one attempt to the next."""
+
+    def __init__(self, random: Random) -> None:
+        self._random = random
+        self._failures = 0
+        self._conflict: Conflict | None = None  # the last one
+        self._ticket: Ticket | None = None  # the transaction's place in the leaders' queues
+        self._bypassed_keys: list[bytes] = []  # the `bypassed_key` of each attempt that has one
+
+    async def next_attempt(self, failed: Attempt, error: Exception) -> Attempt:
+        """Return the attempt that follows `failed`, or raise the error that ends the transaction."""
+        if failed.bypassed_key is not None:
+            self._bypassed_keys.append(failed.bypassed_key)
+        if self._conflict is not None and isinstance(error, DeadlineExceeded | Unavailable | OutcomeUnknown):
+            error.extend(f" (attempt {self._failures + 1}, after a conflict on key {self._conflict.key[:60]!r})")
+        try:
+            conflict = await self._require_conflict(failed, error)
+            self._failures += 1
+            if isinstance(conflict, LeaderChanged):
+                attempt = self._after_leader_change(failed)
+            else:
+                attempt = await self._after_conflict(failed, conflict)
+        except AegisError as final:
+            if self._bypassed_keys:
+                key = self._bypassed_keys[-1][:60]
+                final.extend(
+                    ". That concerns only the transaction: the function's writes through the client remain, such as "
+                    f"that of key {key!r}"
+                )
+            raise
+        attempt.process, failed.successor = failed.process, attempt
+        return attempt
+
+    async def _require_conflict(self, failed: Attempt, error: Exception) -> Conflict:
+        """Return the conflict that calls for another attempt. Raises `error`, or what replaces it, if there is none."""
+        is_own_warning = failed.bypassed_key is not None and isinstance(error, Warning)  # a filter has made it an error
+        if failed.state is not TransactionState.ABORTED or is_interruption(error) or is_own_warning:
+            raise error
+        if len(self._bypassed_keys) >= OWN_WRITE_ATTEMPTS_MAX:
+            failed.release()
+            if not isinstance(error, Conflict):
+                raise error
+            raise InvalidArgument(
+                f"transact: the function aborted {OWN_WRITE_ATTEMPTS_MAX} attempts by writing through the client to a "
+                f"key that they had read: {OWN_WRITE_ADVICE}"
+            ) from None
+        if (conflict := await conflict_behind(error, failed)) is None:
+            raise error
+        return conflict
+
+    def _after_leader_change(self, failed: Attempt) -> Attempt:
+        """Return an attempt with confirmed reads, even after the deadline.
+
+        A reservation would make a reader wait for writers, and the retry's validation would need a write.
+        """
+        failed.confirmation.is_deferred = False
+        attempt = Attempt(failed.requests, failed.seconds, failed)
+        attempt.confirmation.repeated = failed.read.keys()
+        return attempt
+
+    async def _after_conflict(self, failed: Attempt, conflict: Conflict) -> Attempt:
+        """Return an attempt for which the keys are reserved, if possible. Raises `conflict` if the time runs out."""
+        self._conflict = conflict
+        if self._failures > IMMEDIATE_RETRIES_MAX:  # reservations don't help, as when the function raises Conflict
+            failed.release()
+            await self._pause(failed, self._failures - IMMEDIATE_RETRIES_MAX, conflict)
+        is_reserved = await self._reserve(failed)
+        if not is_reserved:
+            await self._pause(failed, self._failures, conflict)
+        attempt = Attempt(failed.requests, failed.seconds, failed)
+        attempt.ticket = self._ticket
+        # An attempt whose own code changes a key before reading it would fail after every read-ahead.
+        if is_reserved and self._ticket is not None and not failed.has_read_ahead:
+            attempt.ahead = ReadAhead(self._ticket.values, failed.read)
+        return attempt
+
+    async def _pause(self, failed: Attempt, failures: int, conflict: Conflict) -> None:
+        """Sleep for a random time that grows with `failures`. Raises `conflict` if that would pass the deadline."""
+        failed.time_left()  # starts the timeout if the attempt has sent no request
+        pause = min(PAUSE_SECONDS * 2.0 ** min(failures, 10), PAUSE_SECONDS_MAX) * self._random.random()
+        if failed.deadline is not None and failed.deadline <= loop_time() + pause:
+            raise conflict
+        await asyncio.sleep(pause)
+
+    async def _reserve(self, failed: Attempt) -> bool:
+        """Wait until the keys of `failed` are reserved. Return False on timeout, or if that is impossible."""
+        keyspace = failed.requests.keyspace
+        if keyspace is None or failed.begun_at is None:
+            return False
+        if failed.deadline is not None and failed.deadline <= loop_time():
+            failed.release()
+            return False
+        ticket = self._ticket = self._ticket or Ticket()
+        ticket.keys = _keys_to_reserve(failed, ticket.keys)
+        work_seconds = (failed.submitted_at or loop_time()) - failed.begun_at
+        return await keyspace.reserve(ticket, ticket.keys, work_seconds, failed.time_left())
+
+
+def _keys_to_reserve(attempt: Attempt, reserved: Footprint) -> Footprint:
+    """Return what `attempt` has accessed, together with what was `reserved` for it unless that is too much."""
+    # The next commit record has another key, but this one queues the retry behind a scan that covers both.
+    written = (*attempt.written, *(attempt.enlistment.written if attempt.enlistment else ()))
+    own: tuple[Collection[Any], ...] = (attempt.read, written, attempt.ranges.scanned, attempt.ranges.cleared)
+    earlier = astuple(reserved)
+    if sum(map(len, own + earlier)) > OPERATIONS_PER_BATCH_MAX:
+        earlier = astuple(NO_KEYS)
+    return Footprint(*[tuple(dict.fromkeys([*old, *new])) for old, new in zip(earlier, own, strict=True)])

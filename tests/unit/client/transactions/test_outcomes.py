@@ -1,0 +1,110 @@
+"""Tests of the one rule for what `transact` passes on after outdated reads."""
+
+import asyncio
+import signal
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import Context
+from functools import partial
+
+import pytest
+
+import aegis_replication as aegis
+from aegis_replication import sync
+
+ERRORS = [SystemExit, TimeoutError, StopIteration, LookupError, aegis.Unavailable, aegis.InvalidArgument]
+
+
+@pytest.fixture(scope="module")
+def db():
+    with sync.open() as database, ThreadPoolExecutor(1) as other:
+        database.put_elsewhere = lambda key, value: other.submit(database.put, key, value).result()
+        yield database
+
+
+def run_with_torn_reads(db, act):
+    """Return the number of runs of a function that calls `act(tx)` after two reads that a write has torn apart."""
+
+    def work(tx):
+        runs.append(tx.get("a"))
+        if len(runs) == 1:
+            db.put_elsewhere("a", "new")
+            tx.get("b")
+            act(tx)
+
+    runs = []
+    db.transact(work)
+    return len(runs)
+
+
+def fail(kind, *_):
+    raise kind("own")
+
+
+@pytest.mark.parametrize("kind", ERRORS)
+def test_exception_after_outdated_reads_runs_the_function_again(db, kind):
+    assert run_with_torn_reads(db, partial(fail, kind)) == 2
+
+
+@pytest.mark.parametrize(
+    "act",
+    [
+        lambda tx: tx.put("c", "", ttl=-40),
+        lambda tx: tx.put("c", b"x" * 1_500_000),
+        lambda tx: tx.put("c", "", lease=12345),
+    ],
+    ids=["ttl", "size", "lease"],
+)
+def test_bad_argument_after_outdated_reads_runs_the_function_again(db, act):
+    assert run_with_torn_reads(db, act) == 2
+
+
+@pytest.mark.parametrize("kind", ERRORS)
+def test_exception_after_current_reads_is_raised_unchanged(db, kind):
+    def work(tx):
+        runs.append(tx.get_many(["a", "b"]))
+        raise error
+
+    runs, error = [], kind("own")
+
+    with pytest.raises(kind) as raised:
+        db.transact(work)
+
+    assert (raised.value, len(runs)) == (error, 1)
+    assert db.put("a", "the loop still runs")
+
+
+def test_keyboard_interrupt_is_never_retried(db):
+    with pytest.raises(KeyboardInterrupt):
+        run_with_torn_reads(db, partial(fail, KeyboardInterrupt))
+
+
+@pytest.mark.parametrize(
+    ("handler", "kind"),
+    [
+        (lambda number, frame: sys.exit(0), SystemExit),
+        (lambda *_: fail(TimeoutError), TimeoutError),
+        (partial(fail, RuntimeError), RuntimeError),
+    ],
+)
+def test_exception_of_a_signal_handler_is_never_retried(db, handler, kind):
+    previous = signal.signal(signal.SIGUSR1, handler)
+    try:
+        with pytest.raises(kind):
+            run_with_torn_reads(db, lambda tx: signal.raise_signal(signal.SIGUSR1))
+    finally:
+        signal.signal(signal.SIGUSR1, previous)
+
+
+async def test_exit_of_an_async_function_is_checked_like_any_exception():
+    async def work(tx):
+        runs.append(await tx.get("a"))
+        if len(runs) == 1:
+            await asyncio.create_task(database.put("a", "new"), context=Context())
+        await tx.get("b")
+        sys.exit(len(runs))
+
+    runs = []
+    async with aegis.open() as database:
+        with pytest.raises(SystemExit, match="2"):
+            await database.transact(work)
