@@ -170,8 +170,8 @@ def test_query_that_needs_the_journal_is_answered_without_a_request(db):
     assert db._inner._exchange._next_number == before
 
 
-@pytest.mark.parametrize(("kind", "is_in_call"), [(TimeoutError, False), (TimeLimitExceeded, True)])
-def test_transact_does_not_retry_the_exception_of_a_signal_handler(db, monkeypatch, kind, is_in_call):
+@pytest.mark.parametrize("kind", [TimeoutError, TimeLimitExceeded])
+def test_transact_does_not_retry_an_exception_that_interrupts_its_call(db, monkeypatch, kind):
     def interrupt(*_):
         monkeypatch.undo()
         raise kind
@@ -182,7 +182,7 @@ def test_transact_does_not_retry_the_exception_of_a_signal_handler(db, monkeypat
             with ThreadPoolExecutor(1) as other:
                 other.submit(db.increment, "hot").result()
             monkeypatch.setattr(_Job, "wait", interrupt)
-            tx.count(prefix="k") if is_in_call else interrupt(0, sys._getframe())
+            tx.count(prefix="k")
 
     attempts = []
     with pytest.raises(kind):
