@@ -2,8 +2,9 @@
 
     python -m tests.support.embedded_member DIRECTORY FIRST_CLIENT_NUMBER OPTIONS_OF_OPEN_AS_JSON MUTANT
 
-It reports each call as an Event. SIGUSR1 blocks the node's event loop while the other threads go on, and SIGUSR2 ends
-that. The program exits when its standard input is closed.
+It reports each call as an Event. SIGUSR1 blocks the node's event loop while the other threads go on, if they can read
+locally at that moment, and is answered with a Stall. SIGUSR2 ends the stall. The program exits when its standard input
+is closed.
 """
 
 import contextlib
@@ -20,8 +21,10 @@ from typing import Any
 import msgspec
 
 from aegis_replication import sync
+from aegis_replication._base.clock import now_ms
 from aegis_replication._base.loop_thread import LoopThread, background_thread
 from aegis_replication._core.replica.replica import Replica
+from aegis_replication._server.node import Node
 from aegis_replication._tools.verify.history import History, Record
 from aegis_replication._tools.verify.register import RegisterClient
 from aegis_replication._tools.verify.workers import emit_event
@@ -31,11 +34,17 @@ THREADS = 3  # the first only reads, so that it never waits for a write
 PAUSE_SECONDS_MAX = 0.004
 
 
-class Event(msgspec.Struct, frozen=True):
+class Event(msgspec.Struct, frozen=True, tag=True):
     """A call that has ended, or a write that is about to begin, with an unknown outcome."""
 
     record: Record
     is_local: bool = False  # whether it was answered on the calling thread
+
+
+class Stall(msgspec.Struct, frozen=True, tag=True):
+    """The answer to SIGUSR1."""
+
+    has_begun: bool
 
 
 class Caller(RegisterClient):
@@ -94,13 +103,22 @@ def ignore_the_end_of_leases() -> None:
     Replica.readable_until_ms = lambda *args: math.inf if until_ms(*args) > 0 else -math.inf
 
 
+def can_read_locally(node: Node) -> bool:
+    """Return whether the node's present state answers linearizable reads of keys on other threads."""
+    replicas = [each for each in node.engine.replicas.values() if each.key_services is not None]
+    return node.last_turn is not None and any(each.readable_until_ms(None) > now_ms() for each in replicas)
+
+
 def main(directory: str, first_number: str, options: str, mutant: str) -> None:
     def start_thread(offset: int) -> None:
         threading.Thread(target=keep_calling, args=(db, int(first_number) + offset, offset == 0), daemon=True).start()
 
     def block_loop() -> None:
-        start_thread(0)  # the first reader may be waiting for the loop
-        may_run.wait()
+        stall = Stall(has_begun=can_read_locally(node))
+        emit_event(stall)
+        if stall.has_begun:
+            start_thread(0)  # the first reader may be waiting for the loop
+            may_run.wait()
 
     def on_stall_signal(*_: object) -> None:
         may_run.clear()
@@ -113,6 +131,7 @@ def main(directory: str, first_number: str, options: str, mutant: str) -> None:
     signal.signal(signal.SIGUSR1, on_stall_signal)
     signal.signal(signal.SIGUSR2, lambda *_: may_run.set())
     db = sync.open(directory, **json.loads(options)).start()
+    node = db.node
     db.set_lease(True)
     for offset in range(THREADS):
         start_thread(offset)
