@@ -54,6 +54,8 @@ async def add_and_remove_node(servers: Servers, name: str) -> None:
         await servers.db.add_user("root", "admin")
     node = await servers.cluster.add_node()
     await servers.db.put(KEYS[0], name)
+    if servers.shards:  # a decommission that overtakes the move of a replica to the new node does half the work
+        await servers.operator.wait_at_rest()
     await (servers.operator.decommission if servers.shards else servers.operator.remove)(node)
     await servers.discard(node)
 

@@ -6,6 +6,7 @@ import os
 from collections import Counter
 from functools import partial
 from itertools import count, product
+from random import Random
 from types import SimpleNamespace
 
 import pytest
@@ -21,6 +22,7 @@ from tests.support.stored_shards import _quick_disks  # noqa: F401
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 
 REPETITIONS = int(os.environ.get("REPETITIONS", "16"))
+SEED = int(os.environ.get("AGING_SEED", "1"))
 WARM_UP = 10
 COUNTED = 4  # the repetitions before each measurement, of which the cheapest counts
 
@@ -84,6 +86,14 @@ def _aging_quickly(monkeypatch):
     logging.disable()
     yield
     logging.disable(logging.NOTSET)
+
+
+@pytest.fixture(autouse=True)
+def _seeded_clients(monkeypatch):
+    """Seed the clients, whose choices of nodes and pauses decide how much work a repetition is."""
+    print(f"AGING_SEED={SEED}")
+    seeds = Random(SEED)
+    monkeypatch.setattr(f"{PACKAGE}._client.client.Random", lambda: Random(seeds.getrandbits(64)))
 
 
 async def age(operation: Operation, deployment: Deployment, repetitions: int):
