@@ -462,6 +462,20 @@ def test_configuration_stack_drops_superseded_configurations() -> None:
     assert stack.members == {"a", "b", "c"}
 
 
+def test_configuration_stack_reads_only_the_pushed_configuration(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Thesis §4.2.1: a new member catches up on all changes in the log, which must not take quadratic time."""
+    stack, members, read = ConfigurationStack(), Configuration.members.fget, []
+    for index, voters in ((1, "ab"), (4, "bc")):
+        stack.push(EntryId(1, index), make_configuration(voters))
+    newest = make_configuration("cd")
+    monkeypatch.setattr(Configuration, "members", property(lambda each: read.append(each) or members(each)))
+
+    stack.push(EntryId(1, 9), newest)
+
+    assert read == [newest]
+    assert (stack.current, stack.has_several, stack.members) == (newest, True, {"a", "b", "c", "d"})
+
+
 def test_configuration_stack_never_rolls_back_snapshots_configuration() -> None:
     """§7: a snapshot's configuration is committed."""
     stack = ConfigurationStack(EntryId(3, 10), make_configuration("abc"))

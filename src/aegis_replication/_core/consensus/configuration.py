@@ -252,7 +252,9 @@ class ConfigurationStack:
         """Make `configuration`, which was appended as entry `at`, the current one."""
         assert at.index > self.index, f"configuration {at} after one at {self.index}"
         self._held.append((at, configuration))
-        self._refresh()
+        # Not `_refresh`: a replica that catches up pushes all configurations of the log before it applies one.
+        self.current, self.has_several = configuration, True
+        self.members |= configuration.members
 
     def roll_back(self, log: ReplicatedLog) -> bool:
         """Drop the configurations that `log` no longer contains, and return whether there were any."""
