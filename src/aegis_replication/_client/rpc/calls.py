@@ -23,6 +23,7 @@ from aegis_replication._core.protocol.management import (
     SplitShard,
 )
 from aegis_replication._core.protocol.status import StatusReport
+from aegis_replication._core.transactions.commands import Prepare
 from aegis_replication.errors import (
     UNDECODABLE,
     AegisError,
@@ -75,8 +76,8 @@ class Sender:
         """The most recent failure, for the message of a call that times out."""
         raise NotImplementedError
 
-    def on_answered(self, now: float) -> None:
-        """Record that the leader is replying to calls."""
+    def on_answered(self, call: "Call", now: float) -> None:
+        """Record that `call` got an OK reply."""
 
     def on_capacity(self) -> None:
         """Record the success of a call that backpressure had rejected."""
@@ -133,6 +134,17 @@ class Call:
     def is_held(self) -> bool:
         """Whether the leader may hold the request, so that a late reply says nothing about the leader."""
         return type(self.request) is Claim and self.request.wait_ms > 0
+
+    @property
+    def needs_majority(self) -> bool:
+        """Whether an OK reply proves that its node leads: a majority has confirmed it, or has granted it a lease.
+
+        A leader answers all other kinds of requests alone. So it does if a held claim finds no job, or a Prepare
+        meets a lock.
+        """
+        if self.kind == wire.COMMAND:
+            return type(self.request) is not Prepare and not self.is_held
+        return self.kind == wire.QUERY
 
     @property
     def what(self) -> str:

@@ -169,7 +169,9 @@ class DirectCalls:
             return _Attempt(link, started_at, wire.UNKNOWN, b"")
         self._keep(link, channel)
         self._calls_before_channel = CALLS_BEFORE_CHANNEL
-        leader_timeout.add(loop_time() - started_at)
+        leader_timeout.add((now := loop_time()) - started_at)
+        if answer[0] == wire.OK:
+            group.router.on_direct_answer(now)
         return _Attempt(link, started_at, *answer)
 
     def _keep(self, link: Link, channel: Channel) -> None:

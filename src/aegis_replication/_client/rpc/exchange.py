@@ -286,7 +286,6 @@ class Exchange:
         calls = self.calls
         link.received_at = now = self.loop.time()
         link.keepalive_sent_at = None
-        answered: Sender | None = None
         for packet in packets:
             number, status, body = wire.decode_reply(packet)
             call = calls.get(number)
@@ -303,9 +302,7 @@ class Exchange:
                 self.on_refusal(call, link, status, body)
                 continue
             if sender is not None:
-                if sender is not answered:
-                    answered = sender
-                    sender.on_answered(now)
+                sender.on_answered(call, now)
                 if call.backpressure is not None:
                     sender.on_capacity()
             del calls[number]

@@ -2,9 +2,13 @@
 
 If no leader is known, the client follows a node's leader hint, or queries all candidate nodes concurrently.
 
-If the leader is unresponsive, the client queries the other nodes in turn, and moves its calls only when it finds a new
-leader. Connections to a suspended or partitioned machine stay open, so the keepalive would expire only long after the
-election. Switching is safe: late replies to rerouted calls are ignored, and sessions deduplicate resent writes.
+Only a reply that needed a majority of this group proves that a node still leads it (`Call.needs_majority`). A leader
+that was cut off may go on answering other requests, and its node may serve other groups over the same connection.
+
+If a reply is overdue and no proof arrives, the client queries the other nodes in turn. If all replies arrive but none
+is a proof, it queries them once in a while. It moves its calls only when it finds a leader of a later term. Connections
+to a suspended or partitioned machine stay open, so the keepalive would expire only long after the election. Switching
+is safe: late replies to rerouted calls are ignored, and sessions deduplicate resent writes.
 """
 
 import asyncio
@@ -14,7 +18,7 @@ from math import inf
 from random import Random
 from typing import Final
 
-from aegis_replication._client.rpc.calls import Declined, Sender, decode_leader_hint
+from aegis_replication._client.rpc.calls import Call, Declined, Sender, decode_leader_hint
 from aegis_replication._client.rpc.exchange import ASK_SECONDS, Exchange
 from aegis_replication._client.rpc.links import Link, ignore_error
 from aegis_replication._client.rpc.locators import ADDRESS_REFRESH_SECONDS, LeaderClaim, Locator
@@ -27,6 +31,7 @@ ANSWER_FIRST_SECONDS: Final = 0.05  # initial wait for the other nodes, once one
 SUCCESSOR_FIRST_SECONDS: Final = 0.02  # initial interval between probes for a new leader
 SUCCESSOR_GROWTH: Final = 1.15  # growth factor of that interval
 SUCCESSOR_MAX_SECONDS: Final = 0.5
+UNPROVEN_SECONDS: Final = 1.0  # of replies without a proof, after which the other nodes are asked once
 
 
 class Leadership:
@@ -48,6 +53,8 @@ class Leadership:
         self.leader: Link | None = None  # None: to be found
         self.on_found: Callable[[], None] | None = None  # called when `leader` has been set to a link
         self._term = 0  # as reported by the leader; 0: unknown
+        self._proven_at = -inf  # when `leader` was found, or last gave a proof
+        self._unproven_since = inf  # the start of the first call that it has answered since then
         self.leader_timeout = LeaderTimeout()
         self.last_error = "no node has answered yet"  # included in timeout errors
         self._hint: str | None = None  # the leader's address, according to another node
@@ -96,6 +103,7 @@ class Leadership:
             self._is_unreachable, self.last_error = False, f"{link.address} was slow to answer"
         self.leader, self._term = link, term
         self.leader_timeout.timed_call = 0
+        self.on_proof(self._exchange.loop.time())
         if self.on_found is not None:
             self.on_found()
         return True
@@ -180,7 +188,20 @@ class Leadership:
         self.last_error = "; ".join([*said[:1], *map(str, errors.values())]) or self.last_error
         self._is_unreachable = False
 
-    # --- while the leader is silent ---
+    # --- while the leader may have been replaced ---
+
+    def on_proof(self, now: float) -> None:
+        """Record that the leader has proved its leadership. Any thread may call this: a lost update is harmless."""
+        self._proven_at, self._unproven_since = now, inf
+
+    def on_unproven_reply(self, call: Call, now: float) -> None:
+        """Record a reply that a deposed leader could give too. If there are only such replies, ask the other nodes."""
+        if self._unproven_since == inf:
+            self._unproven_since = max(call.started_at, self._proven_at)
+        if self.leader is not None and now >= self._unproven_since + UNPROVEN_SECONDS:
+            self._unproven_since = now
+            for address in self._others(self.leader):
+                self._exchange.spawn(self._ask_for_successor(address, self.leader))
 
     def monitor(self) -> None:
         """Monitor the leader while calls are pending, and look for a successor if it is unresponsive."""
@@ -201,14 +222,14 @@ class Leadership:
         self._timer = self._exchange.loop.call_at(due, self._check)
 
     def _check(self) -> None:
-        """Start the search for a successor if a reply from the leader is overdue."""
+        """Start the search for a successor if a reply is overdue, and the leader has given no proof meanwhile."""
         exchange, leader, leader_timeout = self._exchange, self.leader, self.leader_timeout
         if leader_timeout.timed_call not in exchange.calls:
             leader_timeout.timed_call = 0  # the call has ended without an answer
         now = exchange.loop.time()
-        if exchange.calls and leader is not None and now < leader.received_at + leader_timeout.seconds:
+        if exchange.calls and leader is not None and now < self._proven_at + leader_timeout.seconds:
             self._refresh_addresses_if_due(leader, now)
-            self._check_at(leader.received_at + leader_timeout.seconds)  # spares a walk through all calls
+            self._check_at(self._proven_at + leader_timeout.seconds)  # spares a walk through all calls
             return
         if not exchange.has_calls(self._sender):
             self.is_monitoring = False
@@ -216,7 +237,7 @@ class Leadership:
         due = now + LEADER_TIMEOUT_MIN_SECONDS
         if leader is not None and (oldest := exchange.oldest_call(leader, self._sender)) is not None:
             self._refresh_addresses_if_due(leader, now)
-            due = max(leader.received_at, oldest.started_at) + leader_timeout.seconds
+            due = max(self._proven_at, oldest.started_at) + leader_timeout.seconds
             if due <= now:
                 due = now + leader_timeout.seconds
                 if self._successor_search is None or self._successor_search.done():
@@ -224,42 +245,33 @@ class Leadership:
         self._check_at(due)
 
     async def _find_successor(self, leader: Link) -> None:
-        """Probe the other nodes in turn, until a new leader is found or `leader` responds."""
-        exchange, received_at = self._exchange, leader.received_at
+        """Probe the other nodes in turn, until `leader` is replaced, gives a proof, or has answered all calls."""
+        exchange, proven_at = self._exchange, self._proven_at
         self._locator.on_not_found()
-        others = [address for address in self._locator.candidates(0) if address != leader.address]
+        others = self._others(leader)
         self._random.shuffle(others)
         pause = SUCCESSOR_FIRST_SECONDS
-        found: asyncio.Future[tuple[Link, int]] = exchange.loop.create_future()
         asking: set[asyncio.Task[None]] = set()
         try:
             for address in cycle(others):
-                task = exchange.spawn(self._ask_for_successor(address, leader, found))
+                task = exchange.spawn(self._ask_for_successor(address, leader))
                 asking.add(task)
                 task.add_done_callback(asking.discard)
-                await asyncio.wait({found}, timeout=pause)
-                if leader.received_at != received_at or exchange.oldest_call(leader, self._sender) is None:
-                    return
-                if found.done():
-                    self._follow(leader, *found.result())
+                await asyncio.sleep(pause)
+                if self._proven_at != proven_at or exchange.oldest_call(leader, self._sender) is None:
                     return
                 pause = min(SUCCESSOR_MAX_SECONDS, pause * SUCCESSOR_GROWTH)
         finally:
             for task in asking:
                 task.cancel()
 
-    def _follow(self, leader: Link, successor: Link, term: int) -> None:
-        """Adopt `successor` as the leader, unless `leader` has already been replaced."""
-        self._term = term
-        if self.leader is leader and self._exchange.links.has(successor):
-            self.last_error = f"{leader.address} was unresponsive, and {successor.address} is the leader"
-            self.leader = successor
-            self._on_successor(leader, successor)
-            if self.on_found is not None:
-                self.on_found()
+    def _others(self, leader: Link) -> list[str]:
+        """Return the addresses of the nodes that may have replaced `leader`."""
+        return [address for address in self._locator.candidates(0) if address != leader.address]
 
-    async def _ask_for_successor(self, address: str, leader: Link, found: "asyncio.Future[tuple[Link, int]]") -> None:
-        """Set `found` if the node at `address` leads, or names a leader, in a later term than that of `leader`."""
+    async def _ask_for_successor(self, address: str, leader: Link) -> None:
+        """Follow the node at `address`, or the leader that it names, if its term is later than that of `leader`."""
+        proven_at = self._proven_at
         try:
             link, claim = await self._locator.ask(address)
             if not claim.is_leader:
@@ -268,8 +280,20 @@ class Leadership:
                 link = await self._exchange.links.get(claim.leader_address, ASK_SECONDS)
         except AegisError:
             return  # it can't be asked; the next one can
-        if claim.term > self._term and link is not leader and not found.done():
-            found.set_result((link, claim.term))
+        is_still_doubted = self.leader is leader and self._proven_at == proven_at
+        if is_still_doubted and claim.term > self._term and link is not leader and self._exchange.links.has(link):
+            self._follow(leader, link, claim.term)
+
+    def _follow(self, leader: Link, successor: Link, term: int) -> None:
+        """Replace `leader` with `successor`, and end the search."""
+        self.last_error = f"{leader.address} was unresponsive, and {successor.address} is the leader"
+        self.leader, self._term = successor, term
+        self.on_proof(self._exchange.loop.time())
+        if self._successor_search is not None:
+            self._successor_search.cancel()
+        self._on_successor(leader, successor)
+        if self.on_found is not None:
+            self.on_found()
 
     # --- other nodes ---
 

@@ -108,11 +108,19 @@ class Router(Sender):
 
     # --- replies ---
 
-    def on_answered(self, now: float) -> None:
-        """Reset the backoff, unless there was backpressure recently."""
+    def on_answered(self, call: Call, now: float) -> None:
+        """Record what the reply proves, and reset the backoff unless there was backpressure recently."""
+        if call.needs_majority:
+            self._leadership.on_proof(now)
+        else:
+            self._leadership.on_unproven_reply(call, now)
         self._leadership.hints_followed = 0
         if now >= self._backpressure_until:
             self._failures = 0
+
+    def on_direct_answer(self, now: float) -> None:
+        """Record the OK reply to a write or linearizable read that bypassed the loop. Runs on the caller's thread."""
+        self._leadership.on_proof(now)
 
     def on_capacity(self) -> None:
         """Send all queued calls, because a call that backpressure had rejected has succeeded."""
@@ -145,6 +153,7 @@ class Router(Sender):
             self._abandon_leader(link)
         else:  # OVERLOADED, DROPPED, REFUSED, DISK_FULL: it had no effect, and may have one a moment later
             self._leadership.last_error = f"{link.address}: {wire.reply_text(body)}"
+            self._leadership.on_unproven_reply(call, link.received_at)
             call.backpressure = backpressure_error(status, body)
             if call.backpressure is not None:
                 self._backpressure_until = link.received_at + BACKPRESSURE_SECONDS
