@@ -63,10 +63,23 @@ class ConfigError(AegisError, ValueError):
 
 
 class LimitExceeded(InvalidArgument):
-    """A key, value, batch or request exceeds its size limit. The call had no effect."""
+    """A key, value, batch or request exceeds its size limit. The call had no effect.
 
-    def __init__(self, what: str, size: int, limit: int, unit: str = "bytes") -> None:
-        super().__init__(f"{what} has {size:,} {unit}, the limit is {limit:,}: send less at a time")
+    The message names the key, if there is one, and the setting that raises the limit, or else another remedy.
+    """
+
+    def __init__(
+        self,
+        what: str,
+        size: int,
+        limit: int,
+        unit: str = "bytes",
+        *,
+        key: bytes | str | None = None,
+        remedy: str = "send less at a time",
+    ) -> None:
+        where = "" if key is None else f" (key {key[:60]!r})"
+        super().__init__(f"{what} has {size:,} {unit}, the limit is {limit:,}{where}: {remedy}")
         self.what, self.size, self.limit, self.unit = what, size, limit, unit
 
 

@@ -31,6 +31,13 @@ def incremented(text: bytes, by: int) -> int | None:
     return total if total is not None and INTEGER_LOWEST <= total <= INTEGER_HIGHEST else None
 
 
+def remedy_for_size(needed_bytes: int, otherwise: str) -> str:
+    """Return the advice for data that needs the setting `value_bytes` to be `needed_bytes`. It may be too high."""
+    if needed_bytes > VALUE_BYTES_HIGHEST:
+        return f"{otherwise}; even the highest value_bytes, {VALUE_BYTES_HIGHEST:,}, is too low"
+    return f"raise the setting value_bytes to at least {needed_bytes:,}, or {otherwise}"
+
+
 class KeyValueLimits(msgspec.Struct, frozen=True):
     """The maximum sizes of keys and values. If nodes differ, the leader's limits apply."""
 
@@ -45,6 +52,7 @@ class KeyValueLimits(msgspec.Struct, frozen=True):
     def check(self, key: bytes, value: bytes | None = None) -> None:
         """Raise LimitExceeded if `key` or `value` is too large."""
         if len(key) > self.key_bytes:
-            raise LimitExceeded("a key", len(key), self.key_bytes)
+            raise LimitExceeded("a key", len(key), self.key_bytes, key=key, remedy="use a shorter key, such as a hash")
         if value is not None and len(value) > self.value_bytes:
-            raise LimitExceeded("a value", len(value), self.value_bytes)
+            remedy = remedy_for_size(len(value), "split the value over several keys")
+            raise LimitExceeded("a value", len(value), self.value_bytes, key=key, remedy=remedy)

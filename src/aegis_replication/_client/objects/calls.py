@@ -16,7 +16,7 @@ from aegis_replication._client.rpc.interruptions import unknown_if_interrupted
 from aegis_replication._client.rpc.links import Link
 from aegis_replication._client.rpc.session import Session
 from aegis_replication._client.rpc.timeouts import failover_seconds
-from aegis_replication._core.objects.requests import WINDOW, Answer, Changing, Open, Reading, Update, Wait
+from aegis_replication._core.objects.requests import WINDOW, Answer, Changing, Import, Open, Query, Reading, Update, Wait
 from aegis_replication._core.objects.version_vectors import Versions, advance
 from aegis_replication._core.protocol import wire
 from aegis_replication.errors import (
@@ -26,6 +26,7 @@ from aegis_replication.errors import (
     DiskFull,
     IncompatibleVersion,
     InvalidArgument,
+    LimitExceeded,
     NodeBehind,
     NodeFailed,
     NotEnoughNodes,
@@ -43,6 +44,14 @@ _REPLY_SECONDS: Final = 0.1  # reserved for the reply that names the missing mem
 
 _ERRORS: Final = {wire.BEHIND: NodeBehind, wire.DISK_FULL: DiskFull, wire.OVERLOADED: Overloaded}
 _DEDUPLICATED_REFUSALS: Final = (wire.BEHIND, wire.DISK_FULL, wire.DROPPED)  # they hold for all copies of an update
+_REMEDIES: Final = {  # by the request, and the unit of the limit that it exceeds
+    (Update, "bytes"): "remove elements, or spread them over several objects",
+    (Update, "objects"): "delete the objects that are no longer needed",
+    (Update, "steps"): "nest the maps less deeply",
+    (Query, "steps"): "nest the maps less deeply",
+    (Query, "bytes"): "read only a part of it, or spread its elements over several objects",
+    (Import, "bytes"): "delete objects at the source, and export again",
+}
 _ANSWER: Final = msgspec.msgpack.Decoder(Answer)
 
 
@@ -245,6 +254,8 @@ class ObjectCalls:
             return _ANSWER.decode(reply)
         except UNDECODABLE as error:
             raise ProtocolError(f"{what}: malformed reply from {link.address}: {error}") from None
+        except LimitExceeded as error:
+            raise _with_remedy(error, request) from None
         except DeadlineExceeded:
             if seconds >= ANSWER_SECONDS and link.received_at <= sent_at:
                 exchange.links.drop(link, f"{link.address} didn't respond for {seconds:.1f} s")
@@ -308,6 +319,12 @@ class ObjectCalls:
                 break
         self._fail_over(link.address)
         raise OutcomeUnknown(what, why) from cause
+
+
+def _with_remedy(error: LimitExceeded, request: Changing | Reading) -> LimitExceeded:
+    """Return a node's `error` with a remedy, for which its reply has no room. No setting raises these limits."""
+    remedy = _REMEDIES.get((type(request), error.unit))
+    return LimitExceeded(error.what, error.size, error.limit, error.unit, remedy=remedy) if remedy else error
 
 
 def _seconds_left(deadline: float, seconds_max: float) -> float:

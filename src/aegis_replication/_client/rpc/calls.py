@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from math import ceil
 from typing import Any, Final, TypeAlias, get_args
 
 import msgspec
@@ -32,6 +33,7 @@ from aegis_replication.errors import (
     Compacted,
     DeadlineExceeded,
     DiskFull,
+    InvalidArgument,
     InvalidCommand,
     LeaseLost,
     LimitExceeded,
@@ -47,6 +49,7 @@ from aegis_replication.errors import (
 from aegis_replication.state_machine._instances.messages import DeleteInstance, QueryInstance
 from aegis_replication.state_machine._queue_layout import Claim
 from aegis_replication.state_machine.commands import SESSION_BYTES, DeleteRange, Get, Operation, encode_command, keys_of
+from aegis_replication.state_machine.limits import KeyValueLimits, remedy_for_size
 from aegis_replication.state_machine.message import Message
 from aegis_replication.transport.addresses import is_unreachable
 
@@ -284,6 +287,26 @@ def explain_old_node(error: AegisError, request: object, hello: wire.Hello, *, i
             f"one, upgrade all nodes ({error})"
         )
     return error
+
+
+def explain_limit(error: LimitExceeded, call: Call, limits: wire.Limits) -> LimitExceeded:
+    """Return the error of a call that exceeds a node's `limits`, with the key and the remedy where they are known.
+
+    A node's reply has room for neither, so the client repeats the node's check. That also finds a value which has
+    exceeded the limit of a whole request first.
+    """
+    if isinstance(call.request, Message):
+        try:
+            call.request.validate(KeyValueLimits(limits.key_bytes, limits.value_bytes))
+        except LimitExceeded as exact:
+            return exact
+        except (InvalidArgument, TypeError):
+            pass  # the request has another fault, too
+    if error.limit != limits.request_bytes:
+        return error
+    name = call.name or (call.request if isinstance(call.request, str) else error.what)
+    remedy = remedy_for_size(ceil(error.size / 2), "send less at a time")  # a request may have twice `value_bytes`
+    return LimitExceeded(name, error.size, error.limit, remedy=remedy)
 
 
 def backpressure_error(status: int, body: bytes) -> AegisError | None:

@@ -22,6 +22,7 @@ from aegis_replication._client.rpc.calls import (
     Declined,
     Refusal,
     Sender,
+    explain_limit,
     explain_old_node,
     final_error,
     no_reply_error,
@@ -184,7 +185,7 @@ class Exchange:
             link.connection.send(wire.encode_request(call.kind, group, call.number, body))
         except LimitExceeded as error:
             call.link = None
-            self.fail(call, refusal_error(call, error))
+            self.fail(call, refusal_error(call, explain_limit(error, call, link.connection.hello.limits)))
 
     async def ask(
         self,
@@ -320,6 +321,8 @@ class Exchange:
         if error is not None and status == wire.INVALID:
             is_read = call.kind in (wire.QUERY, wire.READ)
             error = explain_old_node(error, call.request, link.connection.hello, is_read=is_read)
+        elif isinstance(error, LimitExceeded):
+            error = explain_limit(error, call, link.connection.hello.limits)
         elif status == wire.OUTDATED and not self.links.is_sharded:
             error = ProtocolError(f"{call.what}: a node has reported a split, but the cluster has no shards")
         call.link = None

@@ -152,7 +152,8 @@ def _decode_call(encoded: bytes) -> Call:
 def _check_size(encoded: bytes) -> None:
     """Raise LimitExceeded for a call that is too large."""
     if len(encoded) > CALL_BYTES_MAX:
-        raise LimitExceeded("a call of an object", len(encoded), CALL_BYTES_MAX)
+        remedy = "give fewer elements in one call, or store a large value under a key and add that key"
+        raise LimitExceeded("a call of an object", len(encoded), CALL_BYTES_MAX, remedy=remedy)
 
 
 def prepare(root: Replica, call: Call) -> Iterator[int]:

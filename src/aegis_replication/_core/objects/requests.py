@@ -104,4 +104,4 @@ def check_name(name: object) -> None:
     if not isinstance(name, str) or not name or not is_unicode(name):
         raise InvalidArgument(f"object name {name!r}: give text, such as 'visits'")
     if (size := len(name.encode())) > NAME_BYTES_MAX:
-        raise LimitExceeded("the name of an object", size, NAME_BYTES_MAX)
+        raise LimitExceeded("the name of an object", size, NAME_BYTES_MAX, key=name, remedy="use a shorter name")

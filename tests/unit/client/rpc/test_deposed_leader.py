@@ -10,6 +10,7 @@ import aegis_replication as aegis
 from aegis_replication._client.rpc.leadership import UNPROVEN_SECONDS
 from aegis_replication._client.rpc.levels import UNCONFIRMED
 from aegis_replication._core.protocol import wire
+from aegis_replication.crdt import PNCounter
 from aegis_replication.state_machine.commands import Get
 from tests.support.fake_nodes import FakeCluster
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
@@ -49,7 +50,8 @@ async def busy(db: aegis.Client, work: Work) -> AsyncIterator[None]:
         yield
     finally:
         load.cancel()
-        await asyncio.wait([load])
+        with suppress(asyncio.CancelledError):
+            await load
 
 
 TRAFFIC: dict[str, Work] = {
@@ -60,7 +62,7 @@ TRAFFIC: dict[str, Work] = {
     "stale reads": lambda db, number: db.get("k", consistency="one"),
     "members": lambda db, number: db.members(),
     "status": lambda db, number: db.status(),
-    "objects": lambda db, number: db.counter("c").increment(),
+    "objects": lambda db, number: db.crdt("c", PNCounter).increment(),
 }
 
 

@@ -464,7 +464,7 @@ async def test_invalid_transaction_calls_are_rejected_before_sending(aegis_clust
     large = db.transaction()
     for number in range(3):
         await large.put(str(number), b"v" * 2**20)
-    with pytest.raises(LimitExceeded, match="a transaction has 3,145,"):
+    with pytest.raises(LimitExceeded, match="the transaction's commit has 3,145,"):
         await large.commit()
     with pytest.raises(InvalidArgument, match="wrap it in a list"):
         await db.transaction().get_many("abc")
