@@ -8,6 +8,7 @@ from typing import Final
 
 from aegis_replication._client.client import Client, TcpDialer
 from aegis_replication._client.rpc.tokens import Login
+from aegis_replication._core.consensus.peer_info import NOT_A_MEMBER
 from aegis_replication._core.protocol.admin import MemberList
 from aegis_replication._server.assembly import read_join_token
 from aegis_replication._server.node import Node
@@ -106,7 +107,7 @@ async def find_cluster_to_join(node: Node) -> str:
     hello = node.first_refusal
     if hello is None or node.engine.has_log or not hello.has_log:
         return ""
-    return hello.client_address if hello.refusal.startswith(f"{node.id} is not a member") else ""
+    return hello.client_address if hello.refusal.startswith(node.id + NOT_A_MEMBER) else ""
 
 
 async def _ask_to_join(node: Node, database: Client, *, is_learner: bool) -> None:

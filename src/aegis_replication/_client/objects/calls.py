@@ -10,13 +10,23 @@ import msgspec
 from aegis_replication._base.forks import notice_fork
 from aegis_replication._base.ids import OWN_GROUP, NodeId
 from aegis_replication._client.rpc.address_book import known_addresses
-from aegis_replication._client.rpc.calls import Declined
+from aegis_replication._client.rpc.calls import Declined, call_error, cause_text
 from aegis_replication._client.rpc.exchange import ASK_SECONDS, CALLS_MAX, Exchange
 from aegis_replication._client.rpc.interruptions import unknown_if_interrupted
 from aegis_replication._client.rpc.links import Link
 from aegis_replication._client.rpc.session import Session
 from aegis_replication._client.rpc.timeouts import failover_seconds
-from aegis_replication._core.objects.requests import WINDOW, Answer, Changing, Import, Open, Query, Reading, Update, Wait
+from aegis_replication._core.objects.requests import (
+    WINDOW,
+    Answer,
+    Changing,
+    Import,
+    Open,
+    Query,
+    Reading,
+    Update,
+    Wait,
+)
 from aegis_replication._core.objects.version_vectors import Versions, advance
 from aegis_replication._core.protocol import wire
 from aegis_replication.errors import (
@@ -132,7 +142,7 @@ class ObjectCalls:
             except AegisError as error:
                 if is_read and not missing:
                     raise
-                why = str(error).removeprefix(f"{what}: ")
+                why = cause_text(error)
                 break
             if answer.result is None:
                 self.note(wait.name, wait.kind, answer)
@@ -165,10 +175,10 @@ class ObjectCalls:
                     self.last_node = link.node
                     return answer
                 except Declined as error:
-                    last_error = refusal = _ERRORS.get(error.status, Unavailable)(f"{what}: {error}")
+                    last_error = refusal = call_error(_ERRORS.get(error.status, Unavailable), what, str(error))
                     keeps_node = error.status in (wire.SESSION_EXPIRED, wire.OVERLOADED)
                 except (Unavailable, DeadlineExceeded) as error:
-                    last_error, keeps_node = type(error)(f"{what}: {str(error).removeprefix(f'{what}: ')}"), False
+                    last_error, keeps_node = call_error(type(error), what, cause_text(error)), False
                     self._addresses.pop(node or "", None)
                 except (IncompatibleVersion, Refused, ProtocolError) as error:
                     unusable.add(address)
@@ -181,7 +191,7 @@ class ObjectCalls:
                 failures += 1
                 if not await _pause(failures, deadline):
                     if unusable and (why := exchange.links.cluster_mismatch):
-                        raise Refused(f"{what}: {why}")
+                        raise call_error(Refused, what, why)
                     raise refusal or last_error
         finally:
             self._count -= 1
@@ -253,7 +263,7 @@ class ObjectCalls:
             reply = await exchange.ask(link, kind, OWN_GROUP, body, what, seconds, is_poll=isinstance(request, Wait))
             return _ANSWER.decode(reply)
         except UNDECODABLE as error:
-            raise ProtocolError(f"{what}: malformed reply from {link.address}: {error}") from None
+            raise call_error(ProtocolError, what, f"malformed reply from {link.address}: {error}") from None
         except LimitExceeded as error:
             raise _with_remedy(error, request) from None
         except DeadlineExceeded:
@@ -309,7 +319,7 @@ class ObjectCalls:
                     raise
                 why = str(error)
             except (Unavailable, DeadlineExceeded, NodeFailed, ProtocolError) as error:
-                why = str(error).removeprefix(f"{what}: ")
+                why = cause_text(error)
                 cause = error
             except AegisError as error:
                 if not failures or isinstance(error, InvalidArgument):

@@ -318,6 +318,18 @@ def backpressure_error(status: int, body: bytes) -> AegisError | None:
     return make(wire.reply_text(body)) if make is not None else None
 
 
+def call_error(kind: type[AegisError], what: str, why: str) -> AegisError:
+    """Return an error of the call `what`. It keeps `why` as a field, for `cause_text`."""
+    error = kind(f"{what}: {why}")
+    vars(error)["why"] = why
+    return error
+
+
+def cause_text(error: AegisError) -> str:
+    """Return why a call has failed, without the call's name, for the message of another error about that call."""
+    return getattr(error, "why", "") or str(error)
+
+
 def no_reply_error(call: Call, why: str) -> AegisError:
     """Return the error of a call that got no reply: OutcomeUnknown if it may have been applied."""
     if call.is_mutating and (call.may_have_applied or call.link is not None):
@@ -325,11 +337,11 @@ def no_reply_error(call: Call, why: str) -> AegisError:
             why = f"{why}; {call.sender.last_error}"
         return OutcomeUnknown(call.what, why)
     if call.link is not None:
-        return DeadlineExceeded(f"{call.what}: {call.link.address} didn't respond: {why}")
+        return call_error(DeadlineExceeded, call.what, f"{call.link.address} didn't respond: {why}")
     if call.backpressure is not None:
-        return type(call.backpressure)(f"{call.what}: {why}; {call.backpressure}")
+        return call_error(type(call.backpressure), call.what, f"{why}; {call.backpressure}")
     assert call.sender is not None, f"{call.what} has neither a link nor a sender"
-    return Unavailable(f"{call.what}: {why}; {call.sender.last_error}")
+    return call_error(Unavailable, call.what, f"{why}; {call.sender.last_error}")
 
 
 REFUSED_BEFORE_LOGGING: Final = (wire.INVALID, wire.LIMIT_EXCEEDED, wire.UNAUTHENTICATED, wire.DENIED)

@@ -5,7 +5,7 @@ from random import Random
 from typing import Final
 
 from aegis_replication._base.ids import GroupId, NodeId
-from aegis_replication._client.rpc.calls import Declined, ShardSplit
+from aegis_replication._client.rpc.calls import Declined, ShardSplit, cause_text
 from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.locators import Locator
 from aegis_replication._client.rpc.timeouts import failover_seconds
@@ -85,7 +85,7 @@ class Replicas:
                     raise ShardSplit(what, locator.group, deadline) from None
                 last_error = f"{address} {_REFUSALS[error.status]}" if error.status in _REFUSALS else str(error)
             except (Unavailable, DeadlineExceeded) as error:
-                last_error = str(error).removeprefix(f"{what}: ")
+                last_error = cause_text(error)
                 if link is not None and isinstance(error, DeadlineExceeded):
                     exchange.probe(link)
             self._fail_over(locator, address, failures)

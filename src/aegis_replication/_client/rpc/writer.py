@@ -11,7 +11,7 @@ import msgspec
 
 from aegis_replication._base.ids import SessionId
 from aegis_replication._client.arguments import TIMEOUT_SECONDS, seconds_of
-from aegis_replication._client.rpc.calls import OPEN_SESSION, Call, ForeignSession, ShardSplit
+from aegis_replication._client.rpc.calls import OPEN_SESSION, Call, ForeignSession, ShardSplit, cause_text
 from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.interruptions import WHY, known_outcome
 from aegis_replication._client.rpc.links import ignore_error
@@ -261,7 +261,7 @@ class UnknownWrite:
         except (NotAnInteger, ShardSplit):
             return Settled(False)
         except AegisError as error:
-            raise OutcomeUnknown(self._what, error.why if isinstance(error, OutcomeUnknown) else str(error)) from None
+            raise OutcomeUnknown(self._what, cause_text(error)) from None
         return Settled(False) if body == self._unapplied else outcome_of(self._command, body)
 
 

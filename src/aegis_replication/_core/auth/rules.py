@@ -189,7 +189,9 @@ def check_change(change: AccessChange) -> None:
         if role.level not in get_args(Level):
             raise InvalidArgument("invalid role: give 'read', 'write' or 'admin'")
         if len(role.prefix) > PREFIX_BYTES_MAX:
-            raise LimitExceeded("a role's prefix", len(role.prefix), PREFIX_BYTES_MAX, key=role.prefix, remedy="shorten it")
+            raise LimitExceeded(
+                "a role's prefix", len(role.prefix), PREFIX_BYTES_MAX, key=role.prefix, remedy="shorten it"
+            )
 
 
 def _matches(pattern: re.Pattern[str], text: Any) -> bool:
