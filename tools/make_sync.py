@@ -82,7 +82,7 @@ PROXIES = {"instance": "InstanceProxy", "machine": "MachineProxy"}
 # Methods that call the user's code, which is to run in the caller's thread: their bodies are copied without `await`.
 # Each comes with what its body needs.
 COPIED = {
-    "transact": "from aegis_replication._client.arguments import blocking_result\n"
+    "transact": "from aegis_replication._client.transactions.work_results import blocking_result\n"
     "from aegis_replication._client.transactions.own_writes import running\n"
     "from aegis_replication._client.transactions.transaction import defer_confirmation",
     "collection": "",
@@ -206,7 +206,7 @@ class Writer:
     # --- one twin ---
 
     def twin(self, name: str, module: str) -> str:
-        source = Source(module)
+        source = Source(module).defining(name)
         original = source.find(name)
         if isinstance(original, ast.ClassDef):
             return self.class_(original, source)
@@ -351,6 +351,13 @@ class Source:
         self.tree = ast.parse((PACKAGE / f"{module.replace('.', '/')}.py").read_text(encoding="utf-8"))
         package, _, self.alias = self.module.rpartition(".")
         self.alias_import = f"from {package} import {self.alias}"
+
+    def defining(self, name: str) -> "Source":
+        """Return the module that defines `name`, which this one may only export. A twin still imports this one."""
+        _, home, *_ = (self.import_of(name) or f"from {self.module}").split()
+        source = Source(home.removeprefix("aegis_replication."))
+        source.alias, source.alias_import = self.alias, self.alias_import
+        return source
 
     def find(self, name: str) -> ast.stmt:
         return next(node for node in self.tree.body if getattr(node, "name", "") == name)

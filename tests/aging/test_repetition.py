@@ -79,7 +79,12 @@ def _aging_quickly(monkeypatch):
         return 1.8e9 + asyncio.get_running_loop().time()
 
     clock = SimpleNamespace(time=wall_seconds, time_ns=lambda: int(wall_seconds() * 1e9))
-    for module in ("_server.node.node", "_server.local", "_client.admin.backup_copy", "_client.admin.shard_backup"):
+    for module in (
+        "_server.node.node",
+        "_server.local_restore",
+        "_client.admin.backup_copy",
+        "_client.admin.shard_backup",
+    ):
         monkeypatch.setattr(f"{PACKAGE}.{module}.time", clock)
     logging.disable()
     yield

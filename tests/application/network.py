@@ -7,7 +7,7 @@ from contextlib import suppress
 from random import Random
 from zlib import crc32
 
-from aegis_replication._client.rpc.links import Dialer
+from aegis_replication._client.rpc.dialing import Dialer
 from aegis_replication._core.protocol.wire import COMMAND, REQUEST_START, Hello
 from aegis_replication.errors import Unavailable
 from aegis_replication.transport.client_connection import ClientConnection, OnLost, OnReplies

@@ -14,7 +14,7 @@ import pytest
 from aegis_replication import sync
 from aegis_replication._client.rpc import direct, leadership, timeouts
 from aegis_replication._client.rpc.channel import SocketChannel
-from aegis_replication._client.rpc.links import Link
+from aegis_replication._client.rpc.link import Link
 from aegis_replication._client.rpc.writer import Writer
 from aegis_replication._tools.harness.processes import LocalProcesses, local_sharding
 from aegis_replication.errors import NotAnInteger, OutcomeUnknown, PermissionDenied, Unavailable

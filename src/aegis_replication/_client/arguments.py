@@ -1,23 +1,12 @@
-"""Check the arguments of the client's calls (keys, values, ranges and timeouts), and the results of `transact`."""
+"""Check the arguments of the client's calls: keys, values, ranges and timeouts."""
 
-import asyncio
-import concurrent.futures
-import gc
 import warnings
-from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from functools import lru_cache
-from inspect import isawaitable, iscoroutine
-from io import IOBase
-from reprlib import repr as shortened
-from typing import Any, Final, Protocol, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias, TypeVar
 
 from aegis_replication._base.arguments import as_real_number, as_whole_number
 from aegis_replication._base.short_paths import loop_time
-from aegis_replication._core.transactions.atomic_commit import TransactionState
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX, encoded_text, prefix_end, text_key
-from aegis_replication.state_machine.message import Message
 
 TIMEOUT_SECONDS: Final = 10.0
 LEADER: Final = "leader"
@@ -29,10 +18,6 @@ Text: TypeAlias = bytes | str
 """A key or value: bytes, or text that is stored as UTF-8."""
 
 Result = TypeVar("Result")
-
-_COLLECTIONS: Final = (list, tuple, set, frozenset, dict, deque)
-_LAZY_BUILTINS: Final = ("generator", "map", "filter", "callable_iterator", "iterator")
-_FUTURES: Final = (asyncio.Future, concurrent.futures.Future)
 
 
 def key_range(prefix: Text | None, start: Text | None, end: Text | None) -> tuple[bytes, bytes | None]:
@@ -110,97 +95,3 @@ def deadline_in(seconds: float) -> float:
 def seconds_until(deadline: float) -> float:
     """Return the seconds until `deadline`, at least 1 ms so that a late request fails with its usual error."""
     return max(deadline - loop_time(), 0.001)
-
-
-class Write(Protocol):
-    """A client's method for executing commands, as transactions and snapshots receive it."""
-
-    async def __call__(self, command: Message, consistency: str | None, timeout: float | None, *, name: str) -> Any:
-        """Execute a command, and return its result. `name` is used in errors."""
-
-
-class Attempt(Protocol):
-    """A transaction of the async or the blocking API."""
-
-    @property
-    def state(self) -> TransactionState:
-        """The state of the transaction."""
-
-
-async def awaitable_result(work: Callable[[Any], Awaitable[Result]], tx: Attempt) -> Result:
-    """Await `work(tx)` for the async `transact`. Raises InvalidArgument if that is impossible or the result is lazy."""
-    result: object = work(tx)
-    if not isawaitable(result):
-        _refuse_lazy_result(work, result, tx)
-        raise InvalidArgument(
-            f"transact: {name_of(work)} returned {shortened(result)}, which can't be awaited; nothing was written: "
-            "write the function with async def, and await each call of the transaction"
-        )
-    value: Result = await result
-    _refuse_lazy_result(work, value, tx)
-    return value
-
-
-def blocking_result(work: Callable[[Any], Result], tx: Attempt) -> Result:
-    """Return `work(tx)` for the blocking `transact`. Raises InvalidArgument if the result is lazy."""
-    result = work(tx)
-    if iscoroutine(result):
-        result.close()  # it has not begun, and never will
-        raise InvalidArgument(
-            f"transact: {name_of(work)} is an async function, but this client is synchronous; nothing was written: "
-            "write it with def, and call the transaction without await"
-        )
-    _refuse_lazy_result(work, result, tx)
-    return result
-
-
-def _refuse_lazy_result(work: Callable[..., Any], result: object, tx: Attempt) -> None:
-    """Raise InvalidArgument if `result` holds unfinished work, unless `work` has ended the transaction itself.
-
-    Such work, for example a generator or a coroutine, would run only after the transaction has committed.
-    """
-    parts = lazy_parts(result)
-    if not parts or tx.state is not TransactionState.PREPARING:
-        return
-    for part in parts:
-        if iscoroutine(part):
-            part.close()
-    raise InvalidArgument(
-        f"transact: {name_of(work)} returned a lazy result ({type(parts[0]).__name__}), whose code would run after "
-        "the commit; nothing was written: finish all calls inside the function, and return plain values such as a list"
-    )
-
-
-def name_of(work: Callable[..., Any]) -> str:
-    """Return a function's name, or the shortened repr of any other callable, for errors."""
-    return str(getattr(work, "__name__", shortened(work)))
-
-
-def lazy_parts(result: object) -> list[object]:
-    """Return the generators, lazy iterators and unfinished awaitables in `result`, including nested collections."""
-    found: list[object] = []
-    pending, seen = [result], set[int]()
-    while pending:
-        value = pending.pop()
-        kind: type = type(value)
-        if _is_container(kind):
-            if id(value) not in seen:
-                seen.add(id(value))
-                pending += gc.get_referents(value)  # unlike iteration, this consumes nothing
-        elif _is_lazy(kind) and not (isinstance(value, _FUTURES) and value.done()):
-            found.append(value)
-    return found
-
-
-@lru_cache
-def _is_container(kind: type) -> bool:
-    """Return whether `kind` is a collection, or a built-in iterator that only passes values on, such as `zip`."""
-    if issubclass(kind, Iterator):
-        return kind.__module__ == "builtins" and kind.__name__ not in _LAZY_BUILTINS
-    return issubclass(kind, _COLLECTIONS)
-
-
-@lru_cache
-def _is_lazy(kind: type) -> bool:
-    """Return whether values of `kind` may run the program's code later. Files are iterators that don't."""
-    return issubclass(kind, (Iterator, AsyncIterator, Awaitable, *_FUTURES)) and not issubclass(kind, IOBase)

@@ -12,11 +12,12 @@ from aegis_replication._client.arguments import Result, deadline_in, seconds_of,
 from aegis_replication._client.indexed_ranges import IndexedRanges
 from aegis_replication._client.rpc.address_book import AddressBook, ClusterIdentity
 from aegis_replication._client.rpc.calls import ShardSplit
+from aegis_replication._client.rpc.dialing import Dialer
 from aegis_replication._client.rpc.direct import DirectCalls
 from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.groups import Group
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS, ReadOptions, check_write_level
-from aegis_replication._client.rpc.links import Connector, Dialer
+from aegis_replication._client.rpc.links import Connector
 from aegis_replication._client.rpc.locators import UNSHARDED, HomeLocator, ShardLocator, UnshardedLocator
 from aegis_replication._client.rpc.polls import Polls
 from aegis_replication._client.rpc.replicas import Replicas

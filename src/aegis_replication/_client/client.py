@@ -26,7 +26,6 @@ from aegis_replication._client.arguments import (
     TIMEOUT_SECONDS,
     Result,
     Text,
-    awaitable_result,
     comparison,
     key_range,
     range_to_delete,
@@ -45,10 +44,11 @@ from aegis_replication._client.instances import InstancesClient
 from aegis_replication._client.objects.signatures import Kind
 from aegis_replication._client.rpc.calls import describe
 from aegis_replication._client.rpc.channel import SocketChannel
+from aegis_replication._client.rpc.dialing import Dialer
 from aegis_replication._client.rpc.endpoints import joined_addresses, parse_endpoints
 from aegis_replication._client.rpc.exchange import ASK_SECONDS
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS, read_options
-from aegis_replication._client.rpc.links import Channel, Dialer, Link
+from aegis_replication._client.rpc.link import Channel, Link
 from aegis_replication._client.rpc.local_ports import CLIENT_HELLO
 from aegis_replication._client.rpc.statuses import NodeStatus as NodeStatus
 from aegis_replication._client.rpc.statuses import ask_statuses
@@ -63,6 +63,7 @@ from aegis_replication._client.transactions.recovery import Recovery, RecoveryRe
 from aegis_replication._client.transactions.resources import Resource
 from aegis_replication._client.transactions.transaction import Found, Transaction, defer_confirmation
 from aegis_replication._client.transactions.unresolved import UnsettledTransactions
+from aegis_replication._client.transactions.work_results import awaitable_result
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.management import (
     EnableShards,

@@ -6,7 +6,6 @@ function loads nothing, and `typing.get_type_hints` still resolves them. `server
 
 from aegis_replication._base.lazy import lazy_names
 
-# All through one module: threads that enter the server's packages at different modules can deadlock on import locks.
 _FROM_SERVER = (
     "ConfigLike",
     "EmbeddedDatabase",

@@ -15,7 +15,7 @@ from aegis_replication._client import client, instances
 from aegis_replication._client.admin import backup, members, users
 from aegis_replication._client.admin.backup import BACKUP_SECONDS
 from aegis_replication._client.admin.members import OnProgress
-from aegis_replication._client.arguments import LEADER, TIMEOUT_SECONDS, Result, Text, blocking_result
+from aegis_replication._client.arguments import LEADER, TIMEOUT_SECONDS, Result, Text
 from aegis_replication._client.client import Names, NamesAndTypes
 from aegis_replication._client.collections.generics import K, T
 from aegis_replication._client.guards import LeaseLike, Ttl
@@ -27,6 +27,7 @@ from aegis_replication._client.transactions.recovery import RecoveryReport
 from aegis_replication._client.transactions.resources import Resource
 from aegis_replication._client.transactions.transaction import Found, defer_confirmation
 from aegis_replication._client.transactions.unresolved import UnsettledTransactions
+from aegis_replication._client.transactions.work_results import blocking_result
 from aegis_replication._core.auth.rules import Level, User
 from aegis_replication._core.consensus.cluster_settings import ClusterSettings, DefaultLevel
 from aegis_replication._core.protocol.admin import MemberList

@@ -15,8 +15,8 @@ import pytest
 import aegis_replication as aegis
 from aegis_replication import Index, Interval, sync
 from aegis_replication._client.collections.indexes import cleanup, lookups, maintenance, statuses, writes
+from aegis_replication._client.rpc.cancelled_writes import InterruptedWrites
 from aegis_replication._client.rpc.groups import Group
-from aegis_replication._client.rpc.interruptions import InterruptedWrites
 from aegis_replication._client.sharding.layouts import Layout
 from aegis_replication._client.transactions import transaction
 from aegis_replication.errors import OutcomeUnknown, Settled

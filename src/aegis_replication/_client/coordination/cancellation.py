@@ -15,7 +15,7 @@ import sys
 from contextvars import Context
 from typing import Any, Final
 
-from aegis_replication._client.rpc.interruptions import BLOCKS, InterruptedWrites
+from aegis_replication._client.rpc.cancelled_writes import BLOCKS, InterruptedWrites
 
 REPEAT_SECONDS: Final = 2.0
 """The time that a `finally` clause gets before the block is cancelled again."""

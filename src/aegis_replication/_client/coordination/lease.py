@@ -7,13 +7,13 @@ from copy import copy
 from typing import Any, Final, Self
 
 from aegis_replication._base import clock
+from aegis_replication._base.asyncio_tools import ignore_error
 from aegis_replication._base.forks import is_inherited, require_own
 from aegis_replication._client.coordination.cancellation import BlockCancellation
 from aegis_replication._client.coordination.lease_requests import grant, new_lease_id, renew, revoke
 from aegis_replication._client.coordination.renewal import ENDED, Kept, Renewals
 from aegis_replication._client.rpc.calls import ShardSplit
-from aegis_replication._client.rpc.interruptions import InterruptedWrites, LeaseLostDuringWrite
-from aegis_replication._client.rpc.links import ignore_error
+from aegis_replication._client.rpc.cancelled_writes import InterruptedWrites, LeaseLostDuringWrite
 from aegis_replication._client.sharding.topology import Connect, Topology
 from aegis_replication._core.coordination.client.validity import Validity
 from aegis_replication.errors import InvalidArgument, LeaseLost, OutcomeUnknown, Retryable, Unavailable

@@ -9,12 +9,12 @@ from functools import partial
 from typing import Any, Final
 
 from aegis_replication._base.arguments import as_real_number
+from aegis_replication._base.asyncio_tools import ignore_error
 from aegis_replication._base.forks import is_inherited
 from aegis_replication._client.coordination.lease import Lease
 from aegis_replication._client.coordination.lock_reads import Contenders, read_pages
 from aegis_replication._client.coordination.statements import Statement, paired_entry, paired_exit
 from aegis_replication._client.coordination.watch import Watch
-from aegis_replication._client.rpc.links import ignore_error
 from aegis_replication._client.rpc.timeouts import RETRY_SECONDS
 from aegis_replication._client.sharding.topology import Topology
 from aegis_replication._core.coordination.client.cursors import Position, Span

@@ -5,9 +5,9 @@ from contextlib import suppress
 from typing import ClassVar, TypeAlias
 from weakref import WeakValueDictionary
 
+from aegis_replication._base.asyncio_tools import ignore_error
 from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS, UNCONFIRMED
-from aegis_replication._client.rpc.links import ignore_error
 from aegis_replication._client.sharding.topology import Topology
 from aegis_replication._core.coordination.client.cursors import Position, position_after
 from aegis_replication._core.coordination.client.recipes import Read

@@ -7,10 +7,10 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from aegis_replication._base import clock
+from aegis_replication._base.asyncio_tools import ignore_error
 from aegis_replication._client.coordination.lease_requests import renew
 from aegis_replication._client.rpc.calls import ShardSplit
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS
-from aegis_replication._client.rpc.links import ignore_error
 from aegis_replication._client.sharding.topology import Topology
 from aegis_replication._core.coordination.client.validity import Validity
 from aegis_replication.errors import OutcomeUnknown, PermissionDenied, Retryable

@@ -9,10 +9,10 @@ from typing import Any, Final, Self
 
 from msgspec.structs import replace
 
+from aegis_replication._base.asyncio_tools import ignore_error
 from aegis_replication._base.forks import is_inherited, require_own
 from aegis_replication._client.arguments import seconds_of
 from aegis_replication._client.rpc.calls import ShardSplit
-from aegis_replication._client.rpc.links import ignore_error
 from aegis_replication._client.rpc.timeouts import RETRY_SECONDS
 from aegis_replication._client.sharding.topology import Connect, Topology
 from aegis_replication._core.coordination.client.cursors import (

@@ -11,9 +11,9 @@ from aegis_replication._base.forks import notice_fork
 from aegis_replication._base.ids import OWN_GROUP, NodeId
 from aegis_replication._client.rpc.address_book import known_addresses
 from aegis_replication._client.rpc.calls import Declined, call_error, cause_text
+from aegis_replication._client.rpc.cancelled_writes import unknown_if_interrupted
 from aegis_replication._client.rpc.exchange import ASK_SECONDS, CALLS_MAX, Exchange
-from aegis_replication._client.rpc.interruptions import unknown_if_interrupted
-from aegis_replication._client.rpc.links import Link
+from aegis_replication._client.rpc.link import Link
 from aegis_replication._client.rpc.session import Session
 from aegis_replication._client.rpc.timeouts import failover_seconds
 from aegis_replication._core.objects.requests import (

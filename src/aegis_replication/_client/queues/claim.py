@@ -9,14 +9,15 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from aegis_replication._base.asyncio_tools import ignore_error
 from aegis_replication._base.short_paths import loop_time
-from aegis_replication._client.arguments import Write, deadline_in, seconds_until
+from aegis_replication._client.arguments import deadline_in, seconds_until
 from aegis_replication._client.outcomes import convert_settled
 from aegis_replication._client.queues.claimer import OUTAGE, ClientClosed, Delivery, log
 from aegis_replication._client.queues.layout import Body, parse
 from aegis_replication._client.queues.settings import QueueSettings
+from aegis_replication._client.rpc.groups import Write
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS
-from aegis_replication._client.rpc.links import ignore_error
 from aegis_replication._client.rpc.timeouts import RETRY_SECONDS
 from aegis_replication.errors import AegisError, ClaimLost, LimitExceeded, NotEverywhere, OutcomeUnknown, Unavailable
 from aegis_replication.state_machine.commands import Batch, BatchResult, CompareAndSet, Get, Put, Swap

@@ -12,12 +12,12 @@ from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
+from aegis_replication._base.asyncio_tools import ignore_error
 from aegis_replication._client.arguments import deadline_in
 from aegis_replication._client.base import ClientBase
 from aegis_replication._client.closing import RELEASE_SECONDS as RELEASE_SECONDS
 from aegis_replication._client.queues.layout import QueueKeys, parse, span_of
 from aegis_replication._client.rpc.calls import Call, ShardSplit
-from aegis_replication._client.rpc.links import ignore_error
 from aegis_replication._client.rpc.router import Router
 from aegis_replication._client.rpc.timeouts import RETRY_SECONDS
 from aegis_replication._client.sharding.topology import Topology

@@ -9,7 +9,7 @@ from typing import Any, Final, TypeAlias, get_args
 import msgspec
 
 from aegis_replication._base.ids import GroupId, NodeId
-from aegis_replication._client.rpc.links import Link
+from aegis_replication._client.rpc.link import Link
 from aegis_replication._client.rpc.session import Session
 from aegis_replication._client.rpc.timeouts import LeaderTimeout
 from aegis_replication._core.consensus.peer_info import TAKES_SNAPSHOTS

@@ -14,7 +14,7 @@ from aegis_replication._base.clock import system_time
 from aegis_replication._base.forks import close_socket_on_fork
 from aegis_replication._base.ids import GroupId
 from aegis_replication._client.rpc.blocking import Connect, Connection
-from aegis_replication._client.rpc.links import Link
+from aegis_replication._client.rpc.link import Link
 from aegis_replication._client.rpc.tokens import Login
 from aegis_replication._core.protocol import wire
 from aegis_replication.errors import LimitExceeded, ProtocolError, Unavailable

@@ -15,7 +15,7 @@ from aegis_replication._client.arguments import seconds_until
 from aegis_replication._client.rpc.calls import describe
 from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.groups import Group
-from aegis_replication._client.rpc.links import Channel, Link
+from aegis_replication._client.rpc.link import Channel, Link
 from aegis_replication._core.protocol import wire
 from aegis_replication.errors import AegisError, OutcomeUnknown
 from aegis_replication.state_machine.commands import encode_command, encode_query

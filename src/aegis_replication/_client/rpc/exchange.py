@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any, Final, TypeVar, cast
 from weakref import WeakKeyDictionary
 
+from aegis_replication._base.asyncio_tools import ignore_error
 from aegis_replication._base.forks import call_after_fork, notice_fork, used_after_fork_error
 from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP, GroupId, NodeId
 from aegis_replication._client.arguments import seconds_until
@@ -28,7 +29,8 @@ from aegis_replication._client.rpc.calls import (
     no_reply_error,
     refusal_error,
 )
-from aegis_replication._client.rpc.links import Connector, Link, Links, ignore_error
+from aegis_replication._client.rpc.link import Link
+from aegis_replication._client.rpc.links import Connector, Links
 from aegis_replication._core.consensus.cluster_settings import ClusterSettings
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.status import StatusReport, decode_status

@@ -5,13 +5,13 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cached_property, partial
 from random import Random
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from aegis_replication._base.ids import NodeId
 from aegis_replication._client.arguments import deadline_in, seconds_until
 from aegis_replication._client.rpc.calls import Call, ShardSplit, describe
+from aegis_replication._client.rpc.cancelled_writes import report_interrupted
 from aegis_replication._client.rpc.exchange import Exchange
-from aegis_replication._client.rpc.interruptions import report_interrupted
 from aegis_replication._client.rpc.levels import ALL, READ_OPTIONS, ReadOptions, Voters
 from aegis_replication._client.rpc.locators import Locator
 from aegis_replication._client.rpc.replicas import Replicas
@@ -32,6 +32,13 @@ from aegis_replication.state_machine.message import Message
 
 _CONDITIONAL: Final = (Swap, BatchResult)  # results that are false if nothing was written
 _STATS: Final = encode_query(Stats())  # the shortest query about keys and values
+
+
+class Write(Protocol):
+    """A client's method for executing commands, as transactions and snapshots receive it."""
+
+    async def __call__(self, command: Message, consistency: str | None, timeout: float | None, *, name: str) -> Any:
+        """Execute a command, and return its result. `name` is used in errors."""
 
 
 class Group:

@@ -18,9 +18,10 @@ from math import inf
 from random import Random
 from typing import Final
 
+from aegis_replication._base.asyncio_tools import ignore_error
 from aegis_replication._client.rpc.calls import Call, Declined, Sender, decode_leader_hint
 from aegis_replication._client.rpc.exchange import ASK_SECONDS, Exchange
-from aegis_replication._client.rpc.links import Link, ignore_error
+from aegis_replication._client.rpc.link import Link
 from aegis_replication._client.rpc.locators import ADDRESS_REFRESH_SECONDS, LeaderClaim, Locator
 from aegis_replication._client.rpc.timeouts import LEADER_TIMEOUT_MIN_SECONDS, LeaderTimeout
 from aegis_replication.errors import AegisError, DeadlineExceeded, ProtocolError, Refused, Unavailable

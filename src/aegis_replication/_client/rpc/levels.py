@@ -6,10 +6,10 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from aegis_replication._base.arguments import as_real_number
+from aegis_replication._base.asyncio_tools import ignore_error
 from aegis_replication._base.ids import NodeId
 from aegis_replication._client.arguments import ANY, LEADER, STALENESS_SECONDS_MAX, seconds_until
 from aegis_replication._client.rpc.calls import ShardSplit
-from aegis_replication._client.rpc.links import ignore_error
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.admin import MemberList
 from aegis_replication.errors import AegisError, InvalidArgument, LevelNotSupported, NotEverywhere

@@ -1,52 +1,25 @@
 """The connections of a client: one link for each node in use, made at first use."""
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence, Sized
-from contextlib import ExitStack, asynccontextmanager, suppress
+from collections.abc import Callable, Sequence, Sized
+from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import Any, Final, NamedTuple, Protocol
-from weakref import WeakValueDictionary
+from typing import Final, NamedTuple
 
-from aegis_replication._base.ids import GroupId, NodeId
+from aegis_replication._base.asyncio_tools import AtLoopEnd, ignore_error
+from aegis_replication._base.ids import NodeId
 from aegis_replication._client.rpc.address_book import AddressBook, ClusterIdentity
+from aegis_replication._client.rpc.dialing import Dialer, LinkOpener, dial_slot
+from aegis_replication._client.rpc.link import Link
 from aegis_replication._core.consensus.cluster_settings import ClusterSettings
-from aegis_replication._core.consensus.peer_info import OPENS_TUNNELS
 from aegis_replication._core.protocol import wire
-from aegis_replication.errors import AegisError, Refused, Unauthenticated, Unavailable
-from aegis_replication.transport.client_connection import ClientConnection, OnLost, OnReplies
-from aegis_replication.transport.dialing import first_connected, no_answer
+from aegis_replication.errors import Refused, Unavailable
+from aegis_replication.transport.dialing import no_answer
 from aegis_replication.transport.kinds import wait_streams_closed
 
-DIAL_SECONDS: Final = 20.0  # for one attempt to connect, which continues after its callers have stopped waiting
 REDIAL_SECONDS: Final = 3.0  # until a caller starts a parallel attempt, in case the earlier ones hang
 SETUP_SECONDS_MAX: Final = 4.0  # cap on measured latency; a slower handshake indicates a stalled node
-TUNNEL_SECONDS: Final = 8.0  # for one attempt to connect through a relay
-
-DIAL_SLOTS: Final = 64  # concurrent handshakes with one address
-
-_slots: "WeakValueDictionary[tuple[int, str], asyncio.Semaphore]" = WeakValueDictionary()
-
-
-class Dialer(Protocol):
-    """Opens connections to the client ports of nodes.
-
-    It may also have `open_channel(login, link, seconds)`, `dial_through(tunnel, node, address, on_replies, on_lost)`,
-    and `explain_silence()`.
-    """
-
-    async def dial(self, address: str, *, timeout: float, on_replies: OnReplies, on_lost: OnLost) -> ClientConnection:
-        """Return a connection to `address` after its handshake. Raises Unavailable, Refused or ProtocolError."""
-
-
-class Channel(Protocol):
-    """A second way to a link's node, on which a blocking caller sends one request at a time from its own thread."""
-
-    def ask(self, kind: int, group: GroupId, body: bytes, seconds: float) -> tuple[int, bytes] | None:
-        """Send a request, and return the status and body of its reply; None if none comes within `seconds`."""
-
-    def close(self) -> None:
-        """End the channel, on any thread."""
 
 
 class Connector(NamedTuple):
@@ -54,56 +27,7 @@ class Connector(NamedTuple):
 
     dialer: Dialer
     identity: ClusterIdentity
-    log_in: "Callable[[Link], None]"
-
-
-class Link:
-    """One connection to a node, with its keepalive state."""
-
-    def __init__(self, address: str, now: float) -> None:
-        self.address = address
-        self.connection: ClientConnection
-        self.received_at = now  # when the last packet came
-        self.keepalive_sent_at: float | None = None  # when a keepalive was sent; None: not since `received_at`
-        self.cluster_id = 0  # 0: not reported
-        self.notice: wire.Hello | None = None  # the handshake in the latest settings notice
-        self.is_unverified = False  # the client knows its cluster id, but the node has none yet
-        self.is_relayed = False  # the connection is a tunnel through another address
-        self.setup_seconds = 0.0  # how long connecting took: two round trips or more
-        # At most one, under the key None. A thread removes it in order to use or close it, which a dict does in one
-        # step and without an exception that could be mistaken for that of a signal handler.
-        self.channels: dict[None, Channel] = {}
-        self.channel_ends_at = 0.0
-
-    @property
-    def node(self) -> NodeId:
-        """The name that the node gave in its handshake."""
-        return self.connection.hello.node
-
-    def check_node(self, node: NodeId) -> None:
-        """Raise Unavailable unless the link leads to `node`. A load balancer may have chosen another node."""
-        if self.node != node:
-            raise Unavailable(
-                f"{self.address} belongs to {self.node}, not to {node}: check the address that {node} advertises. "
-                "Each node needs its own, not that of a load balancer"
-            )
-
-    def close(self) -> None:
-        """End the connection."""
-        self.connection.close()
-
-    def take_channel(self) -> Channel | None:
-        """Remove and return the link's channel; None if it has none, or another thread has taken it."""
-        return self.channels.pop(None, None)
-
-    def keep_channel(self, channel: Channel) -> None:
-        """Make `channel` the link's channel."""
-        self.channels[None] = channel
-
-    def close_channel(self) -> None:
-        """Close the link's channel, unless a caller is using it."""
-        if (channel := self.take_channel()) is not None:
-            channel.close()
+    log_in: Callable[[Link], None]
 
 
 class Links:
@@ -123,8 +47,8 @@ class Links:
     ) -> None:
         self._dialer, self.identity, self._log_in = connector
         self._addresses = addresses
-        self._dial_through = getattr(self._dialer, "dial_through", None)
-        self._calls, self._on_replies, self._on_lost = calls, on_replies, on_lost
+        self._opener = LinkOpener(self._dialer, addresses, self._verify, self._log_in, on_replies, on_lost)
+        self._calls, self._on_lost = calls, on_lost
         # Receives a node's settings, and whether they have just changed there.
         self.on_settings: Callable[[ClusterSettings, bool], None] = lambda settings, has_changed: None
         self.on_sharded: Callable[[], None] = lambda: None  # called when a handshake shows that shards were enabled
@@ -203,7 +127,7 @@ class Links:
         assert attempt is not None, f"dialing {address} outside of a task"
         async with dial_slot(address, REDIAL_SECONDS):
             began = attempts[attempt] = now()
-            link = await self._open(address, began)
+            link = await self._opener.open(address, began)
         link.cluster_id = link.cluster_id or link.connection.hello.origin
         try:
             self._check_open()
@@ -220,114 +144,6 @@ class Links:
         self._report_settings(link)
         for other in attempts.keys() - {attempt}:
             other.cancel()
-
-    async def _open(self, address: str, now: float) -> Link:
-        """Return a new link to `address`. If that fails or is slow, and there is a relay, also try a tunnel."""
-        route = self._addresses.relay_for(address, now) if self._dial_through else None
-        if route is None:
-            return await self._open_direct(address, now)
-        relay, node = route
-        refusals: list[Unauthenticated] = []
-
-        async def connect(via: str, _port: int) -> Link:
-            """Connect directly, or through the relay."""
-            if via != address:
-                try:
-                    return await self._open_relayed(address, node, via)
-                except Unauthenticated as error:
-                    refusals.append(error)
-                    raise
-            link = await self._open_direct(address, now)
-            link.cluster_id = link.cluster_id or link.connection.hello.origin
-            try:
-                self._verify(link)  # from outside, the address may belong to another cluster
-            except BaseException:
-                link.close()
-                raise
-            return link
-
-        try:
-            return await first_connected([address, relay], 0, connect)
-        except Unavailable:
-            if refusals:  # the direct attempt was expected to fail, so its error says less
-                raise refusals[0] from None
-            raise
-
-    async def _open_direct(self, address: str, now: float) -> Link:
-        """Return a new link over a connection to `address` itself."""
-        link = Link(address, now)
-        self._addresses.on_dialing(address, now)
-        try:
-            link.connection = await self._dialer.dial(
-                address,
-                timeout=DIAL_SECONDS,
-                on_replies=partial(self._on_replies, link),
-                on_lost=partial(self._on_lost, link),
-            )
-        except Refused:
-            self._addresses.on_answered(address)
-            raise
-        self._addresses.on_answered(address)
-        return link
-
-    async def _open_relayed(self, address: str, node: NodeId, relay: str) -> Link:
-        """Return a new link to `node`, which advertises `address`, through the node at `relay`.
-
-        Raises Unavailable or Unauthenticated.
-        """
-        assert self._dial_through is not None, "this dialer has no tunnels"
-        now = asyncio.get_running_loop().time
-        link = Link(address, now())
-        link.is_relayed = True
-        try:
-            async with asyncio.timeout(TUNNEL_SECONDS):
-                tunnel = await self._request_tunnel(node, relay)
-                on_replies, on_lost = partial(self._on_replies, link), partial(self._on_lost, link)
-                link.connection = await self._dial_through(tunnel, node, address, on_replies, on_lost)
-        except Unauthenticated:
-            raise
-        except (AegisError, TimeoutError) as error:
-            why = str(error) or "no answer"
-            self._addresses.on_tunnel_failed(address, relay, now(), f"a tunnel through {relay} has failed too: {why}")
-            raise Unavailable(f"{address} can't be reached: is a node running there?") from None
-        return link
-
-    async def _request_tunnel(self, node: NodeId, relay: str) -> ClientConnection:
-        """Return a new connection to `relay` that has become a tunnel to `node`."""
-        loop = asyncio.get_running_loop()
-        link, outcome = Link(relay, loop.time()), loop.create_future()
-
-        def settle(status: int | None, why: str) -> None:
-            """Record the first outcome."""
-            if not outcome.done():
-                outcome.set_result((status, why))
-
-        def on_replies(packets: Sequence[bytes]) -> None:
-            """Look for the reply among notices and the reply to the login."""
-            for number, status, body in map(wire.decode_reply, packets):
-                if number == 1:
-                    settle(status, wire.reply_text(body))
-
-        link.connection = await self._dialer.dial(
-            relay, timeout=DIAL_SECONDS, on_replies=on_replies, on_lost=lambda reason: settle(None, reason)
-        )
-        try:
-            hello = link.connection.hello
-            link.cluster_id = hello.origin
-            self._verify(link)
-            if link.is_unverified or not hello.features & OPENS_TUNNELS:
-                raise Unavailable(f"{hello.node} opens no tunnels")
-            self._log_in(link)
-            link.connection.send(wire.encode_request(wire.TUNNEL, 0, 1, node.encode()))
-            status, why = await outcome
-            if status == wire.UNAUTHENTICATED:
-                raise Unauthenticated(f"not authenticated at {hello.node}: present a user's token or certificate")
-            if status != wire.OK:
-                raise Unavailable(why)
-        except BaseException:
-            link.close()
-            raise
-        return link.connection
 
     def _on_attempt_ended(self, address: str, attempt: "asyncio.Task[None]") -> None:
         """Remove a finished connection attempt."""
@@ -438,53 +254,3 @@ class Links:
         if running := self._running():
             await asyncio.wait(running)
         await wait_streams_closed()
-
-
-def ignore_error(future: "asyncio.Future[Any]") -> None:
-    """Keep asyncio from warning about the error of a future that nobody may await."""
-    if future.done() and not future.cancelled():
-        future.exception()
-
-
-@asynccontextmanager
-async def dial_slot(address: str, seconds_max: float) -> AsyncIterator[None]:
-    """Wait for a free slot for `address`, and hold it until the block ends or `seconds_max` have passed.
-
-    All clients of an event loop share the slots. Hundreds of handshakes that share a processor all finish late, so the
-    node would time all of them out.
-    """
-    loop = asyncio.get_running_loop()
-    slots = _slots.setdefault((id(loop), address), asyncio.Semaphore(DIAL_SLOTS))
-    await slots.acquire()
-    with ExitStack() as held:
-        held.callback(slots.release)
-        held.callback(loop.call_later(seconds_max, held.close).cancel)
-        yield
-
-
-class AtLoopEnd:
-    """Calls `callback` when `asyncio.run` shuts the running loop down, unless `cancel` was called.
-
-    asyncio has no shutdown hook, but it closes suspended asynchronous generators. Unlike a waiting task, a generator
-    isn't listed by `all_tasks` and doesn't keep its owner alive.
-    """
-
-    def __init__(self, callback: Callable[[], None]) -> None:
-        self._callback: Callable[[], None] | None = callback
-        self._generator = self._wait()
-        with suppress(StopIteration):
-            self._generator.__anext__().send(None)
-
-    def cancel(self) -> None:
-        """Remove the callback."""
-        self._callback = None
-        with suppress(StopIteration):
-            self._generator.aclose().send(None)
-
-    async def _wait(self) -> AsyncGenerator[None, None]:
-        """Stay suspended until closed, then run the callback."""
-        try:
-            yield
-        finally:
-            if self._callback is not None:
-                self._callback()

@@ -6,7 +6,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from aegis_replication._client.rpc.links import Dialer
+from aegis_replication._client.rpc.dialing import Dialer
 from aegis_replication._core.protocol import wire
 from aegis_replication.errors import LimitExceeded, Unavailable
 from aegis_replication.transport.client_connection import ClientConnection, OnLost, OnReplies

@@ -7,7 +7,7 @@ from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP, FIRST_SHARD, 
 from aegis_replication._client.rpc.address_book import known_addresses
 from aegis_replication._client.rpc.calls import Declined, decode_leader_hint, why_leaderless
 from aegis_replication._client.rpc.exchange import Exchange
-from aegis_replication._client.rpc.links import Link
+from aegis_replication._client.rpc.link import Link
 from aegis_replication._client.rpc.routes import RouteTable
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.admin import Members, decode_members, encode_admin

@@ -10,7 +10,7 @@ from aegis_replication._base.short_paths import loop_time
 from aegis_replication._client.rpc.calls import Call, Sender, ShardSplit, backpressure_error, refusal_error
 from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.leadership import Leadership
-from aegis_replication._client.rpc.links import Link
+from aegis_replication._client.rpc.link import Link
 from aegis_replication._client.rpc.locators import Locator
 from aegis_replication._client.rpc.timeouts import backoff_seconds
 from aegis_replication._core.protocol import wire

@@ -10,7 +10,7 @@ from aegis_replication._base.ids import CATALOG_GROUP, GroupId, NodeId
 from aegis_replication._client.arguments import seconds_until
 from aegis_replication._client.rpc.calls import Call, Declined, Sender, why_leaderless
 from aegis_replication._client.rpc.exchange import ASK_SECONDS, Exchange
-from aegis_replication._client.rpc.links import Link
+from aegis_replication._client.rpc.link import Link
 from aegis_replication._client.rpc.timeouts import LeaderTimeout, backoff_seconds
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.management import Routes, decode_routes

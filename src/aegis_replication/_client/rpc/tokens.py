@@ -6,7 +6,7 @@ import stat
 from collections.abc import Sequence
 from typing import Final
 
-from aegis_replication._client.rpc.links import Link
+from aegis_replication._client.rpc.link import Link
 from aegis_replication._core.auth.rules import token_bytes
 from aegis_replication._core.consensus.peer_info import CHECKS_ACCESS
 from aegis_replication._core.protocol import wire

@@ -9,12 +9,12 @@ from typing import Any, Final, Self
 
 import msgspec
 
+from aegis_replication._base.asyncio_tools import ignore_error
 from aegis_replication._base.ids import SessionId
 from aegis_replication._client.arguments import TIMEOUT_SECONDS, seconds_of
 from aegis_replication._client.rpc.calls import OPEN_SESSION, Call, ForeignSession, ShardSplit, cause_text
+from aegis_replication._client.rpc.cancelled_writes import WHY, known_outcome
 from aegis_replication._client.rpc.exchange import Exchange
-from aegis_replication._client.rpc.interruptions import WHY, known_outcome
-from aegis_replication._client.rpc.links import ignore_error
 from aegis_replication._client.rpc.locators import Locator
 from aegis_replication._client.rpc.router import Router
 from aegis_replication._client.rpc.session import Session

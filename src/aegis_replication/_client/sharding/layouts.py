@@ -8,12 +8,12 @@ from typing import Any, Final
 
 from msgspec.structs import astuple
 
+from aegis_replication._base.asyncio_tools import ignore_error
 from aegis_replication._base.ids import GroupId
 from aegis_replication._client.arguments import Result, seconds_until
 from aegis_replication._client.rpc.calls import describe
 from aegis_replication._client.rpc.groups import Group
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS, UNCONFIRMED, ReadOptions
-from aegis_replication._client.rpc.links import ignore_error
 from aegis_replication._client.rpc.locators import UNSHARDED
 from aegis_replication._client.rpc.routes import RouteTable
 from aegis_replication._client.sharding.merging import Merge

@@ -13,8 +13,8 @@ from msgspec.structs import replace
 from aegis_replication._base.ids import GroupId
 from aegis_replication._client.arguments import deadline_in, seconds_until
 from aegis_replication._client.rpc.calls import ShardSplit
+from aegis_replication._client.rpc.cancelled_writes import unknown_if_interrupted
 from aegis_replication._client.rpc.groups import Group, key_values
-from aegis_replication._client.rpc.interruptions import unknown_if_interrupted
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS, ReadOptions
 from aegis_replication._client.rpc.routes import RouteTable
 from aegis_replication._client.rpc.timeouts import PAUSE_MAX_SECONDS

@@ -14,8 +14,8 @@ import msgspec
 
 from aegis_replication._base.arguments import several
 from aegis_replication._base.ids import GroupId
-from aegis_replication._client.arguments import Result, Text, Write, deadline_in, key_range, seconds_until
-from aegis_replication._client.rpc.groups import Group
+from aegis_replication._client.arguments import Result, Text, deadline_in, key_range, seconds_until
+from aegis_replication._client.rpc.groups import Group, Write
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS, ReadOptions
 from aegis_replication._client.sharding.keyspace import OnLayout, count_keys, read_page
 from aegis_replication._client.sharding.layouts import Layout, gather_by_shard

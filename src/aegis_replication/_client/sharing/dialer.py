@@ -15,6 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from aegis_replication._base import shared_files
+from aegis_replication._base.asyncio_tools import ignore_error
 from aegis_replication._base.forks import cancel_close_on_fork, close_file_on_fork
 from aegis_replication._base.paths import IDENTITY_NAME, has_identity, storage_errors
 from aegis_replication._base.shared_files import SharedFiles, open_unlinked, try_lock
@@ -22,7 +23,7 @@ from aegis_replication._base.thread_pool import run_in_thread
 from aegis_replication._client.client import TcpDialer
 from aegis_replication._client.rpc.address_book import ClusterIdentity
 from aegis_replication._client.rpc.channel import SocketChannel
-from aegis_replication._client.rpc.links import Channel, Link, ignore_error
+from aegis_replication._client.rpc.link import Channel, Link
 from aegis_replication._client.rpc.tokens import Login
 from aegis_replication._client.sharing.launch import Launch
 from aegis_replication._client.sharing.record import read_record

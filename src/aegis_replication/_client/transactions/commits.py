@@ -7,12 +7,12 @@ from typing import Final
 
 import msgspec
 
+from aegis_replication._base.asyncio_tools import ignore_error
 from aegis_replication._base.ids import GroupId
 from aegis_replication._client.arguments import seconds_until
 from aegis_replication._client.rpc.calls import Call
+from aegis_replication._client.rpc.cancelled_writes import known_outcome, report_interrupted
 from aegis_replication._client.rpc.groups import Group
-from aegis_replication._client.rpc.interruptions import known_outcome, report_interrupted
-from aegis_replication._client.rpc.links import ignore_error
 from aegis_replication._client.rpc.writer import ReservedSequence, SequenceLost, Writer
 from aegis_replication._client.transactions.resolution import TransactionResolver
 from aegis_replication._core.transactions.commands import Commit, Prepare, Vote

@@ -10,8 +10,8 @@ from typing import Any, Final, NamedTuple, Self
 
 import xxhash
 
-from aegis_replication._client.arguments import Write
 from aegis_replication._client.rpc.address_book import ClusterIdentity
+from aegis_replication._client.rpc.groups import Write
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS, ReadOptions
 from aegis_replication._client.spans import scan_pages
 from aegis_replication._client.transactions.resources import Xid

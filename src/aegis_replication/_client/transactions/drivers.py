@@ -11,7 +11,7 @@ from typing import Any, Final, Self
 
 import xxhash
 
-from aegis_replication._client.rpc.links import ignore_error
+from aegis_replication._base.asyncio_tools import ignore_error
 from aegis_replication._client.transactions.resources import DoubtfulXid, Receipt, Worker
 from aegis_replication.errors import AegisError, InvalidArgument, PrepareRefused
 

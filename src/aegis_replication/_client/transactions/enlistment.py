@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
-from aegis_replication._client.rpc.interruptions import known_outcome, report_interrupted
+from aegis_replication._client.rpc.cancelled_writes import known_outcome, report_interrupted
 from aegis_replication._client.transactions.decisions import DecisionLog, LogKeys
 from aegis_replication._client.transactions.resources import Receipt, Resource, ResourceCalls, Xid
 from aegis_replication._core.transactions.decision_keys import DECISIONS_PREFIX

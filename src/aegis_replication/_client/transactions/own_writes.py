@@ -10,8 +10,9 @@ from contextvars import ContextVar
 from typing import Any, Final
 
 from aegis_replication._base.interruptions import handles_signals, note_interruption
-from aegis_replication._client.arguments import async_form, name_of
+from aegis_replication._client.arguments import async_form
 from aegis_replication._client.transactions.transaction import OWN_WRITE_ADVICE, Transaction
+from aegis_replication._client.transactions.work_results import name_of
 from aegis_replication.state_machine.commands import Command
 
 RUNNING: Final[ContextVar[list[Transaction] | None]] = ContextVar("aegis_attempts", default=None)

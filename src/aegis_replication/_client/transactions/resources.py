@@ -6,8 +6,8 @@ from collections.abc import Awaitable, Callable, Iterable
 from inspect import isawaitable, iscoroutinefunction, isgenerator
 from typing import Any, Final, NamedTuple, Protocol, Self
 
+from aegis_replication._base.asyncio_tools import ignore_error
 from aegis_replication._base.thread_pool import ThreadPool, run_in_thread
-from aegis_replication._client.rpc.links import ignore_error
 from aegis_replication.errors import AegisError, DeadlineExceeded, InvalidArgument
 
 _NAME: Final = r"[A-Za-z0-9_.-]{1,64}"

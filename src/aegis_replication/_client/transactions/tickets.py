@@ -8,10 +8,10 @@ from typing import Final
 
 import msgspec
 
+from aegis_replication._base.asyncio_tools import ignore_error
 from aegis_replication._base.ids import GroupId
 from aegis_replication._client.arguments import seconds_until
 from aegis_replication._client.rpc.groups import Group
-from aegis_replication._client.rpc.links import ignore_error
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.transactions.commands import ABORT_AFTER_MS_MAX, POLL_MS, ReservationStatus, Reserve
 from aegis_replication.errors import AegisError

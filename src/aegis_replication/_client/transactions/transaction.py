@@ -18,7 +18,6 @@ from aegis_replication._base.interruptions import is_interruption
 from aegis_replication._base.short_paths import loop_time, move_to_loop, running_loop
 from aegis_replication._client.arguments import (
     Text,
-    Write,
     async_form,
     comparison,
     key_range,
@@ -27,6 +26,7 @@ from aegis_replication._client.arguments import (
     whole,
 )
 from aegis_replication._client.guards import Fence, Guards, LeaseLike, Ttl, ttl_ms_of
+from aegis_replication._client.rpc.groups import Write
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS
 from aegis_replication._client.spans import at_most, range_query, scan_pages, scan_query
 from aegis_replication._client.transactions.confirmation import (

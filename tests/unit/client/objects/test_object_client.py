@@ -244,7 +244,7 @@ async def test_oversized_object_accepts_only_removals(lab, db):
     cart = db.crdt(*SET_ID)
     await cart.update(["a" * 600, "b" * 600])
 
-    with pytest.raises(errors.LimitExceeded, match="accepts only removals.*: remove elements"):
+    with pytest.raises(errors.LimitExceeded, match=r"accepts only removals.*: remove elements"):
         await cart.add("refused")
     await cart.remove("a" * 600)
     await cart.add("taken")

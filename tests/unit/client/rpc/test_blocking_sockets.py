@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from aegis_replication._client.rpc.blocking import ask_overview, ask_status
 from aegis_replication._client.rpc.channel import SocketChannel
-from aegis_replication._client.rpc.links import Link
+from aegis_replication._client.rpc.link import Link
 from aegis_replication._client.rpc.tokens import Login
 from aegis_replication._core.protocol import wire
 from aegis_replication.errors import ProtocolError, Unavailable

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from aegis_replication._client.rpc.links import AtLoopEnd, ignore_error
+from aegis_replication._base.asyncio_tools import AtLoopEnd, ignore_error
 
 
 @pytest.mark.parametrize("is_ignored", [True, False])

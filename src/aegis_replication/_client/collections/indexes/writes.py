@@ -18,7 +18,7 @@ from aegis_replication._client.collections.indexes.statuses import (
 from aegis_replication._client.collections.indexes.uses import IndexUse
 from aegis_replication._client.guards import Guards, LeaseLike, Ttl, ttl_ms_of
 from aegis_replication._client.outcomes import convert_settled
-from aegis_replication._client.rpc.interruptions import unknown_if_interrupted
+from aegis_replication._client.rpc.cancelled_writes import unknown_if_interrupted
 from aegis_replication._client.rpc.levels import UNCONFIRMED
 from aegis_replication._client.rpc.locators import UNSHARDED
 from aegis_replication._client.transactions.transaction import Transaction

@@ -7,7 +7,7 @@ import msgspec
 
 from aegis_replication._base.ids import CATALOG_GROUP
 from aegis_replication._client.rpc.calls import final_error
-from aegis_replication._client.rpc.links import Dialer
+from aegis_replication._client.rpc.dialing import Dialer
 from aegis_replication._core.consensus.peer_info import CHECKS_ACCESS
 from aegis_replication._core.protocol import wire
 from aegis_replication.errors import UNDECODABLE, ProtocolError, Unavailable

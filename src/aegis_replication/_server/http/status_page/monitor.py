@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import msgspec
 
-from aegis_replication._client.rpc.links import Dialer
+from aegis_replication._client.rpc.dialing import Dialer
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.management import Describe, ShardOverview, encode_management
 from aegis_replication._core.protocol.status import StatusReport, parse_status
