@@ -33,6 +33,15 @@ _REMOVALS_MAX: Final = 64  # concurrent ones
 _Entries: TypeAlias = dict[bytes, list[bytes]]  # the keys of an index's entries, by their record's key
 
 
+class _Plan:
+    """What the write of one record must do for its indexes, apart from writing entries."""
+
+    def __init__(self) -> None:
+        self.conditions: list[Condition] = []  # that the entries taken from the cluster are unchanged
+        self.maintained: list[Index] = []  # registered indexes whose entries are certain, so they needn't mark it
+        self.unknown: list[Index] = []  # unregistered indexes whose entries are unknown, so they become unbuilt
+
+
 class IndexImport:
     """Writes the records with `prefix` of indexed collections. `tell` receives messages for the operator."""
 
@@ -99,47 +108,59 @@ class IndexImport:
 
     async def write(self, line: Line, current: WholeItem | None, conditions: list[Condition], has_rivals: bool) -> bool:
         """Replace the `current` record, under the conditions from `rivals`. Return False if any has failed."""
-        key, ttl, unknown, maintained = line.key, ttl_of(line), list[Index](), list[Index]()
+        key, ttl, plan = line.key, ttl_of(line), _Plan()
         indexes = self.search.of(key)
         lifetime, *expiry = expiry_in_layout(self._database, ttl, None)
         writes, checks = [Guards().put(key, line.value, ttl, None)], []
-        conditions = [Condition(key, None, current.version if current else 0), *conditions]
         for index in indexes:
-            is_registered = self._is_registered[index]
-            if is_registered and has_rivals:  # they aren't marked, so they keep their entries until they are replaced
-                continue
-            if entries := self._saved_entries(index, line):
-                # Unless the saved entries are known to be current, the right one may exist, or come from a repair.
-                is_changed = current is not None and current.value != line.value and not is_registered
-                if current and (is_changed or matching(index, key, line.value, entries)) and not self._is_dry:
-                    self._overwritten[index].add(key)
-            elif current and is_same_record(current.value, line.value):  # its entries must get the new expiry
-                versions = await self._stored_entries(index, key)
-                entries = [*versions]
-                conditions += [Condition(entry, None, version) for entry, version in versions.items()]
-            elif is_registered:
-                continue
-            elif index not in self._saved and not (current and await self._is_foreign(index, key)):
-                unknown.append(index)
-                continue
-            if entries:
+            if self._is_registered[index] and has_rivals:
+                continue  # rivals aren't marked, so they keep their entries until they are replaced
+            if entries := await self._plan_index(index, line, current, plan):
                 checks = checks_for(index.base, lifetime)
-            if (found := matching(index, key, line.value, entries)) and is_registered:
-                maintained.append(index)
-            elif found == [] and not is_registered:
-                self.without_entry.add(key)
-            writes += [Guards().put(entry, lifetime + key[len(index.prefix) :], *expiry) for entry in entries]
+                writes += [Guards().put(entry, lifetime + key[len(index.prefix) :], *expiry) for entry in entries]
         # Indexed concerns one collection, and would exempt the record from the indexes of those around it.
         outermost = min(len(index.prefix) for index in indexes)
-        maintained = [index for index in maintained if len(index.prefix) == outermost]
+        maintained = [index for index in plan.maintained if len(index.prefix) == outermost]
         stated = [Indexed(key, outermost, (*[index.name.encode() for index in maintained],))] if maintained else []
-        if (version := await self._commit(Batch((*writes, *checks, *stated), (*conditions,)), unknown)) is None:
+        is_unchanged = Condition(key, None, current.version if current else 0)
+        batch = Batch((*writes, *checks, *stated), (is_unchanged, *conditions, *plan.conditions))
+        if (version := await self._commit(batch, plan.unknown)) is None:
             return False
         self.note_equal(key, current.version if current and self._is_dry else version)
-        self.has_marked |= any(self._is_registered[index] and index not in maintained for index in indexes)
-        if has_rivals and any(self._is_registered[index] for index in indexes):
+        registered = {index for index in indexes if self._is_registered[index]}
+        self.has_marked |= not registered.issubset(maintained)
+        if has_rivals and registered:
             self._contested.append((line, version))
         return True
+
+    async def _plan_index(self, index: Index, line: Line, current: WholeItem | None, plan: _Plan) -> list[bytes]:
+        """Return the entries of `index` to write with the record in `line`, and add all else about it to `plan`."""
+        key, is_registered = line.key, self._is_registered[index]
+        if entries := self._saved_entries(index, line):
+            self._note_overwritten(index, line, current, entries)
+        elif current and is_same_record(current.value, line.value):  # its entries must get the new expiry
+            versions = await self._stored_entries(index, key)
+            entries = [*versions]
+            plan.conditions += [Condition(entry, None, version) for entry, version in versions.items()]
+        elif is_registered:
+            return []  # the index marks the record
+        elif index not in self._saved and not (current and await self._is_foreign(index, key)):
+            plan.unknown.append(index)  # neither the backup nor the cluster shows that the key needs no entry
+            return []
+        if (found := matching(index, key, line.value, entries)) and is_registered:
+            plan.maintained.append(index)
+        elif found == [] and not is_registered:
+            self.without_entry.add(key)
+        return entries
+
+    def _note_overwritten(self, index: Index, line: Line, current: WholeItem | None, entries: list[bytes]) -> None:
+        """Have `remove_stale` remove the entries of the `current` record, which the saved `entries` replace."""
+        if current is None or self._is_dry:
+            return
+        # Unless the saved entries are known to be current, the right one may exist, or come from a repair.
+        is_changed = current.value != line.value and not self._is_registered[index]
+        if is_changed or matching(index, line.key, line.value, entries):
+            self._overwritten[index].add(line.key)
 
     async def settle_contested(self) -> None:
         """Give the records that were written beside their rivals their entries, if the rivals have been replaced."""

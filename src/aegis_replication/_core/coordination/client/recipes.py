@@ -14,7 +14,7 @@ The first Read is unconfirmed. A write that takes a slot after it also checks th
 """
 
 from collections.abc import Generator, Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.state_machine.commands import Batch, CheckRange, Condition, Delete, Put, Store, prefix_end
@@ -65,6 +65,30 @@ class Acquired(NamedTuple):
     handoff: Batch | None
 
 
+_Result = TypeVar("_Result")
+_Steps: TypeAlias = Generator[Read | Wait | Batch, Any, _Result]
+
+
+class _Seen(NamedTuple):
+    """The keys of a lock as one Read has shown them to a contender."""
+
+    pages: Sequence[Selection]
+    items: Mapping[bytes, WholeItem]
+    is_confirmed: bool
+    free: bytes | None  # the slot to try
+    ahead: bytes | None  # the waiter before the contender
+
+    @property
+    def is_one_page(self) -> bool:
+        """Whether all keys are from the same moment."""
+        return len(self.pages) <= 1
+
+    @property
+    def must_wait(self) -> bool:
+        """Whether all slots are held, or an earlier waiter gets the next one."""
+        return bool(self.ahead or not self.free)
+
+
 class Recipe:
     """The keys of one lock, semaphore or election."""
 
@@ -95,62 +119,35 @@ class Recipe:
 
     def acquire(
         self, lease: int, value: bytes, *, waits: bool, is_contended: bool = False, tried: set[bytes] | None = None
-    ) -> Generator[Read | Wait | Batch, Any, Acquired | None]:
+    ) -> _Steps[Acquired | None]:
         """Yield steps, each of which is sent its result, until a slot is acquired.
 
         Without `waits`, return None instead of queueing. If a step fails, the caller must revoke `lease`. If the
         lock `is_contended`, join the queue without reading it first. Concurrent acquisitions that share the set
         `tried` prefer different slots.
         """
-        own, first_slot = b"%b%016x" % (self._waiters, lease), self.holder_key(0)
-        accepts_handoff = self.slots == 1 and len(value) <= _HANDOFF_VALUE_BYTES_MAX
-        enqueue = Batch((Store(own, _ACCEPTS_HANDOFF + value if accepts_handoff else b"", lease),))
-        tried = set() if tried is None else tried
-        was_queued = waits and is_contended and self.slots == 1
-        if was_queued:
-            yield enqueue
-        reads = collisions = 0
+        contender = _Contender(self, lease, value, waits, set() if tried is None else tried)
+        if waits and is_contended and self.slots == 1:
+            yield from contender.join_queue()
         while True:
-            is_confirmed, reads = was_queued or reads > 0, reads + 1
-            waiter = own.removeprefix(self._waiters) if was_queued else b""
-            pages: Sequence[Selection] = yield Read(self.prefix, prefix_end(self.prefix), waiter, is_confirmed)
-            items = {key: item for page in pages for key, item in page.items}
-            if first_slot in items and items[first_slot].lease == lease:
-                return self._acquired(first_slot, items[first_slot].version, own, pages)
-            free = self._free_slot(items, lease % self.slots, tried)
-            ahead = self._waiter_before(own, items)
-            error, gives_up = self._slot_count_error(items), not waits and bool(ahead or not free)
-            if not is_confirmed and (error or gives_up or len(pages) > 1):
+            seen = yield from contender.read()
+            if (holder := seen.items.get(self.holder_key(0))) and holder.lease == lease:  # it was handed over
+                return self._acquired(self.holder_key(0), holder.version, contender.own, seen.pages)
+            error, gives_up = self._slot_count_error(seen.items), seen.must_wait and not waits
+            if not seen.is_confirmed and (error or gives_up or not seen.is_one_page):
                 continue  # no write would validate this Read
             if error:
-                if len(pages) > 1 or self._is_used_by_others(own, items):
-                    raise error
-                yield self._delete_size(items[self._size].value, int(own in items))  # its last user has died
-                continue
-            if gives_up:
+                yield self._delete_leftover_size(error, contender.own, seen)
+            elif gives_up:
                 return None
-            if ahead or not free:
-                if own not in items:
-                    yield enqueue
-                    # A newcomer can't be first until `ahead` is gone. A waiter whose key vanished may hold the lock.
-                    if ahead and len(pages) == 1 and not was_queued:
-                        yield Wait(ahead, ahead + b"\0")
-                    was_queued = True
-                    continue
-                change = yield Wait(ahead, ahead + b"\0") if ahead else Wait(self._holders, prefix_end(self._holders))
-                if ahead or self.slots > 1:
-                    continue
-                if change is not None and change.key == first_slot and change._lease == lease:
-                    return self._acquired(first_slot, change.version, own, pages)
-            slot = free or first_slot  # the first waiter of a lock needs no Read to know which key is free
-            tried.add(slot)
-            take = self._take(Store(slot, value, lease), own, items.get(self._size))
-            if result := (yield take if is_confirmed else self._if_nobody_waits(take)):
-                return self._acquired(slot, result.results[0], own, pages)
-            collisions += 1
-            if waits and own not in items and collisions >= min(self.slots, _COLLISIONS_MAX):
-                was_queued = True
-                yield enqueue
+            elif acquired := (yield from contender.wait(seen) if seen.must_wait else contender.take(seen)):
+                return acquired
+
+    def _delete_leftover_size(self, error: InvalidArgument, own: bytes, seen: _Seen) -> Batch:
+        """Return the batch that deletes the number of slots of users that have died. Raises `error` if any remain."""
+        if not seen.is_one_page or self._is_used_by_others(own, seen.items):
+            raise error
+        return self._delete_size(seen.items[self._size].value, int(own in seen.items))
 
     def _take(self, store: Store, own: bytes, size: WholeItem | None) -> Batch:
         """Return the batch that takes a free slot and leaves the queue, if the number of slots is still `size`."""
@@ -214,4 +211,61 @@ class Recipe:
                 f"the semaphore has {size.value[:20].decode(errors='replace')} slots, not {self.slots}: give that "
                 f"number, or wait until it has no holders and waiters, and its key {self._size!r} can be deleted"
             )
+        return None
+
+
+class _Contender:
+    """The state of one `Recipe.acquire`, and its steps. A step that returns None is followed by another Read."""
+
+    def __init__(self, recipe: Recipe, lease: int, value: bytes, waits: bool, tried: set[bytes]) -> None:
+        self._recipe, self._lease, self._value, self._waits, self._tried = recipe, lease, value, waits, tried
+        self.own = b"%b%016x" % (recipe._waiters, lease)  # its key in the queue
+        self._has_read = self._was_queued = False
+        self._collisions = 0
+
+    def read(self) -> _Steps[_Seen]:
+        """Read the keys. Only a first Read from outside the queue is unconfirmed."""
+        recipe, is_confirmed = self._recipe, self._was_queued or self._has_read
+        self._has_read = True
+        waiter = self.own.removeprefix(recipe._waiters) if self._was_queued else b""
+        pages: Sequence[Selection] = yield Read(recipe.prefix, prefix_end(recipe.prefix), waiter, is_confirmed)
+        items = {key: item for page in pages for key, item in page.items}
+        free = recipe._free_slot(items, self._lease % recipe.slots, self._tried)
+        return _Seen(pages, items, is_confirmed, free, recipe._waiter_before(self.own, items))
+
+    def join_queue(self) -> _Steps[None]:
+        """Write the key in the queue."""
+        accepts_handoff = self._recipe.slots == 1 and len(self._value) <= _HANDOFF_VALUE_BYTES_MAX
+        self._was_queued = True
+        yield Batch((Store(self.own, _ACCEPTS_HANDOFF + self._value if accepts_handoff else b"", self._lease),))
+
+    def wait(self, seen: _Seen) -> _Steps[Acquired | None]:
+        """Join the queue, or wait in it until the waiter ahead or a holder has gone."""
+        recipe, ahead = self._recipe, seen.ahead
+        if self.own not in seen.items:
+            is_newcomer = not self._was_queued
+            yield from self.join_queue()
+            # A newcomer can't be first until `ahead` is gone. A waiter whose key vanished may hold the lock.
+            if ahead and is_newcomer and seen.is_one_page:
+                yield Wait(ahead, ahead + b"\0")
+            return None
+        change = yield Wait(ahead, ahead + b"\0") if ahead else Wait(recipe._holders, prefix_end(recipe._holders))
+        if ahead or recipe.slots > 1:
+            return None  # only a Read tells whose turn it is, and which slot is free
+        slot = recipe.holder_key(0)
+        if change is not None and change.key == slot and change._lease == self._lease:  # it was handed over
+            return recipe._acquired(slot, change.version, self.own, seen.pages)
+        return (yield from self.take(seen))
+
+    def take(self, seen: _Seen) -> _Steps[Acquired | None]:
+        """Try to take a slot. Join the queue after too many lost races."""
+        recipe = self._recipe
+        slot = seen.free or recipe.holder_key(0)  # the first waiter of a lock needs no Read to know which key is free
+        self._tried.add(slot)
+        take = recipe._take(Store(slot, self._value, self._lease), self.own, seen.items.get(recipe._size))
+        if result := (yield take if seen.is_confirmed else recipe._if_nobody_waits(take)):
+            return recipe._acquired(slot, result.results[0], self.own, seen.pages)
+        self._collisions += 1
+        if self._waits and self.own not in seen.items and self._collisions >= min(recipe.slots, _COLLISIONS_MAX):
+            yield from self.join_queue()
         return None
