@@ -79,8 +79,9 @@ class Sender:
         """The most recent failure, for the message of a call that times out."""
         raise NotImplementedError
 
-    def on_answered(self, call: "Call", now: float) -> None:
-        """Record that `call` got an OK reply."""
+    def on_answered(self, call: "Call", now: float) -> bool:
+        """Record that `call` got an OK reply, and return whether that proves the leadership of its node."""
+        return False
 
     def on_capacity(self) -> None:
         """Record the success of a call that backpressure had rejected."""
@@ -146,7 +147,7 @@ class Call:
         meets a lock.
         """
         if self.kind == wire.COMMAND:
-            return type(self.request) is not Prepare and not self.is_held
+            return not self.is_held if type(self.request) is Claim else type(self.request) is not Prepare
         return self.kind == wire.QUERY
 
     @property

@@ -289,6 +289,7 @@ class Exchange:
         calls = self.calls
         link.received_at = now = self.loop.time()
         link.keepalive_sent_at = None
+        proven: Sender | None = None  # after a proof of leadership, the other replies of this read add nothing
         for packet in packets:
             number, status, body = wire.decode_reply(packet)
             call = calls.get(number)
@@ -305,7 +306,8 @@ class Exchange:
                 self.on_refusal(call, link, status, body)
                 continue
             if sender is not None:
-                sender.on_answered(call, now)
+                if sender is not proven and sender.on_answered(call, now):
+                    proven = sender
                 if call.backpressure is not None:
                     sender.on_capacity()
             del calls[number]

@@ -54,8 +54,8 @@ class Leadership:
         self.leader: Link | None = None  # None: to be found
         self.on_found: Callable[[], None] | None = None  # called when `leader` has been set to a link
         self._term = 0  # as reported by the leader; 0: unknown
-        self._proven_at = -inf  # when `leader` was found, or last gave a proof
-        self._unproven_since = inf  # the start of the first call that it has answered since then
+        self.proven_at = -inf  # when `leader` was found, or last gave a proof; a direct call sets it off the loop
+        self._unproven_since = -inf  # if not before `proven_at`: since when its replies have proved nothing
         self.leader_timeout = LeaderTimeout()
         self.last_error = "no node has answered yet"  # included in timeout errors
         self._hint: str | None = None  # the leader's address, according to another node
@@ -104,7 +104,7 @@ class Leadership:
             self._is_unreachable, self.last_error = False, f"{link.address} was slow to answer"
         self.leader, self._term = link, term
         self.leader_timeout.timed_call = 0
-        self.on_proof(self._exchange.loop.time())
+        self.proven_at = self._exchange.loop.time()
         if self.on_found is not None:
             self.on_found()
         return True
@@ -191,14 +191,10 @@ class Leadership:
 
     # --- while the leader may have been replaced ---
 
-    def on_proof(self, now: float) -> None:
-        """Record that the leader has proved its leadership. Any thread may call this: a lost update is harmless."""
-        self._proven_at, self._unproven_since = now, inf
-
     def on_unproven_reply(self, call: Call, now: float) -> None:
         """Record a reply that a deposed leader could give too. If there are only such replies, ask the other nodes."""
-        if self._unproven_since == inf:
-            self._unproven_since = max(call.started_at, self._proven_at)
+        if self._unproven_since < self.proven_at:  # the first such reply
+            self._unproven_since = max(call.started_at, self.proven_at)
         if self.leader is not None and now >= self._unproven_since + UNPROVEN_SECONDS:
             self._unproven_since = now
             for address in self._others(self.leader):
@@ -228,9 +224,9 @@ class Leadership:
         if leader_timeout.timed_call not in exchange.calls:
             leader_timeout.timed_call = 0  # the call has ended without an answer
         now = exchange.loop.time()
-        if exchange.calls and leader is not None and now < self._proven_at + leader_timeout.seconds:
+        if exchange.calls and leader is not None and now < self.proven_at + leader_timeout.seconds:
             self._refresh_addresses_if_due(leader, now)
-            self._check_at(self._proven_at + leader_timeout.seconds)  # spares a walk through all calls
+            self._check_at(self.proven_at + leader_timeout.seconds)  # spares a walk through all calls
             return
         if not exchange.has_calls(self._sender):
             self.is_monitoring = False
@@ -238,7 +234,7 @@ class Leadership:
         due = now + LEADER_TIMEOUT_MIN_SECONDS
         if leader is not None and (oldest := exchange.oldest_call(leader, self._sender)) is not None:
             self._refresh_addresses_if_due(leader, now)
-            due = max(self._proven_at, oldest.started_at) + leader_timeout.seconds
+            due = max(self.proven_at, oldest.started_at) + leader_timeout.seconds
             if due <= now:
                 due = now + leader_timeout.seconds
                 if self._successor_search is None or self._successor_search.done():
@@ -247,7 +243,7 @@ class Leadership:
 
     async def _find_successor(self, leader: Link) -> None:
         """Probe the other nodes in turn, until `leader` is replaced, gives a proof, or has answered all calls."""
-        exchange, proven_at = self._exchange, self._proven_at
+        exchange, proven_at = self._exchange, self.proven_at
         self._locator.on_not_found()
         others = self._others(leader)
         self._random.shuffle(others)
@@ -259,7 +255,7 @@ class Leadership:
                 asking.add(task)
                 task.add_done_callback(asking.discard)
                 await asyncio.sleep(pause)
-                if self._proven_at != proven_at or exchange.oldest_call(leader, self._sender) is None:
+                if self.proven_at != proven_at or exchange.oldest_call(leader, self._sender) is None:
                     return
                 pause = min(SUCCESSOR_MAX_SECONDS, pause * SUCCESSOR_GROWTH)
         finally:
@@ -272,7 +268,7 @@ class Leadership:
 
     async def _ask_for_successor(self, address: str, leader: Link) -> None:
         """Follow the node at `address`, or the leader that it names, if its term is later than that of `leader`."""
-        proven_at = self._proven_at
+        proven_at = self.proven_at
         try:
             link, claim = await self._locator.ask(address)
             if not claim.is_leader:
@@ -281,7 +277,7 @@ class Leadership:
                 link = await self._exchange.links.get(claim.leader_address, ASK_SECONDS)
         except AegisError:
             return  # it can't be asked; the next one can
-        is_still_doubted = self.leader is leader and self._proven_at == proven_at
+        is_still_doubted = self.leader is leader and self.proven_at == proven_at
         if is_still_doubted and claim.term > self._term and link is not leader and self._exchange.links.has(link):
             self._follow(leader, link, claim.term)
 
@@ -289,7 +285,7 @@ class Leadership:
         """Replace `leader` with `successor`, and end the search."""
         self.last_error = f"{leader.address} was unresponsive, and {successor.address} is the leader"
         self.leader, self._term = successor, term
-        self.on_proof(self._exchange.loop.time())
+        self.proven_at = self._exchange.loop.time()
         if self._successor_search is not None:
             self._successor_search.cancel()
         self._on_successor(leader, successor)

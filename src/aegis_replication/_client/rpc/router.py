@@ -108,19 +108,20 @@ class Router(Sender):
 
     # --- replies ---
 
-    def on_answered(self, call: Call, now: float) -> None:
-        """Record what the reply proves, and reset the backoff unless there was backpressure recently."""
-        if call.needs_majority:
-            self._leadership.on_proof(now)
-        else:
-            self._leadership.on_unproven_reply(call, now)
+    def on_answered(self, call: Call, now: float) -> bool:
+        """Reset the backoff, unless there was backpressure recently. Record and return whether the reply is a proof."""
         self._leadership.hints_followed = 0
         if now >= self._backpressure_until:
             self._failures = 0
+        if is_proof := call.needs_majority:
+            self._leadership.proven_at = now
+        else:
+            self._leadership.on_unproven_reply(call, now)
+        return is_proof
 
     def on_direct_answer(self, now: float) -> None:
         """Record the OK reply to a write or linearizable read that bypassed the loop. Runs on the caller's thread."""
-        self._leadership.on_proof(now)
+        self._leadership.proven_at = now
 
     def on_capacity(self) -> None:
         """Send all queued calls, because a call that backpressure had rejected has succeeded."""
