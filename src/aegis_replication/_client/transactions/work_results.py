@@ -20,7 +20,7 @@ _LAZY_BUILTINS: Final = ("generator", "map", "filter", "callable_iterator", "ite
 _FUTURES: Final = (asyncio.Future, concurrent.futures.Future)
 
 
-class Attempt(Protocol):
+class HasState(Protocol):
     """A transaction of the async or the blocking API."""
 
     @property
@@ -28,7 +28,7 @@ class Attempt(Protocol):
         """The state of the transaction."""
 
 
-async def awaitable_result(work: Callable[[Any], Awaitable[Result]], tx: Attempt) -> Result:
+async def awaitable_result(work: Callable[[Any], Awaitable[Result]], tx: HasState) -> Result:
     """Await `work(tx)` for the async `transact`. Raises InvalidArgument if that is impossible or the result is lazy."""
     result: object = work(tx)
     if not isawaitable(result):
@@ -42,7 +42,7 @@ async def awaitable_result(work: Callable[[Any], Awaitable[Result]], tx: Attempt
     return value
 
 
-def blocking_result(work: Callable[[Any], Result], tx: Attempt) -> Result:
+def blocking_result(work: Callable[[Any], Result], tx: HasState) -> Result:
     """Return `work(tx)` for the blocking `transact`. Raises InvalidArgument if the result is lazy."""
     result = work(tx)
     if iscoroutine(result):
@@ -55,7 +55,7 @@ def blocking_result(work: Callable[[Any], Result], tx: Attempt) -> Result:
     return result
 
 
-def _refuse_lazy_result(work: Callable[..., Any], result: object, tx: Attempt) -> None:
+def _refuse_lazy_result(work: Callable[..., Any], result: object, tx: HasState) -> None:
     """Raise InvalidArgument if `result` holds unfinished work, unless `work` has ended the transaction itself.
 
     Such work, for example a generator or a coroutine, would run only after the transaction has committed.
