@@ -55,7 +55,7 @@ class Leadership:
         self.on_found: Callable[[], None] | None = None  # called when `leader` has been set to a link
         self._term = 0  # as reported by the leader; 0: unknown
         self.proven_at = -inf  # when `leader` was found, or last gave a proof; a direct call sets it off the loop
-        self._unproven_since = -inf  # if not before `proven_at`: since when its replies have proved nothing
+        self._unproven_since = -inf  # if after `proven_at`: since when its replies have proved nothing
         self.leader_timeout = LeaderTimeout()
         self.last_error = "no node has answered yet"  # included in timeout errors
         self._hint: str | None = None  # the leader's address, according to another node
@@ -193,7 +193,7 @@ class Leadership:
 
     def on_unproven_reply(self, call: Call, now: float) -> None:
         """Record a reply that a deposed leader could give too. If there are only such replies, ask the other nodes."""
-        if self._unproven_since < self.proven_at:  # the first such reply
+        if self._unproven_since <= self.proven_at:  # the first such reply
             self._unproven_since = max(call.started_at, self.proven_at)
         if self.leader is not None and now >= self._unproven_since + UNPROVEN_SECONDS:
             self._unproven_since = now
