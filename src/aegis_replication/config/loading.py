@@ -173,28 +173,15 @@ def _place(origin: str) -> str:
 
 
 def _convert_setting(key: str, field: Any, setting: _RawSetting) -> Any:
-    value: Any = setting.value
+    """Return the value of a setting in the type of its `field`. Raises ConfigError."""
     shape = field.type
     if key == "sharding.shard_count":
-        if str(value).strip().lower() == "auto":
+        if str(setting.value).strip().lower() == "auto":
             return "auto"
         shape = get_args(get_args(shape)[0])[0]  # the number, with its bounds
     kind, bounds = get_args(shape)
     is_whole = kind is int
-    if isinstance(value, str) and key != "node.data":  # a name of a directory may end in a blank
-        value = value.strip()
-    if key == "cluster.peers":
-        value = [*_parse_peers(value)] if isinstance(value, str) else _normalize_peers(value)
-    elif key == "cluster.join" and isinstance(value, str):
-        value = [part.strip() for part in without_scheme(value).split(",") if part.strip()]
-    elif key == "node.machines" and isinstance(value, str):
-        value = [part.strip() for part in value.split(",") if part.strip()]
-    elif key == "cluster.node_id" and type(value) is int:
-        value = str(value)
-    elif isinstance(value, str) and value.lower() in _allowed_values(field):
-        value = value.lower()
-    elif is_whole:
-        value = _coerce_whole_number(value)
+    value = _normalize_value(key, field, setting.value, is_whole)
     try:
         return msgspec.convert(value, shape, strict=is_whole or not isinstance(value, str))
     except msgspec.ValidationError as error:
@@ -212,6 +199,23 @@ def _convert_setting(key: str, field: Any, setting: _RawSetting) -> Any:
             f"{_place(setting.origin)}{key} = {setting.value!r}{' ' + unit if unit else ''}: {expected} "
             f"({meta.description}); try {good}"
         ) from None
+
+
+def _normalize_value(key: str, field: Any, value: Any, is_whole: bool) -> Any:
+    """Return `value` in the form that `field` expects. Variables and flags give only text, also for a list."""
+    if isinstance(value, str) and key != "node.data":  # a name of a directory may end in a blank
+        value = value.strip()
+    if key == "cluster.peers":
+        return [*_parse_peers(value)] if isinstance(value, str) else _normalize_peers(value)
+    if key == "cluster.join" and isinstance(value, str):
+        return [part.strip() for part in without_scheme(value).split(",") if part.strip()]
+    if key == "node.machines" and isinstance(value, str):
+        return [part.strip() for part in value.split(",") if part.strip()]
+    if key == "cluster.node_id" and type(value) is int:
+        return str(value)
+    if isinstance(value, str) and value.lower() in _allowed_values(field):
+        return value.lower()
+    return _coerce_whole_number(value) if is_whole else value
 
 
 def _coerce_whole_number(value: Any) -> Any:
