@@ -3,12 +3,13 @@
 import asyncio
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from math import ceil
 from typing import Any, Final, TypeAlias, get_args
 
 import msgspec
 
 from aegis_replication._base.ids import GroupId, NodeId
-from aegis_replication._client.rpc.links import Link
+from aegis_replication._client.rpc.link import Link
 from aegis_replication._client.rpc.session import Session
 from aegis_replication._client.rpc.timeouts import LeaderTimeout
 from aegis_replication._core.consensus.peer_info import TAKES_SNAPSHOTS
@@ -23,6 +24,7 @@ from aegis_replication._core.protocol.management import (
     SplitShard,
 )
 from aegis_replication._core.protocol.status import StatusReport
+from aegis_replication._core.transactions.commands import Prepare
 from aegis_replication.errors import (
     UNDECODABLE,
     AegisError,
@@ -31,6 +33,7 @@ from aegis_replication.errors import (
     Compacted,
     DeadlineExceeded,
     DiskFull,
+    InvalidArgument,
     InvalidCommand,
     LeaseLost,
     LimitExceeded,
@@ -46,6 +49,7 @@ from aegis_replication.errors import (
 from aegis_replication.state_machine._instances.messages import DeleteInstance, QueryInstance
 from aegis_replication.state_machine._queue_layout import Claim
 from aegis_replication.state_machine.commands import SESSION_BYTES, DeleteRange, Get, Operation, encode_command, keys_of
+from aegis_replication.state_machine.limits import KeyValueLimits, remedy_for_size
 from aegis_replication.state_machine.message import Message
 from aegis_replication.transport.addresses import is_unreachable
 
@@ -75,8 +79,9 @@ class Sender:
         """The most recent failure, for the message of a call that times out."""
         raise NotImplementedError
 
-    def on_answered(self, now: float) -> None:
-        """Record that the leader is replying to calls."""
+    def on_answered(self, call: "Call", now: float) -> bool:
+        """Record that `call` got an OK reply, and return whether that proves the leadership of its node."""
+        return False
 
     def on_capacity(self) -> None:
         """Record the success of a call that backpressure had rejected."""
@@ -133,6 +138,17 @@ class Call:
     def is_held(self) -> bool:
         """Whether the leader may hold the request, so that a late reply says nothing about the leader."""
         return type(self.request) is Claim and self.request.wait_ms > 0
+
+    @property
+    def needs_majority(self) -> bool:
+        """Whether an OK reply proves that its node leads: a majority has confirmed it, or has granted it a lease.
+
+        A leader answers all other kinds of requests alone. So it does if a held claim finds no job, or a Prepare
+        meets a lock.
+        """
+        if self.kind == wire.COMMAND:
+            return not self.is_held if type(self.request) is Claim else type(self.request) is not Prepare
+        return self.kind == wire.QUERY
 
     @property
     def what(self) -> str:
@@ -274,6 +290,26 @@ def explain_old_node(error: AegisError, request: object, hello: wire.Hello, *, i
     return error
 
 
+def explain_limit(error: LimitExceeded, call: Call, limits: wire.Limits) -> LimitExceeded:
+    """Return the error of a call that exceeds a node's `limits`, with the key and the remedy where they are known.
+
+    A node's reply has room for neither, so the client repeats the node's check. That also finds a value which has
+    exceeded the limit of a whole request first.
+    """
+    if isinstance(call.request, Message):
+        try:
+            call.request.validate(KeyValueLimits(limits.key_bytes, limits.value_bytes))
+        except LimitExceeded as exact:
+            return exact
+        except (InvalidArgument, TypeError):
+            pass  # the request has another fault, too
+    if error.limit != limits.request_bytes:
+        return error
+    name = call.name or (call.request if isinstance(call.request, str) else error.what)
+    remedy = remedy_for_size(ceil(error.size / 2), "send less at a time")  # a request may have twice `value_bytes`
+    return LimitExceeded(name, error.size, error.limit, remedy=remedy)
+
+
 def backpressure_error(status: int, body: bytes) -> AegisError | None:
     """Return the error for an OVERLOADED or DISK_FULL reply; None for any other status.
 
@@ -283,6 +319,18 @@ def backpressure_error(status: int, body: bytes) -> AegisError | None:
     return make(wire.reply_text(body)) if make is not None else None
 
 
+def call_error(kind: type[AegisError], what: str, why: str) -> AegisError:
+    """Return an error of the call `what`. It keeps `why` as a field, for `cause_text`."""
+    error = kind(f"{what}: {why}")
+    vars(error)["why"] = why
+    return error
+
+
+def cause_text(error: AegisError) -> str:
+    """Return why a call has failed, without the call's name, for the message of another error about that call."""
+    return getattr(error, "why", "") or str(error)
+
+
 def no_reply_error(call: Call, why: str) -> AegisError:
     """Return the error of a call that got no reply: OutcomeUnknown if it may have been applied."""
     if call.is_mutating and (call.may_have_applied or call.link is not None):
@@ -290,11 +338,11 @@ def no_reply_error(call: Call, why: str) -> AegisError:
             why = f"{why}; {call.sender.last_error}"
         return OutcomeUnknown(call.what, why)
     if call.link is not None:
-        return DeadlineExceeded(f"{call.what}: {call.link.address} didn't respond: {why}")
+        return call_error(DeadlineExceeded, call.what, f"{call.link.address} didn't respond: {why}")
     if call.backpressure is not None:
-        return type(call.backpressure)(f"{call.what}: {why}; {call.backpressure}")
+        return call_error(type(call.backpressure), call.what, f"{why}; {call.backpressure}")
     assert call.sender is not None, f"{call.what} has neither a link nor a sender"
-    return Unavailable(f"{call.what}: {why}; {call.sender.last_error}")
+    return call_error(Unavailable, call.what, f"{why}; {call.sender.last_error}")
 
 
 REFUSED_BEFORE_LOGGING: Final = (wire.INVALID, wire.LIMIT_EXCEEDED, wire.UNAUTHENTICATED, wire.DENIED)

@@ -15,7 +15,7 @@ from aegis_replication._client.arguments import seconds_until
 from aegis_replication._client.rpc.calls import describe
 from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.groups import Group
-from aegis_replication._client.rpc.links import Channel, Link
+from aegis_replication._client.rpc.link import Channel, Link
 from aegis_replication._core.protocol import wire
 from aegis_replication.errors import AegisError, OutcomeUnknown
 from aegis_replication.state_machine.commands import encode_command, encode_query
@@ -169,7 +169,9 @@ class DirectCalls:
             return _Attempt(link, started_at, wire.UNKNOWN, b"")
         self._keep(link, channel)
         self._calls_before_channel = CALLS_BEFORE_CHANNEL
-        leader_timeout.add(loop_time() - started_at)
+        leader_timeout.add((now := loop_time()) - started_at)
+        if answer[0] == wire.OK:
+            group.router.on_direct_answer(now)
         return _Attempt(link, started_at, *answer)
 
     def _keep(self, link: Link, channel: Channel) -> None:

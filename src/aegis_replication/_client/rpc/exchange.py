@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any, Final, TypeVar, cast
 from weakref import WeakKeyDictionary
 
+from aegis_replication._base.asyncio_tools import ignore_error
 from aegis_replication._base.forks import call_after_fork, notice_fork, used_after_fork_error
 from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP, GroupId, NodeId
 from aegis_replication._client.arguments import seconds_until
@@ -22,12 +23,14 @@ from aegis_replication._client.rpc.calls import (
     Declined,
     Refusal,
     Sender,
+    explain_limit,
     explain_old_node,
     final_error,
     no_reply_error,
     refusal_error,
 )
-from aegis_replication._client.rpc.links import Connector, Link, Links, ignore_error
+from aegis_replication._client.rpc.link import Link
+from aegis_replication._client.rpc.links import Connector, Links
 from aegis_replication._core.consensus.cluster_settings import ClusterSettings
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.status import StatusReport, decode_status
@@ -184,7 +187,7 @@ class Exchange:
             link.connection.send(wire.encode_request(call.kind, group, call.number, body))
         except LimitExceeded as error:
             call.link = None
-            self.fail(call, refusal_error(call, error))
+            self.fail(call, refusal_error(call, explain_limit(error, call, link.connection.hello.limits)))
 
     async def ask(
         self,
@@ -286,7 +289,7 @@ class Exchange:
         calls = self.calls
         link.received_at = now = self.loop.time()
         link.keepalive_sent_at = None
-        answered: Sender | None = None
+        proven: Sender | None = None  # after a proof of leadership, the other replies of this read add nothing
         for packet in packets:
             number, status, body = wire.decode_reply(packet)
             call = calls.get(number)
@@ -303,9 +306,8 @@ class Exchange:
                 self.on_refusal(call, link, status, body)
                 continue
             if sender is not None:
-                if sender is not answered:
-                    answered = sender
-                    sender.on_answered(now)
+                if sender is not proven and sender.on_answered(call, now):
+                    proven = sender
                 if call.backpressure is not None:
                     sender.on_capacity()
             del calls[number]
@@ -323,6 +325,8 @@ class Exchange:
         if error is not None and status == wire.INVALID:
             is_read = call.kind in (wire.QUERY, wire.READ)
             error = explain_old_node(error, call.request, link.connection.hello, is_read=is_read)
+        elif isinstance(error, LimitExceeded):
+            error = explain_limit(error, call, link.connection.hello.limits)
         elif status == wire.OUTDATED and not self.links.is_sharded:
             error = ProtocolError(f"{call.what}: a node has reported a split, but the cluster has no shards")
         call.link = None

@@ -10,7 +10,7 @@ from aegis_replication._base.short_paths import loop_time
 from aegis_replication._client.rpc.calls import Call, Sender, ShardSplit, backpressure_error, refusal_error
 from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.leadership import Leadership
-from aegis_replication._client.rpc.links import Link
+from aegis_replication._client.rpc.link import Link
 from aegis_replication._client.rpc.locators import Locator
 from aegis_replication._client.rpc.timeouts import backoff_seconds
 from aegis_replication._core.protocol import wire
@@ -108,11 +108,20 @@ class Router(Sender):
 
     # --- replies ---
 
-    def on_answered(self, now: float) -> None:
-        """Reset the backoff, unless there was backpressure recently."""
+    def on_answered(self, call: Call, now: float) -> bool:
+        """Reset the backoff, unless there was backpressure recently. Record and return whether the reply is a proof."""
         self._leadership.hints_followed = 0
         if now >= self._backpressure_until:
             self._failures = 0
+        if is_proof := call.needs_majority:
+            self._leadership.proven_at = now
+        else:
+            self._leadership.on_unproven_reply(call, now)
+        return is_proof
+
+    def on_direct_answer(self, now: float) -> None:
+        """Record the OK reply to a write or linearizable read that bypassed the loop. Runs on the caller's thread."""
+        self._leadership.proven_at = now
 
     def on_capacity(self) -> None:
         """Send all queued calls, because a call that backpressure had rejected has succeeded."""
@@ -145,6 +154,7 @@ class Router(Sender):
             self._abandon_leader(link)
         else:  # OVERLOADED, DROPPED, REFUSED, DISK_FULL: it had no effect, and may have one a moment later
             self._leadership.last_error = f"{link.address}: {wire.reply_text(body)}"
+            self._leadership.on_unproven_reply(call, link.received_at)
             call.backpressure = backpressure_error(status, body)
             if call.backpressure is not None:
                 self._backpressure_until = link.received_at + BACKPRESSURE_SECONDS

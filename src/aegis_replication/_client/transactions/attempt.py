@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from aegis_replication._base.forks import is_inherited, require_own
 from aegis_replication._base.short_paths import loop_time, move_to_loop, running_loop
-from aegis_replication._client.arguments import Write
 from aegis_replication._client.guards import Guards, LeaseLike, Ttl
+from aegis_replication._client.rpc.groups import Write
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS
 from aegis_replication._client.transactions.confirmation import (
     CONFIRM_SECONDS_MIN,

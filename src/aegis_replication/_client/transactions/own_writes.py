@@ -10,10 +10,10 @@ from contextvars import ContextVar
 from itertools import chain
 from typing import Any, Final
 
-from aegis_replication._client.arguments import name_of
 from aegis_replication._client.transactions.attempt import UNCOMMITTED, Attempt
 from aegis_replication._client.transactions.retries import OWN_WRITE_ADVICE
 from aegis_replication._client.transactions.transaction import attempt_of
+from aegis_replication._client.transactions.work_results import name_of
 from aegis_replication._core.transactions.atomic_commit import TransactionState
 from aegis_replication.state_machine.commands import Command
 from aegis_replication.state_machine.message import NO_KEYS, Footprint, Span, contains, intersection

@@ -11,7 +11,6 @@ from aegis_replication._base.forks import is_inherited
 from aegis_replication._base.interruptions import is_interruption
 from aegis_replication._client.arguments import (
     Text,
-    Write,
     async_form,
     comparison,
     key_range,
@@ -20,6 +19,7 @@ from aegis_replication._client.arguments import (
     whole,
 )
 from aegis_replication._client.guards import Fence, LeaseLike, Ttl, ttl_ms_of
+from aegis_replication._client.rpc.groups import Write
 from aegis_replication._client.spans import at_most, range_query, scan_pages, scan_query
 from aegis_replication._client.transactions.attempt import NO_CLIENT, Attempt, Found, Requests
 from aegis_replication._client.transactions.decisions import LogKeys

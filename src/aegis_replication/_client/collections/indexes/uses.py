@@ -3,12 +3,12 @@
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 
-from aegis_replication._client.arguments import Write
 from aegis_replication._client.collections.indexes.layout import IndexSet, StoredIndex
 from aegis_replication._client.collections.indexes.marked import RENEWALS_MAX, MarkedRecords
 from aegis_replication._client.collections.indexes.registry import MarkSet
 from aegis_replication._client.collections.indexes.sources import LiveReads
 from aegis_replication._client.collections.indexes.statuses import await_repairs, learn_status, status_key_beside
+from aegis_replication._client.rpc.groups import Write
 from aegis_replication._client.transactions.attempt import Attempt, failed_part
 from aegis_replication._core.transactions.atomic_commit import TransactionState
 from aegis_replication.errors import Conflict, IndexNotReady

@@ -9,7 +9,7 @@ from functools import partial
 from operator import attrgetter
 from typing import Any, Final
 
-from aegis_replication._client.arguments import NOTHING_TO_COMPARE, Write, async_form, comparison, seconds_until, whole
+from aegis_replication._client.arguments import NOTHING_TO_COMPARE, async_form, comparison, seconds_until, whole
 from aegis_replication._client.collections.expiries import Expiry, kept_expiry, read_expiry
 from aegis_replication._client.collections.indexes.cleanup import sweep_for_write
 from aegis_replication._client.collections.indexes.layout import EXPIRING, PERMANENT, IndexSet, StoredIndex
@@ -23,7 +23,8 @@ from aegis_replication._client.collections.indexes.statuses import (
 from aegis_replication._client.collections.indexes.uses import IndexUpkeep
 from aegis_replication._client.guards import Guards, LeaseLike, Ttl, ttl_ms_of
 from aegis_replication._client.outcomes import convert_settled, settled_as
-from aegis_replication._client.rpc.interruptions import unknown_if_interrupted
+from aegis_replication._client.rpc.cancelled_writes import unknown_if_interrupted
+from aegis_replication._client.rpc.groups import Write
 from aegis_replication._client.rpc.levels import UNCONFIRMED
 from aegis_replication._client.rpc.locators import UNSHARDED
 from aegis_replication._client.transactions.attempt import Attempt
