@@ -164,7 +164,7 @@ class Queue(Generic[T]):
 
     def within(self, transaction: Transaction) -> "QueueTransaction[T]":
         """Return this queue as part of `transaction`, so that its writes commit with the transaction or not at all."""
-        if getattr(transaction, "_write_batch", None) != self._client._write:
+        if not isinstance(transaction, Transaction) or attempt_of(transaction).requests.write != self._client._write:
             raise InvalidArgument(f"within() got {transaction!r:.80}: give a transaction of the queue's client")
         return QueueTransaction(self, transaction)
 
