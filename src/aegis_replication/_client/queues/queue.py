@@ -164,7 +164,8 @@ class Queue(Generic[T]):
 
     def within(self, transaction: Transaction) -> "QueueTransaction[T]":
         """Return this queue as part of `transaction`, so that its writes commit with the transaction or not at all."""
-        if not isinstance(transaction, Transaction) or attempt_of(transaction).requests.write != self._client._write:
+        given: object = transaction
+        if not isinstance(given, Transaction) or attempt_of(given).requests.write != self._client._write:
             raise InvalidArgument(f"within() got {transaction!r:.80}: give a transaction of the queue's client")
         return QueueTransaction(self, transaction)
 
