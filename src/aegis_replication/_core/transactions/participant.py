@@ -1,6 +1,7 @@
 """The key-value machine of a shard, which takes part in two-phase commit and respects its locks."""
 
 from collections.abc import Callable, Iterable, Iterator
+from enum import IntEnum
 from heapq import nsmallest
 from itertools import chain, islice
 from typing import Any, Final
@@ -47,7 +48,6 @@ from aegis_replication.state_machine.txn import Txn
 UNSETTLED_MAX: Final = 20_000
 """The most prepared transactions of a shard, and the most records. Replicated state depends on it: never change it."""
 
-_LOCKED: Final = "locked by transaction "
 _TOO_MANY_UNRESOLVED: Final = Failure(REFUSED, "too many transactions are unsettled in this shard: see `aegis tx list`")
 _EXPIRING: Final = Failure(REFUSED, "a key of this transaction expires as soon as it is unlocked: send again")
 _SEALED: Final = Failure(
@@ -62,6 +62,12 @@ _QUERY_DECODER: Final = msgspec.msgpack.Decoder(AnyQuery)
 _HEAD_DECODER: Final = msgspec.msgpack.Decoder(tuple[str, int, int, int])  # kind, format, intents, pieces of records
 _INTENT_DECODER: Final = msgspec.msgpack.Decoder(Intent)
 _RECORDS_DECODER: Final = msgspec.msgpack.Decoder(list[tuple[bytes, Record]])
+
+
+class _Refusal(IntEnum):
+    """The statuses by which a node tells its own refusals apart. A client sees REFUSED."""
+
+    LOCKED = REFUSED
 
 
 class Participant(KeyValueMachine):
@@ -163,7 +169,7 @@ class Participant(KeyValueMachine):
             return None
         key = wanted.contested_key(self.intents.locks[holder])[:_KEY_BYTES_SHOWN]
         why = f"which shard {primary_of(holder)} has to decide (conflict on key {key!r})"
-        return Failure(REFUSED, f"{_LOCKED}{format_id(holder)}, {why}")
+        return Failure(_Refusal.LOCKED, f"locked by transaction {format_id(holder)}, {why}")
 
     # --- two-phase commit ---
 
@@ -310,7 +316,7 @@ class Participant(KeyValueMachine):
 
 def is_locked(result: Any) -> bool:
     """Return whether a result is the refusal of a request that conflicted with a lock."""
-    return type(result) is Failure and result.status == REFUSED and result.detail.startswith(_LOCKED)
+    return type(result) is Failure and result.status is _Refusal.LOCKED
 
 
 def _vote_if_sealed(failure: Failure) -> Failure | Vote:

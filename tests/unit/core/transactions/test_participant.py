@@ -200,3 +200,12 @@ def test_a_shard_holds_a_bounded_number_of_transactions(prepared, monkeypatch):
     prepared.do(Commit(ONE, READS, (2,)))
 
     assert prepared.do(Prepare(TWO, READS)).status == prepared.do(Commit(TWO, READS, (2,))).status == REFUSED
+
+
+def test_refusal_counts_as_a_lock_whatever_its_text_says(prepared):
+    refusal = prepared.do(Put(b"read", b""))
+
+    assert refusal.status == REFUSED
+    assert refusal.detail.startswith("locked by transaction ")
+    assert is_locked(refusal._replace(detail="other words"))
+    assert not is_locked(refusal._replace(status=REFUSED))
