@@ -179,6 +179,13 @@ class IndexMarks:
                 return True
         return False
 
+    def is_bypassed_by(self, operations: Iterable[Any]) -> bool:
+        """Return whether a command would leave a mark. Each of its `operations` is an Indexed, or sets its `key`."""
+        if not self.by_prefix:
+            return False
+        self.pending = [each if type(each) is Indexed else each.key for each in operations if self.covers(each.key)]
+        return bool(self.pending and self.take_pending()[0])
+
     def read(self, query: ReadMarks, revision: int, entry_format: int = 0) -> Marks | None:
         """Answer `query` in a machine at `revision`."""
         if (index := self.get(query.prefix, query.name)) is None:

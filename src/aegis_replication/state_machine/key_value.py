@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain, islice, repeat
 from types import GeneratorType
-from typing import Any, Final, TypeAlias, TypeGuard, get_args
+from typing import Any, Final, TypeAlias, get_args
 
 import msgspec
 import xxhash
@@ -129,8 +129,7 @@ PIECE_BYTES: Final = 256 * 1024
 
 _LAST_ADMITTED_REVISION: Final = REVISION_HIGHEST - 2**32  # leaves room for the commands in the log, and for expiry
 
-_BULK_PUTS_MIN: Final = 128
-"""A batch of at least this many puts, and nothing else, is applied in steps of this size."""
+_PUTS_PER_STEP: Final = 128  # the disk store looks up the keys of a step together
 
 KeyValueQuery: TypeAlias = Query | LookupQuery | TrackingQuery | InstanceQuery | Txn
 
@@ -142,9 +141,6 @@ Observer: TypeAlias = Callable[[int, Sequence[Change]], None]
 
 _DIRECT_WRITE_TYPES: Final = (Put, Delete, Take, CompareAndSet, Increment)
 """The operations that write at most once and can't fail afterwards. On their own, they need no write set."""
-
-_ONLY_PUTS: Final = frozenset((Put,))
-_CANNOT_FAIL: Final = frozenset((Put, Indexed))  # unless a put bypasses a sealed index
 
 
 class _Head(msgspec.Struct, frozen=True, array_like=True):
@@ -166,6 +162,10 @@ class KeyValueMachine(MachineBase):
     `store` must be empty, and defaults to a new MemoryStore. Operations read it through `_view`, and change it only
     through `_put`, `_delete` and `_delete_range`. `make_tables` returns empty tables when tracking begins or a tracked
     snapshot is restored.
+
+    `_transact` can apply any write, and it alone marks the writes that bypass an index. It needs a write set, which
+    would double the cost of a put. So a single write (`_write_handlers`) and a batch of puts (`_put_all`) go without
+    one if they can't fail and `IndexMarks.is_bypassed_by` finds nothing to mark.
     """
 
     def __init__(self, limits: KeyValueLimits | None = None, store: OrderedStore | None = None) -> None:
@@ -306,7 +306,7 @@ class KeyValueMachine(MachineBase):
 
         def handle(command: Any) -> Any:
             """Apply one write."""
-            if command.key.startswith(marks.stems) and marks.covers(command.key):
+            if command.key.startswith(marks.stems) and marks.is_bypassed_by((command,)):
                 return first_step(self._apply_single(command))
             return handler(command)
 
@@ -514,13 +514,6 @@ class KeyValueMachine(MachineBase):
         if had_indexes != bool(self.marks.by_prefix):
             self._rebuild_handlers()
 
-    def _is_bypassing(self, operations: Sequence[Any]) -> bool:
-        """Return whether `operations`, each a Put or an Indexed, would leave a mark."""
-        if not (marks := self.marks).by_prefix:
-            return False
-        marks.pending = [each.key if type(each) is Put else each for each in operations if marks.covers(each.key)]
-        return bool(marks.pending and marks.take_pending()[0])
-
     # --- atomic writes ---
 
     def _apply_single(self, operation: Operation) -> Steps:
@@ -535,24 +528,25 @@ class KeyValueMachine(MachineBase):
             if not self._matches_expected(condition):
                 return BatchResult(False, (), position)
         operations = command.operations
-        is_plain = self.tracked is None and self._observer is None
-        if is_plain and not is_trial and _is_bulk_put(operations) and not self._is_bypassing(operations):
-            return (yield from self._put_all(operations))
-        if is_trial and _CANNOT_FAIL.issuperset(map(type, operations)) and not self._is_bypassing(operations):
-            self._revision += Put in map(type, operations)  # they need no trial
-            return BatchResult(True, tuple([self._revision if type(each) is Put else None for each in operations]))
+        is_recorded = not is_trial and (self.tracked is not None or self._observer is not None)
+        is_only_puts = not is_recorded and (kinds := {*map(type, operations)}) <= {Put, Indexed}
+        if is_only_puts and not self.marks.is_bypassed_by(operations):
+            return (yield from self._put_all(operations, has_indexed=Indexed in kinds, is_trial=is_trial))
         results, failure = yield from self._transact(operations, self._revision + 1, is_trial=is_trial)
         if failure is None:
             return BatchResult(True, tuple(results))
         return failure if type(failure) is Failure else BatchResult(False, (), len(command.conditions) + len(results))
 
-    def _put_all(self, puts: Sequence[Put]) -> Steps:
-        """Apply a batch of puts without a write set. This is a faster equivalent of `_transact` for bulk loads."""
-        self._revision = version = self._revision + 1
-        for first in range(0, len(puts), _BULK_PUTS_MIN):
-            items = [(put.key, (put.value, version)) for put in puts[first : first + _BULK_PUTS_MIN]]
-            self.store.put_all(items)
-            yield len(items)
+    def _put_all(self, operations: Sequence[Any], *, has_indexed: bool, is_trial: bool) -> Steps:
+        """Apply a batch of puts that can't fail, without a write set. A trial only reserves their version."""
+        puts = [each for each in operations if type(each) is Put] if has_indexed else operations
+        self._revision = version = self._revision + bool(puts)
+        for first in () if is_trial else range(0, len(puts), _PUTS_PER_STEP):
+            if first:
+                yield _PUTS_PER_STEP
+            self.store.put_all([(put.key, (put.value, version)) for put in puts[first : first + _PUTS_PER_STEP]])
+        if has_indexed:
+            return BatchResult(True, tuple([version if type(each) is Put else None for each in operations]))
         return BatchResult(True, (version,) * len(puts))
 
     def _transact(
@@ -776,11 +770,6 @@ def key_value_of(machine: Machine) -> KeyValueMachine | None:
 def make_history_id(*sources: int | str) -> int:
     """Return a positive 63-bit hash of the values that distinguish a history from all others."""
     return xxhash.xxh3_64_intdigest(_ENCODER.encode(sources)) >> 1 or 1
-
-
-def _is_bulk_put(operations: Sequence[Operation]) -> TypeGuard[Sequence[Put]]:
-    """Return whether `operations` fill a step and are all of the type Put."""
-    return len(operations) >= _BULK_PUTS_MIN and _ONLY_PUTS.issuperset(map(type, operations))
 
 
 def _run_steps_then_return(result: Any, steps: Steps) -> Steps:
