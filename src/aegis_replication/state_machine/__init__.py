@@ -15,7 +15,7 @@ Reading order:
 Invariants:
 
 - The state and the results depend only on the log. The only clock is the timestamp of an entry.
-- A command that fails changes nothing.
+- A command that fails changes nothing. But before any command runs, the keys that it would use expire if they are due.
 - Limits are checked before a command is logged, never when it is applied, so they may differ between nodes.
 - Both stores give the same results, and the same bytes in a full snapshot.
 - Long commands, snapshots and restores run in bounded steps, so that heartbeats continue.

@@ -27,14 +27,15 @@ from aegis_replication.errors import (
     ProtocolError,
     WrongIdentity,
 )
-from aegis_replication.log import FORMAT_LOWEST, Entry
+from aegis_replication.log import FORMAT_EFFECTS, FORMAT_LOWEST, Entry
 from aegis_replication.state_machine._basic_store import as_ordered_store
 from aegis_replication.state_machine._coordination.ancestry import Ancestry
 from aegis_replication.state_machine._coordination.commands import TrackingCommands
+from aegis_replication.state_machine._coordination.ended_keys import find_ended_keys
 from aegis_replication.state_machine._coordination.items import OVERDUE_EXPIRES_MS, expiry_of, item_after_write
 from aegis_replication.state_machine._coordination.queries import TrackingQueries
 from aegis_replication.state_machine._coordination.snapshots import freeze_tracked, restore_items, restore_tracked
-from aegis_replication.state_machine._coordination.state import NOT_TRACKED, TrackedState
+from aegis_replication.state_machine._coordination.state import EXPIRING, NOT_TRACKED, TrackedState
 from aegis_replication.state_machine._coordination.tables import ROW_OVERHEAD_BYTES, Tables
 from aegis_replication.state_machine._coordination.txn_plan import answer_txn, apply_txn
 from aegis_replication.state_machine._divided_rows import LoadedPiece
@@ -102,7 +103,7 @@ from aegis_replication.state_machine.commands import (
     Take,
     Touch,
 )
-from aegis_replication.state_machine.coordination import DELETE, PUT, Track, TrackingQuery
+from aegis_replication.state_machine.coordination import DELETE, EXPIRY, PUT, Track, TrackingQuery
 from aegis_replication.state_machine.index_commands import (
     MARKED,
     TOKEN_BYTES,
@@ -138,6 +139,8 @@ _QUERY_DECODER: Final = msgspec.msgpack.Decoder(KeyValueQuery)
 
 Observer: TypeAlias = Callable[[int, Sequence[Change]], None]
 """Receives the version that a successful command wrote with, and its changes in the order of writing."""
+
+_Handler: TypeAlias = Callable[[Any], Any]
 
 _DIRECT_WRITE_TYPES: Final = (Put, Delete, Take, CompareAndSet, Increment)
 """The operations that write at most once and can't fail afterwards. On their own, they need no write set."""
@@ -212,7 +215,7 @@ class KeyValueMachine(MachineBase):
             Track: self._enable_tracking,
         }
         self._handlers |= TrackingCommands(self).handlers()
-        self._handlers[Txn] = partial(apply_txn, self, partial(self._transact, may_fail=False))
+        self._handlers[Txn] = self._after_expiry(partial(apply_txn, self, partial(self._transact, may_fail=False)))
         self._handlers[Claim] = self._claim
         self._handlers |= self.instances.command_handlers()
         self.handlers: Mapping[type, Callable[[Any], Any]] = self._handlers
@@ -285,10 +288,9 @@ class KeyValueMachine(MachineBase):
 
     def _write_handlers(self) -> dict[type, Callable[[Any], Any]]:
         """Return the handler of each write. Without an observer, writes that need no undo log bypass `_transact`."""
-        handlers: dict[type, Callable[[Any], Any]] = dict.fromkeys(
-            self._operation_handlers, lambda command: first_step(self._apply_single(command))
-        )
-        handlers[Batch] = lambda command: first_step(self._apply_batch(command))
+        with_write_set = self._after_expiry(self._apply_single)
+        handlers = dict.fromkeys(self._operation_handlers, with_write_set)
+        handlers[Batch] = self._after_expiry(self._apply_batch)
         if self._observer is not None:
             return handlers
         if self.tracked is not None:
@@ -297,17 +299,17 @@ class KeyValueMachine(MachineBase):
             handlers |= {kind: self._operation_handlers[kind] for kind in _DIRECT_WRITE_TYPES}
             handlers[DeleteRange] = lambda command: first_step(self._delete_range(command))
         for kind in (Put, CompareAndSet, Increment) if self.marks.by_prefix else ():
-            handlers[kind] = self._unless_indexed(handlers[kind])
+            handlers[kind] = self._unless_indexed(handlers[kind], with_write_set)
         return handlers
 
-    def _unless_indexed(self, handler: Callable[[Any], Any]) -> Callable[[Any], Any]:
-        """Return `handler` for all keys but those of indexed collections, whose writes need a write set."""
+    def _unless_indexed(self, handler: _Handler, with_write_set: _Handler) -> _Handler:
+        """Return a handler that calls `with_write_set` for the keys of indexed collections, and else `handler`."""
         marks = self.marks
 
         def handle(command: Any) -> Any:
             """Apply one write."""
             if command.key.startswith(marks.stems) and marks.is_bypassed_by((command,)):
-                return first_step(self._apply_single(command))
+                return with_write_set(command)
             return handler(command)
 
         return handle
@@ -315,6 +317,35 @@ class KeyValueMachine(MachineBase):
     def _update_handlers_in_place(self) -> None:
         """Update `handlers` in place, so that the change takes effect within an entry."""
         self._handlers.update(self._handlers_by_write_type)
+
+    # --- ended keys ---
+
+    def _after_expiry(self, apply: Callable[[Any], Steps]) -> _Handler:
+        """Return a handler that expires the ended keys of a command, and then calls `apply`."""
+
+        def expire_and_apply(command: Message) -> Steps:
+            """Apply a command, unless one of its ended keys is locked."""
+            return (yield from self._expire_keys_of(command)) or (yield from apply(command))
+
+        return lambda command: first_step(expire_and_apply(command) if self._has_ended_keys() else apply(command))
+
+    def _has_ended_keys(self) -> bool:
+        """Return whether any key has ended that no Tick has removed yet, and commands must treat it as absent."""
+        tracked = self.tracked
+        return tracked is not None and self.entry_format >= FORMAT_EFFECTS and tracked.has_due_keys(self.now_ms)
+
+    def _expire_keys_of(self, command: Message) -> Steps:
+        """Expire the ended keys that `command` would use, in a revision of their own. Return a refusal, or None.
+
+        They stay expired if the command then fails, so that a client that has read one of them doesn't read it again.
+        """
+        keys = yield from find_ended_keys(self.store, command, self.now_ms)
+        for key in keys:
+            if self.is_key_locked(key):  # a prepared transaction has read the key in time, and relies on it
+                return EXPIRING
+            yield 1
+        yield from self.remove_keys(keys, EXPIRY)
+        return None
 
     # --- commands ---
 
@@ -357,20 +388,23 @@ class KeyValueMachine(MachineBase):
             self.marks.pending.append(command.key)
         return pending.version
 
-    def _put_tracked(self, tracked: TrackedState, command: Put) -> int | Steps:
+    def _put_tracked(self, tracked: TrackedState, command: Put) -> Any:
         """Apply and record a single Put. This is a faster equivalent of `_apply_single` for the most common write."""
         key, value, history = command.key, command.value, tracked.history
-        self._revision = version = self._revision + 1
+        version = self._revision + 1
         before: Any = self.store.get(key)
         item: Stored
         if before is None:
             item = value, version
         elif len(before) == 2:
             item = value, version, before[1], 2, 0, 0
+        elif before[5] and before[5] <= self.now_ms:
+            return self._after_expiry(self._apply_single)(command)
         else:
             item = value, version, before[2], before[3] + 1, 0, 0
             if before[4] or before[5]:
                 tracked.reindex(key, before, item)
+        self._revision = version
         self.store.put(key, item)
         size = ROW_OVERHEAD_BYTES + len(key) + len(value) + (len(before[0]) if before else 0)
         is_unfinished = history.append_revision((version, 0, key, before, item, PUT), size)

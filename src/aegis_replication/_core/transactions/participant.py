@@ -31,7 +31,7 @@ from aegis_replication._core.transactions.message_sets import AnyQuery
 from aegis_replication.errors import UNDECODABLE
 from aegis_replication.log import FORMAT_INTERLEAVING
 from aegis_replication.state_machine._coordination.items import OVERDUE_EXPIRES_MS, expiry_of
-from aegis_replication.state_machine._coordination.state import TrackedState
+from aegis_replication.state_machine._coordination.state import EXPIRING, TrackedState
 from aegis_replication.state_machine._snapshot_formats import SnapshotFormat
 from aegis_replication.state_machine.base import INVALID, REFUSED, Failure, Steps
 from aegis_replication.state_machine.commands import Batch, Lift
@@ -49,7 +49,6 @@ UNSETTLED_MAX: Final = 20_000
 """The most prepared transactions of a shard, and the most records. Replicated state depends on it: never change it."""
 
 _TOO_MANY_UNRESOLVED: Final = Failure(REFUSED, "too many transactions are unsettled in this shard: see `aegis tx list`")
-_EXPIRING: Final = Failure(REFUSED, "a key of this transaction expires as soon as it is unlocked: send again")
 _SEALED: Final = Failure(
     REFUSED, "this write bypasses an index, and the shards of the index's status haven't recorded that yet: send again"
 )
@@ -184,8 +183,9 @@ class Participant(KeyValueMachine):
         if self.intents.may_block(footprint) and (refusal := self._refusal(locks)):
             return refusal if command.may_wait else Vote("locked")
         # Overlapping readers could keep a due key alive.
-        if self.tracked is not None and any(map(self.is_key_locked, self._expired_keys_in(locks))):
-            return _EXPIRING if command.may_wait else Vote("locked")
+        is_expiring = self.tracked is not None and any(map(self.is_key_locked, self._expired_keys_in(locks)))
+        if is_expiring or (self._has_ended_keys() and (yield from self._expire_keys_of(command.part))):
+            return EXPIRING if command.may_wait else Vote("locked")
         version = self._revision + 1
         result = yield from self._apply_batch(command.part, is_trial=True)
         if type(result) is Failure:
@@ -203,6 +203,8 @@ class Participant(KeyValueMachine):
         if len(self.intents.records) >= UNSETTLED_MAX:
             return _TOO_MANY_UNRESOLVED
         if self.intents.prepared and (refusal := self._refusal_of(command)):
+            return refusal
+        if self._has_ended_keys() and (refusal := (yield from self._expire_keys_of(command.part))):
             return refusal
         result = yield from self._apply_batch(command.part)
         if type(result) is Failure:
@@ -244,7 +246,7 @@ class Participant(KeyValueMachine):
 
     def _expired_keys_in(self, locks: LockSet) -> list[bytes]:
         """Return the keys under `locks` whose expiry has been reached, in key order."""
-        if self.tracked is None or not 0 < self.tracked.next_expiry_ms() <= self.now_ms:
+        if self.tracked is None or not self.tracked.has_due_keys(self.now_ms):
             return []
         keys = locks.read | locks.written
         if locks.read_ranges:

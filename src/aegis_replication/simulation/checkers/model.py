@@ -225,7 +225,7 @@ class KeyValueModel(SessionModel):
             answer, changed = self._execute_operation(operation, version)
             if isinstance(answer, tuple):  # a failure
                 return answer, False
-            if isinstance(operation, commands.CompareAndSet | commands.CheckRange) and not answer[0]:
+            if isinstance(operation, commands.CompareAndSet | commands.Rewrite | commands.CheckRange) and not answer[0]:
                 return [False, [], len(conditions) + position], False
             answers.append(answer)
             wrote = wrote or changed

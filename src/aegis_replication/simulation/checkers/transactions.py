@@ -56,6 +56,7 @@ class TransactionLedger:
         self.changes: defaultdict[bytes, list[Any]] = defaultdict(list)  # by key, with the revisions of its shard
         # Each side of each merge, in order: its tokens, and its history's id and floor.
         self.joined_histories: list[tuple[Span, int, int]] = []
+        self.unindexed: dict[bytes, Items] = {}  # for each status with a seal: the records that then lacked entries
         self.committed: set[bytes] = set()
         self.aborted: set[bytes] = set()  # those that a shard or a caller was told have no effect
 
@@ -195,11 +196,10 @@ class ShardModel(KeyValueModel):
 
     def _write(self, body: Any) -> Answer:
         """Return the answer to a command about keys."""
-        plain = getattr(body, "part", body)
-        batch = plain if isinstance(plain, commands.Batch) else commands.Batch((plain,))
+        plain, batch = getattr(body, "part", body), batch_of(body)
         self._check_keys(body, commands.keys_of(batch))
-        if any(_batches_conflict(self._locks_of(batch), self._locks_of(held)) for held, _ in self.prepared.values()):
-            return failure_answer(REFUSED) if getattr(body, "may_wait", True) else ["locked", [], None]
+        if self._is_blocked(batch):
+            return locked_answer(body)
         before = dict(self.items)
         answer = super().execute(plain)
         writes = {key: self.items.get(key) for key in before | self.items if before.get(key) != self.items.get(key)}
@@ -208,6 +208,10 @@ class ShardModel(KeyValueModel):
                 self.append_serial_state(batch, writes)
             return answer
         return self._vote_on_part(body, answer, before, writes)
+
+    def _is_blocked(self, batch: commands.Batch) -> bool:
+        """Return whether `batch` conflicts with a prepared transaction."""
+        return any(_batches_conflict(self._locks_of(batch), self._locks_of(held)) for held, _ in self.prepared.values())
 
     def _locks_of(self, batch: commands.Batch) -> commands.Batch:
         """Return a batch that reads and writes the keys that `batch` locks."""
@@ -241,6 +245,17 @@ class ShardModel(KeyValueModel):
         if session in self.sessions:
             self.sessions[session].answers.setdefault(sequence, ["abandoned", [], None])
         return bool(self.records.get(transaction))
+
+
+def batch_of(body: Any) -> commands.Batch:
+    """Return the conditions and operations of a command about keys."""
+    plain = getattr(body, "part", body)
+    return plain if isinstance(plain, commands.Batch) else commands.Batch((plain,))
+
+
+def locked_answer(body: Any) -> Answer:
+    """Return the answer to a command that meets a lock."""
+    return failure_answer(REFUSED) if getattr(body, "may_wait", True) else ["locked", [], None]
 
 
 def _items_after_writes(items: Items, writes: Writes) -> Items:

@@ -55,6 +55,11 @@ Slots = dict[bytes, tuple[int, Lease]]
 """The highest token that any holder has got for each holder key, and the lease of that holder."""
 
 
+def _batchable_writes(key: bytes, ttl_ms: int) -> list[commands.Operation]:
+    """Return the writes of `key` that the model can also prepare."""
+    return [commands.Store(key, b"1", 0, ttl_ms), commands.Increment(key), commands.Rewrite(key, b"4", ttl_ms=ttl_ms)]
+
+
 class LockHolder(CoordinatingClient):
     """Writes keys with ttls and under leases, and holds locks. It renews between its other requests."""
 
@@ -74,14 +79,7 @@ class LockHolder(CoordinatingClient):
             if chance < 0.03:
                 yield from self._flood_history()
         elif chance < 0.45:
-            key, ttl_ms = random.choice(KEYS), random.choice((1, 50, 400))
-            single = random.choice(
-                (commands.Put(key, b"kept"), commands.Touch(key, ttl_ms), commands.Store(key, b"", 0, ttl_ms))
-            )
-            yield {self._shard_of(key): single}
-            yield from self._commit(
-                commands.batch(commands.Store(key, b"", 0, ttl_ms) for key in random.sample(KEYS, 2))
-            )
+            yield from self._write_expiring_keys()
         else:
             lease = self._lease = Lease(random.getrandbits(62) + 1, random.choice((1_000, TTL_MS_MAX)), self)
             acquired = yield from self._acquire(random.choice(LOCK_RECIPES))
@@ -102,6 +100,30 @@ class LockHolder(CoordinatingClient):
                     self._cluster.faults["revocation_abandoned"] += 1
                     return
             yield from self._ask_each(dict.fromkeys(self._current_shards(), Revoke(lease.id)))
+
+    def _write_expiring_keys(self) -> Script:
+        """Write one key alone, and then two in a batch. Each write may closely follow the end of a key's ttl."""
+        random, ttl_ms = self._random, self._random.choice((1, 50, 400))
+        key, first, second = random.sample(KEYS, 3)
+        single = [
+            commands.Put(key, b"2"),
+            commands.Touch(key, ttl_ms),
+            commands.Take(key),
+            commands.CompareAndSet(key, b"3", None, 0),
+            commands.DeleteRange(key, commands.prefix_end(key[:-1]), random.randrange(2)),
+        ]
+        yield from self._maybe_end_ttl(key)
+        yield {self._shard_of(key): random.choice([*single, *_batchable_writes(key, ttl_ms)])}
+        yield from self._maybe_end_ttl(first)
+        writes = [random.choice(_batchable_writes(each, ttl_ms)) for each in (first, second)]
+        conditions = [commands.Condition(random.choice((key, first)), b"1")] if random.random() < 0.3 else []
+        yield from self._commit(commands.batch(writes, conditions))
+
+    def _maybe_end_ttl(self, key: bytes) -> Script:
+        """Sometimes give `key` the shortest ttl, and go on at once, so that the next write precedes the Tick."""
+        if self._random.random() < 0.5:
+            self._send_request(self._shard_of(key), commands.Store(key, b"1", 0, 1))
+            yield self._random.uniform(1.0, 5.0)
 
     def _flood_history(self) -> Script:
         """Write and delete more keys than a small history holds, each in one revision. No lock waiter watches them."""

@@ -9,14 +9,16 @@ from aegis_replication._core.sharding.merge_machine import TakeOver
 from aegis_replication._core.sharding.shard_machine import Split
 from aegis_replication._core.transactions.commands import Prepare
 from aegis_replication.errors import InvariantBroken
-from aegis_replication.log import Entry
-from aegis_replication.simulation.checkers.model import Answer, entry_decoder, failure_answer
+from aegis_replication.log import FORMAT_EFFECTS, Entry
+from aegis_replication.simulation.checkers.model import Answer, _matches_expectation, entry_decoder, failure_answer
 from aegis_replication.simulation.checkers.transactions import (
     Items,
     RangeModel,
     TransactionLedger,
     _batches_conflict,
     _Body,
+    batch_of,
+    locked_answer,
 )
 from aegis_replication.state_machine import commands
 from aegis_replication.state_machine._coordination.merging import ROWS_MULTIPLE
@@ -50,6 +52,11 @@ class _ExpiringItem(tuple[bytes, int]):
         return self
 
 
+def _with_expiry_of(held: tuple[bytes, int], item: tuple[bytes, int]) -> _ExpiringItem:
+    """Return `item` with the lease and the time of expiry of `held`."""
+    return _ExpiringItem(item, getattr(held, "lease", 0), getattr(held, "expires_ms", 0))
+
+
 class CoordinationModel(RangeModel):
     """A model of a tracked machine, which predicts its results and the changes that watchers see."""
 
@@ -64,12 +71,12 @@ class CoordinationModel(RangeModel):
         self.leases: dict[int, tuple[int, int]] = {}  # ttl and deadline; the ttl of an annulled lease is 0
         self.expired: set[int] = set()  # the leases that a Tick has ended in this shard
         self.reached: dict[int, int] = {}  # the revision after each entry
-        self.clock_ms = self.term = 0
+        self.clock_ms = self.term = self._format = 0
         self._retained_changes: list[tuple[int, bytes]] = []  # the revision and the key of each change above the floor
 
     def apply(self, entry: Entry) -> list[Answer]:
         """Apply `entry` and return the results of its commands."""
-        self.term = entry.term
+        self.term, self._format = entry.term, entry.format
         answers = super().apply(entry)
         self.reached[entry.index] = self.revision
         return answers
@@ -132,6 +139,8 @@ class CoordinationModel(RangeModel):
 
     def _execute_operation(self, body: Any, version: int) -> tuple[Answer, bool]:
         """Return an operation's result and whether it wrote."""
+        if isinstance(body, commands.Rewrite):
+            return self._rewrite(body, version)
         if not isinstance(body, commands.Store | commands.Touch):
             return super()._execute_operation(body, version)
         if isinstance(body, commands.Touch):
@@ -145,16 +154,41 @@ class CoordinationModel(RangeModel):
         self.items[body.key] = self._item_to_store(body, version)
         return version, True
 
-    def _item_to_store(self, store: commands.Store, version: int) -> _ExpiringItem:
+    def _rewrite(self, body: commands.Rewrite, version: int) -> tuple[Answer, bool]:
+        """Return the result of a Rewrite and whether it wrote."""
+        held = self.items.get(body.key)
+        if not _matches_expectation(held, body.expect, body.expect_version):
+            return [False, held[1] if held else 0], False
+        if held:
+            self.items[body.key] = _with_expiry_of(held, (body.value, version))
+            return [True, version], True
+        answer, wrote = self._execute_operation(commands.Store(body.key, body.value, body.lease, body.ttl_ms), version)
+        return [True, version] if wrote else answer, wrote
+
+    def _increment(self, key: bytes, by: int, version: int) -> tuple[Answer, bool]:
+        """Return the result of an Increment and whether it wrote. The key keeps its expiry."""
+        held = self.items.get(key)
+        answer, wrote = super()._increment(key, by, version)
+        if held and wrote:
+            self.items[key] = _with_expiry_of(held, self.items[key])
+        return answer, wrote
+
+    def _item_to_store(self, store: commands.Store | commands.Rewrite, version: int) -> _ExpiringItem:
         """Return the item that `store` writes now. If its lease has ended, the item is overdue."""
         if store.lease and not self._has_lease(store.lease):
             return _ExpiringItem((store.value, version), 0, OVERDUE_MS)
         return _ExpiringItem((store.value, version), store.lease, store.ttl_ms and self._now_ms + store.ttl_ms)
 
     def _write(self, body: Any) -> Answer:
-        """Return the answer to a command about keys. No Prepare may share the lock of a due key."""
-        if isinstance(body, Prepare) and any(map(self._is_locked, self._due_keys_in_batch(body.part))):
-            return failure_answer(REFUSED) if body.may_wait else ["locked", [], None]
+        """Return the answer to a command about keys. It first expires its due keys, or waits if one is locked."""
+        batch = batch_of(body)
+        if isinstance(body, Prepare) and any(map(self._is_locked, self._due_keys_in_batch(batch))):
+            return locked_answer(body)
+        if self._format >= FORMAT_EFFECTS and not self._is_blocked(batch):
+            due = self._due_keys_used_by(body)
+            if any(map(self._is_locked, due)):
+                return locked_answer(body)
+            self._delete_unlocked(due, "expire")
         before = dict(self.items)
         answer = super()._write(body)
         self._record_changes(before, "delete")
@@ -166,7 +200,9 @@ class CoordinationModel(RangeModel):
             return False
         batch, writes = self.prepared[transaction]
         for each in batch.operations:
-            if isinstance(each, commands.Store) and (item := writes[each.key]):
+            if isinstance(each, commands.Increment | commands.Rewrite) and each.key in self.items:
+                writes[each.key] = (item := writes[each.key]) and _with_expiry_of(self.items[each.key], item)
+            elif isinstance(each, commands.Store | commands.Rewrite) and (item := writes[each.key]):
                 writes[each.key] = self._item_to_store(each, item[1])
         before = dict(self.items)
         super()._resolve_transaction(transaction, is_committed)
@@ -213,9 +249,15 @@ class CoordinationModel(RangeModel):
 
     def _is_locked(self, key: bytes) -> bool:
         """Return whether a prepared transaction reads or writes `key`."""
-        return any(
-            _batches_conflict(commands.Batch((commands.Delete(key),)), held) for held, _ in self.prepared.values()
-        )
+        return self._is_blocked(batch_of(commands.Delete(key)))
+
+    def _due_keys_used_by(self, body: Any) -> list[bytes]:
+        """Return the due keys that a command reads or writes. A deletion with a limit ends at its last live key."""
+        due = self.due_keys(self._now_ms)
+        if isinstance(body, commands.DeleteRange) and body.limit:
+            live = sorted(key for key in self.items if key >= body.start and key not in due)
+            due = [key for key in due if len(live) < body.limit or key < live[body.limit - 1]]
+        return [key for key in due if _batches_conflict(batch_of(commands.Delete(key)), batch_of(body))]
 
     def _due_keys_in_batch(self, batch: commands.Batch) -> list[bytes]:
         """Return the due keys that `batch` names."""

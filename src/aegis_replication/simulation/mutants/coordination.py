@@ -13,7 +13,7 @@ from aegis_replication._core.replica.downtime import Reading
 from aegis_replication._core.replica.reads import Reads
 from aegis_replication._core.replica.ticking import Ticker
 from aegis_replication._core.transactions.participant import Participant
-from aegis_replication.simulation.mutants.mutant import MutantGroup, around, instead
+from aegis_replication.simulation.mutants.mutant import MutantGroup, around, instead, replaced
 from aegis_replication.state_machine._coordination.commands import TrackingCommands
 from aegis_replication.state_machine._coordination.history import History
 from aegis_replication.state_machine._coordination.items import expiry_of
@@ -137,6 +137,26 @@ def put_keeps_old_deadline(reindex: Any, state: TrackedState, key: bytes, before
     # Leave a key in the index of deadlines when a plain put replaces it.
     if after is None or any(expiry_of(after)) or not expiry_of(before)[1]:
         reindex(state, key, before, after)
+
+
+bugs.add(
+    "writes_use_ended_keys",
+    "a write finds a key whose ttl has ended, until a Tick removes it",
+    instead(KeyValueMachine, "_has_ended_keys", lambda machine: False),
+)
+
+
+@bugs.around(Participant, "_prepare", scenario="coordination-shards")
+def prepare_uses_ended_keys(prepare: Any, machine: Participant, command: Any) -> Steps:
+    """A transaction is prepared with a key whose ttl has ended."""
+    with replaced(machine, "_has_ended_keys", lambda: False):
+        return (yield from prepare(machine, command))
+
+
+@bugs.instead(KeyValueMachine, "_rewrite")
+def rewrite_restarts_ttl(machine: KeyValueMachine, command: Any) -> Any:
+    """A Rewrite gives an existing key the ttl that is meant for a new one."""
+    return machine._compare_and_store(command)
 
 
 @bugs.instead(Participant, "is_key_locked", scenario="coordination-shards")

@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Iterator, Sequence
 from heapq import merge
 from itertools import islice, repeat, takewhile
+from math import inf
 from operator import itemgetter
 from typing import Any, Final, Protocol
 
@@ -17,6 +18,7 @@ from aegis_replication.state_machine.coordination import ANY_OWNER, PUT, Lease
 from aegis_replication.state_machine.store import Change, OrderedStore, Stored
 
 NOT_TRACKED: Final = Failure(REFUSED, "the group hasn't begun to track changes yet: send again")
+EXPIRING: Final = Failure(REFUSED, "a key of this transaction expires as soon as it is unlocked: send again")
 
 
 class LeaseTable:
@@ -86,6 +88,7 @@ class TrackedState:
         self.arrivals = Arrivals()
         # Invariant: between commands, the indexes match the items in the store.
         self._by_lease, self._by_expiry = tables.by_lease, tables.by_expiry
+        self._none_due_before_ms: float = 0  # at most the earliest `expires_ms`; spares most writes a look at the index
         # Hints for the replica, which are not replicated: whether the last Tick left only locked keys due, and how many
         # rows queries have scanned since the replica reset the number.
         self.is_expiry_blocked = False
@@ -112,6 +115,8 @@ class TrackedState:
                     index.remove((removed, key))
                 if added:
                     index.add((added, key))
+            if 0 < new[1] < self._none_due_before_ms:
+                self._none_due_before_ms = new[1]
 
     def keys_of_lease(self, lease: int, start: bytes = b"") -> Iterator[bytes]:
         """Iterate over the keys of a lease from `start` on, in key order."""
@@ -120,6 +125,12 @@ class TrackedState:
     def due_keys(self, now_ms: int) -> Iterator[bytes]:
         """Iterate over the keys whose `expires_ms` has been reached, the earliest first."""
         return (key for _, key in takewhile(lambda pair: pair[0] <= now_ms, self._by_expiry.irange((0, b""))))
+
+    def has_due_keys(self, now_ms: int) -> bool:
+        """Return whether the `expires_ms` of any key has been reached."""
+        if self._none_due_before_ms <= now_ms:
+            self._none_due_before_ms = self.next_expiry_ms() or inf
+        return self._none_due_before_ms <= now_ms
 
     def overdue_keys(self, start: bytes, end: bytes | None) -> Iterator[bytes]:
         """Iterate over the keys of a range that have outlived their lease because they were locked."""
