@@ -15,7 +15,15 @@ from aegis_replication.simulation.shards.cluster import ShardedCluster, ShardSub
 from aegis_replication.simulation.shards.index_clients import RECORD_KEYS, IndexClient
 from aegis_replication.simulation.shards.transaction_clients import Script
 from aegis_replication.state_machine.commands import Batch
-from aegis_replication.state_machine.index_commands import MARKED, SEALED, ClearMarks, SealIndex, UnsealIndex, state_of
+from aegis_replication.state_machine.index_commands import (
+    MARKED,
+    SEALED,
+    ClearMarks,
+    SealIndex,
+    UnsealIndex,
+    has_seal,
+    state_of,
+)
 from aegis_replication.state_machine.index_marks import UNSEALED_MS
 
 CONFIG = RaftConfig(election_timeout=(150, 200), heartbeat_interval=50, snapshot_threshold=4)
@@ -54,6 +62,12 @@ class Story:
         self.do(self.builder, self.builder.build())
         assert self.states == {SEALED}
 
+    def seal_with_marks(self) -> None:
+        self.do(self.writer, self.writer.bypass(HIGH_KEY, is_undecodable=True))
+        for _ in range(2):  # the first repair replaces the marked range by a new mark
+            self.do(self.builder, self.builder.build())
+        assert (self.states, self.has_seal) == ({MARKED}, True)
+
     def bypass(self, *keys: bytes) -> None:
         """Write records without their entries. The attempts of a batch can end before the shards are unsealed."""
         before = self.cluster.faults["index_bypassed"]
@@ -79,6 +93,10 @@ class Story:
 
         self.do(self.builder, paused(self.builder.build()))
         self.cluster.recover()
+
+    @property
+    def has_seal(self) -> bool:
+        return any(has_seal(serial_items(self.ledger)[key][0]) for key in STATUS_KEYS)
 
     @property
     def states(self) -> set[bytes]:
@@ -125,6 +143,18 @@ def test_seal_outlasts_a_change(change: str) -> None:
 
     story.bypass(HIGH_KEY)
     assert story.states == {MARKED}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_seal_with_marks_lasts_until_a_write_bypasses_it(change: str) -> None:
+    story = Story()
+    story.seal_with_marks()
+    CHANGES[change](story)
+    assert story.has_seal
+
+    story.bypass(HIGH_KEY)
+
+    assert not story.has_seal
 
 
 def test_prepared_write_has_the_status_flagged() -> None:

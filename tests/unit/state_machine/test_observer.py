@@ -43,6 +43,7 @@ def operations(random):
         kv.Store(key, value, ttl_ms=5),
         kv.CompareAndStore(key, b"2", value, ttl_ms=7),
         kv.Touch(key, 9),
+        kv.Rewrite(key, value, ttl_ms=3),
         FlagStatus(key),
         Indexed(key, 1, ()),
     ]

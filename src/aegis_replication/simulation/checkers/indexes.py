@@ -12,7 +12,7 @@ from aegis_replication._core.protocol.wire import REFUSED
 from aegis_replication._core.sharding.shard_machine import shard_state_of
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.simulation.checkers.model import Answer, failure_answer
-from aegis_replication.simulation.checkers.transactions import Items, ShardModel, TransactionLedger
+from aegis_replication.simulation.checkers.transactions import Items, ShardModel, TransactionLedger, batch_of
 from aegis_replication.state_machine import commands
 from aegis_replication.state_machine.base import Machine
 from aegis_replication.state_machine.index_commands import (
@@ -27,6 +27,7 @@ from aegis_replication.state_machine.index_commands import (
     RegisterIndex,
     SealIndex,
     base_of,
+    has_seal,
     state_of,
     status_keys_of,
 )
@@ -74,11 +75,19 @@ class IndexModel(ShardModel):
             for shard in self._ledger.shards if states else ():
                 assert isinstance(shard, IndexModel), f"shard {shard.id} has a {type(shard).__name__}"
                 shard._check_records(items, is_sealed=SEALED in states)
+            self._check_seals(items)
+
+    def _check_seals(self, items: Items) -> None:
+        """Raise InvariantBroken if a record has been written without its entry since a status got its seal."""
+        unindexed = {key: item for key, item in items.items() if _lacks_entry(key, item[0], items)}
+        for status in filter(has_seal, [items[key][0] for key in STATUS_KEYS if key in items]):
+            if new := unindexed.items() - self._ledger.unindexed.setdefault(status, unindexed).items():
+                raise InvariantBroken("no write bypasses a seal", f"{sorted(new)} lack entries under {status!r}")
 
     def _check_records(self, items: Items, *, is_sealed: bool) -> None:
         """Raise InvariantBroken if a lookup could miss one of this shard's records."""
         for key, (value, _) in self.serial_states[-1].items():
-            if contains(RECORDS, key) and items.get(entry_key_of(key), (None,))[0] != value:
+            if _lacks_entry(key, value, items):
                 detail = f"record {key!r} = {value!r} lacks its entry, and shard {self.id} has {self._registration}"
                 if is_sealed:
                     raise InvariantBroken("a sealed index is complete", detail)
@@ -105,8 +114,7 @@ class IndexModel(ShardModel):
 
     def _write(self, body: Any) -> Answer:
         """Return the answer to a command about keys. Only a bypassing write can be refused without a lock."""
-        plain = getattr(body, "part", body)
-        operations = plain.operations if isinstance(plain, commands.Batch) else (plain,)
+        operations = batch_of(body).operations
         if self._answer in (failure_answer(REFUSED), _LOCKED) and _is_bypassing(operations):
             return self._answer
         answer = super()._write(body)
@@ -135,12 +143,17 @@ class IndexModel(ShardModel):
 
     def _execute_operation(self, body: Any, version: int) -> tuple[Answer, bool]:
         """Return an operation's result and whether it wrote."""
-        if isinstance(body, FlagStatus) and state_of(status := self.items.get(body.key, (b"",))[0]) == SEALED:
+        if isinstance(body, FlagStatus) and has_seal(status := self.items.get(body.key, (b"",))[0]):
             self.items[body.key] = (status[:TOKEN_BYTES] + MARKED, version)
             return None, True
         if isinstance(body, FlagStatus | Indexed):
             return None, False
         return (True, False) if isinstance(body, IndexGuard) else super()._execute_operation(body, version)
+
+
+def _lacks_entry(key: bytes, value: bytes, items: Items) -> bool:
+    """Return whether `key` is a record whose entry for `value` isn't among `items`."""
+    return contains(RECORDS, key) and items.get(entry_key_of(key), (None,))[0] != value
 
 
 def _is_bypassing(operations: Sequence[Any]) -> bool:

@@ -9,9 +9,16 @@ from aegis_replication._core.sharding import resolver
 from aegis_replication._core.transactions.commands import Prepare
 from aegis_replication._core.transactions.participant import Participant
 from aegis_replication.simulation.mutants.mutant import MutantGroup, around, instead, replaced
-from aegis_replication.state_machine import index_commands
+from aegis_replication.state_machine import index_commands, key_value
 from aegis_replication.state_machine.base import Steps
-from aegis_replication.state_machine.index_commands import ClearMarks, IndexGuard, SealIndex, UnsealIndex
+from aegis_replication.state_machine.index_commands import (
+    SEALED,
+    ClearMarks,
+    IndexGuard,
+    SealIndex,
+    UnsealIndex,
+    state_of,
+)
 from aegis_replication.state_machine.index_marks import IndexMarks, Registration
 
 bugs = MutantGroup(shards=3, scenario="indexes")
@@ -55,12 +62,17 @@ def snapshot_drops_marks(restore: Any, first: bytes, stream: Any) -> Any:
 bugs.add(
     "sealed_despite_marks",
     "SealIndex succeeds in a shard that has marks",
-    instead(Registration, "may_seal", lambda index, now_ms: not index.unsealing),
+    instead(Registration, "may_seal", lambda index, now_ms, sequence: not index.unsealing),
 )
 bugs.add(
     "seal_locks_no_records",
     "records can be written between the check of a SealIndex and its commit",
     instead(SealIndex, "footprint", index_commands._writes_marks),
+)
+bugs.add(
+    "flag_leaves_seal_with_marks",
+    "FlagStatus leaves the seal of an index that has marks",
+    instead(key_value, "has_seal", lambda status: state_of(status) == SEALED),
 )
 
 

@@ -21,13 +21,23 @@ from aegis_replication.state_machine.index_commands import (
     ReadMarks,
     RegisterIndex,
     SealIndex,
+    SealWithMarks,
     UnregisterIndex,
     state_of,
 )
 
-FAULT_COUNTERS: Final = ("index_registered", "index_sealed", "index_bypassed", "index_dropped")
+FAULT_COUNTERS: Final = (
+    "index_registered",
+    "index_sealed",
+    "index_sealed_with_marks",
+    "index_bypassed",
+    "index_dropped",
+)
 
 RECORD_KEYS: Final = [INDEX[0] + b"%d" % number for number in range(6)]
+
+UNDECODABLE: Final = b"!"
+"""The first byte of a record that can't get an entry, and so stays marked."""
 
 
 class IndexClient(BankClient):
@@ -36,10 +46,11 @@ class IndexClient(BankClient):
     def __init__(self, index: int, cluster: Cluster, ledger: TransactionLedger, timeout_ms: float) -> None:
         super().__init__(index, cluster, ledger, timeout_ms)
         self._bypass_rate = self._random.choice((0.05, 0.2, 0.4))  # the chance of a bypassing write between two steps
+        self._undecodable_rate = self._random.choice((0.0, 0.3))  # among the bypassing writes
 
     def run_without_faults(self, script: Script) -> None:
         """Begin `script` with the newest routes. From now on, this client neither dies nor adds bypassing writes."""
-        self._fault_rate = self._bypass_rate = 0.0
+        self._fault_rate = self._bypass_rate = self._undecodable_rate = 0.0
         self.script, self._ranges = script, self.map or self._ranges
         self._resume_script(script, None)
 
@@ -57,10 +68,11 @@ class IndexClient(BankClient):
 
     # --- records ---
 
-    def bypass(self, *keys: bytes) -> Script:
+    def bypass(self, *keys: bytes, is_undecodable: bool = False) -> Script:
         """Write the records `keys`, or some others, without entries: one with a plain command, several in a batch."""
         keys = keys or (*self._random.sample(RECORD_KEYS, self._random.choice((1, 1, 2, 3))),)
-        writes = [Put(key, self._new_value()) for key in keys]
+        first_byte = UNDECODABLE if is_undecodable or self._random.random() < self._undecodable_rate else b""
+        writes = [Put(key, first_byte + self._new_value()) for key in keys]
         if len(writes) == 1:
             is_done = yield {self._shard_of(keys[0]): writes[0]}
         else:
@@ -94,54 +106,72 @@ class IndexClient(BankClient):
         if not found:
             status = self._random.randbytes(TOKEN_BYTES) + MARKED
             puts = [Put(key, status) for key in STATUS_KEYS]
-            yield from self._write_everywhere(RegisterIndex, puts, conditions_of(STATUS_KEYS[:1], {}))
+            yield from self._write_everywhere(self._guards(RegisterIndex), puts, conditions_of(STATUS_KEYS[:1], {}))
         elif STATUS_KEYS[0] in found and any(state_of(value) != SEALED for value, _ in found.values()):
-            is_refused = (yield from self._repair()) and not (yield from self._seal(found[STATUS_KEYS[0]][0]))
+            guards = yield from self._repair()
+            is_refused = guards and not (yield from self._seal(guards, found[STATUS_KEYS[0]][0]))
             # A new registration can be sealed at once, so a short run has several seals.
             if is_refused and may_register_again and self._random.random() < 0.3:
                 flags = [FlagStatus(key) for key in STATUS_KEYS]
-                yield from self._write_everywhere(RegisterIndex, flags, conditions_of(STATUS_KEYS[:1], found))
+                conditions = conditions_of(STATUS_KEYS[:1], found)
+                yield from self._write_everywhere(self._guards(RegisterIndex), flags, conditions)
 
     def _repair(self) -> Script:
-        """Add the entries of the marked records, and clear their marks. Returns whether all steps were taken."""
+        """Add the entries of the marked records, and clear their marks.
+
+        Returns the operations that seal the shards, or None unless all steps were taken.
+        """
         shards = self._index_shards()
         answers = yield dict.fromkeys(shards, ReadMarks(*INDEX))
         if len(answers) < len(shards) or None in answers.values():
-            return False
-        marks = {shard: msgspec.convert(answer, Marks) for shard, answer in answers.items()}
-        marks = {shard: each for shard, each in marks.items() if each.keys or each.span}
+            return None
+        all_marks = {shard: msgspec.convert(answer, Marks) for shard, answer in answers.items()}
+        marks = {shard: each for shard, each in all_marks.items() if each.keys or each.span}
         keys = [key for key in RECORD_KEYS if (own := marks.get(self._shard_of(key))) and (own.span or key in own.keys)]
+        kept: list[bytes] = []
         if keys:
             if (found := (yield from self._read(keys))) is None:
-                return False
-            entries = [Put(entry_key_of(key), value) for key, (value, _) in found.items()]
+                return None
+            kept = [key for key, (value, _) in found.items() if value.startswith(UNDECODABLE)]
+            entries = [Put(entry_key_of(key), value) for key, (value, _) in found.items() if key not in kept]
             if not (yield from self._commit(batch(entries, conditions_of(keys, found)))):
-                return False
-        if not marks:
-            return True
+                return None
+        if marks and not (yield from self._clear(marks, shards, kept)):
+            return None
+        if kept:
+            return [SealWithMarks(shard, shards[shard], *INDEX, each.sequence) for shard, each in all_marks.items()]
+        return self._guards(SealIndex)
+
+    def _clear(self, marks: dict[GroupId, Marks], generations: dict[GroupId, int], kept: list[bytes]) -> Script:
+        """Clear `marks`, except those of the records `kept`. Returns whether all shards have answered."""
+        clearings = {}
+        for shard, each in marks.items():
+            keys = tuple([key for key in each.keys if key not in kept])
+            own = tuple([key for key in kept if self._shard_of(key) == shard])
+            clearings[shard] = batch([ClearMarks(shard, generations[shard], *INDEX, each.sequence, keys, RECORDS, own)])
         yield from self._maybe_bypass()
-        clearings = {
-            shard: batch([ClearMarks(shard, shards[shard], *INDEX, each.sequence, each.keys, RECORDS)])
-            for shard, each in marks.items()
-        }
         return len((yield clearings)) == len(clearings)
 
-    def _seal(self, status: bytes) -> Script:
+    def _seal(self, guards: list[SealIndex], status: bytes) -> Script:
         """Seal the shards and the status keys, if the first of these still has the value `status`."""
-        sealed = status[:TOKEN_BYTES] + SEALED + self._random.randbytes(TOKEN_BYTES)
+        state = MARKED if isinstance(guards[0], SealWithMarks) else SEALED
+        sealed = status[:TOKEN_BYTES] + state + self._random.randbytes(TOKEN_BYTES)
         puts = [Put(key, sealed) for key in STATUS_KEYS]
-        return (yield from self._write_everywhere(SealIndex, puts, [Condition(STATUS_KEYS[0], status)]))
+        return (yield from self._write_everywhere(guards, puts, [Condition(STATUS_KEYS[0], status)]))
 
     def _drop(self) -> Script:
         """Remove the registration, the status keys and the entries."""
         deletes = [Delete(key) for key in (*STATUS_KEYS, *map(entry_key_of, RECORD_KEYS))]
-        yield from self._write_everywhere(UnregisterIndex, deletes, [])
+        yield from self._write_everywhere(self._guards(UnregisterIndex), deletes, [])
 
-    def _write_everywhere(self, kind: type[Any], operations: list[Any], conditions: list[Condition]) -> Script:
-        """Commit `operations` with an operation of `kind` in each shard. Returns whether that is known to be done."""
-        guards = [kind(*shard, *INDEX) for shard in self._index_shards().items()]
+    def _guards(self, kind: type[Any]) -> list[Any]:
+        """Return an operation of `kind` for each shard."""
+        return [kind(*shard, *INDEX) for shard in self._index_shards().items()]
+
+    def _write_everywhere(self, guards: list[Any], operations: list[Any], conditions: list[Condition]) -> Script:
+        """Commit `operations` with the `guards` of all shards. Returns whether that is known to be done."""
         is_done = bool((yield from self._commit(batch([*guards, *operations], conditions))))
-        self._cluster.faults[_COUNTERS[kind]] += is_done
+        self._cluster.faults[_COUNTERS[type(guards[0])]] += is_done
         return is_done
 
     def _index_shards(self) -> dict[GroupId, int]:
@@ -150,4 +180,9 @@ class IndexClient(BankClient):
         return {shard.id: shard.generation for shard in shards}
 
 
-_COUNTERS: Final = {RegisterIndex: "index_registered", SealIndex: "index_sealed", UnregisterIndex: "index_dropped"}
+_COUNTERS: Final = {
+    RegisterIndex: "index_registered",
+    SealIndex: "index_sealed",
+    SealWithMarks: "index_sealed_with_marks",
+    UnregisterIndex: "index_dropped",
+}

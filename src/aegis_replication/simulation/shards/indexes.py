@@ -14,7 +14,7 @@ from aegis_replication.simulation.shards.cluster import ShardedCluster
 from aegis_replication.simulation.shards.index_clients import RECORD_KEYS, IndexClient
 from aegis_replication.simulation.shards.transaction_clients import Script
 from aegis_replication.simulation.shards.transactions import TransactionRun
-from aegis_replication.state_machine.index_commands import SEALED, state_of
+from aegis_replication.state_machine.index_commands import has_seal
 from aegis_replication.state_machine.index_marks import UNSEALED_MS
 
 _DELAY_MAX_MS: Final = 1.5 * UNSEALED_MS  # so that an announcement can arrive after the next seal
@@ -94,9 +94,9 @@ class IndexRun(TransactionRun):
             cluster.run(cluster.period_ms)
 
     def _is_sealed(self) -> bool:
-        """Return whether all status keys say SEALED."""
+        """Return whether all status keys have a seal."""
         items = serial_items(self.ledger)
-        return all(key in items and state_of(items[key][0]) == SEALED for key in STATUS_KEYS)
+        return all(key in items and has_seal(items[key][0]) for key in STATUS_KEYS)
 
 
 def _is_announcement(source: str, target: str, packet: bytes) -> bool:

@@ -39,7 +39,7 @@ def wrapped(batch: kv.Batch) -> list[Any]:
 
 def writes(key: bytes) -> list[Any]:
     swap, clear = kv.CompareAndSet(key, b"", b""), kv.DeleteRange(key, kv.prefix_end(key))
-    expiring = kv.Store(key, b""), kv.CompareAndStore(key, b"", b""), kv.Touch(key, 1)
+    expiring = kv.Store(key, b""), kv.CompareAndStore(key, b"", b""), kv.Touch(key, 1), kv.Rewrite(key, b"")
     upkeep = ix.Indexed(key, 1, ()), ix.FlagStatus(key)
     return [kv.Put(key, b""), kv.Delete(key), kv.Take(key), kv.Increment(key), swap, clear, *expiring, *upkeep]
 
@@ -75,7 +75,7 @@ def test_permission_tests_cover_every_command_and_query() -> None:
 
 @pytest.mark.parametrize("kind", [each for each in get_args(ix.AnyIndexGuard) if each is not ix.CheckMarks])
 def test_changing_the_marks_of_an_index_needs_write_on_its_keys(kind: Any) -> None:
-    numbers = (1,) if kind in (ix.ClearMarks, ix.UnsealIndex) else ()
+    numbers = (1,) if kind in (ix.ClearMarks, ix.SealWithMarks, ix.UnsealIndex) else ()
     body = GENERATION + kv.encode_command(OWN, 1, 1, kv.Batch((kind(2, 1, b"w", b"index", *numbers),)))
 
     for role, is_allowed in (("read", False), ("write", True)):

@@ -2,6 +2,7 @@
 
 from itertools import product
 from random import Random
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -9,11 +10,14 @@ import pytest
 from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.engine.engine import ReplicationEngine
 from aegis_replication._core.protocol import wire
+from aegis_replication._core.replica.commands import format_refusal
 from aegis_replication._core.replica.events import PeerConnected, Persisted
 from aegis_replication._core.replica.spec import GroupSpec, ReplicaLimits
+from aegis_replication._core.transactions.commands import Commit, Prepare, transaction_id
 from aegis_replication.log import ENTRY_FORMATS, FORMAT_HIGHEST, NOTHING, HardState, RecoveredGroup
 from aegis_replication.state_machine import commands as kv
 from aegis_replication.state_machine import coordination as co
+from aegis_replication.state_machine.index_commands import SealWithMarks
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
 from tests.support.engines import GROUP, Engines
@@ -336,6 +340,19 @@ def test_a_refusal_takes_the_features_of_a_later_entry_format_from_the_table(mon
 
     assert status == wire.INVALID
     assert why.startswith(f"{ENTRY_FORMATS[FORMAT_HIGHEST]} need entry format {FORMAT_HIGHEST} on all members")
+
+
+@pytest.mark.parametrize("operation", [kv.Rewrite(b"a", b""), SealWithMarks(0, 0, b"a/", b"name", 1)])
+def test_an_operation_of_entry_format_9_is_refused_in_format_8(operation):
+    raft = SimpleNamespace(
+        configuration=SimpleNamespace(format=8, members={"n1"}),
+        peer_infos={"n1": SimpleNamespace(format_highest=8)},
+        format_limit=9,
+    )
+    batch, transaction = kv.batch([kv.Put(b"b", b""), operation]), transaction_id(3, bytes(16), 1)
+
+    for command in operation, batch, Prepare(transaction, batch), Commit(transaction, batch, (2,)):
+        assert "need entry format 9 on all members: upgrade n1" in format_refusal(raft, command).detail
 
 
 def test_a_woken_poll_is_answered_before_the_write_that_woke_it(cluster):
