@@ -155,6 +155,8 @@ def test_seal_with_marks_lasts_until_a_write_bypasses_it(change: str) -> None:
     story.bypass(HIGH_KEY)
 
     assert not story.has_seal
+    story.cluster.run(UNSEALED_MS)
+    story.seal()
 
 
 def test_prepared_write_has_the_status_flagged() -> None:

@@ -16,6 +16,7 @@ from aegis_replication.state_machine.index_commands import (
     ClearMarks,
     IndexGuard,
     SealIndex,
+    SealWithMarks,
     UnsealIndex,
     state_of,
 )
@@ -81,6 +82,13 @@ def prepare_ignores_seal(prepare: Any, state: Participant, command: Prepare) -> 
     """A sealed shard prepares a bypassing write."""
     with replaced(state, "_unseal", lambda indexes: None):
         return (yield from prepare(state, command))
+
+
+@bugs.around(IndexMarks, "_apply")
+def marks_prevent_seal(apply: Any, marks: IndexMarks, operation: IndexGuard, revision: int, now_ms: int) -> None:
+    """SealWithMarks succeeds, but leaves the shard unsealed."""
+    if not isinstance(operation, SealWithMarks):
+        apply(marks, operation, revision, now_ms)
 
 
 @bugs.around(Registration, "select")

@@ -180,7 +180,7 @@ class IndexClient(BankClient):
         return {shard.id: shard.generation for shard in shards}
 
 
-_COUNTERS: Final = {
+_COUNTERS: Final[dict[type, str]] = {
     RegisterIndex: "index_registered",
     SealIndex: "index_sealed",
     SealWithMarks: "index_sealed_with_marks",
