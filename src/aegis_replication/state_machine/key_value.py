@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain, islice, repeat
 from types import GeneratorType
-from typing import Any, Final, TypeAlias, TypeGuard, get_args
+from typing import Any, Final, TypeAlias, get_args
 
 import msgspec
 import xxhash
@@ -27,14 +27,15 @@ from aegis_replication.errors import (
     ProtocolError,
     WrongIdentity,
 )
-from aegis_replication.log import FORMAT_LOWEST, Entry
+from aegis_replication.log import FORMAT_EFFECTS, FORMAT_LOWEST, Entry
 from aegis_replication.state_machine._basic_store import as_ordered_store
 from aegis_replication.state_machine._coordination.ancestry import Ancestry
 from aegis_replication.state_machine._coordination.commands import TrackingCommands
+from aegis_replication.state_machine._coordination.ended_keys import find_ended_keys
 from aegis_replication.state_machine._coordination.items import OVERDUE_EXPIRES_MS, expiry_of, item_after_write
 from aegis_replication.state_machine._coordination.queries import TrackingQueries
 from aegis_replication.state_machine._coordination.snapshots import freeze_tracked, restore_items, restore_tracked
-from aegis_replication.state_machine._coordination.state import NOT_TRACKED, TrackedState
+from aegis_replication.state_machine._coordination.state import EXPIRING, NOT_TRACKED, TrackedState
 from aegis_replication.state_machine._coordination.tables import ROW_OVERHEAD_BYTES, Tables
 from aegis_replication.state_machine._coordination.txn_plan import answer_txn, apply_txn
 from aegis_replication.state_machine._divided_rows import LoadedPiece
@@ -102,7 +103,7 @@ from aegis_replication.state_machine.commands import (
     Take,
     Touch,
 )
-from aegis_replication.state_machine.coordination import DELETE, PUT, Track, TrackingQuery
+from aegis_replication.state_machine.coordination import DELETE, EXPIRY, PUT, Track, TrackingQuery
 from aegis_replication.state_machine.index_commands import (
     MARKED,
     TOKEN_BYTES,
@@ -129,8 +130,7 @@ PIECE_BYTES: Final = 256 * 1024
 
 _LAST_ADMITTED_REVISION: Final = REVISION_HIGHEST - 2**32  # leaves room for the commands in the log, and for expiry
 
-_BULK_PUTS_MIN: Final = 128
-"""A batch of at least this many puts, and nothing else, is applied in steps of this size."""
+_PUTS_PER_STEP: Final = 128  # the disk store looks up the keys of a step together
 
 KeyValueQuery: TypeAlias = Query | LookupQuery | TrackingQuery | InstanceQuery | Txn
 
@@ -140,11 +140,10 @@ _QUERY_DECODER: Final = msgspec.msgpack.Decoder(KeyValueQuery)
 Observer: TypeAlias = Callable[[int, Sequence[Change]], None]
 """Receives the version that a successful command wrote with, and its changes in the order of writing."""
 
+_Handler: TypeAlias = Callable[[Any], Any]
+
 _DIRECT_WRITE_TYPES: Final = (Put, Delete, Take, CompareAndSet, Increment)
 """The operations that write at most once and can't fail afterwards. On their own, they need no write set."""
-
-_ONLY_PUTS: Final = frozenset((Put,))
-_CANNOT_FAIL: Final = frozenset((Put, Indexed))  # unless a put bypasses a sealed index
 
 
 class _Head(msgspec.Struct, frozen=True, array_like=True):
@@ -166,6 +165,10 @@ class KeyValueMachine(MachineBase):
     `store` must be empty, and defaults to a new MemoryStore. Operations read it through `_view`, and change it only
     through `_put`, `_delete` and `_delete_range`. `make_tables` returns empty tables when tracking begins or a tracked
     snapshot is restored.
+
+    `_transact` can apply any write, and it alone marks the writes that bypass an index. It needs a write set, which
+    would double the cost of a put. So a single write (`_write_handlers`) and a batch of puts (`_put_all`) go without
+    one if they can't fail and `IndexMarks.is_bypassed_by` finds nothing to mark.
     """
 
     def __init__(self, limits: KeyValueLimits | None = None, store: OrderedStore | None = None) -> None:
@@ -212,7 +215,7 @@ class KeyValueMachine(MachineBase):
             Track: self._enable_tracking,
         }
         self._handlers |= TrackingCommands(self).handlers()
-        self._handlers[Txn] = partial(apply_txn, self, partial(self._transact, may_fail=False))
+        self._handlers[Txn] = self._after_expiry(partial(apply_txn, self, partial(self._transact, may_fail=False)))
         self._handlers[Claim] = self._claim
         self._handlers |= self.instances.command_handlers()
         self.handlers: Mapping[type, Callable[[Any], Any]] = self._handlers
@@ -285,10 +288,9 @@ class KeyValueMachine(MachineBase):
 
     def _write_handlers(self) -> dict[type, Callable[[Any], Any]]:
         """Return the handler of each write. Without an observer, writes that need no undo log bypass `_transact`."""
-        handlers: dict[type, Callable[[Any], Any]] = dict.fromkeys(
-            self._operation_handlers, lambda command: first_step(self._apply_single(command))
-        )
-        handlers[Batch] = lambda command: first_step(self._apply_batch(command))
+        with_write_set = self._after_expiry(self._apply_single)
+        handlers = dict.fromkeys(self._operation_handlers, with_write_set)
+        handlers[Batch] = self._after_expiry(self._apply_batch)
         if self._observer is not None:
             return handlers
         if self.tracked is not None:
@@ -297,17 +299,17 @@ class KeyValueMachine(MachineBase):
             handlers |= {kind: self._operation_handlers[kind] for kind in _DIRECT_WRITE_TYPES}
             handlers[DeleteRange] = lambda command: first_step(self._delete_range(command))
         for kind in (Put, CompareAndSet, Increment) if self.marks.by_prefix else ():
-            handlers[kind] = self._unless_indexed(handlers[kind])
+            handlers[kind] = self._unless_indexed(handlers[kind], with_write_set)
         return handlers
 
-    def _unless_indexed(self, handler: Callable[[Any], Any]) -> Callable[[Any], Any]:
-        """Return `handler` for all keys but those of indexed collections, whose writes need a write set."""
+    def _unless_indexed(self, handler: _Handler, with_write_set: _Handler) -> _Handler:
+        """Return a handler that calls `with_write_set` for the keys of indexed collections, and else `handler`."""
         marks = self.marks
 
         def handle(command: Any) -> Any:
             """Apply one write."""
-            if command.key.startswith(marks.stems) and marks.covers(command.key):
-                return first_step(self._apply_single(command))
+            if command.key.startswith(marks.stems) and marks.is_bypassed_by((command,)):
+                return with_write_set(command)
             return handler(command)
 
         return handle
@@ -315,6 +317,35 @@ class KeyValueMachine(MachineBase):
     def _update_handlers_in_place(self) -> None:
         """Update `handlers` in place, so that the change takes effect within an entry."""
         self._handlers.update(self._handlers_by_write_type)
+
+    # --- ended keys ---
+
+    def _after_expiry(self, apply: Callable[[Any], Steps]) -> _Handler:
+        """Return a handler that expires the ended keys of a command, and then calls `apply`."""
+
+        def expire_and_apply(command: Message) -> Steps:
+            """Apply a command, unless one of its ended keys is locked."""
+            return (yield from self._expire_keys_of(command)) or (yield from apply(command))
+
+        return lambda command: first_step(expire_and_apply(command) if self._has_ended_keys() else apply(command))
+
+    def _has_ended_keys(self) -> bool:
+        """Return whether any key has ended that no Tick has removed yet, and commands must treat it as absent."""
+        tracked = self.tracked
+        return tracked is not None and self.entry_format >= FORMAT_EFFECTS and tracked.has_due_keys(self.now_ms)
+
+    def _expire_keys_of(self, command: Message) -> Steps:
+        """Expire the ended keys that `command` would use, in a revision of their own. Return a refusal, or None.
+
+        They stay expired if the command then fails, so that a client that has read one of them doesn't read it again.
+        """
+        keys = yield from find_ended_keys(self.store, command, self.now_ms)
+        for key in keys:
+            if self.is_key_locked(key):  # a prepared transaction has read the key in time, and relies on it
+                return EXPIRING
+            yield 1
+        yield from self.remove_keys(keys, EXPIRY)
+        return None
 
     # --- commands ---
 
@@ -357,20 +388,23 @@ class KeyValueMachine(MachineBase):
             self.marks.pending.append(command.key)
         return pending.version
 
-    def _put_tracked(self, tracked: TrackedState, command: Put) -> int | Steps:
+    def _put_tracked(self, tracked: TrackedState, command: Put) -> Any:
         """Apply and record a single Put. This is a faster equivalent of `_apply_single` for the most common write."""
         key, value, history = command.key, command.value, tracked.history
-        self._revision = version = self._revision + 1
+        version = self._revision + 1
         before: Any = self.store.get(key)
         item: Stored
         if before is None:
             item = value, version
         elif len(before) == 2:
             item = value, version, before[1], 2, 0, 0
+        elif before[5] and before[5] <= self.now_ms:
+            return self._after_expiry(self._apply_single)(command)
         else:
             item = value, version, before[2], before[3] + 1, 0, 0
             if before[4] or before[5]:
                 tracked.reindex(key, before, item)
+        self._revision = version
         self.store.put(key, item)
         size = ROW_OVERHEAD_BYTES + len(key) + len(value) + (len(before[0]) if before else 0)
         is_unfinished = history.append_revision((version, 0, key, before, item, PUT), size)
@@ -514,13 +548,6 @@ class KeyValueMachine(MachineBase):
         if had_indexes != bool(self.marks.by_prefix):
             self._rebuild_handlers()
 
-    def _is_bypassing(self, operations: Sequence[Any]) -> bool:
-        """Return whether `operations`, each a Put or an Indexed, would leave a mark."""
-        if not (marks := self.marks).by_prefix:
-            return False
-        marks.pending = [each.key if type(each) is Put else each for each in operations if marks.covers(each.key)]
-        return bool(marks.pending and marks.take_pending()[0])
-
     # --- atomic writes ---
 
     def _apply_single(self, operation: Operation) -> Steps:
@@ -535,24 +562,25 @@ class KeyValueMachine(MachineBase):
             if not self._matches_expected(condition):
                 return BatchResult(False, (), position)
         operations = command.operations
-        is_plain = self.tracked is None and self._observer is None
-        if is_plain and not is_trial and _is_bulk_put(operations) and not self._is_bypassing(operations):
-            return (yield from self._put_all(operations))
-        if is_trial and _CANNOT_FAIL.issuperset(map(type, operations)) and not self._is_bypassing(operations):
-            self._revision += Put in map(type, operations)  # they need no trial
-            return BatchResult(True, tuple([self._revision if type(each) is Put else None for each in operations]))
+        is_recorded = not is_trial and (self.tracked is not None or self._observer is not None)
+        is_only_puts = not is_recorded and (kinds := {*map(type, operations)}) <= {Put, Indexed}
+        if is_only_puts and not self.marks.is_bypassed_by(operations):
+            return (yield from self._put_all(operations, has_indexed=Indexed in kinds, is_trial=is_trial))
         results, failure = yield from self._transact(operations, self._revision + 1, is_trial=is_trial)
         if failure is None:
             return BatchResult(True, tuple(results))
         return failure if type(failure) is Failure else BatchResult(False, (), len(command.conditions) + len(results))
 
-    def _put_all(self, puts: Sequence[Put]) -> Steps:
-        """Apply a batch of puts without a write set. This is a faster equivalent of `_transact` for bulk loads."""
-        self._revision = version = self._revision + 1
-        for first in range(0, len(puts), _BULK_PUTS_MIN):
-            items = [(put.key, (put.value, version)) for put in puts[first : first + _BULK_PUTS_MIN]]
-            self.store.put_all(items)
-            yield len(items)
+    def _put_all(self, operations: Sequence[Any], *, has_indexed: bool, is_trial: bool) -> Steps:
+        """Apply a batch of puts that can't fail, without a write set. A trial only reserves their version."""
+        puts = [each for each in operations if type(each) is Put] if has_indexed else operations
+        self._revision = version = self._revision + bool(puts)
+        for first in () if is_trial else range(0, len(puts), _PUTS_PER_STEP):
+            if first:
+                yield _PUTS_PER_STEP
+            self.store.put_all([(put.key, (put.value, version)) for put in puts[first : first + _PUTS_PER_STEP]])
+        if has_indexed:
+            return BatchResult(True, tuple([version if type(each) is Put else None for each in operations]))
         return BatchResult(True, (version,) * len(puts))
 
     def _transact(
@@ -776,11 +804,6 @@ def key_value_of(machine: Machine) -> KeyValueMachine | None:
 def make_history_id(*sources: int | str) -> int:
     """Return a positive 63-bit hash of the values that distinguish a history from all others."""
     return xxhash.xxh3_64_intdigest(_ENCODER.encode(sources)) >> 1 or 1
-
-
-def _is_bulk_put(operations: Sequence[Operation]) -> TypeGuard[Sequence[Put]]:
-    """Return whether `operations` fill a step and are all of the type Put."""
-    return len(operations) >= _BULK_PUTS_MIN and _ONLY_PUTS.issuperset(map(type, operations))
 
 
 def _run_steps_then_return(result: Any, steps: Steps) -> Steps:
