@@ -267,7 +267,7 @@ class Writer:
             lines = [f"self._thread.{call}(self._inner.__aenter__())", "return self"]
             if owner == "Transaction":
                 self.needed.add("from aegis_replication._client.transactions.enclosing import note_entry")
-                lines.insert(1, "note_entry(self._inner._attempt)  # the call may have run in a copy of the context")
+                lines.insert(1, "note_entry(self._inner)  # the call may have run in a copy of the context")
             return "\n        ".join(["    def __enter__(self) -> Self:", *lines])
         if name == "__aexit__":
             self.need(source, method)

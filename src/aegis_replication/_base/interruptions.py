@@ -10,9 +10,11 @@ handler that interrupts the repetition too, or raises the same class of exceptio
 """
 
 import asyncio
+import signal
 import threading
 from collections.abc import Callable
 from inspect import getargvalues
+from itertools import pairwise
 from traceback import walk_tb
 from types import FrameType
 from typing import Final
@@ -71,10 +73,13 @@ def note_interruption(error: BaseException) -> None:
 def is_interruption(error: BaseException) -> bool:
     """Return whether `error` is marked, or was raised in a signal handler. No retry may hide such an exception.
 
-    A handler is recognized by its argument: Python passes it the frame that precedes it in the traceback.
+    A handler is either still installed, or holds the frame that precedes it in the traceback, as Python has passed it.
     """
+    if _MARK in vars(error) or isinstance(error, AegisError):
+        return _MARK in vars(error)
     frames = [frame for frame, _ in walk_tb(error.__traceback__)]
-    return _MARK in vars(error) or any(map(_has_received, frames[1:], frames))
+    installed = [getattr(signal.getsignal(number), "__code__", None) for number in range(1, signal.NSIG)]
+    return any(called.f_code in installed or _has_received(called, caller) for caller, called in pairwise(frames))
 
 
 def _has_received(called: FrameType, argument: object) -> bool:

@@ -715,7 +715,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         `tx`. If `work` returns a lazy result, such as a generator, nothing is written and InvalidArgument is raised.
 
         What `work` returns or raises reaches the caller only if its reads were current; otherwise it runs again. Only
-        KeyboardInterrupt, a cancellation and the exception of a signal handler end the call without that check.
+        OutcomeUnknown, a signal handler's exception, and a BaseException other than SystemExit skip that check.
 
         Inside `work`, write through `tx` or `collection.within(tx)`. A write through this client to a key that `tx` has
         read takes effect at once, and causes a conflict and a RuntimeWarning. After the second such attempt,

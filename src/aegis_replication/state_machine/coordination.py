@@ -139,7 +139,7 @@ class Selection(_Result, frozen=True):
     unchanged_since: tuple[int, ...] = ()  # for each origin: from there to its floor, the range has no change
     parts: tuple[Part, ...] = ()  # only for a limit of 0
     quiet_since: tuple[int, ...] = ()  # for each origin: from there to the last merge, the range has no change
-    entry_format: int = 0  # that of the last applied entry; 0: not told
+    entry_format: int = 0  # the group's, which the replica adds; 0: not told
 
 
 class PastResult(_Result, frozen=True):

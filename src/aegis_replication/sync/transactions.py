@@ -255,7 +255,7 @@ class Transaction(GeneratedTwin):
         `transact` calls this; call it only in a retry loop of your own. This transaction stays ended, so tasks or
         threads that still use it get TransactionEnded. Besides a Conflict, any exception is retried if the transaction
         had read outdated values. Raises Conflict if the timeout leaves no time for that. Raises `error` if the reads
-        were current, if a signal handler has raised it, and always after a commit, including one of unknown outcome.
+        were current, if a signal handler has raised it, if it is an OutcomeUnknown, and always after a commit.
         """
         return Transaction.around(self._thread.call(self._inner.next_attempt(error)), self._thread)
 
@@ -268,7 +268,7 @@ class Transaction(GeneratedTwin):
 
     def __enter__(self) -> Self:
         self._thread.call_short(self._inner.__aenter__())
-        note_entry(self._inner._attempt)  # the call may have run in a copy of the context
+        note_entry(self._inner)  # the call may have run in a copy of the context
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:

@@ -158,3 +158,12 @@ def test_blocking_writes_keep_the_ttl() -> None:
             sessions.within(tx).put("ada", Session("c"), keep_ttl=True)
 
         assert (sessions.count(page="c"), db.ttl("s/ada")) == (1, ABOUT_AN_HOUR)
+
+
+async def test_an_ended_lease_that_is_only_the_fallback_is_ignored(db: aegis.Client, sessions: Any) -> None:
+    async with db.lease(ttl=60) as lease:
+        await sessions.put("ada", Session("a"), ttl=HOUR)
+
+    await sessions.put("ada", Session("b"), lease=lease, keep_ttl=True)
+
+    assert await db.ttl("s/ada") == ABOUT_AN_HOUR

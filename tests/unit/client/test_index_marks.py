@@ -162,6 +162,7 @@ async def test_transact_with_a_lookup_commits_beside_bypassing_writes(
     async def renew_then_write(use: Any) -> Any:
         status = await renew(use)
         for _ in range(writes_per_commit if len(attempts) == 1 else 0):
+            use._attempt.release()  # as if the reservation had lapsed
             await old.put("bob", User("b@x"))
         return status
 

@@ -151,6 +151,26 @@ async def test_conflict_with_a_marked_record_reserves_the_collection(db: Any, us
     assert (b"users/", b"users0") in tickets[1].keys.scanned
 
 
+@pytest.mark.usefixtures("no_repairs")
+async def test_blocks_take_unique_values_beside_a_writer_that_never_pauses(db: Any, users: Any, old: Any) -> None:
+    async def bypass() -> None:
+        for number in count():
+            await old.put(f"old{number % 5}", User(f"{number}@old"))
+
+    async def insert(name: str) -> None:
+        async with db.transaction() as tx:
+            await users.within(tx).put(name, User(name))
+
+    await old.put("old0", User(None))
+    writer = asyncio.create_task(bypass())
+    try:
+        await asyncio.gather(*map(insert, "abc"))
+    finally:
+        writer.cancel()
+
+    assert await found(users, email=Interval("a")) == [*"abc"]
+
+
 async def lookup_then_write(users: Any) -> None:
     assert await found(users, email="a@x") == await found(users, city="York") == ["ada"]
     await users.put("ada", User("a@x", "Hull"))
@@ -281,5 +301,8 @@ async def test_touch_by_a_class_that_misreads_a_record_keeps_it_findable(db: Any
     async with db.lease(ttl=60) as lease:
         await later.put("ada", kinds[1](pro), lease=lease)
         assert await earlier.touch("ada", None)
+        await later.build_indexes()
+        await later.put("ada", kinds[1](pro), lease=lease)
+        assert await earlier.touch("ada", None)  # the first touch may have left an entry
 
     assert await found(later, plan=pro) == ["ada"]

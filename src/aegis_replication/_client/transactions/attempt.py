@@ -2,12 +2,12 @@
 
 import asyncio
 import os
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias, TypeVar, cast
 
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from aegis_replication._base.forks import is_inherited, require_own
 from aegis_replication._base.short_paths import loop_time, move_to_loop, running_loop
@@ -53,7 +53,7 @@ from aegis_replication.state_machine.commands import (
 )
 from aegis_replication.state_machine.index_commands import is_status_key
 from aegis_replication.state_machine.limits import INTEGER_HIGHEST, INTEGER_LOWEST
-from aegis_replication.state_machine.message import Message
+from aegis_replication.state_machine.message import NO_KEYS, Footprint, Message
 
 # What errors call the requests of a transaction: its caller knows of no batch.
 READ: Final = "a read of the transaction"
@@ -114,8 +114,8 @@ class Attempt:
         self.read: dict[bytes, KeyValue | None] = {}  # each key as it was read from the cluster
         self.ranges = Ranges()
         self.confirmation: Confirmation = Confirmation(earlier.confirmation if earlier else None)
-        self.ticket: Ticket | None = None  # with the keys that are reserved for this attempt
-        self.ahead: ReadAhead | None = None  # the values that came with them
+        self.ticket: Ticket | None = earlier.ticket if earlier else None  # from the first reservation on
+        self.ahead: ReadAhead | None = None  # the values that came with this attempt's reservation
 
         # Writes.
         self.written: dict[bytes, bytes | None] = {}  # the new value of each key; None: it is to be removed
@@ -272,7 +272,7 @@ class Attempt:
         finally:
             if is_conflict:  # the error itself says that the reads were outdated
                 self.confirmation.is_due = False
-            else:  # a retry that lost its turn would disturb the next owner
+            if not (is_conflict and self.is_retried):  # a retry that lost its turn would disturb the next owner
                 self.release()
         self.state = TransactionState.COMMITTED
 
@@ -294,7 +294,7 @@ class Attempt:
 
     async def _send(self, batch: Batch, hooks: list[CommitHook]) -> None:
         """Send `batch` through `hooks`. Raises Conflict or LeaseLost if a part of it fails."""
-        write: Callable[..., Any] = self._write_in_turn if self.ticket else self.requests.write
+        write: Callable[..., Any] = self._write_in_turn if self.ticket or hooks else self.requests.write
         for hook in sorted(hooks, key=lambda each: not each.has_writes):  # one with writes may replace the batch
             write = partial(hook, write)
         if not (result := await write(batch, None, self.time_left(), name=COMMIT)):
@@ -316,6 +316,30 @@ class Attempt:
             self.release()
             if self.enlistment:
                 await self.enlistment.rollback()
+
+    # --- reservations ---
+
+    async def reserve(self) -> bool:
+        """Wait until the keys of this attempt are reserved. Return False on timeout, or if that is impossible."""
+        if self.requests.keyspace is None or self.begun_at is None:
+            return False
+        if self.deadline is not None and self.deadline <= loop_time():
+            self.release()
+            return False
+        ticket = self.ticket = self.ticket or Ticket()
+        ticket.keys = self._keys_to_reserve(ticket.keys)
+        work_seconds = (self.submitted_at or loop_time()) - self.begun_at
+        return await self.requests.keyspace.reserve(ticket, ticket.keys, work_seconds, self.time_left())
+
+    def _keys_to_reserve(self, reserved: Footprint) -> Footprint:
+        """Return what this attempt has accessed, together with what was `reserved` unless that is too much."""
+        # The next commit record has another key, but this one queues the retry behind a scan that covers both.
+        written = (*self.written, *(self.enlistment.written if self.enlistment else ()))
+        own: tuple[Collection[Any], ...] = (self.read, written, self.ranges.scanned, self.ranges.cleared)
+        earlier = astuple(reserved)
+        if sum(map(len, own + earlier)) > OPERATIONS_PER_BATCH_MAX:
+            earlier = astuple(NO_KEYS)
+        return Footprint(*[tuple(dict.fromkeys([*old, *new])) for old, new in zip(earlier, own, strict=True)])
 
     def release(self) -> None:
         """Release the reservations of this attempt."""

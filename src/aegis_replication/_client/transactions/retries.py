@@ -1,17 +1,14 @@
 """The retry loop of a transaction: which failures get another attempt, and how that one gets its turn."""
 
 import asyncio
-from collections.abc import Collection
 from random import Random
-from typing import Any, Final
-
-from msgspec.structs import astuple
+from typing import Final
 
 from aegis_replication._base.interruptions import is_interruption
 from aegis_replication._base.short_paths import loop_time
 from aegis_replication._client.transactions.attempt import Attempt
 from aegis_replication._client.transactions.confirmation import LeaderChanged
-from aegis_replication._client.transactions.tickets import ReadAhead, Ticket
+from aegis_replication._client.transactions.tickets import ReadAhead
 from aegis_replication._core.transactions.atomic_commit import TransactionState
 from aegis_replication.errors import (
     AegisError,
@@ -19,12 +16,11 @@ from aegis_replication.errors import (
     DeadlineExceeded,
     DiskFull,
     InvalidArgument,
+    NotEverywhere,
     OutcomeUnknown,
     Overloaded,
     Unavailable,
 )
-from aegis_replication.state_machine.commands import OPERATIONS_PER_BATCH_MAX
-from aegis_replication.state_machine.message import NO_KEYS, Footprint
 
 PAUSE_SECONDS: Final = 0.002
 PAUSE_SECONDS_MAX: Final = 0.25
@@ -69,7 +65,6 @@ class Retries:
         self._random = random
         self._failures = 0
         self._conflict: Conflict | None = None  # the last one
-        self._ticket: Ticket | None = None  # the transaction's place in the leaders' queues
         self._bypassed_keys: list[bytes] = []  # the `bypassed_key` of each attempt that has one
 
     async def next_attempt(self, failed: Attempt, error: Exception) -> Attempt:
@@ -99,7 +94,10 @@ class Retries:
     async def _require_conflict(self, failed: Attempt, error: Exception) -> Conflict:
         """Return the conflict that calls for another attempt. Raises `error`, or what replaces it, if there is none."""
         is_own_warning = failed.bypassed_key is not None and isinstance(error, Warning)  # a filter has made it an error
-        if failed.state is not TransactionState.ABORTED or is_interruption(error) or is_own_warning:
+        may_have_written = failed.state is not TransactionState.ABORTED or isinstance(
+            error, OutcomeUnknown | NotEverywhere
+        )
+        if may_have_written or is_interruption(error) or is_own_warning:
             raise error
         if len(self._bypassed_keys) >= OWN_WRITE_ATTEMPTS_MAX:
             failed.release()
@@ -129,14 +127,13 @@ class Retries:
         if self._failures > IMMEDIATE_RETRIES_MAX:  # reservations don't help, as when the function raises Conflict
             failed.release()
             await self._pause(failed, self._failures - IMMEDIATE_RETRIES_MAX, conflict)
-        is_reserved = await self._reserve(failed)
+        is_reserved = await failed.reserve()
         if not is_reserved:
             await self._pause(failed, self._failures, conflict)
         attempt = Attempt(failed.requests, failed.seconds, failed)
-        attempt.ticket = self._ticket
         # An attempt whose own code changes a key before reading it would fail after every read-ahead.
-        if is_reserved and self._ticket is not None and not failed.has_read_ahead:
-            attempt.ahead = ReadAhead(self._ticket.values, failed.read)
+        if is_reserved and failed.ticket is not None and not failed.has_read_ahead:
+            attempt.ahead = ReadAhead(failed.ticket.values, failed.read)
         return attempt
 
     async def _pause(self, failed: Attempt, failures: int, conflict: Conflict) -> None:
@@ -146,27 +143,3 @@ class Retries:
         if failed.deadline is not None and failed.deadline <= loop_time() + pause:
             raise conflict
         await asyncio.sleep(pause)
-
-    async def _reserve(self, failed: Attempt) -> bool:
-        """Wait until the keys of `failed` are reserved. Return False on timeout, or if that is impossible."""
-        keyspace = failed.requests.keyspace
-        if keyspace is None or failed.begun_at is None:
-            return False
-        if failed.deadline is not None and failed.deadline <= loop_time():
-            failed.release()
-            return False
-        ticket = self._ticket = self._ticket or Ticket()
-        ticket.keys = _keys_to_reserve(failed, ticket.keys)
-        work_seconds = (failed.submitted_at or loop_time()) - failed.begun_at
-        return await keyspace.reserve(ticket, ticket.keys, work_seconds, failed.time_left())
-
-
-def _keys_to_reserve(attempt: Attempt, reserved: Footprint) -> Footprint:
-    """Return what `attempt` has accessed, together with what was `reserved` for it unless that is too much."""
-    # The next commit record has another key, but this one queues the retry behind a scan that covers both.
-    written = (*attempt.written, *(attempt.enlistment.written if attempt.enlistment else ()))
-    own: tuple[Collection[Any], ...] = (attempt.read, written, attempt.ranges.scanned, attempt.ranges.cleared)
-    earlier = astuple(reserved)
-    if sum(map(len, own + earlier)) > OPERATIONS_PER_BATCH_MAX:
-        earlier = astuple(NO_KEYS)
-    return Footprint(*[tuple(dict.fromkeys([*old, *new])) for old, new in zip(earlier, own, strict=True)])

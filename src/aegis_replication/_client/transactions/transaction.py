@@ -278,7 +278,7 @@ class Transaction:
         `transact` calls this; call it only in a retry loop of your own. This transaction stays ended, so tasks or
         threads that still use it get TransactionEnded. Besides a Conflict, any exception is retried if the transaction
         had read outdated values. Raises Conflict if the timeout leaves no time for that. Raises `error` if the reads
-        were current, if a signal handler has raised it, and always after a commit, including one of unknown outcome.
+        were current, if a signal handler has raised it, if it is an OutcomeUnknown, and always after a commit.
         """
         self._retries = self._retries or Retries(self._random)
         following = copy(self)
@@ -297,7 +297,7 @@ class Transaction:
         attempt = self._attempt
         attempt.process = attempt.process or os.getpid()
         attempt.endings = attempt.endings or []
-        note_entry(attempt)
+        note_entry(self)
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:

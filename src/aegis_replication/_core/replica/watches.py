@@ -70,6 +70,8 @@ class Watches:
                     self._term = replica.raft.term
                 is_parked = self.polls.park(caller, query, state.history, self.machine.revision, replica.now_ms)
                 return PARKED if is_parked else _TOO_MANY_POLLS
+        if type(result) is Selection:  # after a snapshot, the machine doesn't know the format
+            result = replace(result, entry_format=replica.raft.configuration.format)
         return replace(result, header=self._update(result.header))
 
     def _awaits_lift(self) -> bool:

@@ -91,7 +91,7 @@ class TrackingQueries:
             size += len(key) + len(item[0])
         ancestry, span = state.history.ancestry, (query.start, query.end)
         if query.limit or not ancestry.origins:
-            return Selection(self._header(), items, cursor, entry_format=self._machine.entry_format)
+            return Selection(self._header(), items, cursor)
         unchanged, quiet = ancestry.last_changes(*span)
         return Selection(self._header(), items, cursor, ancestry.origins, unchanged, ancestry.parts_for(*span), quiet)
 

@@ -155,7 +155,6 @@ class TrackingMachine(Protocol):
     tracked: TrackedState | None
     now_ms: int
     term: int
-    entry_format: int
 
     @property
     def revision(self) -> int:

@@ -169,3 +169,18 @@ async def test_stray_cancellation_in_a_rollback_keeps_the_exception_of_the_block
         async with db.transaction() as tx:
             await tx.enlist(resource)
             raise LookupError
+
+
+@on_one_node
+async def test_failed_job_rolls_back_an_attempt_that_was_restarted_within_its_block(db: Client) -> None:
+    queue = db.queue("mail", str)
+    await queue.put("first")
+
+    async with db.transaction() as tx:
+        await tx.rollback()
+        await tx.restart_after(aegis.Conflict(b"k"))
+        async with await queue.get():
+            await tx.put("half", "done")
+            raise ValueError
+
+    assert await db.get("half") is None

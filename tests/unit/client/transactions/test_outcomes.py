@@ -74,15 +74,27 @@ def test_exception_after_current_reads_is_raised_unchanged(db, kind):
     assert db.put("a", "the loop still runs")
 
 
-def test_keyboard_interrupt_is_never_retried(db):
-    with pytest.raises(KeyboardInterrupt):
-        run_with_torn_reads(db, partial(fail, KeyboardInterrupt))
+@pytest.mark.parametrize("error", [KeyboardInterrupt(), aegis.OutcomeUnknown("put", "no reply")])
+def test_interrupt_or_unknown_outcome_is_never_retried(db, error):
+    with pytest.raises(type(error)):
+        run_with_torn_reads(db, partial(fail, lambda _: error))
+
+
+def exit_without_parameters(number, frame):
+    del number, frame
+    sys.exit(0)
+
+
+def exit_after_uninstalling(number, frame):
+    signal.signal(number, signal.SIG_IGN)
+    sys.exit(0)
 
 
 @pytest.mark.parametrize(
     ("handler", "kind"),
     [
-        (lambda number, frame: sys.exit(0), SystemExit),
+        (exit_without_parameters, SystemExit),
+        (exit_after_uninstalling, SystemExit),
         (lambda *_: fail(TimeoutError), TimeoutError),
         (partial(fail, RuntimeError), RuntimeError),
     ],

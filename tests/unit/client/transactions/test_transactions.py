@@ -403,7 +403,7 @@ def test_retries_reserve_the_keys_of_earlier_attempts_up_to_a_limit(monkeypatch:
 
     unread, reserved = iter([b"a", b"b", b"c"]), list[bytes]()
     monkeypatch.setattr(ClusterKeyspace, "reserve", reserve)
-    monkeypatch.setattr("aegis_replication._client.transactions.retries.OPERATIONS_PER_BATCH_MAX", 2)
+    monkeypatch.setattr("aegis_replication._client.transactions.attempt.OPERATIONS_PER_BATCH_MAX", 2)
 
     run(FakeCluster().client().transact(work))
 

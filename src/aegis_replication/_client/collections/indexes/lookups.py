@@ -102,7 +102,8 @@ class Lookups:
             before = await marked.read(status)
             found = await self._collect_live(query, paging, live)
             after = await marked.read_marks(newer_than=before, since=before.revisions)
-            if has_newer := after.sequences != before.sequences:
+            # The sequences also rise with the marks of other indexes, and `after` also has those that were cleared.
+            if has_newer := after.sequences != before.sequences and not after.is_empty:
                 if after.span != before.span:  # after a split, a merge or a repaired range, the marks are unknown
                     continue
                 await marked.add(after)

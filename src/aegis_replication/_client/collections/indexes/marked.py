@@ -4,7 +4,7 @@
 2. Read the index, and the marked records that belong in the same range.
 3. The result holds if no shard has a newer mark. A lookup reads the marks again for that, and a commit checks them.
 
-Otherwise, read the newer marks and their records. If that keeps happening, make the writers wait.
+Otherwise, read the newer marks and their records. If it happens again, make the writers wait.
 """
 
 from bisect import bisect_left
@@ -22,8 +22,8 @@ from aegis_replication.state_machine.message import Span
 RECORDS_MAX: Final = 10_000
 """The most marked records that one call reads."""
 
-RENEWALS_MAX: Final = 4
-"""How often a call reads newer marks before it makes the bypassing writers wait."""
+RENEWALS_MAX: Final = 1
+"""How often a call starts over for newer marks before it makes the bypassing writers wait."""
 
 _PAGE_RECORDS: Final = 500
 

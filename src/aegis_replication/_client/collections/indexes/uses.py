@@ -2,6 +2,7 @@
 
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
+from typing import Final
 
 from aegis_replication._client.collections.indexes.layout import IndexSet, StoredIndex
 from aegis_replication._client.collections.indexes.marked import RENEWALS_MAX, MarkedRecords
@@ -10,11 +11,15 @@ from aegis_replication._client.collections.indexes.sources import LiveReads
 from aegis_replication._client.collections.indexes.statuses import await_repairs, learn_status, status_key_beside
 from aegis_replication._client.rpc.groups import Write
 from aegis_replication._client.transactions.attempt import Attempt, failed_part
+from aegis_replication._client.transactions.commits import KeyReserved
 from aegis_replication._core.transactions.atomic_commit import TransactionState
 from aegis_replication.errors import Conflict, IndexNotReady
 from aegis_replication.state_machine.commands import Batch, BatchResult, Condition, KeyValue, Operation
 from aegis_replication.state_machine.index_commands import MARKED, TOKEN_BYTES, CheckMarks, Indexed, has_seal, state_of
 from aegis_replication.state_machine.message import Span, prefix_end
+
+SENDS_MAX: Final = 5
+"""How often one commit is sent, if changes of marks or the reservations of others keep stopping it."""
 
 
 class IndexUpkeep:
@@ -71,17 +76,34 @@ class IndexUpkeep:
         """Send `batch` with the checks of the indexes, and again after each change that is no conflict."""
         attempt, conditions = self._attempt, batch.conditions
         operations = batch.operations + self._statements()
+        sends = 0
         while True:
-            checks = [check for use in self._uses.values() for check in use.checks]
-            sent = Batch((*operations, *checks), conditions)
-            result: BatchResult = await write(sent, consistency, timeout, name=name)
-            if result or (use := self._use_of(failed_part(sent, result))) is None:
-                return result
-            attempt.read[use.status_key] = status = await use.renew()
-            renewed = Condition(use.status_key, None, status.version if status else 0)
-            conditions = tuple([renewed if each.key == use.status_key else each for each in conditions])
+            sends += 1
+            sent = Batch((*operations, *[check for use in self._uses.values() for check in use.checks]), conditions)
+            try:
+                result: BatchResult = await write(sent, consistency, timeout, name=name)
+            except KeyReserved:  # as by another commit that makes bypassing writers wait
+                if attempt.is_retried or sends >= SENDS_MAX or not await self._take_turn():
+                    raise
+            else:
+                if result or (use := self._use_of(failed_part(sent, result))) is None:
+                    return result
+                if sends > RENEWALS_MAX:
+                    use.want_collection()
+                    if sends >= SENDS_MAX:
+                        raise use.overrun()
+                    await self._take_turn()
+                attempt.read[use.status_key] = status = await use.renew()
+                renewed = Condition(use.status_key, None, status.version if status else 0)
+                conditions = tuple([renewed if each.key == use.status_key else each for each in conditions])
             attempt.require_time()
             timeout = attempt.time_left()
+
+    async def _take_turn(self) -> bool:
+        """Reserve the attempt's keys for the rest of its commit, and return whether that was possible."""
+        attempt = self._attempt
+        # The owner of an earlier reservation may be waiting for the row locks of enlisted resources.
+        return attempt.state is TransactionState.COMMITTING and not attempt.enlistment and await attempt.reserve()
 
     def _statements(self) -> tuple[Indexed, ...]:
         """Return the operations that keep the maintained records from being marked; none in a mere validation."""
@@ -112,7 +134,6 @@ class IndexUse:
         self._spans: dict[Span, set[bytes]] = {}  # the ranges that were read, with the marked keys that were included
         self._marked = MarkedRecords(index, LiveReads(indexes.client))
         self._marks: MarkSet | None = None
-        self._renewals = 0
 
     @property
     def status(self) -> bytes | None:
@@ -162,7 +183,10 @@ class IndexUse:
         if self._spans and state_of(status) == MARKED:
             async with self._unless_dropped():
                 await self._marked.add(marks := await self._marked.read_marks(newer_than=self._marks))
-            self._require_unaffected()
+            spans = self._spans.items()
+            if missed := [key for span, included in spans for key in self.marked_within(span) if key not in included]:
+                self.want_collection()
+                raise Conflict(min(missed))
             self._accept(marks, status)
         return found
 
@@ -176,16 +200,14 @@ class IndexUse:
                 raise Conflict(self.status_key, f"{self._index} was dropped during this transaction") from None
             raise
 
-    def _require_unaffected(self) -> None:
-        """Raise Conflict if a marked record belongs in a range whose read has missed it, or if marks keep coming."""
-        prefix, self._renewals = self._index.schema.prefix, self._renewals + 1
-        missed = [
-            key for span, included in self._spans.items() for key in self.marked_within(span) if key not in included
-        ]
-        if missed or self._renewals > RENEWALS_MAX:
-            self._attempt.ranges.scanned.append((prefix, prefix_end(prefix)))  # the next attempt makes writers wait
-            why = f"writers kept bypassing {self._index} during this transaction's commit"
-            raise Conflict(min(missed)) if missed else Conflict(prefix, why)
+    def want_collection(self) -> None:
+        """Add all records to the attempt's next reservation, so that bypassing writers wait."""
+        self._attempt.ranges.scanned.append((prefix := self._index.schema.prefix, prefix_end(prefix)))
+
+    def overrun(self) -> Conflict:
+        """Return the error of a commit that has found newer marks each time."""
+        why = f"writers kept bypassing {self._index} during this transaction's commit"
+        return Conflict(self._index.schema.prefix, why)
 
     def _accept(self, marks: MarkSet, status: bytes | None) -> None:
         """Make the commit check that no mark is newer than `marks`. The condition on a sealed status does that."""

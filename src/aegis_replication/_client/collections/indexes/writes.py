@@ -12,6 +12,7 @@ from typing import Any, Final
 from aegis_replication._client.arguments import NOTHING_TO_COMPARE, async_form, comparison, seconds_until, whole
 from aegis_replication._client.collections.expiries import Expiry, kept_expiry, read_expiry
 from aegis_replication._client.collections.indexes.cleanup import sweep_for_write
+from aegis_replication._client.collections.indexes.doubts import has_fallback
 from aegis_replication._client.collections.indexes.layout import EXPIRING, PERMANENT, IndexSet, StoredIndex
 from aegis_replication._client.collections.indexes.sources import IndexClient, LiveReads
 from aegis_replication._client.collections.indexes.statuses import (
@@ -139,9 +140,9 @@ class TransactionWrites:
             expiry = await kept_expiry(indexes.client, attempt, key, expiry)
         write = _RecordWrite(indexes, attempt, key, new)
         if is_expected(found := await write.read()):
-            # The value of a touched record may come from another class, which computes other entries. Unless the
-            # record has all that this class expects, it is marked, so that a repair gives it entries that last.
-            write.apply(data, expiry, is_maintained=not is_touch or write.has_all_entries)
+            # The value of a touched record may come from another class, which computes other entries. If in doubt,
+            # the record is marked, so that a repair gives it entries that last.
+            write.apply(data, expiry, is_maintained=not is_touch or write.knows_entries())
         return found
 
 
@@ -158,10 +159,11 @@ class _RecordWrite:
         self._old: _Entries = {}
         self._owners: dict[bytes, bytes] = {}  # of each old or new entry that was found
 
-    @property
-    def has_all_entries(self) -> bool:
-        """Whether the record already has the new entry of each index."""
-        return [self._owners.get(entry) for entry in self._new] == [self._key] * len(self._indexes.declared)
+    def knows_entries(self) -> bool:
+        """Return whether the record already has the new entry of each index, and is read without a fallback."""
+        declared, found = self._indexes.declared, self._found[self._key]
+        has_all = [self._owners.get(entry) for entry in self._new] == [self._key] * len(declared)
+        return has_all and not (found and any(has_fallback(index, found) for index in declared))
 
     async def read(self) -> KeyValue | None:
         """Read all items on which the write depends, and return the old record.
@@ -226,7 +228,7 @@ class _RecordWrite:
         indexes, attempt, key, old, new = self._indexes, self._attempt, self._key, self._old, self._new
         for entry, index in self._taken().items():
             self._take(entry, index)
-        lifetime, ttl, lease = _expiry_of_entries(indexes, expiry.ttl, expiry.lease)
+        lifetime, ttl, lease = _expiry_of_entries(indexes, expiry.ttl, expiry.lease) if new else (PERMANENT, None, None)
         checks = checks_for(indexes.root, lifetime)
         attempt.require_capacity(1 + len(old | new) + len(checks))
         attempt.ranges.checks |= dict.fromkeys(checks)
@@ -321,20 +323,29 @@ class ClientWrites:
 
     async def _is_one_command(self, key: bytes, options: dict[str, Any]) -> bool:
         """Return whether a Rewrite suffices to keep the expiry of `key`. Leave the rest of the timeout in `options`."""
-        if not (self._indexes.declared or self._client._takes_rewrites):
+        if self._indexes.declared or options["lease"] is not None:  # a lease is granted only if the key needs it
+            return False
+        if not self._client._takes_rewrites:
             deadline = self._client._deadline(options.get("timeout"))
             await read_expiry(self._client, key, seconds_until(deadline))
             options["timeout"] = seconds_until(deadline)
-        return self._client._takes_rewrites and not self._indexes.declared
+        return self._client._takes_rewrites
 
     async def _rewrite(
-        self, key: bytes, data: bytes, expected: tuple[bytes | None, int | None], **options: Any
+        self,
+        key: bytes,
+        data: bytes,
+        expected: tuple[bytes | None, int | None],
+        *,
+        ttl: Ttl | None,
+        lease: None,
+        keep_ttl: bool,
+        consistency: str | None = None,
+        timeout: float | None = None,
     ) -> Swap:
         """Set a record without entries if it is as `expected`, and let the node keep its expiry."""
-        guards = Guards()
-        command = Rewrite(key, data, *expected, *guards.expiry(key, options["ttl"], options["lease"]))
-        seconds = await guards.prepare(self._client._seconds(options.get("timeout")))
-        swap: Swap = await self._client._write(command, options.get("consistency"), seconds)
+        command = Rewrite(key, data, *expected, *Guards().expiry(key, ttl, lease))
+        swap: Swap = await self._client._write(command, consistency, timeout)
         return swap
 
     async def _set(
