@@ -17,8 +17,8 @@ same disk; PostgreSQL has no replica. Figures are medians of rounds in which the
 Two more parts run only if they are named. They use one node in memory, in the client's process.
 
     versions  calls per second of CPU time, of the client and the node together, in this version and in the one that
-              the interpreter --against has installed: writes outside the indexed collection, indexed inserts, and
-              lookups. In each round, two new processes take --turns short turns. A ratio is the median of the turns'
+              the interpreter --against has installed: writes outside the indexed collection, indexed inserts, lookups
+              and `transact`. In each round, two new processes take --turns turns. A ratio is the median of the turns'
     bypass    --records writes that bypass a built index, to 1,000 keys and to distinct keys, on the first system only.
               Nothing looks them up. Reports by how much the state then exceeds that of the same writes without an
               index, what the first lookup does, and how long `build_indexes` takes
@@ -70,10 +70,12 @@ RATIOS = {  # name: the measured workload, the workload that it is compared with
 }
 TURNS = {  # of the part `versions`, by workload: the callers, the calls of each in a turn, and the least ratio
     "plain write": (16, 16, 0.98),
-    "indexed insert": (16, 2, 0.9),
-    "unique hit": (16, 4, 0.9),
-    "unique miss": (16, 4, 0.9),
-    "page": (1, 3, 0.9),
+    "indexed insert": (16, 2, 0.95),
+    "unique hit": (16, 4, 0.95),
+    "unique miss": (16, 4, 0.95),
+    "page": (1, 3, 0.95),
+    "transact": (16, 2, 0.95),
+    "indexed transact": (16, 1, 0.95),
 }
 
 Call: TypeAlias = Callable[[int], Awaitable[object]]
@@ -336,12 +338,23 @@ async def take_turns(shards: int) -> None:
             page = await read.find(city=city, joined=aegis.Interval(since), limit=PAGE)
             expect(len(page.items) == PAGE, "a page was not full")
 
+        async def transfer(tx: aegis.Transaction) -> None:
+            for name in (f"from/{(number := next(numbers))}", f"to/{number}"):
+                await tx.increment(name)
+
+        async def sign_up(tx: aegis.Transaction) -> None:
+            record = user(number := next(numbers))
+            expect(await written.within(tx).find_one(email=record.email) is None, "a lookup had a wrong result")
+            await written.within(tx).put(number, record)
+
         calls: dict[str, Callable[[], Awaitable[object]]] = {
             "plain write": lambda: db.put(f"plain/{random.randrange(LOOKED_UP)}", b"x" * 64),
             "indexed insert": lambda: written.put(number := next(numbers), user(number)),
             "unique hit": lambda: look_up(random.randrange(LOOKED_UP)),
             "unique miss": lambda: look_up(LOOKED_UP + random.randrange(LOOKED_UP)),
             "page": read_page,
+            "transact": lambda: db.transact(transfer),
+            "indexed transact": lambda: db.transact(sign_up),
         }
 
         async def work(name: str) -> None:

@@ -74,14 +74,14 @@ class Lookups:
         """Return the matches without a scope."""
         index, known = query.stored, query.stored.known
         live, has_changed = LookupReads(self._indexes, index, timeout), False
-        if known.value is None or index.may_lack(known.value, query.span):  # a repair may have ended meanwhile
-            await live.get_many([])
+        if known.value is None or (known.state == MARKED and index.may_lack(known.value, query.span)):
+            await live.get_many([])  # a build or a repair may have ended meanwhile
             live.learn_status()
         if not known.state and known.is_unregistered:
             await await_registration(self._indexes, index, timeout)
         while (status := known.value) is not None:
             # Each seal has its own value. If that is still there after the reads, no write has bypassed the index.
-            if index.may_lack(status, query.span) or (known.state and has_changed):
+            if (known.state == MARKED and index.may_lack(status, query.span)) or (known.state and has_changed):
                 found = await self._read_with_marks(query, paging, live, status)
                 is_valid = live.status is not None and live.status[:TOKEN_BYTES] == status[:TOKEN_BYTES]
             else:

@@ -53,6 +53,7 @@ from aegis_replication.state_machine.commands import (
     Store,
     Swap,
 )
+from aegis_replication.state_machine.index_commands import MARKED
 from aegis_replication.state_machine.limits import TTL_MS_MAX
 from aegis_replication.state_machine.message import Span
 
@@ -61,6 +62,8 @@ DELETE_STEP_KEYS: Final = 2_000  # records and entries
 
 BLIND_INSERTS_AFTER: Final = 16
 """After so many inserts in a row, a put presumes that its key is new too. That saves a bulk load its reads."""
+
+_RECORD_WRITES: Final = (Put, Store, Rewrite, Delete)
 
 _Entries = dict[bytes, tuple[StoredIndex, bool]]  # by its key, the index of an entry and whether the entry is unique
 _Comparison = Callable[[KeyValue | None], bool]
@@ -420,7 +423,7 @@ class ClientWrites:
         for entry, (index, is_unique) in new.items():
             known, is_kept = index.known, entry in old
             if is_taken := is_unique and not is_kept:
-                if index.may_lack(known.value, _point(entry)):
+                if known.state == MARKED and index.may_lack(known.value, _point(entry)):
                     return None
                 conditions.append(Condition(entry, None, 0))
             if is_taken or not known.state:
@@ -489,7 +492,7 @@ class _Commit:
     def _version_in(self, batch: Batch, done: BatchResult) -> int:
         """Return the result of the operation on the record in `batch`; 0 if there is none."""
         for operation, result in zip(batch.operations, done.results, strict=False):
-            if isinstance(operation, Put | Store | Rewrite | Delete) and operation.key == self._key:
+            if isinstance(operation, _RECORD_WRITES) and operation.key == self._key:
                 return int(result[1] if isinstance(operation, Rewrite) else result)  # a batch doesn't decode a Swap
         return 0
 
