@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from random import Random
 from typing import Any, NamedTuple
 
@@ -62,7 +63,8 @@ class Caller:
 
     async def step(self) -> None:
         """Make a random call."""
-        calls = {self.look_up: 10, self.write: 10, self.transact: 3, self.delete_range: 0.4, self.compete: 0.6}
+        calls = {self.look_up: 10, self.write: 9, self.rewrite: 1, self.transact: 3}
+        calls |= {self.delete_range: 0.4, self.compete: 0.6}
         calls |= {self.write_raw: 2, self.write_batch: 0.7} if self._world.has_raw_writes else {}
         [call] = self._random.choices([*calls], [*calls.values()])
         await call()
@@ -92,7 +94,7 @@ class Caller:
         expected = {"count": len(rows), "find_one": rows[:1]}.get(method, rows)
         call = f"{scope.instance}, {scope.name}: {method}({query}, reverse={reverse}) in pages of {size}"
         try:
-            found = await _read(scope.users, method, query, reverse, size)
+            found = await read(scope.users, method, query, reverse, size)
         except aegis.IndexNotReady:
             assert index not in world.built.since(scope.began), f"not ready although built: {call}"
             world.note(call, "lookups that weren't ready")
@@ -138,6 +140,16 @@ class Caller:
         else:
             await self._store(scope, key, record, lambda: users.put(key, record, ttl=ttl), ttl)
 
+    async def rewrite(self, ttl: float | None = None) -> None:
+        """Set a record with `keep_ttl`, preferably one that has a ttl. Only a new record gets `ttl`."""
+        scope, key = self.live(), self._random.choice([*self.keys, *sorted(self.expiring) * 5])
+        record, options = self._record_for(scope, key), {"ttl": ttl, "keep_ttl": True}
+        if scope.table.get(key) or key in scope.table.invalid:
+            ttl = TTL_SECONDS if key in self.expiring else None
+        live = partial(scope.users.put, key, record, **options)
+        call = self._random.choice([live, partial(scope.instance.transact, {key: record}, **options)])
+        await self._store(scope, key, record, call, ttl, "writes with keep_ttl")
+
     async def delete(self, key: int, scope: Scope | None = None) -> None:
         """Remove the record at `key`."""
         scope = scope or self.live()
@@ -145,9 +157,14 @@ class Caller:
         self._record_write(scope, "deletions", key, None)
 
     async def touch(self, ttl: float | None) -> None:
-        """Change the ttl of a record, preferably of one that has a ttl."""
-        scope, key = self.live(), self._random.choice([*self.keys, *sorted(self.expiring) * 5])
-        if record := scope.table.get(key):
+        """Change the ttl of a record, preferably of one that has a ttl or is invalid."""
+        scope = self.live()
+        key = self._random.choice([*self.keys, *sorted(self.expiring | scope.table.invalid & {*self.keys}) * 5])
+        if key in scope.table.invalid:
+            await scope.users.touch(key, ttl)
+            self._record_write(scope, "touches of invalid records", key, None, ttl)
+            scope.table.damage(key)
+        elif record := scope.table.get(key):
             if self._world.has_raw_writes and self._random.random() < 0.3:
                 await scope.instance.db.touch(scope.users.key(key), ttl)
                 self._record_write(scope, "raw touches", key, record, ttl)
@@ -258,24 +275,32 @@ class Caller:
             await db.delete(name)
             self._record_write(scope, "raw deletions", key, None)
         elif chance < 0.27:
-            await db.put(name, self._random.choice([b"no JSON", b'{"email": 7}']))
-            self._record_write(scope, "invalid records", key, None)
-            scope.table.damage(key)
+            await self.write_invalid()
         else:
             await db.put(name, msgspec.json.encode(record), ttl=ttl)
             self._record_write(scope, "raw puts", key, record, ttl)
+
+    async def write_invalid(self) -> None:
+        """Store a record that no version can decode."""
+        scope, key = self.live(), self._random.choice(self.keys)
+        await scope.instance.db.put(scope.users.key(key), self._random.choice([b"no JSON", b'{"email": 7}']))
+        self._record_write(scope, "invalid records", key, None)
+        scope.table.damage(key)
 
     async def write_batch(self) -> None:
         """Set and remove a few records in a batch of raw keys."""
         scope, random = self.live(), self._random
         records = {key: self._record() if random.random() < 0.8 else None for key in random.sample(self.keys, 3)}
-        batch = scope.instance.db.batch()
-        for key, record in records.items():
-            name = scope.users.key(key)
-            batch = batch.put(name, msgspec.json.encode(record)) if record else batch.delete(name)
-        await batch.commit()
+        await scope.instance.commit_raw(records)
         for key, record in records.items():
             self._record_write(scope, "raw writes in batches", key, record)
+
+    async def write_duplicates(self) -> None:
+        """Give two records the same address, in a batch of raw keys."""
+        scope, record = self.live(), Member(self._text(12), self._text(2), None)
+        await scope.instance.commit_raw(records := dict.fromkeys(self._random.sample(self.keys, 2), record))
+        for key in records:
+            self._record_write(scope, "raw duplicates", key, record)
 
     # --- the model ---
 
@@ -302,7 +327,7 @@ class Caller:
         return f"{self._letter}{self._random.randrange(choices)}"
 
 
-async def _read(users: Any, method: str, query: dict[str, Any], reverse: bool, size: int) -> Any:
+async def read(users: Any, method: str, query: dict[str, Any], reverse: bool, size: int) -> Any:
     """Return the keys and values that a lookup finds, or their number."""
     match method:
         case "count":

@@ -9,9 +9,10 @@ from random import Random
 
 import aegis_replication as aegis
 from aegis_replication.cluster import Cluster
+from aegis_replication.state_machine.index_marks import UNSEALED_MS
 from tests.application.cluster import SimulatedCluster
 from tests.index_versions.callers import KEYS_PER_CALLER, Caller, World
-from tests.index_versions.versions import Instance, Version
+from tests.index_versions.versions import BY_EMAIL, Instance, Version
 
 INSTANCES = 3
 TIMEOUT_SECONDS = 30.0
@@ -90,6 +91,15 @@ class Deployment:
             return True
         await self._probe(instance)
         return False
+
+    async def seal_with_marks(self) -> None:
+        """Store a duplicate past the built index of addresses, and repair that. The duplicate keeps its mark."""
+        world, random = self._world, self._random
+        able = [each for each in world.instances if BY_EMAIL in each.version.indexes]
+        if world.has_raw_writes and able and BY_EMAIL in world.built:
+            await random.choice(self._callers).write_duplicates()
+            await asyncio.sleep(UNSEALED_MS / 1000)  # virtual time; the shards refuse an earlier seal
+            await self.build(random.choice(able))
 
     async def drop(self) -> None:
         """Let one instance drop the indexes that it doesn't declare, although others may still use them."""

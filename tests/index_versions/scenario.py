@@ -18,9 +18,10 @@ from tests.application.scenario import _recording_logs
 from tests.index_versions.callers import TTL_SECONDS, Caller, Scope, World
 from tests.index_versions.deployment import TIMEOUT_SECONDS, Deployment, change_shards
 from tests.index_versions.model import Table
+from tests.index_versions.mover import Mover
 from tests.index_versions.versions import PREFIX, V1, V2, V3, V3_WITHOUT_EMAIL, Version
 
-PHASES, CALLERS = 10, 3
+PHASES, CALLERS, LAST_CONTESTS = 10, 3, 3
 HANG_SECONDS = 600.0
 STRATEGIES = [None, "hash", "range"]
 
@@ -76,6 +77,7 @@ class Run:
         )
         self._callers = [Caller(number, world, Random(f"caller {number} {seed}")) for number in range(CALLERS)]
         self._deployment = Deployment(self._cluster, versions, self._callers, world, Random(f"deploys {seed}"))
+        self._mover = Mover(world, Random(f"mover {seed}"))
         self._snapshots: list[tuple[Scope, AsyncExitStack]] = []
 
     async def run(self) -> None:
@@ -88,6 +90,7 @@ class Run:
                 await self._change_shards()
                 await self._change_shards()
             await self._deployment.roll()
+            await self._mover.start()
             phases = {self._in_turns: 4, self._concurrently: 4, self._with_ttl: 1, self._after_a_restart: 0.5}
             for phase in random.choices([*phases], [*phases.values()], k=PHASES):
                 world.history.note("phase", phase.__name__)
@@ -109,16 +112,19 @@ class Run:
             await self._deployment.check()
 
     async def _concurrently(self) -> None:
-        """Make a change while all callers work."""
+        """Make a change while all callers and the mover work."""
 
         async def work(caller: Caller) -> None:
             for step in range(12):
                 if step < 4 or not change.done():
                     await caller.step()
 
+        if self._random.random() < 0.3:
+            await self._deployment.seal_with_marks()
         self._world.is_concurrent = True
         async with asyncio.TaskGroup() as tasks:
             change = tasks.create_task(self._change())
+            tasks.create_task(self._mover.contest())
             for caller in self._callers:
                 tasks.create_task(work(caller))
         self._world.is_concurrent = False
@@ -127,7 +133,9 @@ class Run:
     async def _with_ttl(self) -> None:
         """Give records a ttl, change or remove it through other instances, and wait for the records to expire."""
         world, random, caller = self._world, self._random, self._random.choice(self._callers)
-        calls = [caller.write, caller.write, caller.touch, *[caller.write_raw] * world.has_raw_writes]
+        calls = [caller.write, caller.write, caller.rewrite, caller.touch, *[caller.write_raw] * world.has_raw_writes]
+        if world.has_raw_writes and random.random() < 0.5:
+            await caller.write_invalid()
         began = now()
         for ttl in [TTL_SECONDS] * 5 + random.choices([TTL_SECONDS, None], k=4):
             if now() < began + TTL_SECONDS / 2:  # no record may expire during a call
@@ -165,6 +173,9 @@ class Run:
             assert report, f"the indexes of {instance} aren't clean after its build: {report}"
             for index in version.indexes:
                 await caller.compare(caller.live(instance), index, {index.fields[0]: aegis.Interval()})
+        for _ in range(LAST_CONTESTS):  # in some runs, the index of addresses is built only now
+            await self._deployment.seal_with_marks()
+            await self._mover.contest()
         stored = [(entry.key, entry.value) async for entry in instance.users.scan()]
         assert stored == self._world.table.find({}), f"the records differ from the model: {stored}"
 

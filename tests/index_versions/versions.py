@@ -1,5 +1,6 @@
 """Three versions of an application that stores users, and the processes that run them."""
 
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 import msgspec
@@ -51,3 +52,21 @@ class Instance:
 
     def __str__(self) -> str:
         return f"{self.name} ({self.version.name})"
+
+    async def commit_raw(self, records: Mapping[int, Member | None]) -> None:
+        """Set or remove `records` in a batch of raw keys."""
+        batch = self.db.batch()
+        for key, record in records.items():
+            name = self.users.key(key)
+            batch = batch.put(name, msgspec.json.encode(record)) if record else batch.delete(name)
+        await batch.commit()
+
+    async def transact(self, records: Mapping[int, Member | None], **options: Any) -> None:
+        """Set or remove `records` through the collection, in one transaction. `options` are those of `put`."""
+
+        async def attempt(tx: aegis.Transaction) -> None:
+            users = self.users.within(tx)
+            for key, record in records.items():
+                await (users.put(key, self.version.view_of(record), **options) if record else users.delete(key))
+
+        await self.db.transact(attempt)
