@@ -155,7 +155,9 @@ async def test_conflict_with_a_marked_record_reserves_the_collection(db: Any, us
 async def test_blocks_take_unique_values_beside_a_writer_that_never_pauses(db: Any, users: Any, old: Any) -> None:
     async def bypass() -> None:
         for number in count():
-            await old.put(f"old{number % 5}", User(f"{number}@old"))
+            async with db.transaction() as tx:  # with shards, its commit meets the reservations of the others
+                await tx.increment("total")
+                await old.within(tx).put(f"old{number % 5}", User(f"{number}@old"))
 
     async def insert(name: str) -> None:
         async with db.transaction() as tx:
@@ -165,6 +167,7 @@ async def test_blocks_take_unique_values_beside_a_writer_that_never_pauses(db: A
     writer = asyncio.create_task(bypass())
     try:
         await asyncio.gather(*map(insert, "abc"))
+        assert not writer.done()
     finally:
         writer.cancel()
 

@@ -14,6 +14,7 @@ from aegis_replication._base.short_paths import loop_time, move_to_loop, running
 from aegis_replication._client.guards import Guards, LeaseLike, Ttl
 from aegis_replication._client.rpc.groups import Write
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS
+from aegis_replication._client.transactions.commits import KeyReserved
 from aegis_replication._client.transactions.confirmation import (
     CONFIRM_SECONDS_MIN,
     Confirmation,
@@ -58,6 +59,9 @@ from aegis_replication.state_machine.message import NO_KEYS, Footprint, Message
 # What errors call the requests of a transaction: its caller knows of no batch.
 READ: Final = "a read of the transaction"
 COMMIT: Final = "the transaction's commit"
+
+SENDS_MAX: Final = 5
+"""How often one commit is sent, if the reservations of others or the marks of an index keep stopping it."""
 
 NO_CLIENT: Final = "this transaction has no client: create it with db.transaction()"
 UNCOMMITTED: Final = (TransactionState.PREPARING, TransactionState.ABORTED)
@@ -285,7 +289,15 @@ class Attempt:
         if decision is not None:
             operations += decision.operations
             conditions += decision.conditions
-        await self._send(Batch(tuple(operations), tuple(conditions)), [*self._hooks.values()])
+        batch = Batch(tuple(operations), tuple(conditions))
+        for sends_left in reversed(range(SENDS_MAX)):
+            try:
+                await self._send(batch, [*self._hooks.values()])
+                return
+            except KeyReserved:  # a retry loop runs again with its turn, but a block has only this attempt
+                if self.is_retried or not sends_left or not await self.take_turn():
+                    raise
+            self.require_time()
 
     def _conditions(self) -> list[Condition]:
         """Return the conditions that each key still has the version that was read."""
@@ -330,6 +342,11 @@ class Attempt:
         ticket.keys = self._keys_to_reserve(ticket.keys)
         work_seconds = (self.submitted_at or loop_time()) - self.begun_at
         return await self.requests.keyspace.reserve(ticket, ticket.keys, work_seconds, self.time_left())
+
+    async def take_turn(self) -> bool:
+        """Reserve the keys for the rest of the commit, and return whether that was possible."""
+        # The owner of an earlier reservation may be waiting for the row locks of enlisted resources.
+        return self.state is TransactionState.COMMITTING and not self.enlistment and await self.reserve()
 
     def _keys_to_reserve(self, reserved: Footprint) -> Footprint:
         """Return what this attempt has accessed, together with what was `reserved` unless that is too much."""

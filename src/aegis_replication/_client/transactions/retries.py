@@ -19,6 +19,7 @@ from aegis_replication.errors import (
     NotEverywhere,
     OutcomeUnknown,
     Overloaded,
+    PermissionDenied,
     Unavailable,
 )
 
@@ -39,11 +40,14 @@ _TIMEOUTS: Final = (DeadlineExceeded, DiskFull, Overloaded, Unavailable)  # the 
 async def conflict_behind(error: Exception, attempt: Attempt) -> Conflict | None:
     """Return the conflict that may have caused `error` in the aborted `attempt`; None if its reads were current.
 
-    This is the one rule for all exceptions, whoever has raised them. If the cluster can't tell, its error is raised.
+    This is the one rule for all exceptions of a function. If the cluster can't tell, its error is raised.
     """
     if isinstance(error, Conflict):
         return error
     if isinstance(error, _TIMEOUTS) and not _has_time(attempt):  # the check would only time out as well
+        return None
+    if isinstance(error, PermissionDenied) and attempt.submitted_at is not None:
+        # The commit was denied, not the function. A retry couldn't reserve its keys either, and would starve.
         return None
     try:
         await attempt.validate()

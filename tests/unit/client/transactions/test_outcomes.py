@@ -120,3 +120,20 @@ async def test_exit_of_an_async_function_is_checked_like_any_exception():
     async with aegis.open() as database:
         with pytest.raises(SystemExit, match="2"):
             await database.transact(work)
+
+
+async def test_denied_commit_is_not_retried_after_outdated_reads():
+    async def work(tx):
+        runs.append(await tx.get_many(["a", "b"]))
+        await asyncio.create_task(admin.put("a", "new"), context=Context())
+        await tx.put("c", "")
+
+    runs = []
+    async with aegis.LocalCluster(1) as cluster:
+        admin = cluster.client(token=await cluster.client().add_user("root", "admin"))
+        reader = cluster.client(token=await admin.add_user("reader", "read"))
+
+        with pytest.raises(aegis.PermissionDenied):
+            await reader.transact(work)
+
+    assert len(runs) == 1

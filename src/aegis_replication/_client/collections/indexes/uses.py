@@ -2,7 +2,6 @@
 
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
-from typing import Final
 
 from aegis_replication._client.collections.indexes.layout import IndexSet, StoredIndex
 from aegis_replication._client.collections.indexes.marked import RENEWALS_MAX, MarkedRecords
@@ -10,16 +9,12 @@ from aegis_replication._client.collections.indexes.registry import MarkSet
 from aegis_replication._client.collections.indexes.sources import LiveReads
 from aegis_replication._client.collections.indexes.statuses import await_repairs, learn_status, status_key_beside
 from aegis_replication._client.rpc.groups import Write
-from aegis_replication._client.transactions.attempt import Attempt, failed_part
-from aegis_replication._client.transactions.commits import KeyReserved
+from aegis_replication._client.transactions.attempt import SENDS_MAX, Attempt, failed_part
 from aegis_replication._core.transactions.atomic_commit import TransactionState
 from aegis_replication.errors import Conflict, IndexNotReady
 from aegis_replication.state_machine.commands import Batch, BatchResult, Condition, KeyValue, Operation
 from aegis_replication.state_machine.index_commands import MARKED, TOKEN_BYTES, CheckMarks, Indexed, has_seal, state_of
 from aegis_replication.state_machine.message import Span, prefix_end
-
-SENDS_MAX: Final = 5
-"""How often one commit is sent, if changes of marks or the reservations of others keep stopping it."""
 
 
 class IndexUpkeep:
@@ -80,30 +75,19 @@ class IndexUpkeep:
         while True:
             sends += 1
             sent = Batch((*operations, *[check for use in self._uses.values() for check in use.checks]), conditions)
-            try:
-                result: BatchResult = await write(sent, consistency, timeout, name=name)
-            except KeyReserved:  # as by another commit that makes bypassing writers wait
-                if attempt.is_retried or sends >= SENDS_MAX or not await self._take_turn():
-                    raise
-            else:
-                if result or (use := self._use_of(failed_part(sent, result))) is None:
-                    return result
-                if sends > RENEWALS_MAX:
-                    use.want_collection()
-                    if sends >= SENDS_MAX:
-                        raise use.overrun()
-                    await self._take_turn()
-                attempt.read[use.status_key] = status = await use.renew()
-                renewed = Condition(use.status_key, None, status.version if status else 0)
-                conditions = tuple([renewed if each.key == use.status_key else each for each in conditions])
+            result: BatchResult = await write(sent, consistency, timeout, name=name)
+            if result or (use := self._use_of(failed_part(sent, result))) is None:
+                return result
+            if sends > RENEWALS_MAX:
+                use.want_collection()
+                if sends >= SENDS_MAX:
+                    raise use.overrun()
+                await attempt.take_turn()
+            attempt.read[use.status_key] = status = await use.renew()
+            renewed = Condition(use.status_key, None, status.version if status else 0)
+            conditions = tuple([renewed if each.key == use.status_key else each for each in conditions])
             attempt.require_time()
             timeout = attempt.time_left()
-
-    async def _take_turn(self) -> bool:
-        """Reserve the attempt's keys for the rest of its commit, and return whether that was possible."""
-        attempt = self._attempt
-        # The owner of an earlier reservation may be waiting for the row locks of enlisted resources.
-        return attempt.state is TransactionState.COMMITTING and not attempt.enlistment and await attempt.reserve()
 
     def _statements(self) -> tuple[Indexed, ...]:
         """Return the operations that keep the maintained records from being marked; none in a mere validation."""
