@@ -1,6 +1,6 @@
 """Reads the ttl or lease of a record, for the writes that keep it."""
 
-from typing import NamedTuple
+import msgspec
 
 from aegis_replication._client.collections.indexes.sources import IndexClient
 from aegis_replication._client.guards import LeaseLike, Ttl
@@ -10,7 +10,7 @@ from aegis_replication.state_machine.commands import Increment, KeyValue, Rewrit
 from aegis_replication.state_machine.coordination import Select
 
 
-class Expiry(NamedTuple):
+class Expiry(msgspec.Struct, frozen=True):
     """The `ttl` and `lease` arguments of a write."""
 
     ttl: Ttl | None = None

@@ -5,8 +5,9 @@ import os
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, NamedTuple, Protocol, TypeAlias, TypeVar, cast
+from typing import Any, Final, Protocol, TypeAlias, TypeVar, cast
 
+from msgspec import Struct
 from msgspec.structs import astuple, replace
 
 from aegis_replication._base.forks import is_inherited, require_own
@@ -72,7 +73,7 @@ Ending: TypeAlias = Callable[[BaseException | None], Awaitable[None]]
 """Work that follows a transaction's block. It receives the exception that leaves the block."""
 
 
-class Requests(NamedTuple):
+class Requests(Struct, frozen=True):
     """The requests that a transaction sends through its client."""
 
     get_many: Callable[..., Awaitable[Found]]
@@ -285,7 +286,8 @@ class Attempt:
         self.require_time()
         operations = [*self.ranges.operations(), *self._operations()]
         conditions = [*self._conditions(), *self.guards.fences]
-        await self.guards.prepare(self.time_left())
+        if self.forms:  # a key may have a lease
+            await self.guards.prepare(self.time_left())
         if decision is not None:
             operations += decision.operations
             conditions += decision.conditions
@@ -307,7 +309,7 @@ class Attempt:
     async def _send(self, batch: Batch, hooks: list[CommitHook]) -> None:
         """Send `batch` through `hooks`. Raises Conflict or LeaseLost if a part of it fails."""
         write: Callable[..., Any] = self._write_in_turn if self.ticket or hooks else self.requests.write
-        for hook in sorted(hooks, key=lambda each: not each.has_writes):  # one with writes may replace the batch
+        for hook in hooks and sorted(hooks, key=lambda each: not each.has_writes):  # one with writes goes inside
             write = partial(hook, write)
         if not (result := await write(batch, None, self.time_left(), name=COMMIT)):
             self.guards.check(failed := failed_part(batch, result))

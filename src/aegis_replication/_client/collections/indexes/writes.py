@@ -4,7 +4,7 @@ They have the signatures of the client's and the transaction's writes.
 """
 
 from collections.abc import Awaitable, Callable
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from functools import partial
 from operator import attrgetter
 from typing import Any, Final
@@ -366,7 +366,7 @@ class ClientWrites:
         timeout: float | None = None,
     ) -> Any:
         """Try one batch that is conditional on the presumed record. If that fails, write in a transaction."""
-        client, entries, expiry = self._client, _entries_of(self._indexes, key, data), Expiry(ttl, lease)
+        client, entries = self._client, _entries_of(self._indexes, key, data)
         deadline, guards = client._deadline(timeout), Guards()
         record = Delete(key) if data is None else guards.put(key, data, ttl, lease)
         if client._key_router is None:
@@ -378,18 +378,21 @@ class ClientWrites:
             if not (is_insert or (entries and known.inserts >= BLIND_INSERTS_AFTER and is_expected(None))):
                 found = await LiveReads(client, deadline).get(key, UNCONFIRMED)
             is_change = (found or entries) and is_expected(found)  # otherwise no write would validate the read
-            if is_change and (batch := self._replacement(found, record, entries, guards, expiry)):
-                seconds = await guards.prepare(seconds_until(deadline))
-                with suppress(Conflict):  # the cluster has gained shards
-                    commit = _Commit(self._indexes, key, partial(result, found), consistency)
-                    if await commit(client._write, batch, None, seconds, name=""):
+            if is_change and (batch := self._replacement(found, record, entries, guards, ttl, lease)):
+                if lease is not None:
+                    await guards.prepare(seconds_until(deadline))
+                commit = _Commit(self._indexes, key, partial(result, found), consistency)
+                try:
+                    if await commit(client._write, batch, None, seconds_until(deadline), name=""):
                         known.inserts = 0 if found else known.inserts + (not is_insert)
                         return result(found, commit.version)
+                except Conflict:  # the cluster has gained shards
+                    pass
             known.inserts = 0
 
         def work(writes: TransactionWrites) -> Awaitable[KeyValue | None]:
             """Write the record in one attempt."""
-            return writes.replace(key, data, entries, expiry, is_expected, keep_ttl=keep_ttl)
+            return writes.replace(key, data, entries, Expiry(ttl, lease), is_expected, keep_ttl=keep_ttl)
 
         return await self._run(key, work, result, consistency, seconds_until(deadline))
 
@@ -405,7 +408,13 @@ class ClientWrites:
                 await await_registration(self._indexes, index, seconds_until(deadline))
 
     def _replacement(
-        self, found: KeyValue | None, record: Put | Store | Delete, new: _Entries, guards: Guards, expiry: Expiry
+        self,
+        found: KeyValue | None,
+        record: Put | Store | Delete,
+        new: _Entries,
+        guards: Guards,
+        ttl: Ttl | None,
+        lease: LeaseLike | None,
     ) -> Batch | None:
         """Return the batch that replaces `found`, or None if marked records must be read.
 
@@ -413,10 +422,8 @@ class ClientWrites:
         the statuses are as known.
         """
         indexes, key = self._indexes, record.key
-        old, (lifetime, ttl, lease) = (
-            _stored_entries(indexes, found),
-            _expiry_of_entries(indexes, expiry.ttl, expiry.lease),
-        )
+        old = _stored_entries(indexes, found)
+        lifetime, ttl, lease = _expiry_of_entries(indexes, ttl, lease)
         value = indexes.declared[0].value_of(key, lifetime)
         conditions = [Condition(key, None, found.version if found else 0)]
         operations: list[Operation] = [record]
