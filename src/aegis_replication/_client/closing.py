@@ -4,7 +4,7 @@ A client imports their code only when it uses them. Closing must import nothing,
 """
 
 import asyncio
-from typing import Any, Final
+from typing import Final
 from weakref import WeakKeyDictionary, WeakSet
 
 from aegis_replication._client.base import ClientBase
@@ -30,7 +30,7 @@ class Sweeps:
 SWEEPS: Final = WeakKeyDictionary[object, Sweeps]()  # by the client's Exchange; a forked child has a new one
 
 
-async def finish_sweeps(client: Any) -> None:
+async def finish_sweeps(client: ClientBase) -> None:
     """Before `client` closes, wait briefly for its sweeps. Other cleanups aren't waited for."""
     if (sweeps := SWEEPS.get(client._exchange)) and (running := [each for each in sweeps.tasks if not each.done()]):
         await asyncio.wait(running, timeout=CLOSE_SECONDS)
