@@ -10,18 +10,10 @@ handler that interrupts the repetition too, or raises the same class of exceptio
 """
 
 import asyncio
-import signal
 import threading
 from collections.abc import Callable
-from inspect import getargvalues
-from itertools import pairwise
-from traceback import walk_tb
-from types import FrameType
-from typing import Final
 
 from aegis_replication.errors import AegisError
-
-_MARK: Final = "_aegis_is_interruption"
 
 
 def handles_signals() -> bool:
@@ -63,30 +55,6 @@ def raise_unless_own(error: BaseException, work: Callable[..., object], *argumen
             if is_same_kind(third, error):  # the repetition was interrupted, and not the first run
                 raise second from None
     raise error
-
-
-def note_interruption(error: BaseException) -> None:
-    """Mark an exception as that of a signal handler, for example because it has interrupted a blocking call."""
-    vars(error)[_MARK] = True
-
-
-def is_interruption(error: BaseException) -> bool:
-    """Return whether `error` is marked, or was raised in a signal handler. No retry may hide such an exception.
-
-    A handler is either still installed, or holds the frame that precedes it in the traceback, as Python has passed it.
-    """
-    if _MARK in vars(error) or isinstance(error, AegisError):
-        return _MARK in vars(error)
-    frames = [frame for frame, _ in walk_tb(error.__traceback__)]
-    installed = [getattr(signal.getsignal(number), "__code__", None) for number in range(1, signal.NSIG)]
-    return any(called.f_code in installed or _has_received(called, caller) for caller, called in pairwise(frames))
-
-
-def _has_received(called: FrameType, argument: object) -> bool:
-    """Return whether a parameter of the function in the frame `called` holds `argument`, also among its `*args`."""
-    names, rest, _, values = getargvalues(called)
-    given = [*map(values.get, names), *(more if isinstance(more := values.get(rest or ""), tuple) else ())]
-    return any(each is argument for each in given)
 
 
 def pass_failure(error: BaseException, on_failed: Callable[[BaseException], None]) -> None:

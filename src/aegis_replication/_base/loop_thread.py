@@ -17,7 +17,8 @@ from typing import Any, Final, Generic, TypeVar
 from aegis_replication._base.clock import system_time
 from aegis_replication._base.forks import notice_fork, process_lock, used_after_fork_error
 from aegis_replication._base.greenlets import greenlet_runner, threads_are_greenlets
-from aegis_replication._base.interruptions import handles_signals, note_interruption
+from aegis_replication._base.handler_errors import note_interruption
+from aegis_replication._base.interruptions import handles_signals
 from aegis_replication._base.short_paths import running_loop
 from aegis_replication.errors import AegisError, OutcomeUnknown, Unavailable
 

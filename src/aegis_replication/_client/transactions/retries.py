@@ -4,7 +4,7 @@ import asyncio
 from random import Random
 from typing import Final
 
-from aegis_replication._base.interruptions import is_interruption
+from aegis_replication._base.handler_errors import is_interruption
 from aegis_replication._base.short_paths import loop_time
 from aegis_replication._client.transactions.attempt import Attempt
 from aegis_replication._client.transactions.confirmation import LeaderChanged

@@ -8,7 +8,7 @@ from typing import Any, Self
 
 from aegis_replication._base.arguments import several
 from aegis_replication._base.forks import is_inherited
-from aegis_replication._base.interruptions import is_interruption
+from aegis_replication._base.handler_errors import is_interruption
 from aegis_replication._client.arguments import (
     Text,
     async_form,
