@@ -263,8 +263,14 @@ async def test_a_value_that_a_codec_cannot_read_stays_marked(db: Any) -> None:
 
 
 @one_group
-async def test_a_check_finds_unindexed_duplicates_in_different_steps(users: Any, old: Any, monkeypatch: Any) -> None:
+@pytest.mark.parametrize("has_stale_entry", [False, True])
+async def test_a_check_finds_unindexed_duplicates_in_different_steps(
+    users: Any, old: Any, monkeypatch: Any, has_stale_entry: bool
+) -> None:
     monkeypatch.setattr(maintenance, "STEP_RECORDS", 1)
+    if has_stale_entry:
+        await users.put("zoe", User("a@x"))
+        await old.delete("zoe")
     for key in ("ada", "bob"):
         await old.put(key, User("a@x"))
 

@@ -33,7 +33,7 @@ async def examine(
 ) -> Findings:
     """Compare `records` with their entries in `source`.
 
-    `assumed` names the owners of absent entries that an earlier comparison has found missing. If the records
+    `assumed` names the owners of the entries that an earlier comparison has found missing. If the records
     `are_marked`, no expiring entry is trusted: one commit may have written it, and then rewritten its record.
     """
     found, wanted, versions = Findings({}, {}, {}), {}, {}
@@ -63,7 +63,8 @@ async def _held_entries(
     """Return those of the entries that the records in `wanted` need which exist, unless another has left them stale."""
     entries, foreign = dict[bytes, KeyValue](), list[KeyValue]()
     for (key, entry), held in zip(wanted.items(), await source.get_many([*wanted.values()]), strict=True):
-        if held is None and (owner := assumed.get(entry, key)) != key:
+        is_own = held is not None and index.owner_of(held) == key
+        if not is_own and (owner := assumed.get(entry, key)) != key:
             held = KeyValue(entry, index.value_of(owner), 0)
         if held is not None:
             entries[entry] = held
