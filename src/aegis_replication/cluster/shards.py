@@ -132,7 +132,7 @@ class ClusterShards:
         """Move the replica of `shard` from the node `source` to the node `target`.
 
         With `auto_rebalance`, further moves follow if this one upsets the balance. Raises ChangeRefused if `target`
-        can't take the replica, or is lost or leaves meanwhile.
+        can't take the replica, if it is lost or leaves meanwhile, or if the move is redirected.
         """
         request = MoveReplica(whole("shard", shard), parse_node_id(source), parse_node_id(target), dry_run)
 
@@ -142,7 +142,15 @@ class ClusterShards:
                 raise ChangeRefused(
                     f"{target} is {state or 'removed'} and can't hold shard {shard}: choose another node"
                 )
-            return not any(move.shard == shard and request.target in move.targets for move in overview.moving)
+            moves = [move for move in overview.moving if move.shard == shard]
+            holders = [node for row in overview.shards if row.id == shard for node in row.voters]
+            holders += [node for move in moves for node in move.sources]
+            if request.target not in holders:
+                raise ChangeRefused(
+                    f"shard {shard} is not on {target}, because another change has replaced the move: see "
+                    "`aegis shard map`"
+                )
+            return not any(request.target in move.targets for move in moves)
 
         return await self._submit(request, has_arrived if wait and not dry_run else None, on_progress, timeout)
 

@@ -99,6 +99,22 @@ def test_shard_moves_to_a_node_that_is_not_upgraded_yet(tmp_path):
     run(main())
 
 
+def test_waiting_move_fails_if_it_is_redirected(tmp_path):
+    async def main():
+        async with all_new_but_last(tmp_path) as nodes:
+            cluster, accepted = Cluster(nodes["n1"]), asyncio.Event()
+            waiting = asyncio.ensure_future(cluster.move(SHARD, "n1", "n2", on_progress=lambda _: accepted.set()))
+            await accepted.wait()
+            await nodes["n2"].close()
+            await asyncio.sleep(4)
+            await cluster.move(SHARD, "n2", "n3", wait=False)
+
+            with pytest.raises(ChangeRefused, match="shard 2 is not on n2"):
+                await waiting
+
+    run(main())
+
+
 def test_shard_moves_to_a_node_that_lacks_only_commands_of_a_newer_format(tmp_path):
     machine = shard_machine()
     inner = wrapped_by(machine)
