@@ -91,6 +91,7 @@ def quarantine(directory: StoppedDirectory, /, *, yes: Yes = False, format: Form
         "move to"
     )
     say(f"  {found.kept_in}. The node loses its votes and its data, so it must be removed and added again.")
+    say("  Files on another volume stay on it, in a directory of the same name.")
     if found.is_sharded:
         say("  A shard without a majority on the other nodes is lost: check `aegis shard map` first.")
     node = "NODE" if found.node == "?" else found.node  # its identity is what is damaged

@@ -170,6 +170,21 @@ def test_a_flipped_bit_fails_scans_and_reads_until_the_engine_is_reset(path, rev
     assert Path(f"{path}.damaged", file.name).read_bytes() == data
 
 
+def test_reset_keeps_a_linked_store_on_its_volume(path, tmp_path):
+    link, [file] = tmp_path / "link", Path(path).glob("*.sst")
+    link.symlink_to(path)
+    Path(path, "foreign").touch()
+
+    with closing(RocksEngine(str(link))) as engine:
+        engine.reset()
+
+        assert engine.write(ROWS[:1])
+        assert list(engine.scan(b"", b"9")) == ROWS[:1]
+    assert link.is_symlink()
+    assert Path(path, "link.damaged", file.name).exists()
+    assert Path(path, "foreign").exists()
+
+
 def test_closing_releases_the_directory_and_fails_open_scans(path):
     with closing(RocksEngine(path)) as engine:
         rows = engine.scan(b"", b"9")

@@ -4,8 +4,10 @@ Nothing is deleted. The node that starts on the emptied directory has another in
 it until an operator has removed the old node and added the new one.
 """
 
+import errno
 import os
 from contextlib import ExitStack
+from typing import Final
 
 import msgspec
 
@@ -24,6 +26,8 @@ from aegis_replication.storage.directory import (
 )
 from aegis_replication.storage.files import Files, RealFiles
 
+_NOT_THE_NODES: Final = (QUARANTINE_DIRECTORY_PREFIX, "lost+found")  # in a directory that is a volume of its own
+
 
 class Quarantined(msgspec.Struct, frozen=True):
     """The result of quarantining a directory. Its field names are API: `aegis wal set-aside -o json`."""
@@ -41,6 +45,7 @@ def quarantine(
 ) -> Quarantined:
     """Move a stopped node's files to `set-aside-STAMP` in its directory. Without `is_to_change`, only list them.
 
+    Files on another volume stay there, in a directory of the same name beside them.
     The identity is moved last. If the call is interrupted, no node starts there until the same call has moved the rest.
     Raises DirectoryInUse while a node runs on the directory, and StorageError if it isn't the data directory of a node.
     """
@@ -58,17 +63,36 @@ def quarantine(
             parts = [name for name in (LOG_NAME, SNAPSHOTS_NAME, STORE_NAME, EXPORTS_NAME) if name in names]
             aside = f"{root}/{_find_unfinished_quarantine(files, root, names) or QUARANTINE_DIRECTORY_PREFIX + stamp}"
             # The log's oldest segment comes first: no node starts on a log without it, whatever else was moved.
-            left = [f"{part}/{name}" for part in parts for name in sorted(files.list(f"{root}/{part}"))]
+            left = [
+                f"{part}/{name}"
+                for part in parts
+                for name in sorted(files.list(f"{root}/{part}"))
+                if not name.startswith(_NOT_THE_NODES)
+            ]
             left.append(IDENTITY_NAME)
             if is_to_change:
                 for made in (aside, *(f"{aside}/{part}" for part in parts)):
                     files.make_directory(made)
                     files.sync_directory(made.rpartition("/")[0])
                 for name in left:
-                    _move(files, f"{root}/{name}", f"{aside}/{name}")
+                    _set_aside(files, root, name, aside)
         finally:
             files.close(lock)
     return Quarantined(root, whose.cluster, whose.node, aside, tuple(left), whose.is_sharded)
+
+
+def _set_aside(files: Files, root: str, name: str, aside: str) -> None:
+    """Move the file `name` from `root` to `aside`, or within its own volume: a copy might not fit."""
+    try:
+        _move(files, f"{root}/{name}", f"{aside}/{name}")
+    except OSError as error:
+        if error.errno != errno.EXDEV:
+            raise
+        directory, _, file = f"{root}/{name}".rpartition("/")
+        beside = f"{directory}/{aside.rpartition('/')[2]}"
+        files.make_directory(beside)
+        files.sync_directory(directory)
+        _move(files, f"{directory}/{file}", f"{beside}/{file}")
 
 
 def _move(files: Files, source: str, target: str) -> None:

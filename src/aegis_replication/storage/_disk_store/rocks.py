@@ -7,6 +7,7 @@ import contextlib
 import ctypes
 import errno
 import os
+import re
 import shutil
 import sys
 import tempfile
@@ -45,6 +46,8 @@ _STARTING_SECONDS: Final = 5.0  # after opening a database with data, for which 
 # At opening, the compaction of level 0 is overdue if it has so many files, or one part in so many of all bytes.
 _OVERDUE_FILES: Final = 16
 _OVERDUE_RATIO_DIVISOR: Final = 4
+# A volume may hold other files too.
+_STORE_FILE: Final = re.compile(r"\d+\.(sst|log|dbtmp)|(MANIFEST|OPTIONS)-\d+|CURRENT|IDENTITY|flushed|rocksdict-.*")
 _DESCRIPTORS: Final = 512  # half for RocksDB, half for the FilePacer
 _SPARE_DESCRIPTORS: Final = 8  # for a flush and the compaction that it may cause
 _NICENESS: Final = 10  # not the lowest priority, because the event loop may wait for a lock that such a thread holds
@@ -370,15 +373,34 @@ class RocksEngine:
         return DiskFailed(f"{self.path}: {text}: check the disk, then start this node again")
 
     def reset(self) -> None:
-        """Move the files to `<path>.damaged`, replacing earlier ones there, and open an empty database."""
+        """Set the files aside, replacing those that were set aside earlier, and open an empty database."""
         self.close()
-        self._files.remove_tree(f"{self.path}.damaged")
         try:
-            self._files.rename(self.path, f"{self.path}.damaged")
+            self._set_files_aside()
         except OSError as error:
             raise DiskFailed(f"{self.path} is damaged and can't be moved aside: {error}: check the disk") from error
         self.damage, self._background_error_count, self._is_stuck = None, 0, False
         self._open()
+
+    def _set_files_aside(self) -> None:
+        """Rename the directory to `<path>.damaged`. Of a link or mount point, move the files into such a directory."""
+        aside = f"{self.path}.damaged"
+        if not os.path.islink(self.path):
+            self._files.remove_tree(aside)
+            try:
+                self._files.rename(self.path, aside)
+                return
+            except OSError as error:
+                if error.errno != errno.EBUSY:
+                    raise
+        aside = f"{self.path}/{os.path.basename(aside)}"
+        self._files.remove_tree(aside)
+        self._files.make_directory(aside)
+        # In this order, the remains of an interrupted move count as damage.
+        names = filter(_STORE_FILE.fullmatch, self._files.list(self.path))
+        for name in sorted(names, key=lambda name: (name != "CURRENT", name.endswith(".sst"))):
+            self._files.rename(f"{self.path}/{name}", f"{aside}/{name}")
+        self._files.sync_directory(self.path)
 
     def close(self) -> None:
         """End all scans and close the database."""

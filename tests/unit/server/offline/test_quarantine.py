@@ -1,5 +1,6 @@
 """Tests of quarantine: it moves a damaged directory's files aside completely, even if it is interrupted."""
 
+import errno
 from collections import Counter
 from random import Random
 
@@ -80,3 +81,24 @@ def test_quarantine_rejects_a_directory_in_use_or_without_identity() -> None:
 
     with pytest.raises(StorageError, match="has no identity file"):
         quarantine(PATH, "D", is_to_change=True, files=disk)
+
+
+def test_files_on_another_volume_are_set_aside_within_it(monkeypatch) -> None:
+    disk = lived_in()
+    disk.make_directory(f"{PATH}/store")
+    disk.make_directory(f"{PATH}/store/lost+found")
+    rename = disk.rename
+
+    def rename_within_volume(source: str, target: str) -> None:
+        if source.startswith(f"{PATH}/store/") != target.startswith(f"{PATH}/store/"):
+            raise OSError(errno.EXDEV, "Invalid cross-device link")
+        rename(source, target)
+
+    monkeypatch.setattr(disk, "rename", rename_within_volume)
+    for stamp in "DE":
+        disk.close(disk.open(f"{PATH}/store/CURRENT", "create"))
+        quarantine(PATH, stamp, is_to_change=True, files=disk)
+        DirectoryStorage.open(PATH, Identity("c", "n1", 8), files=disk, segment_bytes=16 * 1024).close()
+
+    assert disk.list(f"{PATH}/store") == ["lost+found", "set-aside-D", "set-aside-E"]
+    assert disk.list(f"{PATH}/store/set-aside-D") == disk.list(f"{PATH}/store/set-aside-E") == ["CURRENT"]
