@@ -69,6 +69,17 @@ groups:
             others fill it. If it comes again, a command of a replicated class depends on more than the state and its
             arguments.
 
+      - alert: AegisReplicaStalled
+        expr: max by (job, instance) (aegis_raft_stalled) == 1
+        for: 1m
+        labels:
+          severity: page
+        annotations:
+          summary: "{{ $labels.instance }} has a replica that is behind and makes no progress"
+          description: >-
+            The command aegis status and the node's page /readyz name the last error, such as a lack of space or memory
+            on the node or its leader. Stop no other node until it has caught up, because that may stop all writes.
+
       - alert: AegisFollowerBehind
         expr: aegis_raft_peer_match_lag_entries > 10000
         for: 5m

@@ -113,6 +113,21 @@ tests:
           - {labels: '{alertname="AegisLoopLag"}', value: 1}
           - {labels: '{alertname="AegisWritesRefused"}', value: 1}
 
+  # Two stalled replicas of one node are one alert.
+  - interval: 1m
+    input_series:
+      - series: 'aegis_raft_stalled{job="orders", instance="n3", group="2"}'
+        values: "1x5"
+      - series: 'aegis_raft_stalled{job="orders", instance="n3", group="3"}'
+        values: "1x5"
+      - series: 'aegis_raft_stalled{job="orders", instance="n1", group="2"}'
+        values: "0x5"
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 2m
+        exp_samples:
+          - {labels: '{alertname="AegisReplicaStalled"}', value: 1}
+
   # Shards: n3 is cut off, which is told once and not for each of its groups.
   - interval: 1m
     input_series:

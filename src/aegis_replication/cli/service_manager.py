@@ -7,12 +7,10 @@ import socket
 from collections.abc import Callable
 from typing import Final
 
+from aegis_replication._core.replica.stalls import PATIENCE_TIMEOUTS
 from aegis_replication._server.node import Node
 
 log = logging.getLogger("aegis.node")
-
-PATIENCE_TIMEOUTS: Final = 30
-"""How many maximum election timeouts a start waits for something other than the node's own progress."""
 
 _POLL_SECONDS: Final = 0.05
 _LATE_POLL_SECONDS: Final = 1.0  # once nobody waits for the start
@@ -32,8 +30,9 @@ class ServiceManager:
     async def report_start(self, current_node: Callable[[], Node]) -> None:
         """Report why a started node isn't ready, until it is. The node is replaced if it joins its peers.
 
-        The start ends when the node is ready, so that a rolling restart waits for it to catch up. It also ends if the
-        node waits in vain, mostly for a majority: the other nodes may be started only after this one.
+        The start ends when the node is ready, so that a rolling restart waits for it to catch up. It also ends if a
+        replica is stalled, or if the node waits in vain, mostly for a majority: the other nodes may be started only
+        after this one.
         """
         now = asyncio.get_running_loop().time
         last_progress, has_started = now(), False
@@ -41,11 +40,11 @@ class ServiceManager:
             node = current_node()
             checks = node.readiness()
             problem = next(filter(None, checks.values()), "")
-            is_halted = node.has_started and any(replica.halted for replica in node.engine.replicas.values())
-            if checks.get("loading") or (checks.get("applied") and not is_halted):
+            if node.is_catching_up:
                 last_progress = now()
             patience_seconds = PATIENCE_TIMEOUTS * node.options.config.election_timeout_max_ms / 1000.0
-            has_started = has_started or not problem or now() - last_progress >= patience_seconds
+            is_in_vain = bool(checks.get("progress")) or now() - last_progress >= patience_seconds
+            has_started = has_started or not problem or is_in_vain
             status = f"not ready: {' '.join(problem.split())}" if problem else "ready"
             if self._send(f"STATUS={status}\n" + ("READY=1\n" if has_started else "")) and not problem:
                 return

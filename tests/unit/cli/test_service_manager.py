@@ -30,20 +30,19 @@ def received(listener: socket.socket) -> list[str]:
     return messages
 
 
-def fake_node(checks: dict[str, str], halted: str = ""):
+def fake_node(checks: dict[str, str], is_catching_up: bool = False):
     return SimpleNamespace(
         readiness=lambda: checks,
-        has_started=True,
-        engine=SimpleNamespace(replicas={1: SimpleNamespace(halted=halted)}),
+        is_catching_up=is_catching_up,
         options=SimpleNamespace(config=SimpleNamespace(election_timeout_max_ms=300)),
     )
 
 
-def messages_by_phase(listener: socket.socket, checks: dict[str, str], halted: str = "") -> list[list[str]]:
+def messages_by_phase(listener: socket.socket, checks: dict[str, str], is_catching_up: bool) -> list[list[str]]:
     """Return the messages of the first 8 s with these checks, of the next 100 s, and after the checks have passed."""
 
     async def story():
-        reporting = asyncio.ensure_future(ServiceManager().report_start(lambda: fake_node(checks, halted)))
+        reporting = asyncio.ensure_future(ServiceManager().report_start(lambda: fake_node(checks, is_catching_up)))
         phases = []
         for seconds in (8, 100):
             await asyncio.sleep(seconds)
@@ -58,16 +57,20 @@ def messages_by_phase(listener: socket.socket, checks: dict[str, str], halted: s
 
 @pytest.mark.parametrize("check", ["loading", "applied"])
 def test_start_lasts_as_long_as_the_node_loads_or_catches_up(listener, check):
-    assert messages_by_phase(listener, {check: "busy"}) == [
+    assert messages_by_phase(listener, {check: "busy"}, True) == [
         ["STATUS=not ready: busy\n"],
         [],
         ["STATUS=ready\nREADY=1\n"],
     ]
 
 
-@pytest.mark.parametrize(("check", "halted"), [("leader", ""), ("member", ""), ("applied", "halted")])
-def test_start_ends_if_the_node_waits_in_vain(listener, check, halted):
-    assert messages_by_phase(listener, {check: "two\nlines"}, halted) == [
+def test_start_ends_as_soon_as_a_replica_is_stalled(listener):
+    assert messages_by_phase(listener, {"progress": "no room"}, True)[0] == ["STATUS=not ready: no room\nREADY=1\n"]
+
+
+@pytest.mark.parametrize("check", ["leader", "member", "applied"])
+def test_start_ends_if_the_node_waits_in_vain(listener, check):
+    assert messages_by_phase(listener, {check: "two\nlines"}, False) == [
         ["STATUS=not ready: two lines\n"],
         ["STATUS=not ready: two lines\nREADY=1\n"],
         ["STATUS=ready\nREADY=1\n"],

@@ -31,7 +31,7 @@ KINDS = {
     if name in ("ALIVE", "PIECE", "PING", "REPLY", "HELLO", "NODE_MESSAGE", "GOSSIP", "CONGESTED", "BLOCKED")
     or re.search(rf"^{name} = _add\(", SOURCE, re.MULTILINE)  # the rows of wire.REQUESTS
     or name.startswith(
-        ("REQUEST_V", "VOTE_R", "APPEND", "INSTALL_S", "SNAPSHOT_R", "TIMEOUT_N", "READ_I", "ENTR", "STATE_")
+        ("REQUEST_V", "VOTE_R", "APPEND", "INSTALL_S", "SNAPSHOT_", "TIMEOUT_N", "READ_I", "ENTR", "STATE_")
     )
 }
 # What clients of version 1 send first: never change it.

@@ -179,6 +179,17 @@ class Blocked(msgspec.Struct, frozen=True, gc=False, array_like=True):
     duration_ms: int
 
 
+class SnapshotPending(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """A leader's report that it is still saving the snapshot that the receiver needs, or has failed to with `error`.
+
+    It has no term, because it affects only what the receiver tells operators.
+    """
+
+    term: ClassVar[Term] = 0
+
+    error: str = ""
+
+
 RepairMessage: TypeAlias = EntriesWanted | EntryFound | EntriesLacked
 ComparisonMessage: TypeAlias = StateWanted | StateDigest
 Message: TypeAlias = (
@@ -194,6 +205,7 @@ Message: TypeAlias = (
     | RepairMessage
     | ComparisonMessage
     | Blocked
+    | SnapshotPending
 )
 
 

@@ -8,7 +8,7 @@ import msgspec
 from aegis_replication._core.consensus.cluster_settings import ClusterSettings
 from aegis_replication.log import FORMAT_LOWEST, NOTHING, EntryId
 
-# The bits of `PeerInfo.features` and `Hello.features`. Never reuse one; new bits continue at 24.
+# The bits of `PeerInfo.features` and `Hello.features`. Never reuse one; new bits continue at 29.
 COMPARES_STATES: Final = 1 << 0  # knows StateWanted and StateDigest
 SERVES_OBJECTS: Final = 1 << 4  # knows GOSSIP and the requests about objects
 CHECKS_ACCESS: Final = 1 << 5  # has access control, and knows LOGIN and ACCESS
@@ -24,6 +24,7 @@ OPENS_TUNNELS: Final = 1 << 19  # knows TUNNEL
 JOINS_RECORDS: Final = 1 << 22  # knows the queries of state_machine._lookups
 SELECTS_LOCKS: Final = 1 << 23  # knows SelectLock
 READS_NAMED_ARGUMENTS: Final = 1 << 24  # knows calls of users' classes with arguments by name
+AWAITS_SNAPSHOTS: Final = 1 << 28  # knows SNAPSHOT_PENDING
 
 NOT_A_MEMBER: Final = " is not a member"
 """What follows a stranger's name in its refusal. Never change it: the handshake has no code for this cause."""

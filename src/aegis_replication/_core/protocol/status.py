@@ -92,6 +92,7 @@ class GroupStatus(msgspec.Struct, frozen=True):
     damaged_entries: int = 0
     repaired_entries: int = 0
     repair: str = ""  # what is damaged, or why the replica has halted
+    stalled: str = ""  # why the replica is behind and makes no progress
     states_differ: str = ""  # which replicas have diverged
     compared_index: LogIndex = 0
     snapshot_index: LogIndex = 0

@@ -26,6 +26,7 @@ from aegis_replication._core.consensus.messages import (
     ReadIndex,
     ReadIndexReply,
     RequestVote,
+    SnapshotPending,
     SnapshotReply,
     StateDigest,
     StateWanted,
@@ -33,6 +34,7 @@ from aegis_replication._core.consensus.messages import (
     VoteReply,
 )
 from aegis_replication._core.consensus.peer_info import (
+    AWAITS_SNAPSHOTS,
     CHECKS_ACCESS,
     COMPARES_STATES,
     JOINS_RECORDS,
@@ -83,6 +85,7 @@ STATE_WANTED, STATE_DIGEST = range(48, 50)
 GOSSIP: Final = 50
 CONGESTED: Final = 51  # empty: packets on this connection are slow, or are about to be
 BLOCKED: Final = 52
+SNAPSHOT_PENDING: Final = 55
 HELLO: Final = 255
 
 REQUEST_NUMBERS: Final = frozenset((*range(16, 32), *range(64, 128))) - {PING}
@@ -167,6 +170,7 @@ FEATURES: Final = (
     TRACKS_CHANGES
     | SELECTS_LOCKS
     | READS_NAMED_ARGUMENTS
+    | AWAITS_SNAPSHOTS
     | COMPARES_STATES
     | JOINS_RECORDS
     | REPORTS_CONGESTION
@@ -373,6 +377,7 @@ _SMALL_MESSAGES: dict[int, type] = {  # encoded as msgpack
     STATE_WANTED: StateWanted,
     STATE_DIGEST: StateDigest,
     BLOCKED: Blocked,
+    SNAPSHOT_PENDING: SnapshotPending,
 }
 
 

@@ -10,7 +10,7 @@ from aegis_replication._base.renamed import Renamed
 from aegis_replication._core.auth.changes import AccessChanges
 from aegis_replication._core.consensus.bootstrap import Bootstrap
 from aegis_replication._core.consensus.configuration import Configuration
-from aegis_replication._core.consensus.messages import Blocked, Message, StateDigest, StateWanted
+from aegis_replication._core.consensus.messages import Blocked, Message, SnapshotPending, StateDigest, StateWanted
 from aegis_replication._core.consensus.output import Output
 from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.consensus.raft import Raft
@@ -35,6 +35,7 @@ from aegis_replication._core.replica.snapshot_flow import SnapshotFlow
 from aegis_replication._core.replica.snapshot_sending import SnapshotRateLimiter, SnapshotSending
 from aegis_replication._core.replica.snapshots import Snapshots
 from aegis_replication._core.replica.spec import GroupSpec
+from aegis_replication._core.replica.stalls import StallDetector
 from aegis_replication.errors import (
     ChangePending,
     ChangeRefused,
@@ -144,6 +145,7 @@ class Replica:
             restore_pieces=spec.limits.restore_pieces,
             restoring=start.restoring,
         )
+        self.stalls = StallDetector(self.raft, self.commands, self.snapshot_flow)
         self.administration = Administration(self.raft, addresses)
         self.backups = Backups(self.raft, self.snapshots)
         key_value = key_value_of(self.machine)
@@ -179,6 +181,11 @@ class Replica:
     def halted(self) -> str:
         """The reason why this replica has stopped applying entries, such as an unknown command; "" if it hasn't."""
         return self.commands.halted
+
+    @property
+    def stalled(self) -> str:
+        """The reason why this replica is behind and makes no progress; "" if it is current, or is catching up."""
+        return self.stalls.describe(self.full)
 
     @property
     def loading(self) -> str:
@@ -308,6 +315,11 @@ class Replica:
         elif type(message) is Blocked:
             if source in self.raft.configuration.members:
                 self.raft.on_blocked(message.duration_ms, self.now_ms)
+        elif type(message) is SnapshotPending:
+            if source == self.raft.leader and message.error:
+                self.stalls.on_error(f"its leader {source} can't save a snapshot for it: {message.error}")
+            elif source == self.raft.leader:
+                self.stalls.on_progress()
         else:
             self.raft.step(source, message)
 

@@ -32,6 +32,7 @@ class SnapshotLoad:
         key_value = key_value_of(machine)
         # The steps that free a large previous state once the load is complete.
         self.cleanup = None if key_value is None else key_value.store.free_when_replaced()
+        self.steps = 0  # taken so far; some load no bytes
         self._loaded_bytes, self._total_bytes = 0, size_bytes
         self._steps = load_snapshot(machine, self._counted(pieces), meta)
 
@@ -48,6 +49,7 @@ class SnapshotLoad:
 
     def advance(self, pieces: int) -> bool:
         """Load up to `pieces` more pieces into the machine, and return whether the load is complete."""
+        self.steps += pieces
         for _ in range(pieces):
             try:
                 next(self._steps)

@@ -102,6 +102,7 @@ def _replica_metrics(replica: Replica, labels: tuple[str, ...]) -> Iterator[Metr
     yield MetricSample("aegis_raft_uncommitted_bytes", log.uncommitted_bytes + replica.intake.size_bytes, labels)
     yield MetricSample("aegis_raft_unapplied_bytes", log.bytes_between(replica.applied, log.committed), labels)
     yield MetricSample("aegis_raft_apply_lag_entries", log.committed - replica.applied, labels)
+    yield MetricSample("aegis_raft_stalled", bool(replica.stalled), labels)
     yield MetricSample("aegis_raft_proposals_total", proposals.proposed, labels)
     yield MetricSample("aegis_raft_proposals_failed_total", proposals.failed, labels)
     yield MetricSample("aegis_raft_proposals_refused_total", proposals.refused + replica.intake.refused, labels)

@@ -26,7 +26,7 @@ from aegis_replication._core.engine.turn import Turn
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.management import ShardOverview
 from aegis_replication._core.protocol.status import StatusReport
-from aegis_replication._core.replica.effects import Effects, RoleChanged
+from aegis_replication._core.replica.effects import Effects, RoleChanged, StoreChunk
 from aegis_replication._core.replica.events import (
     Event,
     LeavingSoon,
@@ -50,6 +50,7 @@ from aegis_replication._server.node.notifications import STAYS_UNSHARDED_TEXT, C
 from aegis_replication._server.node.overdue_work import OverdueWork
 from aegis_replication._server.node.probes import NOT_RUNNING, Checks, Phase, Readiness, liveness_checks, replica_status
 from aegis_replication._server.node.settings import NodeSettings
+from aegis_replication._server.node.stall_timer import StallTimer
 from aegis_replication._server.node.startup import (
     NodeOptions,
     close_machines,
@@ -126,12 +127,14 @@ class Node:
         self.engine: ReplicationEngine
         self.guard: Guard
         self._settings: NodeSettings
+        self._readiness: Readiness
         self._loop: asyncio.AbstractEventLoop
         self._host: TurnHost
         self._driver: TurnDriver
         self.timer: TurnTimer  # wakes this node while it is idle
         self._snapshot_work: SnapshotWork
         self._backup_work: BackupWork
+        self._stall_timer: StallTimer
         self._started_at = 0.0  # on the node's clock, in seconds
         self._failure_future: asyncio.Future[BaseException]  # the reason, as soon as the node has to stop by itself
 
@@ -142,7 +145,6 @@ class Node:
         self._directory_timer: asyncio.TimerHandle | None = None
         self._is_draining = False
         self._transfers_ended = asyncio.Event()  # wakes `drain`
-        self._readiness = Readiness()
         self._activity = NodeActivity()
         self._catalog_notifications: CatalogNotifications | None = None  # on a node of a sharded cluster
         self._peer_refusal_reasons: dict[NodeId, str] = {}  # by peer: why it refuses connections with this node
@@ -180,6 +182,7 @@ class Node:
             self._loop,
             answer=self._on_snapshot_answer,
             observer=self.notifications,
+            on_rejected=self._on_chunk_rejected,
             clock=now_seconds,
         )
         self._backup_work = BackupWork(
@@ -197,6 +200,7 @@ class Node:
         if self.options.joins and not self.storage.identity.joins and self.engine.bootstrap_guard is not None:
             self.engine.bootstrap_guard.is_refused = True  # its former peers must not bootstrap with its vote
         load_objects(self.engine, self.storage, recovered)
+        self._readiness = Readiness(self.engine.replicas)
         self._attach_engine()
         self._conversion = Conversion(
             self.engine,
@@ -213,6 +217,7 @@ class Node:
         self.sample_activity()  # the baseline
         self._phase = Phase.RUNNING
         self._schedule_directory_check()
+        self._stall_timer = StallTimer(self._loop, lambda: self.engine, self._snapshot_work, self.peer_transport)
         self.early_warnings.start()
         if state is not None:
             self._snapshot_work.use_store(state, self._driver.on_store_changed, self.abort, StoreDelays())
@@ -308,6 +313,7 @@ class Node:
     async def _stop(self) -> None:
         """Close all components, each before those that it depends on."""
         self._driver.timer.cancel()
+        self._stall_timer.stop()
         self.early_warnings.stop()
         if self._directory_timer is not None:
             self._directory_timer.cancel()
@@ -431,6 +437,9 @@ class Node:
     def _count_protocol_error(self, source: NodeId, error: ProtocolError) -> None:
         """Count a packet that couldn't be decoded, and log the first ones."""
         self.protocol_errors += 1
+        for replica in self.engine.replicas.values():
+            if replica.raft.leader == source:
+                replica.stalls.on_error(f"dropped a packet from {source}: {error}")
         if self.protocol_errors < 10 or self.protocol_errors % 1000 == 0:
             log.warning(
                 "node=%s peer=%s: dropped a packet: %s (%d so far)", self.id, source, error, self.protocol_errors
@@ -520,6 +529,11 @@ class Node:
             self.notifications.on_shard_freed(event.group)
             self._readiness.forget(event.group)
         self._driver.queue_event(event)
+
+    def _on_chunk_rejected(self, chunk: StoreChunk, why: str) -> None:
+        """Record why a replica can't store its leader's snapshot."""
+        if (replica := self.engine.replicas.get(chunk.group)) is not None:
+            replica.stalls.on_error(f"{chunk.source}'s snapshot was rejected: {why}", chunk.offset)
 
     # --- turns ---
 
@@ -658,6 +672,11 @@ class Node:
         if self._phase is not Phase.RUNNING:
             return {"running": NOT_RUNNING[self._phase]}
         return self._readiness.check_node(self.engine, is_draining=self._is_draining) | self.liveness()
+
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether a replica is still loading or applying what it has lacked since its start, and isn't stalled."""
+        return self._phase is Phase.RUNNING and any(map(self._readiness.is_catching_up, self.engine.replicas.values()))
 
     def sample_activity(self) -> None:
         """Record a started node's throughput and latency since the last call, for the status page."""

@@ -1,6 +1,6 @@
 """A node's liveness and readiness checks, and the status of its replicas: computed on demand, never during a turn."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from enum import Enum, auto
 from typing import Final, TypeAlias
 
@@ -64,7 +64,8 @@ def liveness_checks(*, failure: BaseException | None, overdue_seconds: float, fl
 class Readiness:
     """Checks whether clients should be sent to a node, and remembers which replicas have caught up since its start."""
 
-    def __init__(self) -> None:
+    def __init__(self, groups_at_start: Iterable[GroupId] = ()) -> None:
+        self._groups_at_start = set(groups_at_start)
         # By group: the index that the replica has to apply before it counts as caught up, from the moment at which it
         # is known. 0 once the replica has applied it: a replica that falls behind later stays ready.
         self._catch_up_indexes: dict[GroupId, LogIndex] = {}
@@ -72,15 +73,20 @@ class Readiness:
     def forget(self, shard: GroupId) -> None:
         """Forget a freed shard. If it comes back, it has to catch up again."""
         self._catch_up_indexes.pop(shard, None)
+        self._groups_at_start.discard(shard)
+
+    def is_catching_up(self, replica: Replica) -> bool:
+        """Return whether a replica is still loading or applying what it has lacked since its start, without a stall."""
+        return replica.stalls.is_behind and not replica.stalled and bool(replica.loading or self._lag(replica))
 
     def check_node(self, engine: ReplicationEngine, *, is_draining: bool) -> Checks:
         """Return whether a running node is ready for clients: the first failure of each check among its replicas."""
         if not isinstance(engine, ShardedEngine):
-            return self._check_replicas([*engine.replicas.values()], is_draining)
+            return self._check_replicas(engine, [*engine.replicas.values()], is_draining)
         serving = [
             each for each in engine.replicas.values() if each is engine.home or self._affects_readiness(each, engine)
         ]
-        checks = self._check_replicas(serving, is_draining)
+        checks = self._check_replicas(engine, serving, is_draining)
         checks["shards"] = "" if engine.catalog.revision else "has not received the shard map yet"
         if is_decommissioned(engine):
             checks["member"] = DECOMMISSIONED_TEXT
@@ -91,13 +97,18 @@ class Readiness:
         wanted = engine.catalog.placements[replica.group].shard.voters
         if engine.node not in wanted or engine.node not in replica.raft.configuration.members:
             return False
+        # A rolling restart must wait for the shards that the node already had, or it would stop their only majority.
+        is_returning = replica.group in self._groups_at_start and replica.raft.configuration.is_voter(engine.node)
         restoring = replica.snapshot_flow.restoring
-        return bool(replica.halted) or (restoring is not None and restoring.is_initial_load) or not self._lag(replica)
+        is_loading = restoring is not None and restoring.is_initial_load
+        return is_loading or (is_returning and replica.stalls.is_behind) or not self._lag(replica)
 
-    def _check_replicas(self, replicas: Sequence[Replica], is_draining: bool) -> Checks:
-        """Return the first failure of each check among `replicas`."""
+    def _check_replicas(self, engine: ReplicationEngine, replicas: Sequence[Replica], is_draining: bool) -> Checks:
+        """Return the first failure of each check among `replicas`. A stall counts in any replica of `engine`."""
+        stalls = (f"group {group}: {why}" for group, each in engine.replicas.items() if (why := each.stalled))
         checks = {
             "running": "",
+            "progress": next(stalls, ""),
             "loading": next((each.loading for each in replicas if each.loading), ""),
             "draining": "is draining and will stop soon" if is_draining else "",
         }
@@ -114,13 +125,11 @@ class Readiness:
         if raft.leader is None:
             problem = f"knows no leader of group {group} (it is a {raft.role} in term {raft.term})"
             return {"member": "", "leader": problem}
-        return {"member": "", "leader": "", "room": _describe_full_disk(replica), "applied": self._lag(replica)}
+        return {"member": "", "leader": "", "applied": self._lag(replica)}
 
     def _lag(self, replica: Replica) -> str:
         """Say how far a replica is behind what was committed when its node started; "" once it has applied that."""
         raft, group = replica.raft, replica.group
-        if replica.halted:
-            return replica.halted
         # If an entry of the current term is known to be committed, all that was committed earlier stands before it
         # (Raft §5.4). If the node held that entry when it started, the leader is still the same, and has said how far
         # it has committed.
@@ -134,17 +143,6 @@ class Readiness:
             return f"has applied {replica.applied} of {target} entries of group {group} since its start"
         self._catch_up_indexes[group] = 0
         return ""
-
-
-def _describe_full_disk(replica: Replica) -> str:
-    """Say why a follower with a full disk can't answer reads that must see the newest writes; "" while it can."""
-    role = replica.raft.current_role
-    if not replica.full or not isinstance(role, Follower) or role.told_commit <= replica.applied:
-        return ""
-    return (
-        f"has applied {replica.applied} of {role.told_commit} entries of group {replica.group}, and has no disk space "
-        f"for more: {replica.full}. Until then it serves only stale reads"
-    )
 
 
 def replica_status(replica: Replica) -> GroupStatus:
@@ -172,6 +170,7 @@ def replica_status(replica: Replica) -> GroupStatus:
         damaged_entries=raft.repair.damaged,
         repaired_entries=raft.repair.repaired,
         repair=raft.repair.describe() or replica.halted,
+        stalled=replica.stalled,
         states_differ=replica.comparison.describe(),
         compared_index=replica.comparison.last_compared_index,
         snapshot_index=replica.snapshots.newest.index if replica.snapshots.newest else 0,

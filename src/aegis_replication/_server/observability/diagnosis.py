@@ -24,6 +24,7 @@ from aegis_replication._server.observability.rows import (
     describe_divergence,
     describe_interventions,
     describe_repairs,
+    describe_stalls,
     named_shards,
     node_row,
     own_problems,
@@ -154,6 +155,7 @@ def _node_problems(nodes: list[SurveyedNode], is_sharded: bool, leader: str | No
         Problem(f"{node.name}: {text}", rejoin_remedies(node.name)) for node in nodes if (text := node.report.founding)
     )
     yield from (Problem(f"{node.name}: {text}") for node in nodes if (text := describe_repairs(node.report)))
+    yield from (Problem(f"{node.name}: {text}") for node in nodes if (text := describe_stalls(node.report)))
     yield from (Problem(f"{node.name}: {text}", (FREE_SPACE,)) for node in nodes if (text := node.report.disk.full))
     divergences = dict.fromkeys(describe_divergence(node.report) for node in nodes)
     yield from (Problem(text, rejoin_remedies()) for text in divergences if text)

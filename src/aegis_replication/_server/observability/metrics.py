@@ -61,6 +61,7 @@ METRICS: Final = (
     _gauge("raft_log_last_index", "highest index in the log", "group"),
     _gauge("raft_log_memory_bytes", "log entries held in memory", "group"),
     _gauge("raft_apply_lag_entries", "entries committed but not applied", "group"),
+    _gauge("raft_stalled", "1 while the replica is behind and makes no progress", "group"),
     _gauge("raft_uncommitted_bytes", "commands accepted but not committed", "group"),
     _gauge("raft_unapplied_bytes", "commands committed but not applied", "group"),
     _counter("raft_leader_changes", "leader changes observed", "group"),

@@ -30,6 +30,7 @@ def own_problems(report: StatusReport, overview: ShardOverview | None) -> list[s
     """Return the problems that one node knows of."""
     problems = [f"{report.node}: {text}" for text in (report.founding, report.disk.full) if text]
     problems += _replica_texts(report, lambda group: group.states_differ)
+    problems += [f"{report.node}: {text}" for text in _replica_texts(report, lambda group: group.stalled)]
     if not report.home.leader:
         refusals = report.refused_by.items()
         problems += [f"{report.node} knows no leader", *(f"{by} refuses it: {why}" for by, why in refusals)]
@@ -87,6 +88,7 @@ def node_row(node: SurveyedNode, leader_last_index: LogIndex | None = None) -> d
         "founding": report.founding,
         "refused_by": report.refused_by,
         "repair": describe_repairs(report),
+        "stalled": "; ".join(_replica_texts(report, lambda group: group.stalled)),
         "states_differ": describe_divergence(report),
         "damaged_entries": group and group.damaged_entries,
         "repaired_entries": group and group.repaired_entries,
@@ -98,6 +100,15 @@ def node_row(node: SurveyedNode, leader_last_index: LogIndex | None = None) -> d
 def describe_repairs(report: StatusReport) -> str:
     """Return what is damaged in a node's replicas, or why they have halted; "" if nothing is."""
     return "; ".join(_replica_texts(report, lambda group: group.repair))
+
+
+def describe_stalls(report: StatusReport) -> str:
+    """Return why the first stalled replica of a node is stalled, and how many others are; "" if none is.
+
+    A replica that has halted is left out, because `describe_repairs` names it.
+    """
+    texts = _replica_texts(report, lambda group: "" if group.stalled == group.repair else group.stalled)
+    return f"{texts[0]} (stalled replicas: {len(texts)})" if len(texts) > 1 else "".join(texts)
 
 
 def describe_divergence(report: StatusReport) -> str:

@@ -67,7 +67,10 @@ class SnapshotObserver(Protocol):
 
 
 class SnapshotWork:
-    """Executes the engine's requests about snapshots. `answer` is called with the event that answers a request."""
+    """Executes the engine's requests about snapshots. `answer` is called with the event that answers a request.
+
+    `on_rejected` is called with a leader's chunk that couldn't be stored, and the reason.
+    """
 
     def __init__(
         self,
@@ -79,6 +82,7 @@ class SnapshotWork:
         observer: SnapshotObserver,
         unflushed_bytes_max: int = _UNFLUSHED_BYTES_MAX,
         clock: Callable[[], float] = now_seconds,
+        on_rejected: Callable[[StoreChunk, str], None] = lambda chunk, why: None,
     ) -> None:
         self._node, self._storage, self._loop, self._on_result, self._observer = node, storage, loop, answer, observer
         self._unflushed_bytes_max, self._now = unflushed_bytes_max, clock
@@ -93,6 +97,11 @@ class SnapshotWork:
         # here, a task stores its chunks.
         self._queued_chunks: dict[GroupId, deque[StoreChunk]] = {}
         self._last_chunk_error = ""  # why chunks can't be stored, as last logged
+        self._on_rejected = on_rejected
+        # Of snapshots that followers can be sent: the pieces written so far, and by group, why the last one failed.
+        self.written_pieces = 0
+        self.save_errors: dict[GroupId, str] = {}
+        self.verifying: set[GroupId] = set()  # the groups whose received file is being read, which can take minutes
         self._disk_threads = ThreadPool(_DISK_THREADS, "aegis-snapshot")
         self._row_threads = ThreadPool(_ROW_THREADS, "aegis-rows")
         self._store_work: StoreWork | None = None
@@ -183,6 +192,7 @@ class SnapshotWork:
             for count, piece in enumerate(request.pieces, 1):
                 writer.write(piece)
                 unflushed += len(piece)
+                self.written_pieces += request.kind != "checkpoint"
                 if unflushed >= self._unflushed_bytes_max * factor:
                     unflushed = 0
                     await self._in_thread(writer.flush, request.is_urgent)
@@ -196,10 +206,14 @@ class SnapshotWork:
             raise
         except Exception as error:  # a full disk must not end the node: its log is still whole
             self._observer.on_snapshot_failed(request, error)
+            if request.kind != "checkpoint":
+                self.save_errors[request.group] = _describe(error)
             report_to_program(error, f"node {self._node} could not save a snapshot")
             if writer is not None:
                 writer.abort()
             return SnapshotFailed(request.group, is_export)
+        if request.kind != "checkpoint":
+            self.save_errors.pop(request.group, None)
         self._observer.on_snapshot_saved(request, size_bytes, self._now() - began_at)
         return SnapshotSaved(request.group, request.meta, size_bytes, is_export)
 
@@ -245,11 +259,13 @@ class SnapshotWork:
                 request = waiting.popleft()
                 try:
                     await self._store_chunk(request)
-                except (StorageError, DiskFull) as error:
+                except (StorageError, DiskFull, MemoryError) as error:
                     # The log isn't affected, so the node continues. The leader sends the chunk again after a while.
-                    if str(error) != self._last_chunk_error:
-                        self._last_chunk_error, source = str(error), request.source
-                        log.error("node=%s group=%d: %s's snapshot was rejected: %s", self._node, group, source, error)
+                    why, source = _describe(error), request.source
+                    self._on_rejected(request, why)
+                    if why != self._last_chunk_error:
+                        self._last_chunk_error = why
+                        log.error("node=%s group=%d: %s's snapshot was rejected: %s", self._node, group, source, why)
         finally:
             del self._queued_chunks[group]
 
@@ -259,7 +275,7 @@ class SnapshotWork:
         receiver = snapshots.receiver
         if receiver.can_resume(group, request.meta):
             receiver.reopen(group, request.meta, request.total_bytes)
-            held = await self._in_thread(receiver.verify_reopened, group)
+            held = await self._verify(receiver.verify_reopened, group)
             log.info(
                 "node=%s group=%d: resuming %s's snapshot %s: %d of %d bytes received",
                 *(self._node, group, request.source, request.meta.id, held, request.total_bytes),
@@ -267,7 +283,7 @@ class SnapshotWork:
         wanted = receiver.receive(group, request.meta, request.offset, request.total_bytes, request.data)
         complete = wanted == request.total_bytes
         if complete:
-            await self._in_thread(receiver.publish, group)
+            await self._verify(receiver.publish, group)
             await self._in_thread(snapshots.remove, receiver.set_as_newest(group))
             self._observer.on_snapshot_received(request)
         elif receiver.unflushed_bytes(group) >= self._unflushed_bytes_max:
@@ -284,6 +300,14 @@ class SnapshotWork:
                 size_bytes=request.total_bytes,
             )
         )
+
+    async def _verify(self, work: Callable[[GroupId], Result], group: GroupId) -> Result:
+        """Do `work` on the whole received file of `group` in a thread, and list the group in `verifying` meanwhile."""
+        self.verifying.add(group)
+        try:
+            return await self._in_thread(work, group)
+        finally:
+            self.verifying.discard(group)
 
     # --- a group that has left this node ---
 
@@ -331,6 +355,11 @@ class SnapshotWork:
         # The caller closes the storage next.
         for threads in (self._disk_threads, self._row_threads):
             await run_in_thread(threads.shutdown)
+
+
+def _describe(error: Exception) -> str:
+    """Return the text of `error`, or its type if it has none, as MemoryError doesn't."""
+    return str(error) or type(error).__name__
 
 
 async def _run_between_turns(steps: Iterable[None]) -> None:

@@ -19,7 +19,6 @@ from aegis_replication._core.replica.events import (
     Ticked,
 )
 from aegis_replication._core.replica.spec import ReplicaLimits
-from aegis_replication._server.node.probes import Readiness
 from aegis_replication.events import NodeEvent, SnapshotInstalled
 from aegis_replication.log import NOTHING, EntryId, Kind
 from aegis_replication.state_machine import commands
@@ -597,5 +596,5 @@ def test_follower_with_full_disk_serves_only_stale_reads(cluster: Engines) -> No
     assert status == wire.OVERLOADED
     assert text.endswith("lacks the newest entries: its disk is full: make room. Use another node")
     assert cluster.answer(old) == (wire.OK, None)
-    assert "serves only stale reads" in Readiness().check_replica(cluster.replica(full))["room"]
-    assert Readiness().check_replica(cluster.replica(leader))["room"] == ""
+    assert cluster.replica(full).stalled.endswith("its disk is full: make room")
+    assert cluster.replica(leader).stalled == ""

@@ -123,7 +123,7 @@ async def test_verbose_probes_list_each_check(node: Node) -> None:
     await draining
 
     assert alive == (200, ["[+]failed ok", "[+]turn ok", "[+]disk ok", "livez check passed"])
-    checks = ("running", "loading", "draining", "member", "leader", "room", "applied", "failed", "turn", "disk")
+    checks = ("running", "progress", "loading", "draining", "member", "leader", "applied", "failed", "turn", "disk")
     assert ready == (200, [*(f"[+]{name} ok" for name in checks), "readyz check passed"])
     assert (status, lines[2], lines[-1]) == (
         *(503, "[-]draining failed: is draining and will stop soon", "readyz check failed"),
@@ -173,7 +173,7 @@ class FollowersLog:
     """A stand-in for the parts of a replica that the readiness check reads."""
 
     def __init__(self) -> None:
-        self.group, self.applied, self.halted, self.full = 1, 0, "", ""
+        self.group, self.applied = 1, 0
         self.terms = {0: 0, **dict.fromkeys(range(1, 11), 1), **dict.fromkeys(range(11, 21), 2)}
         self.raft = SimpleNamespace(
             node="n1",

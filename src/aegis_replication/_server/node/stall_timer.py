@@ -1,0 +1,66 @@
+"""The timer that gives a node's stall detectors the time, and what only the node or their leader knows."""
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+from aegis_replication._base.ids import NodeId
+from aegis_replication._core.consensus.leader import Leader
+from aegis_replication._core.consensus.messages import SnapshotPending
+from aegis_replication._core.consensus.peer_info import AWAITS_SNAPSHOTS
+from aegis_replication._core.consensus.progress import SNAPSHOT
+from aegis_replication._core.engine.engine import ReplicationEngine
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.replica.replica import Replica
+from aegis_replication._server.runtime.snapshot_work import SnapshotWork
+from aegis_replication.transport.base import PeerTransport
+
+_INTERVAL_SECONDS: Final = 1.0
+
+
+class StallTimer:
+    """Samples the replicas of `current_engine()` every second, from its creation until `stop`."""
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        current_engine: Callable[[], ReplicationEngine],
+        snapshot_work: SnapshotWork,
+        peers: PeerTransport,
+    ) -> None:
+        self._loop, self._current_engine, self._work, self._peers = loop, current_engine, snapshot_work, peers
+        self._written_pieces = 0
+        self._timer = loop.call_later(_INTERVAL_SECONDS, self._sample)
+
+    def stop(self) -> None:
+        """Take no further samples."""
+        self._timer.cancel()
+
+    def _sample(self) -> None:
+        """Let an interval pass for each replica. The time in which the event loop was blocked doesn't count."""
+        self._timer = self._loop.call_later(_INTERVAL_SECONDS, self._sample)
+        work = self._work
+        is_writing, self._written_pieces = work.written_pieces > self._written_pieces, work.written_pieces
+        for group, replica in self._current_engine().replicas.items():
+            if group in work.verifying:
+                replica.stalls.on_progress()
+            replica.stalls.pass_time(_INTERVAL_SECONDS * 1000.0)
+            waiting = _waiting_followers(replica)
+            if not waiting:
+                work.save_errors.pop(group, None)  # it would say nothing about a later follower's snapshot
+            elif (error := work.save_errors.get(group, "")) or is_writing:
+                for follower in waiting:
+                    self._peers.send(follower, wire.encode_message(group, SnapshotPending(error)), bulk=False)
+
+
+def _waiting_followers(replica: Replica) -> list[NodeId]:
+    """Return the followers that wait for `replica` to save a snapshot, and know SnapshotPending."""
+    role, infos = replica.raft.current_role, replica.raft.peer_infos
+    if not isinstance(role, Leader):
+        return []
+    return [
+        follower
+        for follower, progress in role.replication.progress.items()
+        if progress.mode is SNAPSHOT and follower not in replica.sending.transfers
+        if follower in infos and infos[follower].features & AWAITS_SNAPSHOTS
+    ]
