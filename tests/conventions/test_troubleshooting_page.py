@@ -1,4 +1,4 @@
-"""The messages on docs/how-to/troubleshooting.md, and the log lines that other pages quote, are those that the program prints."""
+"""The messages and log lines that the manual quotes are those that the program prints."""
 
 import ast
 import re

@@ -46,6 +46,9 @@ log = logging.getLogger("aegis.storage")
 LOCK_NAME: Final = "lock"
 LOG_NAME: Final = "log"
 SNAPSHOTS_NAME: Final = "snapshots"
+QUARANTINE_DIRECTORY_PREFIX: Final = "set-aside-"
+FOREIGN_PREFIXES: Final = (QUARANTINE_DIRECTORY_PREFIX, "lost+found")
+"""The names that aren't the node's, in a subdirectory that is a volume of its own."""
 _IDENTITY_BYTES_MAX: Final = 4096
 _PROCESS_TOKEN: Final = secrets.token_hex(4)  # tells this process from one with the same id in another container
 
@@ -414,7 +417,7 @@ def _initialize_directory(
     files.make_directory(log)
     files.make_directory(snapshots)
     segments = SegmentFiles(files, log, identity, segment_bytes)
-    if files.list(snapshots) or not segments.remove_unused():
+    if any(not name.startswith(FOREIGN_PREFIXES) for name in files.list(snapshots)) or not segments.remove_unused():
         raise StorageError(
             f"{root} holds a log or snapshots, but no identity file: restore its file '{IDENTITY_NAME}', or use "
             "another directory"

@@ -520,7 +520,7 @@ def decode_message(kind: int, body: bytes) -> tuple[GroupId, PeerMessage]:
         raise
     except Exception as error:  # struct.error, msgspec's errors, an overflow: the bytes are not the protocol's
         raise_unless_repeated(error, _DECODERS[kind], body)
-        raise ProtocolError(f"malformed packet of kind {kind}: {error}") from None
+        raise ProtocolError(f"malformed packet of kind {kind}: {str(error) or type(error).__name__}") from None
 
 
 # --- clients --------------------------------------------------------------------------------------------------------

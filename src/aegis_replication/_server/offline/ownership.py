@@ -10,10 +10,14 @@ from typing import Final
 from aegis_replication.config import remembered
 from aegis_replication.errors import StorageError
 from aegis_replication.storage._disk_store.opening import EXPORTS_NAME, STORE_NAME
-from aegis_replication.storage.directory import IDENTITY_NAME, LOCK_NAME, LOG_NAME, SNAPSHOTS_NAME
+from aegis_replication.storage.directory import (
+    IDENTITY_NAME,
+    LOCK_NAME,
+    LOG_NAME,
+    QUARANTINE_DIRECTORY_PREFIX,
+    SNAPSHOTS_NAME,
+)
 from aegis_replication.storage.files import Files, RealFiles
-
-QUARANTINE_DIRECTORY_PREFIX: Final = "set-aside-"
 
 _NODE_NAMES: Final = frozenset(
     (

@@ -7,26 +7,25 @@ it until an operator has removed the old node and added the new one.
 import errno
 import os
 from contextlib import ExitStack
-from typing import Final
 
 import msgspec
 
 from aegis_replication._base.ids import NodeId
-from aegis_replication._server.offline.ownership import QUARANTINE_DIRECTORY_PREFIX, keeping_owner
+from aegis_replication._server.offline.ownership import keeping_owner
 from aegis_replication.errors import StorageError
 from aegis_replication.storage._disk_store.opening import EXPORTS_NAME, STORE_NAME
 from aegis_replication.storage.base import Identity
 from aegis_replication.storage.directory import (
+    FOREIGN_PREFIXES,
     IDENTITY_NAME,
     LOG_NAME,
+    QUARANTINE_DIRECTORY_PREFIX,
     SNAPSHOTS_NAME,
     read_identity,
     storage_errors,
     take_lock,
 )
 from aegis_replication.storage.files import Files, RealFiles
-
-_NOT_THE_NODES: Final = (QUARANTINE_DIRECTORY_PREFIX, "lost+found")  # in a directory that is a volume of its own
 
 
 class Quarantined(msgspec.Struct, frozen=True):
@@ -67,7 +66,7 @@ def quarantine(
                 f"{part}/{name}"
                 for part in parts
                 for name in sorted(files.list(f"{root}/{part}"))
-                if not name.startswith(_NOT_THE_NODES)
+                if not name.startswith(FOREIGN_PREFIXES)
             ]
             left.append(IDENTITY_NAME)
             if is_to_change:

@@ -125,7 +125,7 @@ async def test_verbose_probes_list_each_check(node: Node) -> None:
     assert alive == (200, ["[+]failed ok", "[+]turn ok", "[+]disk ok", "livez check passed"])
     checks = ("running", "progress", "loading", "draining", "member", "leader", "applied", "failed", "turn", "disk")
     assert ready == (200, [*(f"[+]{name} ok" for name in checks), "readyz check passed"])
-    assert (status, lines[2], lines[-1]) == (
+    assert (status, lines[3], lines[-1]) == (
         *(503, "[-]draining failed: is draining and will stop soon", "readyz check failed"),
     )
 

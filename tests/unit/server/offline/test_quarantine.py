@@ -83,22 +83,23 @@ def test_quarantine_rejects_a_directory_in_use_or_without_identity() -> None:
         quarantine(PATH, "D", is_to_change=True, files=disk)
 
 
-def test_files_on_another_volume_are_set_aside_within_it(monkeypatch) -> None:
+@pytest.mark.parametrize("part", ["store", "snapshots"])
+def test_files_on_another_volume_are_set_aside_within_it(monkeypatch, part) -> None:
     disk = lived_in()
-    disk.make_directory(f"{PATH}/store")
-    disk.make_directory(f"{PATH}/store/lost+found")
+    disk.make_directory(f"{PATH}/{part}")
+    disk.make_directory(f"{PATH}/{part}/lost+found")
     rename = disk.rename
 
     def rename_within_volume(source: str, target: str) -> None:
-        if source.startswith(f"{PATH}/store/") != target.startswith(f"{PATH}/store/"):
+        if source.startswith(f"{PATH}/{part}/") != target.startswith(f"{PATH}/{part}/"):
             raise OSError(errno.EXDEV, "Invalid cross-device link")
         rename(source, target)
 
     monkeypatch.setattr(disk, "rename", rename_within_volume)
     for stamp in "DE":
-        disk.close(disk.open(f"{PATH}/store/CURRENT", "create"))
+        disk.close(disk.open(f"{PATH}/{part}/CURRENT", "create"))
         quarantine(PATH, stamp, is_to_change=True, files=disk)
         DirectoryStorage.open(PATH, Identity("c", "n1", 8), files=disk, segment_bytes=16 * 1024).close()
 
-    assert disk.list(f"{PATH}/store") == ["lost+found", "set-aside-D", "set-aside-E"]
-    assert disk.list(f"{PATH}/store/set-aside-D") == disk.list(f"{PATH}/store/set-aside-E") == ["CURRENT"]
+    assert disk.list(f"{PATH}/{part}") == ["lost+found", "set-aside-D", "set-aside-E"]
+    assert disk.list(f"{PATH}/{part}/set-aside-D") == disk.list(f"{PATH}/{part}/set-aside-E") == ["CURRENT"]
