@@ -56,7 +56,7 @@ def backup(
 ) -> None:
     """Write a consistent, checksummed backup of a running cluster to FILE, with all writes acknowledged so far.
 
-    The leader saves a snapshot, which this command downloads while the cluster keeps running. FILE is created only when
+    The nodes write nothing for it, so they need no free space, and the cluster keeps running. FILE is created only when
     the backup is complete and verified. In a sharded cluster, writes pause for about one commit so that all shards are
     captured at the same moment. A backup contains keys, replicated classes, CRDT objects, leases and users.
 

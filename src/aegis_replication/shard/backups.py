@@ -1,7 +1,8 @@
-"""The requests by which a client takes a backup of all shards as of one moment, and their answers.
+"""The requests by which a client takes a backup, and their answers.
 
-The client finds the leaders (Find), has them all pause and freeze their states (Pause), and then lets them go on
-(Resume). If no leader wrote in between, all frozen states were current when the last Pause was answered.
+Without shards, the client has the leader freeze its state (Freeze). With shards, it finds the leaders (Find), has them
+all pause and freeze their states (Pause), and then lets them go on (Resume). If no leader committed an entry in
+between, all frozen states were current when the last Pause was answered. The client then reads the states (Read).
 """
 
 from collections.abc import Iterable, Mapping
@@ -33,7 +34,7 @@ class Find(_Request, frozen=True, tag=1):
 
 
 class Pause(_Request, frozen=True, tag=2):
-    """Propose no commands in `groups`, and freeze each state once its log is applied. Result: a Part for each."""
+    """Propose no commands in `groups`, and freeze their states. Result: a Part for each."""
 
     groups: tuple[GroupId, ...]
     pause_ms: Annotated[int, msgspec.Meta(ge=1, le=PAUSE_MS_MAX)] = PAUSE_MS
@@ -48,13 +49,18 @@ class Read(_Request, frozen=True, tag=4):
 
     group: GroupId
     offset: int
+    is_batched: bool = False  # whether the client reads `Chunk.following`; release 0.2.0 doesn't
 
 
 class Release(_Request, frozen=True, tag=5):
     """End the pause, and forget the frozen states. Result: None."""
 
 
-BackupRequest: TypeAlias = Find | Pause | Resume | Read | Release
+class Freeze(_Request, frozen=True, tag=6):
+    """Freeze the only group of a cluster without shards, with all acknowledged writes. Result: a list of one Part."""
+
+
+BackupRequest: TypeAlias = Find | Pause | Resume | Read | Release | Freeze
 
 
 class Leading(msgspec.Struct, frozen=True, array_like=True):
@@ -78,6 +84,7 @@ class Chunk(msgspec.Struct, frozen=True, array_like=True):
 
     data: bytes
     checksum: int | None  # CRC-32 of the whole piece if it ends here
+    following: tuple["Chunk", ...] = ()  # further chunks in the same reply
 
 
 decode_backup_request: Decoder[BackupRequest] = decoder_of(

@@ -66,8 +66,11 @@ class BackupWriter:
         self._framing: Framing
 
     def begin(self, head: BackupHead) -> None:
-        """Begin the file, and discard what was written before. Raises DiskFailed."""
-        is_prefixed = head.has_objects and not head.shards  # the length of the only group is known in advance
+        """Begin the file, and discard what was written before. Raises DiskFailed.
+
+        `head.snapshot_bytes` is the size of the snapshot file that `append` is given next, or 0 if only parts follow.
+        """
+        is_prefixed = head.has_objects and head.snapshot_bytes > 0
         self._head = msgspec.structs.replace(
             head, snapshot_bytes=head.snapshot_bytes + is_prefixed * _LENGTH_LAYOUT.size
         )
@@ -78,10 +81,10 @@ class BackupWriter:
         self.append(_pack_description(self._head) + (_LENGTH_LAYOUT.pack(head.snapshot_bytes) if is_prefixed else b""))
 
     def begin_part(self, group: GroupId, meta: SnapshotMeta) -> None:
-        """Begin the snapshot of the next group of a sharded cluster, or of the objects. Raises DiskFailed."""
+        """Begin the snapshot of the next group, or of the objects. Raises DiskFailed."""
         head = pack_head(group, meta, self._head.cluster)
         self._part_offset, self._framing = self._file.size, Framing(head)
-        self.append(_LENGTH_LAYOUT.pack(0) + head)
+        self.append(bytes(self._length_bytes) + head)
 
     def append_piece(self, piece: bytes) -> None:
         """Append one piece of the group's state. Raises DiskFailed."""
@@ -92,10 +95,16 @@ class BackupWriter:
         self.append(self._framing.trailer())
         size = self._file.size - self._part_offset
         self._head = msgspec.structs.replace(self._head, snapshot_bytes=self._head.snapshot_bytes + size)
-        length = _LENGTH_LAYOUT.pack(size - _LENGTH_LAYOUT.size)
         with writing_snapshot(self.path, "backup"):
-            self._files.pwritev(self._file.handle, (length,), self._part_offset)
+            if self._length_bytes:
+                length = _LENGTH_LAYOUT.pack(size - self._length_bytes)
+                self._files.pwritev(self._file.handle, (length,), self._part_offset)
             self._files.pwritev(self._file.handle, (_pack_description(self._head),), 0)
+
+    @property
+    def _length_bytes(self) -> int:
+        """The size of the length before each snapshot. Format 1 has none."""
+        return _LENGTH_LAYOUT.size if self._head.shards or self._head.has_objects else 0
 
     def append(self, data: bytes) -> None:
         """Append bytes of the snapshot's file. Raises DiskFailed."""
@@ -112,11 +121,9 @@ class BackupWriter:
 
 
 def _pack_description(head: BackupHead) -> bytes:
-    """Return the first bytes of a backup. From format 2 on, their length doesn't depend on `snapshot_bytes`."""
-    description = msgspec.json.encode(head)
+    """Return the first bytes of a backup. Their length doesn't depend on `snapshot_bytes`."""
+    description = msgspec.json.encode(head) + b" " * (_SIZE_DIGITS - len(str(head.snapshot_bytes)))
     version = 3 if head.has_objects else 2 if head.shards else 1
-    if version > 1:
-        description += b" " * (_SIZE_DIGITS - len(str(head.snapshot_bytes)))
     return seal(_HEAD_LAYOUT.pack(MAGIC, version, 0, len(description)) + description)
 
 

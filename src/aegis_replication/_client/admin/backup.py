@@ -1,4 +1,4 @@
-"""Backups of a running cluster: the leader saves a snapshot, and the client copies it in chunks into a file."""
+"""Backups of a running cluster: the leaders freeze their states, and the client copies them in chunks into a file."""
 
 import asyncio
 import os
@@ -38,15 +38,14 @@ class BackupClient(ClientBase):
         of objects that only an unreachable member has: `head.objects_missing` names such members.
 
         * `overwrite=True` replaces an existing file. A symbolic link is followed.
-        * `on_progress` is called with the bytes copied so far and the total.
+        * `on_progress` is called with the bytes copied so far and the total, which is an estimate until the last call.
         * `timeout` covers the whole backup, and defaults to one hour.
 
-        The file gets its name when it is complete and verified. The leader needs disk space for one snapshot. If the
-        leader changes or a chunk is corrupt, the backup restarts automatically.
+        The file gets its name when it is complete and verified. The nodes write nothing, and need no free space. If a
+        node is lost or a chunk is corrupt, the backup restarts automatically.
 
         A backup of a sharded cluster is a consistent snapshot of all shards, with no partial transactions. Writes pause
-        for about one commit while the leaders freeze their states. The leaders need no disk space, and the total is an
-        estimate until the last call of `on_progress`.
+        for about one commit while the leaders freeze their states.
 
         Raises StorageError if the file exists or can't be written. Raises Unavailable or DeadlineExceeded if no leader
         replies at the start within the client's default timeout, or if `timeout` expires.

@@ -6,10 +6,13 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
 from typing import Final
 
+import msgspec
+
 from aegis_replication import __version__
 from aegis_replication._base.ids import DATA_GROUP
 from aegis_replication._base.typed_decoders import decoder_of
 from aegis_replication._client.admin.file_work import in_thread
+from aegis_replication._client.admin.frozen_copy import RETRY_SECONDS, TRANSIENT_ERRORS, FrozenCopy
 from aegis_replication._client.admin.object_backup import ObjectBackup, fetch_objects
 from aegis_replication._client.admin.shard_backup import ShardBackup
 from aegis_replication._client.base import ClientBase
@@ -17,10 +20,13 @@ from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.backup_head import BackupHead, OnBackup
 from aegis_replication.errors import CommandFailed, DeadlineExceeded, DiskFull, InvalidCommand, StorageError
 from aegis_replication.log import EntryId
+from aegis_replication.shard.backups import Freeze, Part
 from aegis_replication.storage.backup_file import BackupWriter, CorruptBackup, backup_draft
 from aegis_replication.storage.snapshot_writing import writing_snapshot
 
 _TIMED_OUT: Final = "the backup timed out: give a longer timeout"
+_WHAT: Final = "make a backup"
+_decode_parts = decoder_of(tuple[Part], "malformed reply to a backup request")
 _decode_snapshot_id = decoder_of(tuple[int, int], "malformed reply to a backup request")
 _decode_chunk = decoder_of(tuple[int, bytes, str, str], "malformed chunk of a backup")
 
@@ -43,10 +49,10 @@ class BackupCopy:
         """Write a backup to `file`, and verify it."""
         seconds = self._client._seconds(timeout)
         deadline = asyncio.get_running_loop().time() + seconds
-        left = await self._client._routes.fetch("make a backup", min(self._timeout, seconds))
+        left = await self._client._routes.fetch(_WHAT, min(self._timeout, seconds))
         if self._client._routes.map is None:
             try:
-                await self._client._home.members(left, "make a backup")  # fails early if there is no leader
+                await self._client._home.members(left, _WHAT)  # fails early if there is no leader
                 return await self._back_up_group(file, deadline, on_progress)
             except InvalidCommand:
                 if not self._client._exchange.links.is_sharded:  # else the cluster has gained shards meanwhile
@@ -58,20 +64,25 @@ class BackupCopy:
         async with until(deadline):
             objects, was_damaged = await fetch_objects(self._client._exchange, self._timeout), False
         while True:
-            reply = await self._ask_leader("make a backup", b"", deadline)
-            snapshot = EntryId(*_decode_snapshot_id(reply))
-            head = await self._copy(snapshot, objects, file, deadline, on_progress)
+            try:
+                head = await self._copy_state(objects, file, deadline, on_progress)
+            except InvalidCommand:  # the leader runs release 0.2.0 or earlier
+                head = await self._copy_snapshot(objects, file, deadline, on_progress)
             if head is None:
                 continue
             try:
-                return await in_thread(objects.finish, file)
-            except CorruptBackup as error:  # the leader's disk damaged the snapshot: the next one is written anew
+                head = await in_thread(objects.finish, file)
+            except CorruptBackup as error:  # a disk has damaged the snapshot: the next one is written anew
                 if was_damaged:
                     raise StorageError(
                         f"{file.path}: the snapshot from {head.node} was damaged in two attempts: check the disks of "
                         "that node and of this machine"
                     ) from error
                 was_damaged = True
+            else:
+                if on_progress is not None:
+                    on_progress(head.snapshot_bytes, head.snapshot_bytes)
+                return head
 
     async def _back_up_shards(self, file: BackupWriter, deadline: float, on_progress: OnBackup | None) -> BackupHead:
         """Write the catalog and all shards to `file`."""
@@ -81,19 +92,42 @@ class BackupCopy:
                 self._client._exchange, self._client._routes, file, self._timeout, on_progress
             ).take(objects)
 
-    async def _copy(
-        self,
-        snapshot: EntryId,
-        objects: ObjectBackup,
-        file: BackupWriter,
-        deadline: float,
-        on_progress: OnBackup | None,
+    async def _copy_state(
+        self, objects: ObjectBackup, file: BackupWriter, deadline: float, on_progress: OnBackup | None
     ) -> BackupHead | None:
-        """Copy the snapshot to `file`. None if the serving node dropped it or no longer leads: begin again."""
+        """Have the leader freeze its state, and copy that to `file`. None if the node or the state is gone: begin again.
+
+        Raises InvalidCommand if the leader doesn't know the request, or has shards.
+        """
+        exchange = self._client._exchange
+        attempt = FrozenCopy(exchange, file, self._timeout, on_progress)
+        request = msgspec.msgpack.encode(Freeze(attempt.number))
+        address, reply = await self._ask_leader(wire.SHARD_BACKUP, request, deadline)
+        (part,), now_ms = _decode_parts(reply), time.time_ns() // 1_000_000
+        attempt.parts[address] = [part]
+        try:
+            async with until(deadline):
+                _, status = await exchange.ask_status(address, self._timeout)
+                head = BackupHead(status.cluster, status.node, DATA_GROUP, *part.meta.id, now_ms, 0, __version__)
+                await attempt.copy(objects.describe(head))
+                return head
+        except TRANSIENT_ERRORS:
+            pass  # after the deadline, the next request to the leader raises
+        finally:
+            await attempt.release()
+        await asyncio.sleep(RETRY_SECONDS)
+        return None
+
+    async def _copy_snapshot(
+        self, objects: ObjectBackup, file: BackupWriter, deadline: float, on_progress: OnBackup | None
+    ) -> BackupHead | None:
+        """Have the leader save a snapshot, and copy that to `file`. None if it is gone, or another node leads."""
+        _, reply = await self._ask_leader(wire.BACKUP, b"", deadline)
+        snapshot = EntryId(*_decode_snapshot_id(reply))
         head: BackupHead | None = None
         offset = 0
         while head is None or offset < head.snapshot_bytes:
-            reply = await self._ask_leader("read a backup", wire.encode_backup_read(snapshot, offset), deadline)
+            _, reply = await self._ask_leader(wire.BACKUP, wire.encode_backup_read(snapshot, offset), deadline)
             total, data, cluster, node = _decode_chunk(reply)
             if not data or (head is not None and (total, node) != (head.snapshot_bytes, head.node)):
                 return None
@@ -107,19 +141,21 @@ class BackupCopy:
                 on_progress(offset, total)
         return head
 
-    async def _ask_leader(self, what: str, body: bytes, deadline: float) -> bytes:
-        """Send the leader a BACKUP request, and return the body of its answer."""
+    async def _ask_leader(self, kind: int, body: bytes, deadline: float) -> tuple[str, bytes]:
+        """Send the leader a request, and return the address of the node that answers, and the body of its answer."""
         left = deadline - asyncio.get_running_loop().time()
         if left <= 0:
             raise DeadlineExceeded(_TIMED_OUT)
-        call = self._client._home.router.new_call(wire.BACKUP, what, body, left)
+        call = self._client._home.router.new_call(kind, _WHAT, body, left)
         self._client._home.router.send(call)
         try:
-            return await call.future
+            reply = await call.future
         except CommandFailed as error:  # the leader avoids the status DISK_FULL, which would be retried for an hour
             if error.kind == DiskFull.__name__:
-                raise DiskFull(f"{what}: {error.message}") from None
+                raise DiskFull(f"{_WHAT}: {error.message}") from None
             raise
+        assert call.link is not None, "an answered call keeps its connection"
+        return call.link.address, reply
 
 
 @asynccontextmanager

@@ -78,7 +78,7 @@ class Follower(Role):
         has_previous = log.matches(message.previous)
         has_capacity = state.free_bytes is None or (state.reserve_space(entries) if has_previous else not self.verified)
         if not has_capacity and has_previous and (head := self._up_to_next_no_op(entries)):
-            # Reads and backups wait for the no-op, so the entries after it must not keep it out.
+            # Reads wait for the no-op, so the entries after it must not keep it out.
             entries, message, has_capacity = head, replace(message, entries=head), state.reserve_space(head)
         if entries and (state.state_damage or not has_capacity):
             # These entries cannot be stored, so reply as to a heartbeat; the leader retries after a timeout. A

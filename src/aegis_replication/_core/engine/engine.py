@@ -16,6 +16,7 @@ from aegis_replication._core.consensus.bootstrap import BOOTSTRAP_WAIT_TIMEOUTS,
 from aegis_replication._core.consensus.messages import AppendReply
 from aegis_replication._core.consensus.peer_info import SINGLE_GROUP, USES_DISK_STORE, Cause, PeerInfo, PeerRefusal
 from aegis_replication._core.consensus.recovery import is_unused
+from aegis_replication._core.engine.backups import NO_SHARDS, FrozenBackups
 from aegis_replication._core.engine.recorder import Recorder
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import reply_with
@@ -94,6 +95,7 @@ class ReplicationEngine:
         # The replica of the group that says who belongs to the cluster: the one with the lowest id.
         self.home = self.replicas[min(groups)]
         self._check_if_sole()
+        self.backups = FrozenBackups(self.replicas, self._replica)
         # No replica but `home` is due before this time. The others are told the time when they have something to do.
         self._others_due_ms = now_ms if len(groups) > 1 else inf
         # Whether any log holds more than the bootstrap entry, which each initial voter creates itself. Sent to peers.
@@ -181,6 +183,8 @@ class ReplicationEngine:
         due_ms = self.home.deadline_ms
         if self._others_due_ms < due_ms:
             due_ms = self._others_due_ms
+        if self.backups.due_ms < due_ms:
+            due_ms = self.backups.due_ms
         return due_ms if self.objects is None else min(due_ms, self.objects.deadline_ms)
 
     def open_objects(self) -> "ObjectService":
@@ -262,6 +266,8 @@ class ReplicationEngine:
                 self._publish_peer_addresses(effects)
         if self.objects is not None:
             self.objects.collect(effects)
+        if self.backups.running:
+            self.backups.advance(self.now_ms, effects.replies)
         return effects
 
     def _after_collect(self, collected: Mapping[GroupId, Replica], effects: Effects) -> None:
@@ -431,7 +437,12 @@ class ReplicationEngine:
     def _on_requested(self, event: Requested) -> None:
         """Give a request to the replica of its group, or refuse it if there is none."""
         if event.kind in _SHARDING_KINDS:
-            why = "this cluster has no shards: see `aegis shard enable`, or `Cluster.enable_shards` in Python"
+            if event.kind == wire.SHARD_BACKUP:
+                self.backups.on_request(
+                    event.body, (event.connection, event.number), self.now_ms, self._effects.replies
+                )
+                return
+            why = NO_SHARDS
         elif replica := self._replica(event.group):
             replica.on_request(event, self._effects)
             return

@@ -93,7 +93,7 @@ Route: TypeAlias = Literal[
     "machine",  # the state machine of the named group; for a shard, GENERATION precedes the body
     "group",  # a service on the leader of the named group
     "home",  # a service on the leader of the home group: the only group, or the catalog
-    "sharding",  # the sharded engine; a cluster without shards refuses the request
+    "sharding",  # the sharded engine; a cluster without shards refuses the request, unless it is for a backup
     "objects",  # the node's replicated objects
 ]
 """The part of a node that handles a kind of request."""

@@ -1,4 +1,8 @@
-"""Backup requests. Each waits for a snapshot that includes all writes acknowledged before the request."""
+"""The backup requests of clients up to release 0.2.0, which copy a snapshot's file.
+
+Each waits for a snapshot that includes all writes acknowledged before the request. Later clients read a frozen state
+instead: see `engine.backups`.
+"""
 
 from typing import Final
 
@@ -52,13 +56,14 @@ class Backups:
         return any(wanted <= applied for wanted, _ in self.waiting)
 
     def on_snapshot_failed(self, replies: list[Reply], full: str) -> None:
-        """Fail all requests after a failed snapshot. `full` is the reason if the disk is full, otherwise ""."""
-        for caller in self.fail_pending(replies):
-            if full:
-                detail = ("DiskFull", f"the leader can't write a snapshot: {full}")
-                replies.append(reply_with(caller, wire.FAILED, detail))
-            else:
-                replies.append(reply_with(caller, wire.DROPPED, "the leader could not write a snapshot: see its log"))
+        """Fail all requests after a failed snapshot. `full` is the reason if the disk is full, otherwise "".
+
+        The refusal is final, because each retry might fill the disk again.
+        """
+        why = full or "its log has the cause, such as too little free space"
+        what = f"the leader can't write a snapshot: {why}. A client newer than 0.2.0 needs none for a backup"
+        detail = ("DiskFull" if full else "StorageError", what)
+        replies.extend(reply_with(caller, wire.FAILED, detail) for caller in self.fail_pending(replies))
 
     def fail_pending(self, replies: list[Reply]) -> list[Caller]:
         """Drop all requests, and return their callers, who can ask the next leader."""

@@ -85,7 +85,7 @@ class Commands:
         self._commit_ms = 0.0
         # Number of the last write that the host was given, until it is durable; then 0.
         self.write_in_flight = 0
-        # How many backups of all shards keep this leader from proposing commands.
+        # How many backups keep this leader from proposing commands.
         self.pauses = 0
         # Committed entries that are not applied yet, in log order.
         self.unapplied: deque[Entry] = deque()

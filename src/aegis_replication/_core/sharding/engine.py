@@ -117,9 +117,7 @@ class ShardedEngine(ReplicationEngine):
     @property
     def deadline_ms(self) -> float:
         """The latest time at which the host must send the next Ticked."""
-        return min(
-            super().deadline_ms, self._next_period_ms, self._batching.due_ms, self._resolver.due_ms, self.backups.due_ms
-        )
+        return min(super().deadline_ms, self._next_period_ms, self._batching.due_ms, self._resolver.due_ms)
 
     def take_effects(self) -> Effects:
         """Dispatch batched commands and resolve transactions if due, then return the pending effects."""
@@ -128,8 +126,6 @@ class ShardedEngine(ReplicationEngine):
         if self.now_ms >= self._resolver.due_ms:
             self._resolver.scan(self.now_ms, self._effects)
         effects = super().take_effects()
-        if self.backups.running:
-            self.backups.advance(self.now_ms, effects.replies)
         if self._resolver.pending:
             self._resolver.take_replies(effects)
         return effects

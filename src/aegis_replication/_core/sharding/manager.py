@@ -220,7 +220,7 @@ class Manager:
     def _check_room(self, size_bytes: int) -> None:
         """Raise ChangePending if full disks would keep an entry from a majority.
 
-        The entry would hold up the no-ops of backups and of new leaders. The leader itself can use its reserve.
+        The entry would hold up the no-ops of new leaders. The leader itself can use its reserve.
         """
         raft, reports = self._home.raft, self._node_reports.reports
         voters, outgoing = raft.configuration.voters, raft.configuration.outgoing

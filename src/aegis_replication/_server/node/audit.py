@@ -12,7 +12,7 @@ from aegis_replication._core.protocol.admin import decode_admin
 from aegis_replication._core.protocol.management import decode_management
 from aegis_replication._core.protocol.replies import Caller, Reply
 from aegis_replication.errors import InvalidArgument
-from aegis_replication.shard.backups import Pause, decode_backup_request
+from aegis_replication.shard.backups import Freeze, Pause, decode_backup_request
 
 log = logging.getLogger("aegis.audit")
 
@@ -60,7 +60,7 @@ def _describe_request(kind: int, body: bytes) -> str:
         if kind == wire.BACKUP:
             return "" if body else "begin a backup"
         if kind == wire.SHARD_BACKUP:
-            return "begin a backup" if isinstance(decode_backup_request(body), Pause) else ""
+            return "begin a backup" if isinstance(decode_backup_request(body), Freeze | Pause) else ""
         if kind in (wire.ADMIN, wire.MANAGE):
             order = decode_admin(body) if kind == wire.ADMIN else decode_management(body)
             return "" if is_topology_request(kind, body) or getattr(order, "is_dry_run", False) else ascii(order)

@@ -1,4 +1,4 @@
-"""Serving snapshots to backup clients.
+"""Serving snapshots to the backup clients of release 0.2.0 and earlier.
 
 A client gets one chunk per request. The snapshot's file is retained until the client is done.
 """
