@@ -1,7 +1,10 @@
 """Backups taken during faults, and the restore of the newest one into a new cluster at the end of a run."""
 
+from contextlib import suppress
 from random import Random
 from typing import Final
+
+import msgspec
 
 from aegis_replication import __version__
 from aegis_replication._base.ids import NodeId
@@ -10,6 +13,7 @@ from aegis_replication._core.protocol import wire
 from aegis_replication._server.offline import restoring
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.log import EntryId, HardState
+from aegis_replication.shard.backups import BackupRequest, Chunk, Freeze, Part, Read, Release
 from aegis_replication.simulation.checkers.model import KeyValueModel
 from aegis_replication.simulation.clock import WALL_EPOCH_MS
 from aegis_replication.simulation.cluster import GROUP, Cluster
@@ -25,14 +29,15 @@ from aegis_replication.state_machine import commands
 from aegis_replication.storage.backup_file import BackupHead, BackupWriter, CorruptBackup
 from aegis_replication.storage.output_file import Draft
 
-FAULT_COUNTERS: Final = ("backup_taken", "backup_restored")
+FAULT_COUNTERS: Final = ("backup_taken", "backup_restored", "backup_abandoned")
 
 _BACKUP_PATH: Final = f"{ROOT}/cluster.backup"
 _BACKUP_GAP_MS_MAX: Final = 300.0  # at most, between two backups
+_ABANDONED_SHARE: Final = 0.1
 
 
 class BackupClient:
-    """Takes backups repeatedly, as `Client.backup` does, and keeps the newest on its own disk."""
+    """Takes backups repeatedly, as a client of release 0.2.0 does, and keeps the newest on its own disk."""
 
     def __init__(self, cluster: Cluster, random: Random) -> None:
         self._cluster, self._random = cluster, random
@@ -77,7 +82,10 @@ class BackupClient:
         if not self._is_stopped:
             self._since = self._cluster.watch.machines[GROUP].acknowledged
             self._operator.target = asked
-            self._send_backup_request(b"")
+            self._ask_for_backup()
+
+    def _ask_for_backup(self) -> None:
+        self._send_backup_request(b"")
 
     def _send_backup_request(self, body: bytes) -> None:
         self._operator.do(Task([RawRequest(wire.BACKUP, body)], self._on_answer, must=False))
@@ -100,25 +108,30 @@ class BackupClient:
         if not data or self._backup_header not in (None, head):
             return False
         if self._backup_header is None or self._draft is None:
-            if self._draft is not None:
-                self._draft.close()
-            self._draft = Draft(_BACKUP_PATH, self.disk)
-            self._backup_writer = BackupWriter(_BACKUP_PATH, self._draft.handle, self.disk)
-            self._backup_writer.begin(head)
-            self._backup_header, self._offset = head, 0
+            self._begin_file(head)
         self._backup_writer.append(data)
         self._offset += len(data)
         if self._offset < total:
             self._send_backup_request(wire.encode_backup_read(snapshot, self._offset))
             return True
-        try:
-            self._backup_writer.finish()
-        except CorruptBackup:  # the leader's snapshot is corrupt; the next backup uses another
-            return False
-        self._draft.publish()
-        self.newest = snapshot
-        self._cluster.faults["backup_taken"] += 1
+        with suppress(CorruptBackup):  # the leader's snapshot is corrupt; the next backup uses another
+            self._finish_file()
         return False
+
+    def _begin_file(self, head: BackupHead) -> None:
+        if self._draft is not None:
+            self._draft.close()
+        self._draft = Draft(_BACKUP_PATH, self.disk)
+        self._backup_writer = BackupWriter(_BACKUP_PATH, self._draft.handle, self.disk)
+        self._backup_writer.begin(head)
+        self._backup_header, self._offset = head, 0
+
+    def _finish_file(self) -> None:
+        assert self._draft is not None, "no file was begun"
+        head = self._backup_writer.finish()
+        self._draft.publish()
+        self.newest = EntryId(head.term, head.index)
+        self._cluster.faults["backup_taken"] += 1
 
     def _check_backup(self, snapshot: EntryId) -> None:
         committed = self._cluster.watch.agreement[GROUP].committed
@@ -131,6 +144,57 @@ class BackupClient:
                 "a backup holds all that was acknowledged before it",
                 f"it ends with entry {snapshot}, and clients were told of entry {self._since} before it was asked for",
             )
+
+
+class FrozenBackupClient(BackupClient):
+    """Reads each backup from a frozen state, as `Client.backup` does. At times it dies without releasing that."""
+
+    _number = 0
+    _piece = b""
+
+    def _ask_for_backup(self) -> None:
+        self._number = self._random.getrandbits(63)
+        self._ask(Freeze(self._number))
+
+    def _ask(self, request: BackupRequest) -> None:
+        raw = RawRequest(wire.SHARD_BACKUP, msgspec.msgpack.encode(request))
+        self._operator.do(Task([raw], lambda _, done: self._on_step(request, done), must=False))
+
+    def _on_step(self, request: BackupRequest, done: bool) -> None:
+        cluster, random = self._cluster, self._random
+        if done and isinstance(request, Freeze):
+            (part,) = msgspec.convert(self._operator.answer, tuple[Part])
+            self._check_backup(part.meta.id)
+            self._begin_file(
+                BackupHead("simulated", self._operator.target or "", GROUP, *part.meta.id, 0, 0, __version__)
+            )
+            self._backup_writer.begin_part(GROUP, part.meta)
+            self._piece = b""
+            if random.random() >= _ABANDONED_SHARE:
+                self._ask(Read(self._number, GROUP, 0))
+                return
+            cluster.faults["backup_abandoned"] += 1
+        elif isinstance(request, Read):
+            if done and self._store(msgspec.convert(self._operator.answer, Chunk)):
+                self._ask(Read(self._number, GROUP, self._offset, is_batched=random.random() < 0.5))
+            else:
+                self._ask(Release(self._number))
+            return
+        cluster.clock.after(_BACKUP_GAP_MS_MAX * random.random(), self._plan_next_backup)
+
+    def _store(self, first: Chunk) -> bool:
+        """Write the chunks of a reply, and return whether more follow."""
+        if not first.data:
+            self._backup_writer.end_part()
+            self._finish_file()
+            return False
+        for chunk in (first, *first.following):
+            self._piece += chunk.data
+            self._offset += len(chunk.data)
+            if chunk.checksum is not None:
+                self._backup_writer.append_piece(self._piece)
+                self._piece = b""
+        return True
 
 
 def restore_cluster(cluster: Cluster, backup_client: BackupClient, workload: Workload, random: Random) -> None:

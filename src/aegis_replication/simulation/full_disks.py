@@ -8,11 +8,14 @@ from math import inf
 from random import Random
 from typing import Final
 
+import msgspec
+
 from aegis_replication._base.ids import CATALOG_GROUP
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.management import SetNodeState
 from aegis_replication.errors import InvariantBroken, Unavailable
 from aegis_replication.log import Kind
+from aegis_replication.shard.backups import Freeze
 from aegis_replication.shard.catalog import Sharding
 from aegis_replication.simulation.cluster import GROUP, Cluster
 from aegis_replication.simulation.driver import Options, Run
@@ -76,6 +79,10 @@ class FullDiskRun(_OneKeyRun):
         for entry in log.slice(filled_at + 1, log.last_index + 1):
             if entry.kind != Kind.NO_OP:
                 raise InvariantBroken("commands leave the reserve alone", f"{full.node} has stored {entry.id} in it")
+        try:
+            cluster.administer(RawRequest(wire.SHARD_BACKUP, msgspec.msgpack.encode(Freeze(1))))
+        except Unavailable as error:
+            raise InvariantBroken("full disks serve backups", str(error)) from None
 
     def _fill(self, hosts: list[Host]) -> Host:
         """Let no file of `hosts` grow, append entries until one of them uses its reserve, and return that one."""
@@ -90,7 +97,7 @@ class FullDiskRun(_OneKeyRun):
                 return hosts[rooms.index(0)]
             if _has_room_for_write(hosts):
                 cluster.put("key", self._random.randbytes(self._random.randint(1, _VALUE_BYTES_MAX)))
-            else:  # a write might not fit, but the no-op of a backup must
+            else:  # a write might not fit, but the no-op of an old client's backup must
                 cluster.administer(RawRequest(wire.BACKUP, b""))
         raise InvariantBroken("full disks store no-ops", f"no reserve is in use after {_FILL_STEPS_MAX} entries")
 
@@ -113,7 +120,7 @@ class ShardedFullDiskRun(_OneKeyRun):
 
     def __init__(self, seed: int, options: Options) -> None:
         sharding = Sharding(shard_count=options.shards)
-        segment_bytes = SEGMENT_BYTES_MIN * (1 + options.shards // 2)  # a backup appends no-ops to every shard
+        segment_bytes = SEGMENT_BYTES_MIN * (1 + options.shards // 2)  # the replicas of a node share its reserve
         self.cluster = ShardedCluster(3, sharding, seed=seed, segment_bytes=segment_bytes)
 
     def inject_faults(self) -> None:
@@ -134,6 +141,7 @@ class ShardedFullDiskRun(_OneKeyRun):
         for _ in range(_FILL_STEPS_MAX):
             if all(host.storage.room_bytes == 0 for host in followers):
                 break
+            self._append_no_ops()
             self._wait_for_backup()
         cluster.run(cluster.period_ms)  # until both have reported it
         drain = order(SetNodeState(followers[0].node, "draining"))
@@ -141,6 +149,14 @@ class ShardedFullDiskRun(_OneKeyRun):
         cluster.run(2 * cluster.period_ms)
         self._wait_for_backup()
         backups.until_ms = 0.0
+
+    def _append_no_ops(self) -> None:
+        """Have each leader append the only kind of entry that may use up a follower's last free bytes."""
+        for host in self.cluster.hosts.values():
+            for replica in host.engine.replicas.values():
+                if replica.raft.may_propose:
+                    replica.raft.propose(Kind.NO_OP, b"")
+        self.cluster.run(_SETTLE_MS)
 
     def _wait_for_backup(self) -> None:
         """Let time pass until another backup is complete."""

@@ -104,9 +104,9 @@ class ReplicationRun(Run):
         self.nemesis = Nemesis(self.cluster, plan, self.clocks, transfer_plan)
         self.upgrades = RollingUpgrade(self.cluster, upgrade_plan, self.cluster.clock.random("upgrades"))
         are_backed_up = not variant and plan.groups == 1 and Random(f"{seed}/away").random() < 0.15
-        self.backup_client = (
-            backups.BackupClient(self.cluster, self.cluster.clock.random("clerk")) if are_backed_up else None
-        )
+        is_frozen = Random(f"{seed}/frozen").random() < 0.6
+        client_type = backups.FrozenBackupClient if is_frozen else backups.BackupClient
+        self.backup_client = client_type(self.cluster, self.cluster.clock.random("clerk")) if are_backed_up else None
         choose = with_follower_reads(self.workload.choose, self.clocks.reads_elsewhere)
         for index in range(1, plan.clients + 1):
             self.cluster.add_client(

@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 import aegis_replication as aegis
-from aegis_replication._client.admin.shard_backup import ShardBackup
+from aegis_replication._client.admin.frozen_copy import FrozenCopy
 from aegis_replication._server.offline.backup_contents import BackupKeys
 from aegis_replication._server.offline.recovering_shards import recover_shards
 from aegis_replication.cluster import Cluster
@@ -181,7 +181,7 @@ def test_backup_waits_for_a_split_not_yet_in_the_catalog(tmp_path, strategy):
 
 def test_backup_restarts_after_a_copy_that_outlasted_the_clients_timeout(tmp_path, monkeypatch):
     async def fail_late(*arguments):
-        monkeypatch.setattr(ShardBackup, "_copy", copy)
+        monkeypatch.setattr(FrozenCopy, "copy", copy)
         await asyncio.sleep(6)
         raise Unavailable("the node is gone")
 
@@ -190,8 +190,8 @@ def test_backup_restarts_after_a_copy_that_outlasted_the_clients_timeout(tmp_pat
             await fill(db := cluster.client())
             await db.backup(tmp_path / "b")
 
-    copy = ShardBackup._copy
-    monkeypatch.setattr(ShardBackup, "_copy", fail_late)
+    copy = FrozenCopy.copy
+    monkeypatch.setattr(FrozenCopy, "copy", fail_late)
 
     run(main())
 
@@ -211,7 +211,7 @@ def test_backup_restarts_when_a_node_dies_during_the_copy(tmp_path):
             await cluster.kill(last)
             await taking
 
-            assert told != sorted(told)
+            assert told.count(told[0]) > 1
             assert not any(node.engine.backups.running for node in cluster.nodes.values())
 
     run(main())
@@ -220,11 +220,11 @@ def test_backup_restarts_when_a_node_dies_during_the_copy(tmp_path):
 
 
 def delay_requests(monkeypatch, kind, seconds):
-    async def ask_late(backup, address, request, result, ask=ShardBackup._ask):
+    async def ask_late(backup, address, request, result, ask=FrozenCopy.ask):
         await asyncio.sleep(seconds if isinstance(request, kind) else 0)
         return await ask(backup, address, request, result)
 
-    monkeypatch.setattr(ShardBackup, "_ask", ask_late)
+    monkeypatch.setattr(FrozenCopy, "ask", ask_late)
 
 
 def test_backup_over_a_slow_link_asks_for_a_longer_pause(tmp_path, monkeypatch):
@@ -250,8 +250,8 @@ def test_nodes_keep_their_parts_while_a_slow_backup_copies_those_of_others(tmp_p
             await fill(db := cluster.client())
             await db.backup(tmp_path / "b", timeout=20)
 
-    monkeypatch.setattr("aegis_replication._core.sharding.backups.KEPT_MS", 300)
-    monkeypatch.setattr("aegis_replication._client.admin.shard_backup._KEEPALIVE_SECONDS", 0.05)
+    monkeypatch.setattr("aegis_replication._core.engine.backups.KEPT_MS", 300)
+    monkeypatch.setattr("aegis_replication._client.admin.frozen_copy._KEEPALIVE_SECONDS", 0.05)
     delay_requests(monkeypatch, Read, 0.2)
 
     run(main())
@@ -261,7 +261,7 @@ def test_nodes_keep_their_parts_while_a_slow_backup_copies_those_of_others(tmp_p
 
 @pytest.mark.parametrize("damage", [[Chunk(b"x", 0)], [Chunk(b"x", None), Chunk(b"", None)]], ids=["changed", "cut"])
 def test_backup_restarts_as_soon_as_a_piece_is_damaged(tmp_path, monkeypatch, damage):
-    async def ask_with_damage(backup, address, request, result, ask=ShardBackup._ask):
+    async def ask_with_damage(backup, address, request, result, ask=FrozenCopy.ask):
         if isinstance(request, Read):
             offsets.append(request.offset)
             if len(offsets) <= len(damage):
@@ -269,7 +269,7 @@ def test_backup_restarts_as_soon_as_a_piece_is_damaged(tmp_path, monkeypatch, da
         return await ask(backup, address, request, result)
 
     offsets = []
-    monkeypatch.setattr(ShardBackup, "_ask", ask_with_damage)
+    monkeypatch.setattr(FrozenCopy, "ask", ask_with_damage)
 
     run(take_backup(tmp_path / "b", nodes=1, shards=1))
 
@@ -376,7 +376,7 @@ def test_damaged_backup_or_a_wrong_list_of_nodes_restores_nothing(tmp_path, monk
 
 
 @pytest.mark.parametrize("shards", [None, 1])
-def test_backup_on_full_disks_succeeds_with_shards_and_raises_disk_full_without(tmp_path, monkeypatch, shards):
+def test_backup_on_full_disks_succeeds(tmp_path, monkeypatch, shards):
     def refuse(*_):
         raise OSError(errno.ENOSPC, "No space left on device")
 
@@ -402,9 +402,7 @@ def test_backup_on_full_disks_succeeds_with_shards_and_raises_disk_full_without(
 
     disks = []
     monkeypatch.setattr(RealFiles, "hold", note_disk)
-    if shards:
-        run(main())
-        assert dict(importable(tmp_path / "backup")).items() >= KEYS.items()
-    else:
-        with pytest.raises(DiskFull, match="the leader can't write a snapshot"):
-            run(main())
+
+    run(main())
+
+    assert dict(importable(tmp_path / "backup")).items() >= KEYS.items()

@@ -64,8 +64,12 @@ class BackupCopy:
         async with until(deadline):
             objects, was_damaged = await fetch_objects(self._client._exchange, self._timeout), False
         while True:
+            # The oldest builds of 0.1.0 close the connection at a request of the kind SHARD_BACKUP.
+            is_oldest = self._client._home.router.leader_lacks(wire.RESERVES_KEYS)
             try:
-                head = await self._copy_state(objects, file, deadline, on_progress)
+                head = await (self._copy_snapshot if is_oldest else self._copy_state)(
+                    objects, file, deadline, on_progress
+                )
             except InvalidCommand:  # the leader runs release 0.2.0 or earlier
                 head = await self._copy_snapshot(objects, file, deadline, on_progress)
             if head is None:
@@ -95,7 +99,7 @@ class BackupCopy:
     async def _copy_state(
         self, objects: ObjectBackup, file: BackupWriter, deadline: float, on_progress: OnBackup | None
     ) -> BackupHead | None:
-        """Have the leader freeze its state, and copy that to `file`. None if the node or the state is gone: begin again.
+        """Have the leader freeze its state, and copy that to `file`. None if the node or the state is gone.
 
         Raises InvalidCommand if the leader doesn't know the request, or has shards.
         """

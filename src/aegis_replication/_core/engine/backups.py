@@ -75,8 +75,6 @@ class FrozenBackups:
         replica = self._touch(DATA_GROUP)
         if replica is None or not isinstance(request, Freeze):
             raise InvalidArgument(NO_SHARDS)
-        if replica.raft.configuration.sharding is not None:
-            raise Unavailable("the cluster is being sharded: send again")
         if not replica.raft.is_leader:
             replies.append(replica.not_leader(caller))
             return

@@ -198,6 +198,7 @@ class ReplicationEngine:
 
     def succeed(self, previous: "ReplicationEngine") -> None:
         """Take over the objects and queue roots of the engine that this one replaces on a running node."""
+        previous.backups.running.clear()  # until the garbage collector ran, they would keep the disk store's old files
         self.queue_roots.update(previous.queue_roots)
         self.objects, self.objects_seed = previous.objects, previous.objects_seed
         if self.objects is not None:
@@ -436,12 +437,15 @@ class ReplicationEngine:
 
     def _on_requested(self, event: Requested) -> None:
         """Give a request to the replica of its group, or refuse it if there is none."""
-        if event.kind in _SHARDING_KINDS:
-            if event.kind == wire.SHARD_BACKUP:
+        if event.kind == wire.SHARD_BACKUP:
+            if self.home.raft.configuration.sharding is None:
                 self.backups.on_request(
                     event.body, (event.connection, event.number), self.now_ms, self._effects.replies
                 )
-                return
+            else:  # the conversion takes the state apart, so the replica refuses all requests
+                self.home.on_request(event, self._effects)
+            return
+        if event.kind in _SHARDING_KINDS:
             why = NO_SHARDS
         elif replica := self._replica(event.group):
             replica.on_request(event, self._effects)

@@ -3,7 +3,7 @@
 from typing import Any
 
 from aegis_replication._core.consensus.configuration import Configuration
-from aegis_replication._core.engine.backups import FrozenGroup
+from aegis_replication._core.engine.backups import FrozenBackups, FrozenGroup
 from aegis_replication._core.replica.backups import Backups
 from aegis_replication._core.replica.commands import Commands
 from aegis_replication._server.offline import recovering, restoring, shard_states
@@ -31,6 +31,21 @@ def backup_without_round(on_request: Any, backups: Backups, body: bytes, caller:
     before = backups._raft.log.committed
     on_request(backups, body, caller, *arguments)
     backups.waiting = [(min(wanted, before) if who is caller else wanted, who) for wanted, who in backups.waiting]
+
+
+@bugs.around(FrozenBackups, "_prepare")
+def frozen_without_round(prepare: Any, backups: FrozenBackups, request: Any, *arguments: Any) -> None:
+    """A leader gives out its frozen state as a backup without asking whether it still leads."""
+    prepare(backups, request, *arguments)
+    if backup := backups.running.get(request.backup):
+        for group in backup.groups.values():
+            group._round = 0
+
+
+@bugs.instead(FrozenGroup, "can_freeze")
+def frozen_before_own_commit(group: FrozenGroup, *, is_draining: bool) -> bool:
+    """A new leader freezes its state for a backup before it knows what its predecessor has committed."""
+    return group.replica.applied == group.replica.raft.log.committed
 
 
 @bugs.instead(restoring, "_first_snapshot_meta")

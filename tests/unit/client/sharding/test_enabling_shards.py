@@ -12,7 +12,7 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication import Client, Index, LocalCluster
-from aegis_replication._client.admin.backup_copy import BackupCopy
+from aegis_replication._client.admin.frozen_copy import FrozenCopy
 from aegis_replication._client.rpc.local_ports import LocalDialer
 from aegis_replication._client.rpc.tokens import Login
 from aegis_replication._core.protocol import wire
@@ -262,13 +262,14 @@ async def test_change_does_not_extend_the_timeout_of_a_call(lab: Lab, db: Client
 @story
 async def test_backup_that_is_interrupted_by_the_change_restarts_with_shards(lab: Lab, db: Client) -> None:
     await lab.fill()
-    copy = BackupCopy._copy
+    copy = FrozenCopy.copy
 
     async def copy_after_change(*arguments: Any) -> Any:
-        await lab.enable()
+        if not arguments[1].shards:
+            await lab.enable()
         return await copy(*arguments)
 
-    with patch.object(BackupCopy, "_copy", copy_after_change):
+    with patch.object(FrozenCopy, "copy", copy_after_change):
         assert (await db.backup(lab.directory / "backup")).shards == 3
 
 

@@ -5,9 +5,10 @@ from zlib import crc32
 import msgspec
 import pytest
 
+from aegis_replication._core.engine import backups
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.management import SplitShard
-from aegis_replication._core.sharding import backups
+from aegis_replication._core.replica.events import DiskSpaceChanged
 from aegis_replication.shard.backups import PAUSE_MS, Find, Pause, Read, Release, Resume
 from tests.support.sharded_engines import SHARD, ShardedEngines, put_body
 
@@ -92,3 +93,31 @@ def test_out_of_order_or_malformed_backup_requests_are_refused(paused):
     assert {ask(paused, request)[0] for request in misplaced} == {wire.DROPPED}
     assert {ask(paused, request)[0] for request in ("text", Pause(2, (SHARD,), 10**9))} == {wire.INVALID}
     assert paused.engines["n1"].replicas[SHARD].commands.pauses == 1
+
+
+@pytest.fixture
+def stuck():
+    """A cluster in which n1 has frozen the shard for backup 1, and holds a write that no follower has room for."""
+    cluster = ShardedEngines(auto_rebalance=False)
+    cluster.put(b"key", b"before")
+    for name in ("n2", "n3"):
+        cluster.engines[name].handle(DiskSpaceChanged(0, "the disk is full"))
+    cluster.send("n1", wire.COMMAND, SHARD, put_body(b"key", b"stuck"))
+    assert ask(cluster, Pause(1, (SHARD,)))[0] == wire.OK
+    return cluster
+
+
+def test_backup_does_not_depend_on_a_write_that_no_majority_has_room_for(stuck):
+    assert ask(stuck, Resume(1)) == (wire.OK, None)
+
+    _, (first, _, following) = ask(stuck, Read(1, SHARD, 0, is_batched=True))
+    assert b"before" in first + b"".join(chunk[0] for chunk in following)
+
+
+def test_write_that_commits_after_the_freezing_invalidates_backup(stuck):
+    for name in ("n2", "n3"):
+        stuck.engines[name].handle(DiskSpaceChanged(None, ""))
+    stuck.pass_time(1500)
+
+    assert stuck.get(b"key") == b"stuck"
+    assert ask(stuck, Resume(1))[0] == wire.DROPPED

@@ -8,6 +8,7 @@ import pytest
 
 from aegis_replication._client.admin import backup_copy as client_backup
 from aegis_replication._core.consensus.configuration import decode_configuration
+from aegis_replication._core.engine.backups import FrozenBackups
 from aegis_replication._server.local import LocalCluster
 from aegis_replication._server.local import open as open_database
 from aegis_replication._server.offline import recovering
@@ -134,6 +135,17 @@ def test_backup_includes_writes_acknowledged_after_the_last_snapshot(tmp_path):
     restore_backup(tmp_path / "4.backup", tmp_path / "m1", cluster="again")
 
 
+@pytest.fixture
+def old_nodes(monkeypatch):
+    """Nodes that refuse to freeze their state, as those of release 0.2.0 do."""
+
+    def refuse(*_):
+        raise InvalidArgument("this cluster has no shards")
+
+    monkeypatch.setattr(FrozenBackups, "_prepare", refuse)
+
+
+@pytest.mark.usefixtures("old_nodes")
 async def test_backup_does_not_take_dropped_snapshots_for_damage(tmp_path, monkeypatch):
     decode, dropped = client_backup._decode_chunk, [(0, b"", "", "n1")] * 2
     monkeypatch.setattr(client_backup, "_decode_chunk", lambda reply: dropped.pop() if dropped else decode(reply))
@@ -145,9 +157,12 @@ async def test_backup_does_not_take_dropped_snapshots_for_damage(tmp_path, monke
     assert 0 < head.snapshot_bytes < (tmp_path / "made.backup").stat().st_size
 
 
-def test_backup_restarts_when_the_leader_dies(tmp_path, monkeypatch):
+@pytest.mark.parametrize("is_old", [False, True])
+def test_backup_restarts_when_the_leader_dies(tmp_path, monkeypatch, request, is_old):
     """The chunks are so small that the leader dies long before the last one."""
     monkeypatch.setattr(backup_work, "CHUNK_BYTES", 4096)
+    if is_old:
+        request.getfixturevalue("old_nodes")
 
     async def main():
         async with LocalCluster(3) as cluster:
@@ -171,6 +186,17 @@ def test_backup_restarts_when_the_leader_dies(tmp_path, monkeypatch):
     assert head.node != killed
     assert len(set(counts)) < len(counts), f"never began anew: {counts}"
     restore_backup(tmp_path / "made.backup", tmp_path / "m1")
+
+
+async def test_backup_leaves_no_snapshot_and_no_frozen_state_on_the_node(tmp_path):
+    async with LocalCluster(1) as cluster:
+        await write(database := cluster.client(), 3)
+
+        await database.backup(tmp_path / "made.backup")
+
+        node = cluster.nodes["n1"]
+        assert (node.replica().snapshots.newest, node.engine.backups.running) == (None, {})
+    assert (tmp_path / "made.backup").read_bytes().startswith(b"AEGISBAK\x01\x00")
 
 
 def test_backup_overwrites_an_existing_file_only_on_request(tmp_path):
