@@ -74,9 +74,9 @@ class FrozenCopy:
         """Yield the verified pieces of a part, as many at a time as one reply completes."""
         offset, piece = 0, bytearray()
         while True:
-            if self._loop.time() >= self._keepalive_at:
+            if len(self.parts) > 1 and self._loop.time() >= self._keepalive_at:
                 self._keepalive_at = self._loop.time() + _KEEPALIVE_SECONDS
-                await self.ask_all(self.parts.keys() - {address}, Find(self.number), Leading)
+                await self.ask_all(self.parts, Find(self.number), Leading)
             first: Chunk = await self.ask(address, Read(self.number, part.group, offset, is_batched=True), Chunk)
             if not (first.data or piece):
                 return
