@@ -151,6 +151,12 @@ class FrozenBackupClient(BackupClient):
 
     _number = 0
     _piece = b""
+    _is_asking = False
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether `end` was called and no backup is in progress."""
+        return self._is_stopped and not self._is_asking
 
     def _ask_for_backup(self) -> None:
         self._number = self._random.getrandbits(63)
@@ -158,10 +164,13 @@ class FrozenBackupClient(BackupClient):
 
     def _ask(self, request: BackupRequest) -> None:
         raw = RawRequest(wire.SHARD_BACKUP, msgspec.msgpack.encode(request))
-        self._operator.do(Task([raw], lambda _, done: self._on_step(request, done), must=False))
+        task = Task([raw], lambda _, done: self._on_step(request, done), must=False)
+        # The operator would send a task twice that it gets within a callback, and a chunk can be read only once.
+        self._is_asking = True
+        self._cluster.clock.after(0.0, self._operator.do, task)
 
     def _on_step(self, request: BackupRequest, done: bool) -> None:
-        cluster, random = self._cluster, self._random
+        cluster, random, self._is_asking = self._cluster, self._random, False
         if done and isinstance(request, Freeze):
             (part,) = msgspec.convert(self._operator.answer, tuple[Part])
             self._check_backup(part.meta.id)

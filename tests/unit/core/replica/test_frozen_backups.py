@@ -175,3 +175,12 @@ def test_failed_snapshot_ends_the_backup_of_an_old_client(cluster):
     status, (_, message) = cluster.answer(request)
     assert status == wire.FAILED
     assert "the leader can't write a snapshot" in message
+
+
+def test_isolated_leader_serves_no_snapshot_to_an_old_client(cluster):
+    cluster.cut.add(leader := cluster.leader)
+
+    request = cluster.ask(leader, b"", kind=wire.BACKUP)
+    cluster.pass_time(2000)
+
+    assert cluster.answer(request)[0] == wire.NOT_LEADER
