@@ -64,12 +64,8 @@ class BackupCopy:
         async with until(deadline):
             objects, was_damaged = await fetch_objects(self._client._exchange, self._timeout), False
         while True:
-            # The oldest builds of 0.1.0 close the connection at a request of the kind SHARD_BACKUP.
-            is_oldest = self._client._home.router.leader_lacks(wire.RESERVES_KEYS)
             try:
-                head = await (self._copy_snapshot if is_oldest else self._copy_state)(
-                    objects, file, deadline, on_progress
-                )
+                head = await self._copy_state(objects, file, deadline, on_progress)
             except InvalidCommand:  # the leader runs release 0.2.0 or earlier
                 head = await self._copy_snapshot(objects, file, deadline, on_progress)
             if head is None:
@@ -104,15 +100,17 @@ class BackupCopy:
         Raises InvalidCommand if the leader doesn't know the request, or has shards.
         """
         exchange = self._client._exchange
+        if self._client._home.router.leader_lacks(wire.RESERVES_KEYS):
+            raise InvalidCommand("the oldest builds of 0.1.0 close the connection at a request of this kind")
         attempt = FrozenCopy(exchange, file, self._timeout, on_progress)
         request = msgspec.msgpack.encode(Freeze(attempt.number))
         address, reply = await self._ask_leader(wire.SHARD_BACKUP, request, deadline)
         (part,), now_ms = _decode_parts(reply), time.time_ns() // 1_000_000
-        attempt.parts[address] = [part]
+        attempt.parts[address], snapshot = [part], (part.meta.term, part.meta.index)
         try:
             async with until(deadline):
                 _, status = await exchange.ask_status(address, self._timeout)
-                head = BackupHead(status.cluster, status.node, DATA_GROUP, *part.meta.id, now_ms, 0, __version__)
+                head = BackupHead(status.cluster, status.node, DATA_GROUP, *snapshot, now_ms, 0, __version__)
                 await attempt.copy(objects.describe(head))
                 return head
         except TRANSIENT_ERRORS:

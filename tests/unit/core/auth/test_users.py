@@ -21,6 +21,7 @@ from aegis_replication._server.node.guard import WRONG_TOKENS_MAX
 from aegis_replication._server.offline.recovering import recover_as_sole_voter
 from aegis_replication.errors import ChangeRefused, PermissionDenied, Unauthenticated
 from aegis_replication.state_machine.commands import Get, encode_query
+from tests.support.snapshot_requests import save_snapshot
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
 
@@ -263,6 +264,7 @@ async def test_large_access_rules_survive_join_restore_and_recovery(tmp_path: Pa
         token = await root.add_user("root", "admin")
         for number in range(70):
             await root.grant_role("root", "read", prefix=f"{number:01024}")
+        await save_snapshot(root)
         await root.backup(tmp_path / "backup")
         newcomer = await cluster.add_node()
         assert cluster.nodes[newcomer].replica().snapshots.newest
@@ -278,13 +280,11 @@ async def test_large_access_rules_survive_join_restore_and_recovery(tmp_path: Pa
 
 
 @story
-async def test_joining_node_serves_no_data_before_it_has_access_rules(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_joining_node_serves_no_data_before_it_has_access_rules(monkeypatch: pytest.MonkeyPatch) -> None:
     async with LocalCluster(1, seed=1, trailing_entries=0) as cluster:
         root = cluster.client()
         await root.put("k", "secret")
-        await root.backup(tmp_path / "backup")
+        await save_snapshot(root)
         await root.add_user("root", "admin")
         node = await cluster.start(cluster._make_member(None))
         take, sent = node.on_peer_packet, list[bytes]()

@@ -15,6 +15,7 @@ from aegis_replication._server.offline.recovering import recover_as_sole_voter
 from aegis_replication._server.offline.recovering_shards import recover_shards
 from aegis_replication._server.offline.restoring import restore
 from aegis_replication.errors import StorageError
+from tests.support.snapshot_requests import save_snapshot
 from tests.support.stored_shards import _quick_disks, at_rest  # noqa: F401
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
@@ -40,7 +41,7 @@ def stopped_node(root: Path, *, is_sharded: bool = False) -> Path:
     async def write() -> None:
         async with LocalCluster(3, directory=root, seed=1, **({"shards": 1} if is_sharded else {})) as cluster:
             await (db := cluster.client()).put("key", "value")
-            await (at_rest(db) if is_sharded else db.backup(root / "backup"))
+            await (at_rest(db) if is_sharded else save_snapshot(db))
             await asyncio.sleep(0.2)
 
     run(write())
