@@ -1,16 +1,16 @@
 """Makes the golden directory with users, once for each format of the access rules.
 
-python tests/golden/make_users.py tests/golden/users-1
+python -m tests.golden.make_users tests/golden/users-1
 """
 
 import asyncio
 import sys
-import tempfile
 from pathlib import Path
 
 import aegis_replication as aegis
 from aegis_replication.storage.base import Identity
 from aegis_replication.storage.directory import DirectoryStorage
+from tests.support.snapshot_requests import save_snapshot
 
 ROOT, SHOP = "root" * 8, "shop" * 8  # tokens
 
@@ -21,8 +21,7 @@ async def main(path: Path) -> None:
         await db.add_user("root", "admin", token=ROOT)
         await db.add_user("shop", "write", prefix="orders/", token=SHOP)
         await db.put("prices/tea", "3")
-        with tempfile.TemporaryDirectory() as aside:
-            await db.backup(Path(aside, "backup"))
+        await save_snapshot(db)
         await db.add_user("alice", "admin", prefix=b"\xff", token=False)
         await db.grant_role("shop", "read", prefix="prices/")
     (path / "lock").unlink()

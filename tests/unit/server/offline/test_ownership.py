@@ -41,7 +41,11 @@ def stopped_node(root: Path, *, is_sharded: bool = False) -> Path:
     async def write() -> None:
         async with LocalCluster(3, directory=root, seed=1, **({"shards": 1} if is_sharded else {})) as cluster:
             await (db := cluster.client()).put("key", "value")
-            await (at_rest(db) if is_sharded else save_snapshot(db))
+            if is_sharded:
+                await at_rest(db)
+            else:
+                await save_snapshot(db)
+                await db.backup(root / "backup")
             await asyncio.sleep(0.2)
 
     run(write())
