@@ -275,7 +275,7 @@ def _describe_problems(report: StatusReport | None) -> list[str]:
     """Return a description of each problem in a node's status report."""
     if report is None:
         return ["it does not respond: check that it is running, and see its log"]
-    return [text for text in (report.founding, describe_repairs(report), report.disk.full) if text]
+    return [text for text in (report.founding, describe_repairs(report), report.why_full) if text]
 
 
 def _watched_fields(node: NodeInfo | None) -> tuple[Any, ...]:

@@ -263,7 +263,7 @@ class StorageSection(_Section, frozen=True):
 
 
 class LimitsSection(_Section, frozen=True):
-    """[limits]: limits on value size and connections."""
+    """[limits]: limits on value size, connections and memory."""
 
     value_bytes: Annotated[
         int,
@@ -286,6 +286,15 @@ class LimitsSection(_Section, frozen=True):
     connections_per_address: Annotated[
         int, _unit("connections", "the maximum number of client connections from one IP address", ge=1, le=1_000_000)
     ] = 4096
+    memory_bytes: Annotated[
+        int,
+        _unit(
+            "bytes",
+            "the memory that this process stays under by refusing more data; 0: only the limit of its container",
+            ge=0,
+            le=2**60,
+        ),
+    ] = 0
 
 
 SECTIONS: Final[dict[str, type[_Section]]] = {

@@ -215,6 +215,11 @@ class DirectoryStorage:
             return 0
         return self._wal.free_bytes
 
+    @property
+    def missing_log_bytes(self) -> int:
+        """How much free space the log waits for; 0 unless it has found the disk full."""
+        return self._wal.preallocation.missing_bytes if self._wal.preallocation.full else 0
+
     def flush(self) -> None:
         """Make everything durable that was written to the log so far."""
         self._wal.flush()

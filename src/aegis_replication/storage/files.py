@@ -304,7 +304,8 @@ class RealFiles:
             usage = shutil.disk_usage(path)
         except OSError:
             return 0, 0
-        return usage.free, usage.total
+        is_root = hasattr(os, "geteuid") and os.geteuid() == 0  # root may also use the reserved blocks
+        return usage.total - usage.used if is_root else usage.free, usage.total
 
     def filesystem(self, path: str) -> str:
         """Return the type of the mount that holds `path`; "unknown" without a table of mounts."""

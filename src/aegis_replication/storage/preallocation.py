@@ -48,12 +48,16 @@ class Preallocation:
             return 0
         return max(rest_bytes, self.segment_bytes if self.ready else 0)
 
+    @property
+    def missing_bytes(self) -> int:
+        """How much space the log needs before a full disk stops counting as full."""
+        return max(1, (not self._segments.has_reserve) + (not self.ready)) * self._segments.segment_bytes
+
     def mark_disk_full(self, error: OSError) -> DiskFull:
         """Count the disk as full, and return the DiskFull to raise. Raises `error` itself if it says anything else."""
         if not is_full(error):
             raise error
-        missing = max(1, (not self._segments.has_reserve) + (not self.ready))
-        needed_mib = math.ceil(missing * self._segments.segment_bytes / 2**20)
+        needed_mib = math.ceil(self.missing_bytes / 2**20)
         self.full = readable(
             f"{self._segments.path}: the disk is full ({error.strerror}): free {needed_mib} MiB or more"
         )

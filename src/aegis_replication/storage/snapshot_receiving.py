@@ -5,6 +5,7 @@ be verified. After an error nothing of it is left, and it begins again.
 """
 
 import contextlib
+import errno
 from collections.abc import Callable, Iterator
 from typing import Final
 
@@ -72,6 +73,7 @@ class FileSnapshotReceiver:
                 if offset != 0 or total_bytes < HEAD.size + TRAILER_BYTES:
                     return 0
                 coming = self._open_part(group, meta, total_bytes)
+                self._require_space(total_bytes)
             file, arrival = coming.file, coming.verifier
             if offset != file.size or offset + len(data) > total_bytes:
                 return file.size
@@ -85,6 +87,12 @@ class FileSnapshotReceiver:
             else:
                 file.continue_at(arrival.received_bytes)
             return file.size
+
+    def _require_space(self, size_bytes: int) -> None:
+        """Raise the OSError of a full disk if so many bytes don't fit, before they fill the disk in vain."""
+        free_bytes, total_bytes = self._files.space(self._path)
+        if total_bytes and free_bytes < size_bytes:
+            raise OSError(errno.ENOSPC, f"it takes {size_bytes:,} bytes, and {free_bytes:,} are free")
 
     def _open_part(
         self, group: GroupId, meta: SnapshotMeta, total_bytes: int, *, is_there: bool = False

@@ -179,6 +179,13 @@ class Blocked(msgspec.Struct, frozen=True, gc=False, array_like=True):
     duration_ms: int
 
 
+class RoomReport(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """How many more bytes the sending node has room for. It concerns all groups, and needs REPORTS_ROOM."""
+
+    room_bytes: int  # negative if so many are missing
+    why: str = ""  # then: what is missing, for clients
+
+
 RepairMessage: TypeAlias = EntriesWanted | EntryFound | EntriesLacked
 ComparisonMessage: TypeAlias = StateWanted | StateDigest
 Message: TypeAlias = (

@@ -24,6 +24,7 @@ OPENS_TUNNELS: Final = 1 << 19  # knows TUNNEL
 JOINS_RECORDS: Final = 1 << 22  # knows the queries of state_machine._lookups
 SELECTS_LOCKS: Final = 1 << 23  # knows SelectLock
 READS_NAMED_ARGUMENTS: Final = 1 << 24  # knows calls of users' classes with arguments by name
+REPORTS_ROOM: Final = 1 << 27  # knows ROOM
 
 NOT_A_MEMBER: Final = " is not a member"
 """What follows a stranger's name in its refusal. Never change it: the handshake has no code for this cause."""

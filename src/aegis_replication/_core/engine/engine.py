@@ -13,10 +13,11 @@ import msgspec
 from aegis_replication._base.ids import OWN_GROUP, GroupId, NodeId
 from aegis_replication._base.renamed import Renamed
 from aegis_replication._core.consensus.bootstrap import BOOTSTRAP_WAIT_TIMEOUTS, Bootstrap
-from aegis_replication._core.consensus.messages import AppendReply
+from aegis_replication._core.consensus.messages import AppendReply, RoomReport
 from aegis_replication._core.consensus.peer_info import SINGLE_GROUP, USES_DISK_STORE, Cause, PeerInfo, PeerRefusal
 from aegis_replication._core.consensus.recovery import is_unused
 from aegis_replication._core.engine.recorder import Recorder
+from aegis_replication._core.engine.room import Rooms
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import reply_with
 from aegis_replication._core.replica.comparison import DigestRateLimiter
@@ -35,6 +36,7 @@ from aegis_replication._core.replica.events import (
     Persisted,
     Received,
     Requested,
+    RoomMeasured,
     RowsLoaded,
     SnapshotFailed,
     SnapshotSaved,
@@ -57,7 +59,7 @@ if TYPE_CHECKING:
     from aegis_replication._core.objects.service.service import ObjectService
 
 _SHARDING_KINDS: Final = wire.routed_to("sharding")
-_NOT_FOR_REPLICAS: Final = (wire.Gossip, Report, Settle, PrepareSplit)
+_NOT_FOR_REPLICAS: Final = (wire.Gossip, Report, Settle, PrepareSplit, RoomReport)
 
 
 class ReplicationEngine:
@@ -94,6 +96,7 @@ class ReplicationEngine:
         # The replica of the group that says who belongs to the cluster: the one with the lowest id.
         self.home = self.replicas[min(groups)]
         self._check_if_sole()
+        self.rooms = Rooms(node, self.home.group)
         # No replica but `home` is due before this time. The others are told the time when they have something to do.
         self._others_due_ms = now_ms if len(groups) > 1 else inf
         # Whether any log holds more than the bootstrap entry, which each initial voter creates itself. Sent to peers.
@@ -130,6 +133,7 @@ class ReplicationEngine:
             PeerConnected: self._on_peer_connected,
             LeavingSoon: self._on_leaving_soon,
             DiskSpaceChanged: self._on_disk_space_changed,
+            RoomMeasured: self._on_room_measured,
             SnapshotSaved: self._on_snapshot_saved,
             SnapshotFailed: self._on_snapshot_failed,
             StoreChanged: self._on_store_changed,
@@ -427,6 +431,13 @@ class ReplicationEngine:
         """Give a message to the replica of its group."""
         if not isinstance(event.message, _NOT_FOR_REPLICAS) and (replica := self._replica(event.group)):
             replica.on_message(event.source, event.message, self._effects)
+        elif isinstance(event.message, RoomReport):
+            self._on_room_report(event.source, event.message)
+
+    def _on_room_report(self, peer: NodeId, report: RoomReport) -> None:
+        """Limit the groups by a peer's room."""
+        self.rooms.on_report(peer, report, self.now_ms)
+        self.rooms.limit([*self.replicas.values()])
 
     def _on_requested(self, event: Requested) -> None:
         """Give a request to the replica of its group, or refuse it if there is none."""
@@ -448,6 +459,8 @@ class ReplicationEngine:
         """Tell all replicas that a peer is gone."""
         for replica in self._all_replicas():
             replica.raft.on_peer_disconnected(event.peer)
+        self.rooms.on_disconnected(event.peer)
+        self.rooms.limit([*self.replicas.values()])
 
     def _on_peer_congested(self, event: PeerCongested) -> None:
         """Tell all replicas, because they share the link. None of them has to act now."""
@@ -480,6 +493,8 @@ class ReplicationEngine:
             self._commit_last_entry(event.peer_info)
         for replica in self._all_replicas():
             self._pass_peer_info(replica, event.peer, event.peer_info)
+        self.rooms.on_connected(event.peer, event.peer_info, self._effects)
+        self.rooms.limit([*self.replicas.values()])
 
     def _pass_peer_info(self, replica: Replica, peer: NodeId, peer_info: PeerInfo) -> None:
         """Pass a peer's info to one replica."""
@@ -499,6 +514,19 @@ class ReplicationEngine:
         for replica in self._all_replicas():
             replica.on_room_changed(share, event.why, self._effects)
 
+    def _on_room_measured(self, event: RoomMeasured) -> None:
+        """Report this node's room, limit the groups by it, and have them reclaim what is worth it."""
+        self.rooms.on_measured(event, self.now_ms, self._effects)
+        replicas = self._all_replicas()
+        self.rooms.limit(replicas)
+        # Unsaved entries count twice against the room, in the log and in the next snapshot.
+        is_wanted = sum(each.snapshots.unsaved_bytes for each in replicas) > event.room_bytes
+        for replica in replicas:
+            replica.reclaiming.advance_snapshot(self.now_ms, event.free_bytes or 0, is_wanted=is_wanted)
+            replica.reclaiming.advance_history(self.now_ms, is_wanted=bool(replica.shortage))
+        if self.objects is not None and event.room_bytes < 0:
+            self.objects.reclaim()
+
     def _on_snapshot_saved(self, event: SnapshotSaved) -> None:
         """Tell a replica that its snapshot is on disk."""
         if replica := self._replica(event.group):
@@ -507,6 +535,7 @@ class ReplicationEngine:
     def _on_snapshot_failed(self, event: SnapshotFailed) -> None:
         """Tell a replica that its snapshot could not be written."""
         if replica := self._replica(event.group):
+            replica.snapshots.on_measured(event.measured_bytes)
             replica.on_snapshot_failed(self._effects, is_export=event.is_export)
 
     def _on_store_changed(self, event: StoreChanged) -> None:

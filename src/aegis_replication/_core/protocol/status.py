@@ -143,6 +143,13 @@ class StatusReport(msgspec.Struct, frozen=True):
     explicit_settings: dict[str, Any] = {}  # those that the node was started with
     settings: dict[str, Any] = {}  # those in effect, and the timeouts
     warnings: list[str] = []  # of what will stop the node unless somebody acts
+    room_bytes: int | None = None  # for more data, on disk and in memory; negative if missing, None if unknown
+    shortage: str = ""  # what is missing while `room_bytes` is negative
+
+    @property
+    def why_full(self) -> str:
+        """Why the node has no room for more data; "" if it has."""
+        return self.shortage or self.disk.full
 
     @property
     def replicas(self) -> dict[GroupId, GroupStatus]:

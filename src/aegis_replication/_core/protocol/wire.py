@@ -26,6 +26,7 @@ from aegis_replication._core.consensus.messages import (
     ReadIndex,
     ReadIndexReply,
     RequestVote,
+    RoomReport,
     SnapshotReply,
     StateDigest,
     StateWanted,
@@ -39,6 +40,7 @@ from aegis_replication._core.consensus.peer_info import (
     OPENS_TUNNELS,
     READS_NAMED_ARGUMENTS,
     REPORTS_CONGESTION,
+    REPORTS_ROOM,
     TAKES_SNAPSHOTS,
     PeerInfo,
 )
@@ -64,7 +66,7 @@ class Gossip(msgspec.Struct, frozen=True, gc=False):
     body: bytes
 
 
-PeerMessage: TypeAlias = Gossip | Message | NodeMessage
+PeerMessage: TypeAlias = Gossip | Message | NodeMessage | RoomReport
 
 MAGIC: Final = b"AEGIS\r\n\x1a"  # line break and end of file: whatever alters text on its way damages them
 LENGTH: Final = Layout("<I")
@@ -83,6 +85,7 @@ STATE_WANTED, STATE_DIGEST = range(48, 50)
 GOSSIP: Final = 50
 CONGESTED: Final = 51  # empty: packets on this connection are slow, or are about to be
 BLOCKED: Final = 52
+ROOM: Final = 53
 HELLO: Final = 255
 
 REQUEST_NUMBERS: Final = frozenset((*range(16, 32), *range(64, 128))) - {PING}
@@ -170,6 +173,7 @@ FEATURES: Final = (
     | COMPARES_STATES
     | JOINS_RECORDS
     | REPORTS_CONGESTION
+    | REPORTS_ROOM
     | sum({kind.feature.bit for kind in REQUESTS.values() if kind.feature})
 )
 """The bits that this program sets in `Hello.features`."""
@@ -373,6 +377,7 @@ _SMALL_MESSAGES: dict[int, type] = {  # encoded as msgpack
     STATE_WANTED: StateWanted,
     STATE_DIGEST: StateDigest,
     BLOCKED: Blocked,
+    ROOM: RoomReport,
 }
 
 
@@ -541,7 +546,7 @@ UNCONFIRMED_MS: Final = 2**32 - 2  # the leader answers alone; earlier releases 
     NOT_AN_INTEGER,  # text
     REFUSED,  # text; beyond the session's window, wrong epoch, locked: had no effect and leaves no trace
     CHANGE_REFUSED,  # [error's name, text]; a membership change or leadership transfer is refused, perhaps temporarily
-    DISK_FULL,  # text; the leader's disk is full: had no effect
+    DISK_FULL,  # text; the leader's disk is full, or too few nodes have room: had no effect
     LIMIT_EXCEEDED,  # [what, its size, the limit, unit]; a key, value, batch or request is too large: had no effect
     MOVED,  # [the shard, if this node knows it]; the shard isn't here, or lags behind that generation: had no effect
     UNAUTHENTICATED,  # text; the cluster has users, and the caller is none of them: had no effect

@@ -69,6 +69,10 @@ class Leader(Protocol):
     programs: MemberPrograms
     now_ms: float
     wall_ms: int
+    shortage: str
+
+    def refuse_growth(self, caller: Caller) -> Reply:
+        """Return the refusal of a command that would add data during a `shortage`."""
 
     def admit(self, body: bytes, caller: Caller, replies: list[Reply], *, is_urgent: bool = False) -> None:
         """Queue a checked command for the log, or refuse it."""
@@ -225,7 +229,8 @@ class Calls:
             self._remember(call, None)
         else:
             try:
-                yield from self._run(call, message)
+                if refusal := (yield from self._run(call, message)):
+                    yield refusal
             except Unreadable as error:
                 raise InvalidCommand(f"{error}. Nothing was done") from None
 
@@ -236,8 +241,8 @@ class Calls:
             and self._sessions.would_run(call.session, call.sequence, call.floor)
         )
 
-    def _run(self, call: _Call, message: CallInstance) -> Generator[int, None, None]:
-        """Run a command, and log its effect. Raises InvalidCommand or Unreadable."""
+    def _run(self, call: _Call, message: CallInstance) -> Generator[int, None, Reply | None]:
+        """Run a command and log its effect, or return its refusal. Raises InvalidCommand or Unreadable."""
         leader, name = self._leader, message.class_name
         cls, table = self.instances.classes.get(name), self.instances.tables.get(name)
         if cls is None:
@@ -263,8 +268,12 @@ class Calls:
         if has_failed and base == ABSENT_TOKEN:  # the instance isn't created
             token, changes = ABSENT_TOKEN, list[Change]()
         else:
+            size_bytes = state.size_bytes
             for edit in edits:
                 state.edit(edit)
+            if leader.shortage and (base == ABSENT_TOKEN or state.size_bytes > size_bytes):
+                state.token, self._is_current = _NO_STATE, False
+                return leader.refuse_growth(call.caller)
             changes, draft.unlogged = [*draft.unlogged, *edits], []
         outcome = encode_query(result.detail if has_failed else result)
         # Deletions that are on their way may empty the table, which drops its meanings.
@@ -279,6 +288,7 @@ class Calls:
         else:
             self._intake.append(body, call.caller)
         self._remember(call, None if token == ABSENT_TOKEN else draft)
+        return None
 
     def _load(self, cls: InstanceClass, key: bytes, *, is_deleted: bool) -> Generator[int, None, Draft]:
         """Return a draft of an instance's applied state, or of an absent instance, in steps. Raises Unreadable."""

@@ -122,7 +122,8 @@ class Checkpoints(Snapshots):
         """Ask the host to write the requested export, or else a checkpoint, of the state after entry `applied`."""
         meta = self._take_meta(applied)
         if self._is_export_wanted:
-            effects.snapshot_requests.append(SaveSnapshot(self._group, meta, machine.freeze(), kind="export"))
+            request = SaveSnapshot(self._group, meta, machine.freeze(), kind="export", expected_bytes=self.state_bytes)
+            effects.snapshot_requests.append(request)
             self._exporting, self._is_export_wanted = meta, False
         elif (pieces := self._store.checkpoint(machine.freeze)) is not None:
             effects.snapshot_requests.append(SaveSnapshot(self._group, meta, pieces, kind="checkpoint"))

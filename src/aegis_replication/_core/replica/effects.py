@@ -23,6 +23,7 @@ class SaveSnapshot(msgspec.Struct, frozen=True):
     is_urgent: bool = False  # clients wait for it, so it doesn't queue behind the snapshots of other groups
     # With the disk store: a checkpoint, published once the store is flushed, or a full snapshot only for sending.
     kind: Literal["full", "checkpoint", "export"] = "full"
+    expected_bytes: int = 0  # the host writes nothing unless so much is free
 
 
 class ReadChunk(msgspec.Struct, frozen=True, gc=False):

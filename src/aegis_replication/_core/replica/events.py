@@ -88,6 +88,14 @@ class DiskSpaceChanged(_NodeWide, frozen=True, gc=False):
     why: str = ""  # what clients are told whose writes are refused
 
 
+class RoomMeasured(_NodeWide, frozen=True, gc=False):
+    """The host has measured how much more data this node has room for, on disk and in memory."""
+
+    room_bytes: int  # negative if so many are missing
+    why: str = ""  # then: what is missing, for clients
+    free_bytes: int | None = None  # on the volume of the snapshots; None if unknown
+
+
 class SnapshotSaved(msgspec.Struct, frozen=True, gc=False):
     """The host has completed a SaveSnapshot, and renamed the file to its final name."""
 
@@ -102,6 +110,7 @@ class SnapshotFailed(msgspec.Struct, frozen=True, gc=False):
 
     group: GroupId
     is_export: bool = False
+    measured_bytes: int | None = None  # the size of a snapshot that was only measured, because it might not have fitted
 
 
 class StoreChanged(_NodeWide, frozen=True, gc=False):
@@ -161,6 +170,7 @@ Event: TypeAlias = (
     | PeerConnected
     | LeavingSoon
     | DiskSpaceChanged
+    | RoomMeasured
     | SnapshotSaved
     | SnapshotFailed
     | StoreChanged

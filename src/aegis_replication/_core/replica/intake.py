@@ -39,6 +39,8 @@ class Intake:
         # What `size_bytes` may rise to. It is measured once a turn, when the first command comes.
         self._full_bytes = 0
         self.has_cached_capacity = False
+        # A lower limit on uncommitted bytes while room is scarce, so that no burst outruns its measurement.
+        self.pending_bytes_max: int | None = None
 
     def add(self, command: bytes, caller: Caller, applied: LogIndex) -> str:
         """Queue a command for the next entry and return "". If backpressure rejects it, return the reason.
@@ -103,6 +105,8 @@ class Intake:
         uncommitted = log.uncommitted_bytes + self.size_bytes
         unapplied = log.bytes_between(applied, log.committed)
         capacity = min(config.max_uncommitted_bytes - uncommitted, config.max_unapplied_bytes - unapplied)
+        if self.pending_bytes_max is not None:
+            capacity = min(capacity, self.pending_bytes_max - uncommitted)
         self._full_bytes, self.has_cached_capacity = self.size_bytes + capacity, True
         if size_bytes <= capacity or not (uncommitted or unapplied):
             return ""

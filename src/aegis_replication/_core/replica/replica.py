@@ -25,10 +25,12 @@ from aegis_replication._core.replica.comparison import DISK_STEP_COST, DigestRat
 from aegis_replication._core.replica.downtime import Downtime
 from aegis_replication._core.replica.effects import ConfigurationChanged, Effects
 from aegis_replication._core.replica.events import Requested, SnapshotSaved
+from aegis_replication._core.replica.growth import adds_data
 from aegis_replication._core.replica.intake import COMMAND_BYTES_MAX
 from aegis_replication._core.replica.key_services import KeyServices
 from aegis_replication._core.replica.lifting import lift_revision
 from aegis_replication._core.replica.reads import Reads
+from aegis_replication._core.replica.reclaiming import Reclaiming
 from aegis_replication._core.replica.restoring import MachineStart, restore_machine
 from aegis_replication._core.replica.services import Service
 from aegis_replication._core.replica.snapshot_flow import SnapshotFlow
@@ -116,6 +118,8 @@ class Replica:
         self.reads = Reads(self.raft, self.machine, spec.limits, self.store)
         # Why this node's disk takes no writes of clients; "" while it does.
         self.full = ""
+        # Why this group takes no more data, and what this node itself lacks; each "" while there is room.
+        self.shortage = self.own_shortage = ""
         if self.store is None:
             self.snapshots = Snapshots(group, self.raft, spec.recovered, spec.snapshot_bytes)
             command_limits, step_cost = spec.limits, 1
@@ -155,6 +159,7 @@ class Replica:
         elif (sole := user_machine_of(self.machine)) is not None:
             self.calls = Calls(self, sole.instances, command_limits, sole.kind)
             self.raft.switch_format_early()  # the first format would log calls, which needn't be deterministic
+        self.reclaiming = Reclaiming(self.snapshot_flow, self.key_services.ticker if self.key_services else None)
         # The service for each kind of request, in polling order.
         self._services: dict[int, Service] = {
             wire.BACKUP: self.backups,
@@ -262,6 +267,8 @@ class Replica:
         if self.full:
             self.proposals.refused += 1
             replies.append(self._disk_full_reply(caller))
+        elif self.shortage and adds_data(command.body):
+            replies.append(self.refuse_growth(caller))
         elif self.key_services is not None:
             self.key_services.admit(command, self.programs.complete(body), caller, replies)
         elif self.calls is not None and command.body is not None:
@@ -353,11 +360,17 @@ class Replica:
         if self.snapshots.applied_bytes:
             self.snapshot_flow.save(effects)
 
+    def refuse_growth(self, caller: Caller) -> Reply:
+        """Count a command that would add data, and reply that the group has no room for it."""
+        self.proposals.refused += 1
+        what = f"{self.shortage}; writes then resume automatically, and reads and deletes are still served"
+        return reply_with(caller, wire.DISK_FULL, what)
+
     def _disk_full_reply(self, caller: Caller) -> Reply:
         """Reply that this node's disk is full."""
         what = (
-            f"node {self.node} doesn't accept writes: {self.full}; writes then resume automatically, and reads are "
-            "still served"
+            f"node {self.node} doesn't accept writes: {self.own_shortage or self.full}; writes then resume "
+            "automatically, and reads are still served"
         )
         return reply_with(caller, wire.DISK_FULL, what)
 

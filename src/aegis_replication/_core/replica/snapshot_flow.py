@@ -81,13 +81,16 @@ class SnapshotFlow:
         On a busy follower, the queue of committed entries may never run empty. So if entries wait, the snapshot is
         planned for the current end of the queue.
         """
-        sending = self.sending
-        is_sending = bool(sending.transfers) and sending.has_progressed(now_ms - self._stall_timeout_ms)
+        is_sending = bool(self.sending.transfers) and self.is_sending(now_ms)
         snapshots = self.snapshots
         if snapshots.is_due(is_sending=is_sending):
             if snapshots.planned is None or snapshots.planned.index < self._commands.applied:
                 snapshots.planned = self._raft.snapshot_meta()
             self.save(effects)
+
+    def is_sending(self, now_ms: float) -> bool:
+        """Return whether a transfer to a follower is making progress."""
+        return self.sending.has_progressed(now_ms - self._stall_timeout_ms)
 
     @property
     def _is_blocked(self) -> bool:

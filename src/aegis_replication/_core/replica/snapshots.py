@@ -46,11 +46,36 @@ class Snapshots:
         self.last_logged_call: LogIndex = 0
         # No entry up to this one is kept for followers once a snapshot covers it.
         self._unwanted: LogIndex = 0
+        # The index and the size of a snapshot after `newest` that the host has only measured, for lack of space.
+        self.refused: tuple[LogIndex, int] | None = None
+
+    @property
+    def file_bytes(self) -> int:
+        """The size of the newest snapshot's file."""
+        return self.size_bytes or self._initial_bytes
+
+    @property
+    def unsaved_bytes(self) -> int:
+        """The size of the entries after the newest snapshot."""
+        return self._bytes_after(self.newest.index if self.newest else 0)
+
+    @property
+    def next_bytes(self) -> int:
+        """An estimate of the next snapshot's size, which assumes that all later entries have added data."""
+        if self.refused is None:
+            return self.file_bytes + self.unsaved_bytes
+        index, size_bytes = self.refused
+        return size_bytes + self._bytes_after(index)
+
+    def _bytes_after(self, index: LogIndex) -> int:
+        """Return the size of the log's entries after `index`."""
+        log = self._raft.log
+        return log.bytes_between(min(max(log.base.index, index), log.last_index), log.last_index)
 
     @property
     def state_bytes(self) -> int:
         """The size of the state on disk, without the log."""
-        return self.size_bytes or self._initial_bytes
+        return self.file_bytes
 
     @property
     def is_saving(self) -> bool:
@@ -84,7 +109,12 @@ class Snapshots:
         """Discard the log up to `index` if the newest snapshot covers it. Otherwise make a snapshot due."""
         if self.newest is not None and self.newest.index >= index:
             self._raft.on_snapshot_saved(self.newest, index + 1)
-        elif 0 < index <= self._raft.log.committed and not (self.is_saving or self.request_checkpoint()):
+        elif 0 < index <= self._raft.log.committed and not self.is_saving:
+            self.make_due()
+
+    def make_due(self) -> None:
+        """Make a snapshot or a checkpoint due, even if no further entry is applied."""
+        if not self.request_checkpoint():
             self.needs_checkpoint = True
 
     def find_logged_calls(self) -> None:
@@ -156,7 +186,9 @@ class Snapshots:
         self.applied_commands = self.applied_bytes = 0
         if isinstance(machine, DurableMachine):
             machine.sync(self.saving.id)  # durable before the entries that it came from are deleted
-        effects.snapshot_requests.append(SaveSnapshot(self._group, self.saving, machine.freeze()))
+        expected_bytes = self.next_bytes - self._bytes_after(applied)
+        request = SaveSnapshot(self._group, self.saving, machine.freeze(), expected_bytes=expected_bytes)
+        effects.snapshot_requests.append(request)
 
     def save_first(self, meta: SnapshotMeta, pieces: Iterator[bytes], effects: Effects) -> None:
         """Ask the host to write the pieces that a split has produced as the first snapshot of an empty replica."""
@@ -187,6 +219,11 @@ class Snapshots:
         if self.newest == meta:
             self.newest = None
 
+    def on_measured(self, size_bytes: int | None) -> None:
+        """Record the size of the snapshot that is being saved, if the host has measured it instead of writing it."""
+        if self.saving is not None and not self.is_state_on_disk:
+            self.refused = None if size_bytes is None else (self.saving.index, size_bytes)
+
     def on_failed(self, *, is_export: bool = False) -> None:
         """Drop a snapshot that the host could not write. The next one is due after another full interval."""
         self.saving, self._has_tried = None, True
@@ -196,6 +233,7 @@ class Snapshots:
         """Note a leader's snapshot that has replaced this replica's state and log."""
         self.newest, self.size_bytes, self.planned, self._has_tried = meta, size_bytes, None, True
         self.applied_commands = self.applied_bytes = 0
+        self.refused = None
 
     def on_stored(self, meta: SnapshotMeta, size_bytes: int) -> None:
         """Record a leader's snapshot that wasn't loaded, because the replica caught up from the log meanwhile.
@@ -209,6 +247,7 @@ class Snapshots:
     def _adopt(self, meta: SnapshotMeta, size_bytes: int) -> None:
         """Make `meta` the newest snapshot, and let Raft compact the log before it."""
         self.newest, self.size_bytes, self.planned, self._has_tried = meta, size_bytes, None, True
+        self.refused = None
         self._raft.on_snapshot_saved(meta, max(self._first_to_keep(meta.index), self._unwanted + 1))
 
     def _first_to_keep(self, index: LogIndex) -> LogIndex:

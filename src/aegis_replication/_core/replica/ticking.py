@@ -1,4 +1,4 @@
-"""The commands that a leader logs for coordination: Track at the first use, and Tick when something is due."""
+"""The commands that a leader logs for coordination: Track at the first use, Tick when due, and Compact for room."""
 
 from math import inf
 from typing import Final, Protocol
@@ -16,7 +16,15 @@ from aegis_replication._core.transactions.reservations import Leader
 from aegis_replication.state_machine._coordination.state import TrackedState
 from aegis_replication.state_machine.base import Failure, Machine
 from aegis_replication.state_machine.commands import NO_SESSION, encode_command
-from aegis_replication.state_machine.coordination import HISTORY_BYTES, SHARD_HISTORY_BYTES, Grant, Renew, Tick, Track
+from aegis_replication.state_machine.coordination import (
+    HISTORY_BYTES,
+    SHARD_HISTORY_BYTES,
+    Compact,
+    Grant,
+    Renew,
+    Tick,
+    Track,
+)
 from aegis_replication.state_machine.key_value import KeyValueMachine, make_history_id
 from aegis_replication.state_machine.message import Message
 
@@ -97,6 +105,21 @@ class Ticker:
         if replica.full:
             return Failure(wire.DISK_FULL, f"node {replica.node} can't begin to track changes: {replica.full}")
         return None if self.pending else self._queue(track)
+
+    @property
+    def history_bytes(self) -> int:
+        """The size of the history."""
+        return 0 if self._machine.tracked is None else self._machine.tracked.history.size_bytes
+
+    @property
+    def revision(self) -> int:
+        """The machine's current revision."""
+        return self._machine.revision
+
+    def compact(self, revision: int) -> None:
+        """Queue a Compact if this replica leads and takes writes."""
+        if not (self._is_replaying or self.is_paused):
+            self._queue(Compact(revision))
 
     def read_clock(self) -> LeaseClock | None:
         """Return the up-to-date lease clock. Return None unless the replica leads and has applied all earlier terms."""
@@ -192,7 +215,7 @@ class Ticker:
             clock.on_tick()
         return None
 
-    def _queue(self, command: Track | Tick) -> Failure | None:
+    def _queue(self, command: Track | Tick | Compact) -> Failure | None:
         """Add an own command to the intake. Return a Failure if even the reserve is used up."""
         replica, body = self._replica, encode_command(NO_SESSION, 0, 0, command)
         if reason := replica.intake.add_reserved(body, self._caller, replica.applied):

@@ -8,7 +8,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from aegis_replication._base.ids import CATALOG_GROUP, GroupId, NodeId
-from aegis_replication._core.consensus.messages import TimeoutNow
+from aegis_replication._core.consensus.messages import RoomReport, TimeoutNow
 from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.engine.engine import ReplicationEngine
 from aegis_replication._core.protocol import wire
@@ -313,6 +313,8 @@ class ShardedEngine(ReplicationEngine):
             self.manager.on_report(source, message)
         elif isinstance(message, Settle):
             self._resolver.on_message(event.group, message, self._effects)
+        elif isinstance(message, RoomReport):
+            self._on_room_report(source, message)
         elif replica is None or (replica is not self.home and self._is_other_directory(source, replica)):
             return
         elif isinstance(message, PrepareSplit):

@@ -49,6 +49,7 @@ from aegis_replication._server.node.guard import Guard
 from aegis_replication._server.node.notifications import STAYS_UNSHARDED_TEXT, CatalogNotifications, Notifications
 from aegis_replication._server.node.overdue_work import OverdueWork
 from aegis_replication._server.node.probes import NOT_RUNNING, Checks, Phase, Readiness, liveness_checks, replica_status
+from aegis_replication._server.node.room_watch import RoomWatch
 from aegis_replication._server.node.settings import NodeSettings
 from aegis_replication._server.node.startup import (
     NodeOptions,
@@ -131,6 +132,7 @@ class Node:
         self._driver: TurnDriver
         self.timer: TurnTimer  # wakes this node while it is idle
         self._snapshot_work: SnapshotWork
+        self.room: RoomWatch
         self._backup_work: BackupWork
         self._started_at = 0.0  # on the node's clock, in seconds
         self._failure_future: asyncio.Future[BaseException]  # the reason, as soon as the node has to stop by itself
@@ -185,6 +187,14 @@ class Node:
         self._backup_work = BackupWork(
             self.storage, self._loop, self._snapshot_work.sendable_snapshots, clock=now_seconds
         )
+        self.room = RoomWatch(
+            self.storage,
+            self._snapshot_work,
+            lambda: self.engine,
+            self._driver.queue_event,
+            memory_bytes=self.options.memory_bytes,
+            container=self.options.container,
+        )
         self._phase = Phase.READING
         with ThreadPool(1, "aegis-recovery") as reader:  # nobody else uses the storage until it is done
             recovered = await run_in_thread(self.storage.recover, pool=reader)
@@ -214,6 +224,7 @@ class Node:
         self._phase = Phase.RUNNING
         self._schedule_directory_check()
         self.early_warnings.start()
+        self.room.measure()
         if state is not None:
             self._snapshot_work.use_store(state, self._driver.on_store_changed, self.abort, StoreDelays())
         try:
@@ -246,6 +257,7 @@ class Node:
             notifications=self.notifications,
             log_work=self._driver.log_work,
             snapshot_work=self._snapshot_work,
+            room_watch=self.room,
         )
 
     def _become_sharded(self, groups: Groups) -> None:
@@ -309,6 +321,7 @@ class Node:
         """Close all components, each before those that it depends on."""
         self._driver.timer.cancel()
         self.early_warnings.stop()
+        self.room.stop()
         if self._directory_timer is not None:
             self._directory_timer.cancel()
         self._transfers_ended.set()  # the node stops, so `drain` must not wait for its transfers
@@ -683,6 +696,8 @@ class Node:
             addresses=dict(sorted(engine.addresses.items())),
             groups={str(group): replica_status(replica) for group, replica in engine.replicas.items()},
             disk=self.storage.stats(),
+            room_bytes=self.room.room_bytes,
+            shortage=self.room.shortage,
             cluster=options.cluster,
             uptime_s=uptime_s,
             loop=type(self._loop).__module__.partition(".")[0],

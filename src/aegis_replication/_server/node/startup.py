@@ -22,6 +22,7 @@ from aegis_replication._core.replica.spec import GroupSpec
 from aegis_replication._core.sharding.catalog_machine import catalog_machine, shard_machine
 from aegis_replication._core.sharding.engine import ShardedEngine
 from aegis_replication._core.sharding.specs import ShardOptions
+from aegis_replication._server.observability.memory_limit import MemoryLimit
 from aegis_replication.config.sharding import ShardSettings
 from aegis_replication.errors import ConfigError
 from aegis_replication.log import NOTHING, HardState, RecoveredGroup
@@ -52,6 +53,8 @@ class NodeOptions(msgspec.Struct, frozen=True, kw_only=True):
     rescue_digest: bytes = b""  # of a token that this node takes for an admin's, whatever the access rules say
     shards: ShardSettings = ShardSettings()
     store: StoreKind = "auto"
+    memory_bytes: int = 0  # the memory that this process may use; 0: no limit of its own
+    container: MemoryLimit | None = None  # the limit of its cgroups, if the node is to stay below that
 
 
 def check_store(store: str, machines: Iterable[Machine], *, has_directory: bool) -> None:

@@ -13,6 +13,7 @@ from aegis_replication._server.node.audit import Audit
 from aegis_replication._server.node.client_ports import reply_all
 from aegis_replication._server.node.clock_file import save_downtime
 from aegis_replication._server.node.notifications import Notifications
+from aegis_replication._server.node.room_watch import RoomWatch
 from aegis_replication._server.runtime.log_work import LogWork
 from aegis_replication._server.runtime.snapshot_work import SnapshotWork
 from aegis_replication.log import LogWrite
@@ -34,11 +35,12 @@ class TurnHost:
         notifications: Notifications,
         log_work: LogWork,
         snapshot_work: SnapshotWork,
+        room_watch: RoomWatch,
     ) -> None:
         self._engine, self._peers, self._client_ports, self._notifications = engine, peers, client_ports, notifications
         self._storage = storage
         self._audit = audit
-        self._log_work, self._snapshot_work = log_work, snapshot_work
+        self._log_work, self._snapshot_work, self._room_watch = log_work, snapshot_work, room_watch
         self._report_origin()
 
     def _report_origin(self) -> None:
@@ -99,4 +101,6 @@ class TurnHost:
         for write in writes:
             for entry in write.entries:
                 self._notifications.written_bytes += len(entry.frame)
+        if self._notifications.written_bytes >= self._room_watch.due_bytes:
+            self._room_watch.measure_soon(self._notifications.written_bytes)
         return self._log_work.write(writes)

@@ -154,7 +154,7 @@ def _node_problems(nodes: list[SurveyedNode], is_sharded: bool, leader: str | No
         Problem(f"{node.name}: {text}", rejoin_remedies(node.name)) for node in nodes if (text := node.report.founding)
     )
     yield from (Problem(f"{node.name}: {text}") for node in nodes if (text := describe_repairs(node.report)))
-    yield from (Problem(f"{node.name}: {text}", (FREE_SPACE,)) for node in nodes if (text := node.report.disk.full))
+    yield from (Problem(f"{node.name}: {text}", (FREE_SPACE,)) for node in nodes if (text := node.report.why_full))
     divergences = dict.fromkeys(describe_divergence(node.report) for node in nodes)
     yield from (Problem(text, rejoin_remedies()) for text in divergences if text)
 

@@ -29,7 +29,7 @@ CHECK_ROUTE: Final = Remedy(
     "aegis status --endpoints HOST:PORT",
 )
 RECOVER: Final = Remedy("If a majority is lost permanently, inspect the survivors", "aegis cluster recover DIR")
-FREE_SPACE: Final = Remedy("Free space on the node's disk; writes then resume", "df -h DIR")
+FREE_SPACE: Final = Remedy("Delete data, or give the node what it lacks; writes then resume", "df -h DIR")
 
 
 def silent_member_remedies(node: NodeId, *, is_sharded: bool, has_leader: bool = True) -> tuple[Remedy, ...]:

@@ -28,7 +28,7 @@ def single_node_summary(report: StatusReport, overview: ShardOverview | None = N
 
 def own_problems(report: StatusReport, overview: ShardOverview | None) -> list[str]:
     """Return the problems that one node knows of."""
-    problems = [f"{report.node}: {text}" for text in (report.founding, report.disk.full) if text]
+    problems = [f"{report.node}: {text}" for text in (report.founding, report.why_full) if text]
     problems += _replica_texts(report, lambda group: group.states_differ)
     if not report.home.leader:
         refusals = report.refused_by.items()
@@ -74,7 +74,8 @@ def node_row(node: SurveyedNode, leader_last_index: LogIndex | None = None) -> d
         "flushes": disk and disk.flushes,
         "live_bytes": disk and disk.live_bytes,
         "allocated_bytes": disk and disk.allocated_bytes,
-        "disk_full": report.disk.full,
+        "disk_full": report.why_full,
+        "room_bytes": report.room_bytes,
         "filesystem": disk and disk.filesystem,
         "loop": report.loop,
         "settings": report.settings,

@@ -37,6 +37,7 @@ from aegis_replication._server.runtime.store_work import StoreDelays, StoreWork
 from aegis_replication.errors import CorruptRecord, DiskFailed, DiskFull, StorageError
 from aegis_replication.storage._disk_store.node_state import DiskState
 from aegis_replication.storage.base import Storage
+from aegis_replication.storage.directory import DirectoryStorage
 from aegis_replication.storage.snapshot_writing import FileSnapshotWriter
 from aegis_replication.storage.snapshots import FileSnapshots
 
@@ -96,6 +97,7 @@ class SnapshotWork:
         self._disk_threads = ThreadPool(_DISK_THREADS, "aegis-snapshot")
         self._row_threads = ThreadPool(_ROW_THREADS, "aegis-rows")
         self._store_work: StoreWork | None = None
+        self.unfinished_bytes = 0  # of the files that `save` is writing
 
     def use_store(
         self,
@@ -170,12 +172,25 @@ class SnapshotWork:
             self._store_work.on_saved(request)
         self._on_result(result)
 
+    def free_bytes(self) -> int | None:
+        """Return the free space on the volume of the snapshots; None if it is unknown."""
+        if not isinstance(self._storage, DirectoryStorage):
+            return None
+        free_bytes, size_bytes = self._storage.files.space(self._storage.path)
+        return free_bytes if size_bytes else None
+
     async def save(self, request: SaveSnapshot) -> SnapshotSaved | SnapshotFailed:
         """Write the pieces of a state between turns, flush them a few at a time, and return the outcome."""
         writer: FileSnapshotWriter | None = None
         unflushed, began_at, factor = 0, self._now(), _URGENT_FACTOR if request.is_urgent else 1
         store_work, is_export = self._store_work if request.kind != "full" else None, request.kind == "export"
+        written_bytes, measured_bytes = 0, None
         try:
+            if (free_bytes := self.free_bytes()) is not None and request.expected_bytes > free_bytes:
+                # The estimate ignores deletes. With the true size, the engine knows when to ask again.
+                measured_bytes = None if is_export else await _measure(request.pieces)
+                size_bytes = measured_bytes or request.expected_bytes
+                raise DiskFull(f"it may not fit: it takes about {size_bytes:,} bytes, and {free_bytes:,} are free")
             if store_work is None:
                 writer = self._storage.snapshots.create(request.group, request.meta)
             else:
@@ -183,6 +198,8 @@ class SnapshotWork:
             for count, piece in enumerate(request.pieces, 1):
                 writer.write(piece)
                 unflushed += len(piece)
+                written_bytes += len(piece)
+                self.unfinished_bytes += len(piece)
                 if unflushed >= self._unflushed_bytes_max * factor:
                     unflushed = 0
                     await self._in_thread(writer.flush, request.is_urgent)
@@ -199,7 +216,9 @@ class SnapshotWork:
             report_to_program(error, f"node {self._node} could not save a snapshot")
             if writer is not None:
                 writer.abort()
-            return SnapshotFailed(request.group, is_export)
+            return SnapshotFailed(request.group, is_export, measured_bytes=measured_bytes)
+        finally:
+            self.unfinished_bytes -= written_bytes
         self._observer.on_snapshot_saved(request, size_bytes, self._now() - began_at)
         return SnapshotSaved(request.group, request.meta, size_bytes, is_export)
 
@@ -331,6 +350,15 @@ class SnapshotWork:
         # The caller closes the storage next.
         for threads in (self._disk_threads, self._row_threads):
             await run_in_thread(threads.shutdown)
+
+
+async def _measure(pieces: Iterable[bytes]) -> int:
+    """Return the size of a snapshot's pieces, taking one in each iteration of the event loop."""
+    size_bytes = 0
+    for piece in pieces:
+        size_bytes += len(piece)
+        await asyncio.sleep(0)
+    return size_bytes
 
 
 async def _run_between_turns(steps: Iterable[None]) -> None:

@@ -5,7 +5,7 @@ from typing import Any
 
 from aegis_replication._base.ids import CATALOG_GROUP, GroupId, LogIndex, NodeId
 from aegis_replication._core.consensus import invariants
-from aegis_replication._core.consensus.messages import StateDigest
+from aegis_replication._core.consensus.messages import RoomReport, StateDigest
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.wire import Gossip
 from aegis_replication._core.replica.effects import Effects
@@ -106,7 +106,7 @@ class InvariantChecker:
         """Check effects that are about to be carried out."""
         node, agreement, durability = host.node, self.agreement, self.durability
         for target, group, message in effects.messages:
-            if isinstance(message, Gossip | NodeMessage):
+            if isinstance(message, Gossip | NodeMessage | RoomReport):
                 continue
             durability.on_sent(node, group, target, message)
             agreement[group].on_sent(node, target, message)

@@ -136,7 +136,7 @@ class Clients:
             yield piece.size_bytes // BYTES_PER_COST
             return Answer(piece)
         if isinstance(request, Import):
-            self._check_writable()
+            self._check_writable(adds_data=True)
             yield from self.transfers.take(request, now_ms)
             return Answer()
         self._leaving_until_ms = now_ms + LEAVE_MS
@@ -177,7 +177,7 @@ class Clients:
         try:
             check_name(update.name)
             self._check_not_behind_client(update)
-            self._check_writable()
+            self._check_writable(adds_data=call.method != methods.DELETE and call.can_grow(update.kind))
             change = yield from store.update(update.name, update.kind, call, home.wall_ms)
         except AegisError as error:
             return _refusal(error)
@@ -207,11 +207,11 @@ class Clients:
         if self.home.node not in self.home.raft.configuration.members:
             raise Unavailable(f"node {self.home.node} is not a member of the cluster: use another node")
 
-    def _check_writable(self) -> None:
+    def _check_writable(self, *, adds_data: bool) -> None:
         """Raise DiskFull, or Unavailable if the node's changes might never reach the cluster."""
         home = self.home
-        if home.full:
-            raise DiskFull(f"node {home.node} doesn't accept updates: {home.full}")
+        if home.full or (adds_data and home.own_shortage):
+            raise DiskFull(f"node {home.node} doesn't accept updates: {home.own_shortage or home.full}")
         if why := "it is being removed" if home.now_ms < self._leaving_until_ms else self.departure():
             raise Unavailable(f"node {home.node} doesn't accept updates: {why}. Use another node")
 

@@ -51,6 +51,7 @@ class ObjectLog:
         self._logged_bytes = 0  # since the last snapshot was begun
         self._snapshot_bytes = 0
         self._is_saving = False
+        self.is_room_missing = False  # set when an early snapshot is wanted, until one begins
         self._has_tried = False  # whether this process has saved a snapshot, or has failed to
         self._saved_snapshot: SnapshotMeta | None = None  # on the disk, and not named in the log yet
         self.sent_bytes = 0  # of the messages to all peers
@@ -141,9 +142,14 @@ class ObjectLog:
 
     @property
     def is_snapshot_due(self) -> bool:
-        """Whether the log has grown by more than the size of a snapshot."""
+        """Whether the log has grown by more than the size of a snapshot, or at all while room is missing."""
         least_bytes = max(self._store.limits.snapshot_log_bytes, self._snapshot_bytes)
-        return self._logged_bytes >= least_bytes and not self._is_saving
+        return self._logged_bytes >= (1 if self.is_room_missing else least_bytes) and not self._is_saving
+
+    @property
+    def next_bytes(self) -> int:
+        """An estimate of the next snapshot's size, which assumes that all later entries have added data."""
+        return self._snapshot_bytes + self._logged_bytes
 
     @property
     def is_saving_overdue(self) -> bool:
@@ -152,7 +158,7 @@ class ObjectLog:
 
     def save(self) -> None:
         """Take a snapshot that ends with the next entry. The store must not change before the next `write`."""
-        self._is_saving, self._logged_bytes = True, 0
+        self._is_saving, self._logged_bytes, self.is_room_missing = True, 0, False
         meta = snapshot_meta(self._node, self._index + 1)
         pieces = chain((SNAPSHOT_HEAD,), map(_encode, self._store.freeze({})))
         self._next_effects.snapshot_requests.append(SaveSnapshot(OWN_GROUP, meta, pieces))

@@ -23,6 +23,7 @@ from aegis_replication._core.replica.events import Event, Persisted, Received, R
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication.log import FORMAT_COORDINATION, RecoveredGroup
 
+_RECLAIM_PAUSE_MS: Final = 3_000.0
 _JOB_BYTES: Final = 512  # what a queued request or message counts for, beside its body
 _LONG_STEP_COST: Final = 256  # no further step follows such a one in the same turn
 _WARNING_PAUSE_MS: Final = 60_000.0
@@ -52,6 +53,7 @@ class ObjectService:
         self._clients = Clients(home, self.store, self.log, self.gossip, self._waits, random, departure)
         self._jobs: deque[tuple[Work, int]] = deque()  # each with its bytes; only the first may have begun
         self._queued_bytes = 0
+        self._next_reclaim_ms = 0.0
         self._has_new_event = False  # whether an event has come since the last `collect`
         self._has_used_turn = False
         self.is_loading = False
@@ -121,6 +123,13 @@ class ObjectService:
     def _may_gossip(self) -> bool:
         """Whether gossip may be sent: the store is consistent, and the disk keeps up."""
         return self.store.is_whole and not self.is_loading and self.log.has_capacity
+
+    def reclaim(self) -> None:
+        """Take an early snapshot, which gives back the room of removed data, unless the last one is recent."""
+        if self._home.now_ms >= self._next_reclaim_ms:
+            self._next_reclaim_ms = self._home.now_ms + _RECLAIM_PAUSE_MS
+            self.log.is_room_missing = self._has_new_event = True
+            self._jobs.append(((cost for cost in ()), 0))  # a snapshot begins only at the end of a job
 
     def collect(self, effects: Effects) -> None:
         """Do the work that is ready, and add its effects to `effects`."""

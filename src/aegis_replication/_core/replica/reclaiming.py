@@ -1,0 +1,46 @@
+"""How a replica gives back room while that is scarce: by early snapshots, and by compacting its history."""
+
+from typing import Final
+
+from aegis_replication._core.replica.snapshot_flow import SnapshotFlow
+from aegis_replication._core.replica.ticking import Ticker
+
+_PAUSE_MS: Final = 250.0  # the least time from the end of a snapshot to the next early one
+_PAUSE_FACTOR: Final = 3  # the same, relative to the snapshot's duration
+_HISTORY_AGE_MS: Final = 3_000.0  # so long, watchers have to read a change before it is compacted
+_HISTORY_BYTES_MIN: Final = 256 * 1024  # a shorter history isn't worth the errors of its readers
+
+
+class Reclaiming:
+    """The steps of one replica towards more room. The engine calls them after each measurement that calls for it."""
+
+    def __init__(self, flow: SnapshotFlow, ticker: Ticker | None) -> None:
+        self._flow, self._ticker = flow, ticker
+        self._requested_ms: float | None = None  # of the early snapshot in progress
+        self._next_snapshot_ms = 0.0
+        self._aging: tuple[int, float] | None = None  # a revision, and when it was current
+
+    def advance_snapshot(self, now_ms: float, free_bytes: int, *, is_wanted: bool) -> None:
+        """If `is_wanted`, request a snapshot that frees the log and the deleted data, unless a pause is running."""
+        snapshots = self._flow.snapshots
+        if self._flow.is_saving_or_requested:
+            return
+        if self._requested_ms is not None:
+            self._next_snapshot_ms = now_ms + max(_PAUSE_MS, _PAUSE_FACTOR * (now_ms - self._requested_ms))
+            self._requested_ms = None
+        fits_now = snapshots.refused is not None and snapshots.next_bytes <= free_bytes
+        is_useful = is_wanted and (snapshots.applied_bytes or fits_now)
+        if is_useful and now_ms >= self._next_snapshot_ms and not self._flow.is_sending(now_ms):
+            self._requested_ms = now_ms
+            snapshots.make_due()
+
+    def advance_history(self, now_ms: float, *, is_wanted: bool) -> None:
+        """If `is_wanted`, have a leader compact the history, which holds deleted values, up to a recent revision."""
+        ticker = self._ticker
+        if ticker is None or not is_wanted or ticker.history_bytes < _HISTORY_BYTES_MIN:
+            self._aging = None
+        elif self._aging is None:
+            self._aging = ticker.revision, now_ms
+        elif now_ms - self._aging[1] >= _HISTORY_AGE_MS:
+            ticker.compact(self._aging[0])
+            self._aging = None

@@ -1,0 +1,174 @@
+"""Measuring a node's room on its volumes and in its memory, every second and after each share of it is written."""
+
+import asyncio
+import logging
+import math
+import os
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from typing import Final
+
+from aegis_replication._core.engine.engine import ReplicationEngine
+from aegis_replication._core.engine.room import PLENTY_BYTES
+from aegis_replication._core.replica.events import RoomMeasured
+from aegis_replication._server.node.room_budget import (
+    MIB,
+    Holdings,
+    MemoryBudget,
+    holdings_of,
+    store_need,
+    with_log_reserve,
+)
+from aegis_replication._server.observability import process_memory
+from aegis_replication._server.observability.memory_limit import MemoryLimit, MemoryUse
+from aegis_replication._server.runtime.snapshot_work import SnapshotWork
+from aegis_replication.errors import readable
+from aegis_replication.storage.base import Storage
+from aegis_replication.storage.directory import DirectoryStorage
+
+log = logging.getLogger("aegis.node")
+
+_PERIOD_SECONDS: Final = 1.0
+_SHORT_PERIOD_SECONDS: Final = 0.25  # while room is missing, so that writes resume soon
+_STEP_DIVISOR: Final = 32  # small keys take over ten times their size in memory
+_STEP_BYTES_MIN: Final = 32 * 1024
+_STORE_RECOVERY_BYTES: Final = 150 * MIB  # after a failed write, RocksDB waits for the size of its write buffers
+_INODES_MIN: Final = 4
+_WARNING_GAP_SECONDS: Final = 60.0  # near the limit, room comes and goes with each snapshot
+
+
+class RoomWatch:
+    """Measures the room of one node, and passes it to `on_measured` while any node's room is scarce.
+
+    `memory_bytes` is a limit for this process, or 0. It applies in addition to that of `container`.
+    """
+
+    def __init__(
+        self,
+        storage: Storage,
+        snapshot_work: SnapshotWork,
+        engine: Callable[[], ReplicationEngine],
+        on_measured: Callable[[RoomMeasured], None],
+        *,
+        memory_bytes: int,
+        container: MemoryLimit | None,
+    ) -> None:
+        self._storage, self._snapshot_work = storage, snapshot_work
+        self._engine, self._on_measured = engine, on_measured
+        self._memory_bytes, self._container = memory_bytes, container
+        self._process_budget, self._container_budget = MemoryBudget(), MemoryBudget()
+        self._held_bytes = 0  # the peak since freed memory was last released
+        self._timer: asyncio.Handle | None = None
+        self._next_warning_at = -math.inf
+        self.room_bytes: int | None = None  # None: neither a volume nor a memory limit is known
+        self.shortage = ""  # what is missing; "" while there is room
+        # When the total that the host has written to the log reaches `due_bytes`, it calls `measure_soon`.
+        self._written_bytes = self.due_bytes = 0
+
+    def measure(self) -> None:
+        """Measure now, and then periodically until `stop`."""
+        loop, engine = asyncio.get_running_loop(), self._engine()
+        holdings = holdings_of(engine)
+        rooms = [*self._disk_rooms(holdings), *self._memory_rooms(holdings)]
+        self.room_bytes, why = min(rooms) if rooms else (None, "")
+        room_bytes = PLENTY_BYTES if self.room_bytes is None else self.room_bytes
+        self.shortage = why if room_bytes < 0 else ""
+        if self.shortage and loop.time() >= self._next_warning_at:
+            self._next_warning_at = loop.time() + _WARNING_GAP_SECONDS
+            log.warning("node=%s: no room for more data: %s", engine.node, why)
+        least_bytes = min(room_bytes, engine.rooms.least_bytes)
+        if least_bytes < PLENTY_BYTES:
+            free_bytes = self._snapshot_work.free_bytes()
+            self._on_measured(RoomMeasured(room_bytes, self.shortage, free_bytes))
+        self.due_bytes = self._written_bytes + max(min(room_bytes, PLENTY_BYTES) // _STEP_DIVISOR, _STEP_BYTES_MIN)
+        self._timer = loop.call_later(_SHORT_PERIOD_SECONDS if least_bytes < 0 else _PERIOD_SECONDS, self.measure)
+
+    def measure_soon(self, written_bytes: int) -> None:
+        """Measure after the current turn, in which the log's total has reached `written_bytes`."""
+        self._written_bytes = written_bytes
+        if self._timer is not None:
+            self.stop()
+            self._timer = asyncio.get_running_loop().call_soon(self.measure)
+
+    def stop(self) -> None:
+        """Stop measuring."""
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = None
+
+    def _disk_rooms(self, holdings: Holdings) -> Iterator[tuple[int, str]]:
+        """Yield the room on each volume, with the text for its lack. Files that are being written count as free."""
+        storage = self._storage
+        if not isinstance(storage, DirectoryStorage):
+            return
+        # By path: the bytes that must be free, and the bytes of unfinished files.
+        needs = {storage.path: (holdings.snapshot_bytes, self._snapshot_work.unfinished_bytes)}
+        if storage.state is not None:
+            store = storage.state.engine
+            need = store_need(store.size_bytes, holdings.unsaved_bytes)
+            is_tight = storage.files.space(store.path)[0] < need + PLENTY_BYTES  # listing the files takes time
+            unfinished = _unlisted_table_bytes(store.path, store.size_bytes) if is_tight else 0
+            if store.full:
+                need, unfinished = max(need, _STORE_RECOVERY_BYTES), 0
+            path = storage.path if _is_same_volume(store.path, storage.path) else store.path
+            before = needs.get(path, (0, 0))
+            needs[path] = before[0] + need, before[1] + unfinished
+        for path, (need, unfinished) in needs.items():
+            free_bytes, size_bytes = storage.files.space(path)
+            if not size_bytes:
+                continue
+            if storage.room_bytes is not None and _lacks_inodes(path):
+                yield -1, readable(f"{path}: the disk is full: its file system has no free inodes: delete files")
+                continue
+            lacked_by_log = storage.missing_log_bytes if path == storage.path else 0
+            room = free_bytes + min(unfinished, need) - with_log_reserve(need) - lacked_by_log
+            yield room, readable(f"{path}: the disk is full: free {_missing_mib(room)} MiB or more, or delete data")
+
+    def _memory_rooms(self, holdings: Holdings) -> Iterator[tuple[int, str]]:
+        """Yield the room under each memory limit, with the text for its lack."""
+        held_bytes = holdings.memory_bytes
+        if self.shortage and held_bytes < self._held_bytes - MIB:
+            process_memory.release_freed()
+            self._held_bytes = 0
+        self._held_bytes = max(self._held_bytes, held_bytes)
+        # Without a directory, the next snapshot is written to memory.
+        need = 0 if isinstance(self._storage, DirectoryStorage) else holdings.snapshot_bytes
+        own = MemoryUse(process_memory.used_bytes() or held_bytes, self._memory_bytes) if self._memory_bytes else None
+        for budget, use, name in (
+            (self._process_budget, own, "limits.memory_bytes"),
+            (self._container_budget, self._container.read() if self._container else None, "the limit of its container"),
+        ):
+            if use is not None:
+                room = budget.room_bytes(use, held_bytes) - need
+                limit = f"{name} ({use.limit_bytes // MIB} MiB)"
+                yield room, f"the memory is full: raise {limit} by {_missing_mib(room * 8 // 7)} MiB, or delete data"
+
+
+def _missing_mib(room_bytes: int) -> int:
+    """Return how many MiB a negative room lacks."""
+    return math.ceil(-room_bytes / MIB)
+
+
+def _is_same_volume(one: str, other: str) -> bool:
+    """Return whether two paths are on one file system, or either is missing."""
+    with suppress(OSError):
+        return os.stat(one).st_dev == os.stat(other).st_dev
+    return True
+
+
+def _lacks_inodes(path: str) -> bool:
+    """Return whether the file system of `path` can create hardly any more files."""
+    with suppress(OSError, AttributeError):
+        found = os.statvfs(path)
+        return found.f_files > 0 and found.f_favail < _INODES_MIN
+    return False
+
+
+def _unlisted_table_bytes(path: str, listed_bytes: int) -> int:
+    """Return the size of the table files in `path` that RocksDB is still writing, or is about to delete."""
+    total = 0
+    with suppress(OSError), os.scandir(path) as files:
+        for file in files:
+            with suppress(OSError):  # a compaction has deleted it meanwhile
+                total += file.stat().st_size if file.name.endswith(".sst") else 0
+    return max(total - listed_bytes, 0)
