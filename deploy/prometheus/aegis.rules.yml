@@ -146,6 +146,17 @@ groups:
             Reads and votes go on, and a leader lets another lead. With a majority of full disks no write is acknowledged.
             Make room; nothing has to be started again.
 
+      - alert: AegisRoomRunsOut
+        expr: aegis_room_bytes < aegis_disk_live_bytes / 10
+        for: 1m
+        labels:
+          severity: page
+        annotations:
+          summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B of room left for more data"
+          description: >-
+            Once a majority has no room, writes that add data are refused, while reads and deletes go on. Delete data, or
+            add disk space or memory; `aegis status` says which is missing. Writes then resume by themselves.
+
       - alert: AegisDiskNearlyFull
         expr: aegis_disk_free_bytes / aegis_disk_size_bytes < 0.1
         for: 5m

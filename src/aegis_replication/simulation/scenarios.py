@@ -18,6 +18,7 @@ from aegis_replication.simulation.disk_store import DiskStoreRun
 from aegis_replication.simulation.driver import Options, Scenario
 from aegis_replication.simulation.full_disks import FullDiskRun, ShardedFullDiskRun
 from aegis_replication.simulation.instances import EffectRun, InstanceRun
+from aegis_replication.simulation.no_room import NoRoomRun
 from aegis_replication.simulation.objects.scenario import ObjectRun
 from aegis_replication.simulation.queues import make_queue_run
 from aegis_replication.simulation.replication import ReplicationRun
@@ -37,6 +38,8 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
     },
     "full-disks": Scenario("a new leader needs a follower with a full disk", FullDiskRun),
     "full-disks-shards": Scenario("backups of shards while most disks are full", ShardedFullDiskRun, shards_min=1),
+    "no-room": Scenario("nodes lose and regain their room for data", NoRoomRun),
+    "no-room-shards": Scenario("the same with shards", NoRoomRun, shards_min=1),
     "resources": Scenario("commits with external resources meet reservations", ResourceRun),
     "shards": Scenario("shards move and split while nodes join and leave", ShardedRun, shards_min=1),
     "replication-factor": Scenario(

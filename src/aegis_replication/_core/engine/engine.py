@@ -516,10 +516,11 @@ class ReplicationEngine:
 
     def _on_room_measured(self, event: RoomMeasured) -> None:
         """Report this node's room, limit the groups by it, and have them reclaim what is worth it."""
-        self.rooms.on_measured(event, self.now_ms, self._effects)
         replicas = self._all_replicas()
+        reclaimable_bytes = sum(each.reclaiming.reclaimable_bytes for each in replicas)
+        is_recovering = -reclaimable_bytes <= event.room_bytes < 0
+        self.rooms.on_measured(event, self.now_ms, self._effects, is_recovering=is_recovering)
         self.rooms.limit(replicas)
-        # Unsaved entries count twice against the room, in the log and in the next snapshot.
         is_wanted = sum(each.snapshots.unsaved_bytes for each in replicas) > event.room_bytes
         for replica in replicas:
             replica.reclaiming.advance_snapshot(self.now_ms, event.free_bytes or 0, is_wanted=is_wanted)

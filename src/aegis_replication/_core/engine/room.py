@@ -1,11 +1,16 @@
 """The room that this node and its peers have for more data, and what follows from it for each group.
 
-A group refuses what adds data while no majority of its voters has room. Reports are soft state: a node repeats its
-report while its room is scarce, and a node without a current report, such as an earlier release, counts as having room.
+A group refuses what adds data while no majority of its voters has room. It also waits for a voter that only
+needs to finish a snapshot: the others finish theirs at other times, and would fill its disk meanwhile.
+
+Reports are soft state. A node repeats its report while its room is scarce, and a node without a current report, such as
+an earlier release, counts as having room.
 """
 
 from collections.abc import Iterable, Sequence
 from typing import Final
+
+from msgspec.structs import replace
 
 from aegis_replication._base.ids import GroupId, NodeId
 from aegis_replication._core.consensus.messages import RoomReport
@@ -39,9 +44,9 @@ class Rooms:
         """The least room of any node, at most PLENTY_BYTES."""
         return min([self._own.room_bytes, *(report.room_bytes for report, _ in self._reports.values())])
 
-    def on_measured(self, event: RoomMeasured, now_ms: float, effects: Effects) -> None:
+    def on_measured(self, event: RoomMeasured, now_ms: float, effects: Effects, *, is_recovering: bool) -> None:
         """Record this node's room, report it unless it remains plenty, and forget outdated reports."""
-        before, self._own = self._own, RoomReport(min(event.room_bytes, PLENTY_BYTES), event.why)
+        before, self._own = self._own, RoomReport(min(event.room_bytes, PLENTY_BYTES), event.why, is_recovering)
         if before != _PLENTY or self._own != _PLENTY:
             self._send(self._connected, effects)
         self._reports = {peer: each for peer, each in self._reports.items() if now_ms - each[1] < _REPORT_LIFE_MS}
@@ -50,7 +55,7 @@ class Rooms:
         """Record the room of a peer."""
         self._reports.pop(peer, None)
         if report.room_bytes < PLENTY_BYTES:
-            self._reports[peer] = RoomReport(report.room_bytes, report.why[:_WHY_CHARACTERS_MAX]), now_ms
+            self._reports[peer] = replace(report, why=report.why[:_WHY_CHARACTERS_MAX]), now_ms
 
     def on_connected(self, peer: NodeId, peer_info: PeerInfo, effects: Effects) -> None:
         """Count a peer for majorities, and tell it at once if room is scarce."""
@@ -59,8 +64,9 @@ class Rooms:
             self._send([peer], effects)
 
     def on_disconnected(self, peer: NodeId) -> None:
-        """Stop counting a peer for majorities."""
+        """Stop counting a peer for majorities, and forget its report: it may return with more room."""
         self._connected.pop(peer, None)
+        self._reports.pop(peer, None)
 
     def _send(self, peers: Iterable[NodeId], effects: Effects) -> None:
         """Send this node's report to those of the connected `peers` that can read it."""
@@ -77,10 +83,11 @@ class Rooms:
             replica.intake.pending_bytes_max = share if room_bytes < PLENTY_BYTES else None
 
     def _deciding(self, voters: Sequence[NodeId]) -> tuple[int, NodeId, str]:
-        """Return the room, the id and the reason of the tightest node in the roomiest majority that is connected."""
-        present = [node for node in voters if node == self._node or node in self._connected]
-        rooms = [(report.room_bytes, node, report.why) for node in present for report in [self._report_of(node)]]
-        return min(sorted(rooms, reverse=True)[: len(voters) // 2 + 1], default=(PLENTY_BYTES, "", ""))
+        """Return the room, the id and the reason of the tightest voter that the group waits for."""
+        reports = {node: self._report_of(node) for node in voters if node == self._node or node in self._connected}
+        rooms = sorted(((report.room_bytes, node, report.why) for node, report in reports.items()), reverse=True)
+        awaited = rooms[: len(voters) // 2 + 1] + [each for each in rooms if reports[each[1]].is_recovering]
+        return min(awaited, default=(PLENTY_BYTES, "", ""))
 
     def _report_of(self, node: NodeId) -> RoomReport:
         """Return the current report of a node."""

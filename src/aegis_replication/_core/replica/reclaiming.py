@@ -7,6 +7,7 @@ from aegis_replication._core.replica.ticking import Ticker
 
 _PAUSE_MS: Final = 250.0  # the least time from the end of a snapshot to the next early one
 _PAUSE_FACTOR: Final = 3  # the same, relative to the snapshot's duration
+_UNSAVED_COPIES: Final = 3  # an unsaved entry counts in the log, in the next snapshot and in the reserve
 _HISTORY_AGE_MS: Final = 3_000.0  # so long, watchers have to read a change before it is compacted
 _HISTORY_BYTES_MIN: Final = 256 * 1024  # a shorter history isn't worth the errors of its readers
 
@@ -19,6 +20,13 @@ class Reclaiming:
         self._requested_ms: float | None = None  # of the early snapshot in progress
         self._next_snapshot_ms = 0.0
         self._aging: tuple[int, float] | None = None  # a revision, and when it was current
+
+    @property
+    def reclaimable_bytes(self) -> int:
+        """The most room that the next snapshot gives back without deletes; 0 if the last attempt has failed."""
+        snapshots = self._flow.snapshots
+        is_coming = snapshots.refused is None and (snapshots.is_saving or snapshots.applied_bytes)
+        return _UNSAVED_COPIES * snapshots.unsaved_bytes if is_coming else 0
 
     def advance_snapshot(self, now_ms: float, free_bytes: int, *, is_wanted: bool) -> None:
         """If `is_wanted`, request a snapshot that frees the log and the deleted data, unless a pause is running."""

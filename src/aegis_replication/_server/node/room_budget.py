@@ -12,6 +12,7 @@ from aegis_replication.log.layout import SEGMENT_BYTES
 MIB: Final = 1024 * 1024
 _LOG_RESERVE_BYTES: Final = 2 * SEGMENT_BYTES  # for deletes, and for the log's own fluctuation
 _COMPACTION_BYTES_MAX: Final = 1536 * MIB  # the largest first two levels of RocksDB, which it rewrites at once
+_UNDO_BYTES_MAX: Final = 160 * MIB  # of copies of deleted rows, until a checkpoint and a compaction drop them
 _KEY_OVERHEAD_BYTES: Final = 160  # of Python's objects, for each key of the memory store
 _MEMORY_RESERVE_DIVISOR: Final = 8
 
@@ -43,8 +44,9 @@ def holdings_of(engine: ReplicationEngine) -> Holdings:
 
 
 def store_need(table_bytes: int, unsaved_bytes: int) -> int:
-    """Return the free space that RocksDB needs to flush the unsaved entries, and to compact them with its tables."""
-    return unsaved_bytes + min(table_bytes + unsaved_bytes, _COMPACTION_BYTES_MAX)
+    """Return the free space that RocksDB needs to flush the unsaved entries, to compact, and to delete rows."""
+    total_bytes = table_bytes + unsaved_bytes
+    return unsaved_bytes + min(total_bytes, _COMPACTION_BYTES_MAX) + min(total_bytes, _UNDO_BYTES_MAX)
 
 
 def with_log_reserve(need_bytes: int) -> int:

@@ -190,7 +190,9 @@ class SnapshotWork:
                 # The estimate ignores deletes. With the true size, the engine knows when to ask again.
                 measured_bytes = None if is_export else await _measure(request.pieces)
                 size_bytes = measured_bytes or request.expected_bytes
-                raise DiskFull(f"it may not fit: it takes about {size_bytes:,} bytes, and {free_bytes:,} are free")
+                if size_bytes <= free_bytes:
+                    return SnapshotFailed(request.group, measured_bytes=measured_bytes)
+                raise DiskFull(f"it doesn't fit: it takes about {size_bytes:,} bytes, and {free_bytes:,} are free")
             if store_work is None:
                 writer = self._storage.snapshots.create(request.group, request.meta)
             else:

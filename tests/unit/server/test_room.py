@@ -1,0 +1,199 @@
+"""Tests of what a cluster takes and refuses while its nodes lack room."""
+
+import asyncio
+
+import msgspec
+import pytest
+
+import aegis_replication as aegis
+from aegis_replication import LocalCluster
+from aegis_replication._server.node.room_watch import RoomWatch
+from aegis_replication.crdt import ORSet
+from aegis_replication.errors import DiskFull
+from tests.support.queue_stories import _nodes_in_virtual_time, _virtual_wall_clock  # noqa: F401
+from tests.support.virtual_time import run
+
+REFUSED_SECONDS = 0.5
+
+
+class User(msgspec.Struct):
+    email: str
+    city: str
+
+
+class Seats(aegis.StateMachine):
+    taken: dict[str, str]
+
+    def __init__(self) -> None:
+        self.taken = {}
+
+    @aegis.command
+    def book(self, seat: str) -> None:
+        self.taken[seat] = "taken"
+
+    @aegis.command
+    def free(self, seat: str) -> None:
+        del self.taken[seat]
+
+    @aegis.query
+    def booked(self) -> list[str]:
+        return sorted(self.taken)
+
+
+class Room:
+    """A cluster whose nodes all measure the room that a test sets."""
+
+    def __init__(self, cluster: LocalCluster) -> None:
+        self.cluster, self.db = cluster, cluster.client(timeout=60)
+        self.room_bytes = 2**40
+
+    async def set(self, room_bytes: int) -> None:
+        self.room_bytes = room_bytes
+        await asyncio.sleep(1.1)  # of virtual time, in which all nodes measure
+
+
+def in_cluster(test):
+    """Run `test` with a Room in virtual time, with and without shards."""
+
+    async def main(shards, monkeypatch):
+        made: list[Room] = []
+        monkeypatch.setattr(
+            RoomWatch, "_memory_rooms", lambda *_: [(each.room_bytes, "7 MiB are missing") for each in made]
+        )
+        async with LocalCluster(3, shards=shards, machines=[Seats], seed=1) as cluster, asyncio.timeout(600):
+            made.append(Room(cluster))
+            await test(made[0])
+
+    @pytest.mark.parametrize("shards", [None, 2])
+    def run_test(shards, monkeypatch):
+        run(main(shards, monkeypatch))
+
+    return run_test
+
+
+@in_cluster
+async def test_writes_are_refused_with_the_missing_amount_until_there_is_room(room):
+    await room.set(-1)
+
+    with pytest.raises(DiskFull, match=r"no room for more data: 7 MiB are missing.*deletes are still served"):
+        await room.db.put("key", "refused", timeout=REFUSED_SECONDS)
+    assert await room.db.get("key") is None
+    await room.set(2**40)
+    await room.db.put("key", "taken")
+
+
+@in_cluster
+async def test_status_shows_the_room_and_what_is_missing(room):
+    await room.set(-5)
+
+    reports = [node.status_report() for node in room.cluster.nodes.values()]
+
+    assert {(report.room_bytes, report.why_full) for report in reports} == {(-5, "7 MiB are missing")}
+
+
+@in_cluster
+async def test_transaction_that_reads_and_deletes_needs_no_room(room):
+    keys = [f"key/{number}" for number in range(8)]
+    for key in keys:
+        await room.db.put(key, "value")
+    await room.set(-1)
+
+    async with room.db.transaction() as tx:
+        for key in keys:
+            assert await tx.get(key)
+            await tx.delete(key)
+
+    assert await room.db.count(prefix="key/") == 0
+
+
+@in_cluster
+async def test_indexed_records_are_found_and_deleted_without_room(room):
+    users = room.db.collection(
+        "users/", User, key=int, indexes=[aegis.Index("email", unique=True), aegis.Index("city")]
+    )
+    await users.build_indexes()
+    for number in range(4):
+        await users.put(number, User(f"{number}@example.org", "York"))
+    await room.set(-1)
+
+    await users.delete(0)
+    assert await users.count(city="York") == 3
+    await room.db.delete_range(prefix="users/")
+    assert await users.count(city="York") == 0
+
+
+@in_cluster
+async def test_queue_is_drained_without_room(room):
+    queue = room.db.queue("mail", str)
+    await queue.put("first", id="unique")
+    await room.set(-1)
+
+    with pytest.raises(DiskFull):
+        await queue.put("second", timeout=REFUSED_SECONDS)
+    job = await queue.get()
+    await job.extend()
+    await job.retry(delay=0)
+    await (await queue.get()).ack()
+
+
+@in_cluster
+async def test_lock_is_renewed_and_released_and_a_key_expires_without_room(room):
+    await room.db.put("brief", "value", ttl=4)
+    async with room.db.lock("report", ttl=3):
+        await room.set(-1)
+        await asyncio.sleep(5)
+
+    assert await room.db.get("brief") is None
+    await room.set(2**40)
+    async with room.db.lock("report", timeout=1):
+        pass
+
+
+@in_cluster
+async def test_call_of_a_class_is_refused_only_if_it_grows_the_instance(room):
+    seats = room.cluster.client(timeout=REFUSED_SECONDS).machine(Seats)
+    await seats.book("1A")
+    await seats.book("1B")
+    await room.set(-1)
+
+    with pytest.raises(DiskFull):
+        await seats.book("1C")
+    await seats.free("1A")
+
+    assert await seats.booked() == ["1B"]
+
+
+@in_cluster
+async def test_crdt_takes_only_removals_without_room_and_saves_a_snapshot_after_them(room):
+    cart = room.cluster.client(timeout=REFUSED_SECONDS).crdt("cart", ORSet)
+    await cart.add("x" * 10_000)
+    await room.set(-1)
+
+    with pytest.raises(DiskFull):
+        await cart.add("tea")
+    await cart.remove("x" * 10_000)
+    await asyncio.sleep(5)
+
+    assert all(node.engine.objects.log.next_bytes < 1_000 for node in room.cluster.nodes.values())
+
+
+@in_cluster
+async def test_history_releases_deleted_values_without_room(room):
+    await room.db.put("tracked", "value", ttl=3600)
+    await room.db.put("{tracked}/large", bytes(500_000), ttl=3600)
+    await room.set(-1)
+
+    await room.db.delete("{tracked}/large")
+    await asyncio.sleep(8)
+
+    replicas = [replica for node in room.cluster.nodes.values() for replica in node.engine.replicas.values()]
+    assert max(replica.snapshots.file_bytes for replica in replicas) < 50_000
+
+
+@in_cluster
+async def test_members_change_without_room(room):
+    await room.set(-1)
+
+    added = await room.cluster.add_node()
+
+    assert added in room.cluster.nodes

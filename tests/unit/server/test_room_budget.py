@@ -1,0 +1,65 @@
+"""Tests of the arithmetic of a node's room, and of the snapshots that it refuses."""
+
+import asyncio
+
+import pytest
+
+from aegis_replication import LocalCluster
+from aegis_replication._server.node.room_budget import MIB, MemoryBudget, with_log_reserve
+from aegis_replication._server.observability.memory_limit import MemoryUse
+from aegis_replication.errors import DiskFull
+from aegis_replication.storage.files import RealFiles
+from aegis_replication.storage.snapshots import FileSnapshots
+from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
+from tests.support.virtual_time import run
+
+LIMIT = 800 * MIB
+
+
+def test_small_database_needs_little_free_space():
+    assert with_log_reserve(10_000) == 20_000
+
+
+def test_small_database_has_room_in_a_program_that_nearly_fills_its_container():
+    assert MemoryBudget().room_bytes(MemoryUse(790 * MIB, LIMIT), MIB) > 9 * MIB
+
+
+def test_large_database_keeps_an_eighth_of_the_memory_free():
+    assert MemoryBudget().room_bytes(MemoryUse(701 * MIB, LIMIT), 600 * MIB) == -MIB
+
+
+def test_deleted_data_counts_as_room_although_the_process_keeps_its_memory():
+    budget = MemoryBudget()
+    budget.room_bytes(MemoryUse(701 * MIB, LIMIT), 600 * MIB)
+
+    assert budget.room_bytes(MemoryUse(701 * MIB, LIMIT), 300 * MIB) > 0
+
+
+def test_freed_memory_that_new_data_cannot_use_does_not_count_beyond_half_of_the_reserve():
+    budget = MemoryBudget()
+    budget.room_bytes(MemoryUse(701 * MIB, LIMIT), 600 * MIB)
+
+    assert budget.room_bytes(MemoryUse(751 * MIB, LIMIT), 300 * MIB) < 0
+
+
+def test_snapshot_that_does_not_fit_is_not_begun_until_deletes_have_made_it_fit(tmp_path, monkeypatch):
+    run(refuse_and_save(tmp_path, monkeypatch))
+
+
+async def refuse_and_save(tmp_path, monkeypatch):
+    async with LocalCluster(1, directory=tmp_path, timeout=60) as cluster:
+        db, (node,) = cluster.client(timeout=60), cluster.nodes.values()
+        await db.put("large", bytes(900_000))
+        begun, create = [], FileSnapshots.create
+        monkeypatch.setattr(FileSnapshots, "create", lambda *arguments: begun.append(1) or create(*arguments))
+        monkeypatch.setattr(RealFiles, "space", lambda *_: (100_000, 2**40))
+        await asyncio.sleep(3)  # of virtual time
+
+        with pytest.raises(DiskFull, match="free 2 MiB or more"):
+            await db.put("more", "x", timeout=2)
+        assert node.replica().snapshots.refused
+        assert not begun
+        await db.delete("large")
+        await db.put("more", "x")
+        await asyncio.sleep(3)
+        assert begun
