@@ -11,7 +11,7 @@ class SimulatedEngine:
 
     path = "store"
     full = ""
-    size_bytes = 0
+    size_bytes = live_bytes = 0
     is_behind = False
 
     def __init__(self) -> None:

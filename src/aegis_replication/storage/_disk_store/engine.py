@@ -26,6 +26,10 @@ class Engine(Protocol):
     def size_bytes(self) -> int:
         """The size of the engine's files."""
 
+    @property
+    def live_bytes(self) -> int:
+        """The size of its files without those that only open scans still use."""
+
     def get(self, key: bytes) -> bytes | None:
         """Return the value of `key`, or None."""
 

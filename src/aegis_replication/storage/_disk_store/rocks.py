@@ -196,6 +196,11 @@ class RocksEngine:
         """The size of the table files."""
         return 0 if self._db is None else self._db.property_int_value("rocksdb.total-sst-files-size") or 0
 
+    @property
+    def live_bytes(self) -> int:
+        """The size of the table files without those that only open scans still use."""
+        return 0 if self._db is None else self._db.property_int_value("rocksdb.live-sst-files-size") or 0
+
     def get(self, key: bytes) -> bytes | None:
         """Return the value of `key`, or None."""
         try:
