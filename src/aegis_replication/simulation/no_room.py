@@ -16,7 +16,7 @@ from aegis_replication.simulation.workload import put_request
 _SHORT: Final = RoomMeasured(-PLENTY_BYTES, "simulated")  # more than any snapshot gives back
 _ROUNDS: Final = 4
 _MEASURE_EVERY_MS: Final = 250.0
-_MEASUREMENTS: Final = 4  # in each round, which suffice for a report and an early snapshot
+_MEASUREMENTS: Final = 7  # in each round, which suffice for a report and an early snapshot
 _REFUSED_MS: Final = 1_000.0  # for which a write is tried
 
 

@@ -5,8 +5,7 @@ from typing import Final
 from aegis_replication._core.replica.snapshot_flow import SnapshotFlow
 from aegis_replication._core.replica.ticking import Ticker
 
-_PAUSE_MS: Final = 250.0  # the least time from the end of a snapshot to the next early one
-_PAUSE_FACTOR: Final = 3  # the same, relative to the snapshot's duration
+_PAUSE_FACTOR: Final = 3  # the time from the end of an early snapshot to the next one, relative to its duration
 _UNSAVED_COPIES: Final = 3  # an unsaved entry counts in the log, in the next snapshot and in the reserve
 _HISTORY_AGE_MS: Final = 3_000.0  # so long, watchers have to read a change before it is compacted
 _HISTORY_BYTES_MIN: Final = 256 * 1024  # a shorter history isn't worth the errors of its readers
@@ -34,7 +33,7 @@ class Reclaiming:
         if self._flow.is_saving_or_requested:
             return
         if self._requested_ms is not None:
-            self._next_snapshot_ms = now_ms + max(_PAUSE_MS, _PAUSE_FACTOR * (now_ms - self._requested_ms))
+            self._next_snapshot_ms = now_ms + _PAUSE_FACTOR * (now_ms - self._requested_ms)
             self._requested_ms = None
         fits_now = snapshots.refused is not None and snapshots.next_bytes <= free_bytes
         is_useful = is_wanted and (snapshots.applied_bytes or fits_now)

@@ -36,6 +36,7 @@ from aegis_replication._core.replica.events import (
     PeerRefused,
     Received,
     Requested,
+    SnapshotSaved,
     SnapshotsDropped,
     StoreChanged,
 )
@@ -532,6 +533,8 @@ class Node:
         if isinstance(event, SnapshotsDropped):
             self.notifications.on_shard_freed(event.group)
             self._readiness.forget(event.group)
+        elif isinstance(event, SnapshotSaved):
+            self.room.on_snapshot_saved()
         self._driver.queue_event(event)
 
     # --- turns ---

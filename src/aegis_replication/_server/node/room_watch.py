@@ -30,6 +30,7 @@ log = logging.getLogger("aegis.node")
 
 _PERIOD_SECONDS: Final = 1.0
 _SHORT_PERIOD_SECONDS: Final = 0.25  # while room is missing, so that writes resume soon
+_TRIM_SECONDS: Final = 0.005
 _STEP_DIVISOR: Final = 32  # small keys take over ten times their size in memory
 _STEP_BYTES_MIN: Final = 32 * 1024
 _STORE_RECOVERY_BYTES: Final = 150 * MIB  # after a failed write, RocksDB waits for the size of its write buffers
@@ -86,9 +87,18 @@ class RoomWatch:
     def measure_soon(self, written_bytes: int) -> None:
         """Measure after the current turn, in which the log's total has reached `written_bytes`."""
         self._written_bytes = written_bytes
+        self._measure_after(0.0)
+
+    def on_snapshot_saved(self) -> None:
+        """If room is scarce, measure as soon as the engine has trimmed its log, because writes may be waiting."""
+        if self.room_bytes is not None and self.room_bytes < PLENTY_BYTES:
+            self._measure_after(_TRIM_SECONDS)
+
+    def _measure_after(self, seconds: float) -> None:
+        """Move the next measurement, unless measuring has stopped."""
         if self._timer is not None:
             self.stop()
-            self._timer = asyncio.get_running_loop().call_soon(self.measure)
+            self._timer = asyncio.get_running_loop().call_later(seconds, self.measure)
 
     def stop(self) -> None:
         """Stop measuring."""
