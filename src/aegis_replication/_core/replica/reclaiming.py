@@ -6,6 +6,7 @@ from aegis_replication._core.replica.snapshot_flow import SnapshotFlow
 from aegis_replication._core.replica.ticking import Ticker
 
 _PAUSE_FACTOR: Final = 3  # the time from the end of an early snapshot to the next one, relative to its duration
+_LONG_LOG_DIVISOR: Final = 16  # a log of this share of the snapshot is worth another one without a pause
 _UNSAVED_COPIES: Final = 3  # an unsaved entry counts in the log, in the next snapshot and in the reserve
 _HISTORY_AGE_MS: Final = 3_000.0  # so long, watchers have to read a change before it is compacted
 _HISTORY_BYTES_MIN: Final = 256 * 1024  # a shorter history isn't worth the errors of its readers
@@ -37,7 +38,10 @@ class Reclaiming:
             self._requested_ms = None
         fits_now = snapshots.refused is not None and snapshots.next_bytes <= free_bytes
         is_useful = is_wanted and (snapshots.applied_bytes or fits_now)
-        if is_useful and now_ms >= self._next_snapshot_ms and not self._flow.is_sending(now_ms):
+        is_rested = (
+            now_ms >= self._next_snapshot_ms or snapshots.applied_bytes * _LONG_LOG_DIVISOR > snapshots.file_bytes
+        )
+        if is_useful and is_rested and not self._flow.is_sending(now_ms):
             self._requested_ms = now_ms
             snapshots.make_due()
 

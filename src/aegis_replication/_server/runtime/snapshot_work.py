@@ -208,6 +208,8 @@ class SnapshotWork:
                 elif count % factor == 0:
                     await asyncio.sleep(0)
             size_bytes = await self._in_thread(writer.publish)
+            # Otherwise both this file and the one that it replaces would count as free space.
+            self.unfinished_bytes, written_bytes = self.unfinished_bytes - written_bytes, 0
             await self._in_thread(self._storage.snapshots.remove, writer.set_as_newest())
         except asyncio.CancelledError:
             if writer is not None:
