@@ -129,7 +129,7 @@ class ObjectService:
         if self._home.now_ms >= self._next_reclaim_ms:
             self._next_reclaim_ms = self._home.now_ms + _RECLAIM_PAUSE_MS
             self.log.is_room_missing = self._has_new_event = True
-            self._jobs.append(((cost for cost in ()), 0))  # a snapshot begins only at the end of a job
+            self._jobs.append((iter(()), 0))  # a snapshot begins only at the end of a job
 
     def collect(self, effects: Effects) -> None:
         """Do the work that is ready, and add its effects to `effects`."""
