@@ -158,3 +158,12 @@ def test_only_the_stamp_of_a_received_file_may_differ_from_the_leaders_meta(fiel
     wanted = lab.storage.snapshots.receiver.receive(1, meta, 0, len(data), data)
 
     assert wanted == (len(data) if is_accepted else 0)
+
+
+def test_snapshot_that_does_not_fit_is_refused_at_its_first_chunk(monkeypatch: pytest.MonkeyPatch) -> None:
+    data, lab = sent(), Lab(memory=MemoryFiles())
+    lab.start()
+    monkeypatch.setattr(MemoryFiles, "space", lambda *_: (len(data) - 1, 2**30))
+
+    with pytest.raises(DiskFull, match=f"it takes {len(data):,} bytes"):
+        take(lab, data, until=1)
