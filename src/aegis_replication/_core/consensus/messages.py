@@ -190,6 +190,14 @@ class SnapshotPending(msgspec.Struct, frozen=True, gc=False, array_like=True):
     error: str = ""
 
 
+class RoomReport(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """How many more bytes the sending node has room for. It concerns all groups, and needs REPORTS_ROOM."""
+
+    room_bytes: int  # negative if so many are missing
+    why: str = ""  # then: what is missing, for clients
+    is_recovering: bool = False  # then: whether the sender's next snapshots may give it room again
+
+
 RepairMessage: TypeAlias = EntriesWanted | EntryFound | EntriesLacked
 ComparisonMessage: TypeAlias = StateWanted | StateDigest
 Message: TypeAlias = (

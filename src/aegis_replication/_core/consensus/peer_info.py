@@ -24,6 +24,7 @@ OPENS_TUNNELS: Final = 1 << 19  # knows TUNNEL
 JOINS_RECORDS: Final = 1 << 22  # knows the queries of state_machine._lookups
 SELECTS_LOCKS: Final = 1 << 23  # knows SelectLock
 READS_NAMED_ARGUMENTS: Final = 1 << 24  # knows calls of users' classes with arguments by name
+REPORTS_ROOM: Final = 1 << 27  # knows ROOM
 AWAITS_SNAPSHOTS: Final = 1 << 28  # knows SNAPSHOT_PENDING
 
 NOT_A_MEMBER: Final = " is not a member"
