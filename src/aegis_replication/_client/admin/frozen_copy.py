@@ -11,6 +11,7 @@ import msgspec
 from aegis_replication._base.ids import CATALOG_GROUP
 from aegis_replication._base.typed_decoders import decoder_of
 from aegis_replication._client.admin.file_work import in_thread
+from aegis_replication._client.rpc.calls import Declined
 from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.backup_head import BackupHead, OnBackup
@@ -31,6 +32,7 @@ from aegis_replication.storage.snapshot_format import PIECE_BYTES_MAX
 
 RETRY_SECONDS: Final = 0.2  # between attempts, so that writes can proceed
 TRANSIENT_ERRORS: Final = (Unavailable, DeadlineExceeded)
+_READ_RETRIES: Final = 2
 _KEEPALIVE_SECONDS: Final = KEPT_MS / 1000 / 6  # interval of keepalives to the nodes whose parts aren't copied yet
 
 
@@ -77,7 +79,7 @@ class FrozenCopy:
             if len(self.parts) > 1 and self._loop.time() >= self._keepalive_at:
                 self._keepalive_at = self._loop.time() + _KEEPALIVE_SECONDS
                 await self.ask_all(self.parts, Find(self.number), Leading)
-            first: Chunk = await self.ask(address, Read(self.number, part.group, offset, is_batched=True), Chunk)
+            first = await self._read(address, Read(self.number, part.group, offset, is_batched=True))
             if not (first.data or piece):
                 return
             pieces: list[bytes] = []
@@ -93,6 +95,19 @@ class FrozenCopy:
                     piece.clear()
             if pieces:
                 yield pieces
+
+    async def _read(self, address: str, request: Read) -> Chunk:
+        """Return a chunk. If its reply is lost, ask again, because a new attempt would begin at the first byte."""
+        retries = _READ_RETRIES
+        while True:
+            try:
+                chunk: Chunk = await self.ask(address, request, Chunk)
+                return chunk
+            except TRANSIENT_ERRORS as error:
+                if isinstance(error, Declined) or not retries:
+                    raise
+            retries -= 1
+            await asyncio.sleep(RETRY_SECONDS)
 
     async def release(self) -> None:
         """Let the nodes forget the frozen states. A node that doesn't get this request does so after KEPT_MS."""

@@ -36,8 +36,9 @@ BACKUPS_MAX: Final = 4
 CHUNK_BYTES: Final = 512 * 1024
 
 # Small chunks share a reply until it has this many bytes or chunks. Each would otherwise cost a round trip.
+# A machine may compute each piece, and the whole batch blocks the node.
 _BATCH_BYTES: Final = 128 * 1024
-_BATCH_CHUNKS: Final = 1024
+_BATCH_CHUNKS: Final = 64
 
 
 class FrozenBackups:
@@ -174,6 +175,7 @@ class FrozenGroup:
         self._round = self._offset = 0
         self.part: Part | None = None
         self._chunks: Iterator[Chunk] | None = None
+        self._last: tuple[int, Chunk] | None = None  # the offset and the result of the last read, which may be lost
 
     @property
     def is_same_term(self) -> bool:
@@ -212,7 +214,9 @@ class FrozenGroup:
         self.part = Part(replica.group, replica.raft.snapshot_meta(), replica.size_bytes, generations)
 
     def read(self, request: Read) -> Chunk:
-        """Return the next chunk. Raises Unavailable unless it is the requested one, and what `freeze` raises."""
+        """Return the next chunk, or the last one again. Raises Unavailable for any other, and what `freeze` raises."""
+        if self._last is not None and self._last[0] == request.offset:
+            return self._last[1]
         if self._chunks is None or request.offset != self._offset:
             raise Unavailable(f"byte {request.offset} of group {self.replica.group} isn't the next one")
         batch: list[Chunk] = []
@@ -226,7 +230,11 @@ class FrozenGroup:
         except Exception as error:
             self._chunks = None  # a later read must not mistake the lost pieces for the end
             raise _explain(error) from None
-        return Chunk(batch[0].data, batch[0].checksum, tuple(batch[1:])) if batch else Chunk(b"", None)
+        if not batch:
+            self._last = None
+            return Chunk(b"", None)
+        self._last = request.offset, Chunk(batch[0].data, batch[0].checksum, tuple(batch[1:]))
+        return self._last[1]
 
 
 def _chunks(pieces: Iterable[bytes]) -> Iterator[Chunk]:

@@ -138,6 +138,16 @@ def test_state_of_a_silent_client_is_released(cluster, monkeypatch):
     assert not cluster.engines[cluster.leader].backups.running
 
 
+def test_read_whose_reply_was_lost_can_be_repeated(cluster, monkeypatch):
+    monkeypatch.setattr(cluster.replica(cluster.leader).machine, "freeze", lambda: iter([b"a", b"b", b"c"]))
+    ask(cluster, Freeze(1))
+
+    replies = [ask(cluster, Read(1, GROUP, offset)) for offset in (0, 1, 1, 2, 0)]
+
+    assert [result[0] for _, result in replies[:4]] == [b"a", b"b", b"b", b"c"]
+    assert replies[4][0] == wire.DROPPED
+
+
 def test_small_pieces_share_a_reply(cluster, monkeypatch):
     monkeypatch.setattr(cluster.replica(cluster.leader).machine, "freeze", lambda: iter([b"a", b"", b"b", b"c"]))
     ask(cluster, Freeze(1))
