@@ -158,12 +158,14 @@ groups:
             Make room; nothing has to be started again.
 
       - alert: AegisRoomRunsOut
-        expr: aegis_room_bytes < aegis_disk_live_bytes / 10
+        expr: >-
+          aegis_room_bytes{resource="disk"} < ignoring (resource) aegis_disk_live_bytes / 10
+          or aegis_room_bytes{resource="memory"} < 32 * 2^20
         for: 1m
         labels:
           severity: page
         annotations:
-          summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B of room left for more data"
+          summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B of room left for more data ({{ $labels.resource }})"
           description: >-
             Once a majority has no room, writes that add data are refused, while reads and deletes go on. Delete data, or
             add disk space or memory; `aegis status` says which is missing. Writes then resume by themselves.

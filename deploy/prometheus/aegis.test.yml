@@ -128,6 +128,28 @@ tests:
         exp_samples:
           - {labels: '{alertname="AegisReplicaStalled"}', value: 1}
 
+  # A large disk store on n1 needs little memory. n2 lacks disk space, and n3 memory.
+  - interval: 1m
+    input_series:
+      - series: 'aegis_disk_live_bytes{job="orders", instance="n1"}'
+        values: "5e10x5"
+      - series: 'aegis_room_bytes{job="orders", instance="n1", resource="disk"}'
+        values: "1e11x5"
+      - series: 'aegis_room_bytes{job="orders", instance="n1", resource="memory"}'
+        values: "1e9x5"
+      - series: 'aegis_disk_live_bytes{job="orders", instance="n2"}'
+        values: "5e10x5"
+      - series: 'aegis_room_bytes{job="orders", instance="n2", resource="disk"}'
+        values: "1e9x5"
+      - series: 'aegis_room_bytes{job="orders", instance="n3", resource="memory"}'
+        values: "1e6x5"
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="AegisRoomRunsOut", alertstate="firing"})
+        eval_time: 2m
+        exp_samples:
+          - {labels: '{instance="n2"}', value: 1}
+          - {labels: '{instance="n3"}', value: 1}
+
   # Shards: n3 is cut off, which is told once and not for each of its groups.
   - interval: 1m
     input_series:

@@ -168,7 +168,6 @@ async def build_node(config: NodeConfig, parts: NodeParts, opened: contextlib.Ex
     peer_info = _make_peer_info(config, storage, machine, allows_shards=parts.allows_shards)
     own = wire.own_hello(config.cluster.name, config.node_id, peer_info, wire.limits_for(None))
     is_server = client_port or peer_port or config.node.http  # otherwise warnings are the program's concern
-    container = MemoryLimit()
     node = Node(
         NodeOptions(
             config=config.raft_config(),
@@ -185,14 +184,14 @@ async def build_node(config: NodeConfig, parts: NodeParts, opened: contextlib.Ex
             shards=shards,
             store=config.storage.store,
             memory_bytes=config.limits.memory_bytes,
-            container=container,
+            container=MemoryLimit(is_hard=True),
         ),
         storage=storage,
         peers=_make_peer_transport(config, parts, own, peer_port),
         client_ports=[*_make_client_ports(config, parts, own, client_port)],
         machines={DATA_GROUP: machine},
         random=parts.random and Random(parts.random.getrandbits(64)),
-        early_warnings=EarlyWarnings(config.node_id, parts.credentials, container if is_server else None),
+        early_warnings=EarlyWarnings(config.node_id, parts.credentials, MemoryLimit() if is_server else None),
     )
     _serve_health(node, config.transport.kind)
     return node

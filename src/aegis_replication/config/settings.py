@@ -290,7 +290,7 @@ class LimitsSection(_Section, frozen=True):
         int,
         _unit(
             "bytes",
-            "the memory that this process stays under by refusing more data; 0: only the limit of its container",
+            "the memory that this process stays under by refusing more data; 0: the limit of its container",
             ge=0,
             le=2**60,
         ),

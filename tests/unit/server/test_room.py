@@ -137,6 +137,33 @@ async def test_queue_is_drained_without_room(room):
 
 
 @in_cluster
+async def test_job_that_stores_data_waits_for_room_without_using_its_attempts(room):
+    queue = room.db.queue("mail", str, attempts=1)
+    await queue.put("first")
+    await room.set(-1)
+
+    async with await queue.get(), room.db.transaction(timeout=1) as tx:
+        await tx.put("result", "sent")
+
+    await room.set(2**40)
+    assert (await queue.get(timeout=5)).attempt == 1
+
+
+@in_cluster
+async def test_acknowledgement_cannot_add_more_jobs_than_it_removes_without_room(room):
+    queue = room.db.queue("pages", str)
+    await queue.put("first")
+    await room.set(-1)
+    within = queue.within(tx := room.db.transaction(timeout=1))
+    await within.ack(await queue.get())
+    for page in "ab":
+        await within.put(page)
+
+    with pytest.raises(aegis.DiskFull):
+        await tx.commit()
+
+
+@in_cluster
 async def test_lock_is_renewed_and_released_and_a_key_expires_without_room(room):
     await room.db.put("brief", "value", ttl=4)
     async with room.db.lock("report", ttl=3):

@@ -28,6 +28,7 @@ from aegis_replication.errors import (
     AegisError,
     ClaimLost,
     Conflict,
+    DiskFull,
     InvalidArgument,
     LimitExceeded,
     OutcomeUnknown,
@@ -239,6 +240,8 @@ class Job(JobClaim, Generic[T]):
             await transaction.rollback()
         if error is not None and is_stop:
             await self._stop(error)
+        elif isinstance(error, DiskFull):
+            await self._wait_for_room(error)
         elif error is not None:
             attempts = self._queue.attempts
             log.error("%s: attempt %d of %d has failed", self._label, self.attempt, attempts, exc_info=error)
@@ -299,8 +302,21 @@ class Job(JobClaim, Generic[T]):
             await self._finish()
         elif isinstance(error, asyncio.CancelledError | KeyboardInterrupt | SystemExit):
             await self._stop(error)
+        elif isinstance(error, DiskFull):
+            await self._wait_for_room(error)
         elif not isinstance(error, Conflict):  # `transact`, or a loop of the program, may enter the block again
             log.warning("%s stays claimed, because its transaction has raised %s", self._label, error_text(error))
+
+    async def _wait_for_room(self, error: DiskFull) -> None:
+        """Postpone the job without using its attempt. A full cluster would otherwise bury all jobs that store data."""
+        if self._is_ended:
+            return
+        deadline = self._queue.client._deadline(None)
+        try:
+            await self._end(await self._postponement(max(self._queue.backoff_ms / 1000, 1), deadline), deadline, QUORUM)
+            log.warning("%s was postponed: %s", self._label, error)
+        except AegisError as failure:
+            log.warning("%s couldn't be postponed, and has used an attempt: %s", self._label, failure)
 
     async def _fail_attempt(self, error: str) -> None:
         """Log a failure that no exception of the block shows, and retry the job."""

@@ -105,8 +105,9 @@ class Intake:
         uncommitted = log.uncommitted_bytes + self.size_bytes
         unapplied = log.bytes_between(applied, log.committed)
         capacity = min(config.max_uncommitted_bytes - uncommitted, config.max_unapplied_bytes - unapplied)
-        if self.pending_bytes_max is not None:
-            capacity = min(capacity, self.pending_bytes_max - uncommitted)
+        if self.pending_bytes_max is not None:  # the last command may cross this limit, or a large one would starve
+            left = self.pending_bytes_max - uncommitted
+            capacity = min(capacity, max(left, size_bytes) if left > 0 else left)
         self._full_bytes, self.has_cached_capacity = self.size_bytes + capacity, True
         if size_bytes <= capacity or not (uncommitted or unapplied):
             return ""

@@ -28,8 +28,8 @@ def node_metrics(node: Node) -> Iterator[MetricSample]:
     if not node.has_started:
         return
     yield from _disk_metrics(node)
-    if node.room.room_bytes is not None:
-        yield MetricSample("aegis_room_bytes", node.room.room_bytes)
+    for resource, room_bytes in node.room.by_resource.items():
+        yield MetricSample("aegis_room_bytes", room_bytes, (resource,))
     if memory := node.early_warnings.memory:
         yield MetricSample("aegis_memory_used_bytes", memory.used_bytes)
         yield MetricSample("aegis_memory_limit_bytes", memory.limit_bytes)

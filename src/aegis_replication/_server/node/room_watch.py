@@ -41,7 +41,7 @@ _WARNING_GAP_SECONDS: Final = 60.0  # near the limit, room comes and goes with e
 class RoomWatch:
     """Measures the room of one node, and passes it to `on_measured` while any node's room is scarce.
 
-    `memory_bytes` is a limit for this process, or 0. It applies in addition to that of `container`.
+    `memory_bytes` is a limit for this process, or 0. It replaces that of `container`.
     """
 
     def __init__(
@@ -57,11 +57,12 @@ class RoomWatch:
         self._storage, self._snapshot_work = storage, snapshot_work
         self._engine, self._on_measured = engine, on_measured
         self._memory_bytes, self._container = memory_bytes, container
-        self._process_budget, self._container_budget = MemoryBudget(), MemoryBudget()
+        self._budget = MemoryBudget()
         self._held_bytes = 0  # the peak since freed memory was last released
         self._timer: asyncio.Handle | None = None
         self._next_warning_at = -math.inf
         self.room_bytes: int | None = None  # None: neither a volume nor a memory limit is known
+        self.by_resource: dict[str, int] = {}  # the room on "disk" and in "memory", as far as they are known
         self.shortage = ""  # what is missing; "" while there is room
         # When the total that the host has written to the log reaches `due_bytes`, it calls `measure_soon`.
         self._written_bytes = self.due_bytes = 0
@@ -70,8 +71,10 @@ class RoomWatch:
         """Measure now, and then periodically until `stop`."""
         loop, engine = asyncio.get_running_loop(), self._engine()
         holdings = holdings_of(engine)
-        rooms = [*self._disk_rooms(holdings), *self._memory_rooms(holdings)]
-        self.room_bytes, why = min(rooms) if rooms else (None, "")
+        found = {"disk": [*self._disk_rooms(holdings)], "memory": [*self._memory_rooms(holdings)]}
+        rooms = {resource: min(each) for resource, each in found.items() if each}
+        self.by_resource = {resource: room for resource, (room, _) in rooms.items()}
+        self.room_bytes, why = min(rooms.values()) if rooms else (None, "")
         room_bytes = PLENTY_BYTES if self.room_bytes is None else self.room_bytes
         self.shortage = why if room_bytes < 0 else ""
         if self.shortage and loop.time() >= self._next_warning_at:
@@ -143,15 +146,15 @@ class RoomWatch:
         self._held_bytes = max(self._held_bytes, held_bytes)
         # Without a directory, the next snapshot is written to memory.
         need = 0 if isinstance(self._storage, DirectoryStorage) else holdings.snapshot_bytes
-        own = MemoryUse(process_memory.used_bytes() or held_bytes, self._memory_bytes) if self._memory_bytes else None
-        for budget, use, name in (
-            (self._process_budget, own, "limits.memory_bytes"),
-            (self._container_budget, self._container.read() if self._container else None, "the limit of its container"),
-        ):
-            if use is not None:
-                room = budget.room_bytes(use, held_bytes) - need
-                limit = f"{name} ({use.limit_bytes // MIB} MiB)"
-                yield room, f"the memory is full: raise {limit} by {_missing_mib(room * 8 // 7)} MiB, or delete data"
+        if self._memory_bytes:
+            use: MemoryUse | None = MemoryUse(process_memory.used_bytes() or held_bytes, self._memory_bytes)
+        else:
+            use = self._container.read() if self._container else None
+        if use is not None:
+            room = self._budget.room_bytes(use, held_bytes) - need
+            name = "limits.memory_bytes" if self._memory_bytes else "the limit of its container"
+            limit = f"{name} ({use.limit_bytes // MIB} MiB)"
+            yield room, f"the memory is full: raise {limit} by {_missing_mib(room * 8 // 7)} MiB, or delete data"
 
 
 def _missing_mib(room_bytes: int) -> int:

@@ -17,7 +17,7 @@ class MemoryUse(NamedTuple):
 class _Version(NamedTuple):
     """The names of the files and keys with the memory figures in one version of cgroups."""
 
-    limit_files: tuple[str, ...]
+    limit_files: tuple[str, ...]  # the hard limit comes first
     used_keys: tuple[str, ...]  # in memory.stat: anonymous memory, and shared memory including tmpfs
 
 
@@ -26,12 +26,17 @@ _V2: Final = _Version(("memory.max", "memory.high"), ("anon", "shmem"))  # above
 
 
 class MemoryLimit:
-    """The limits of this process's cgroup and of its visible ancestors. `root` is that of the file system."""
+    """The limits of this process's cgroup and of its visible ancestors. `root` is that of the file system.
 
-    def __init__(self, root: Path = Path("/")) -> None:
+    If `is_hard`, only the limits count at which the kernel kills a process.
+    """
+
+    def __init__(self, root: Path = Path("/"), *, is_hard: bool = False) -> None:
         self._version, self._directories = _V2, list[Path]()
         with suppress(OSError, ValueError):  # not Linux, or no /proc
             self._version, self._directories = _find_cgroups(root)
+        if is_hard:
+            self._version = self._version._replace(limit_files=self._version.limit_files[:1])
 
     def read(self) -> MemoryUse | None:
         """Return the use under the limit that is closest to being reached; None if no limit is known."""

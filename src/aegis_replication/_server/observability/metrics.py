@@ -118,7 +118,7 @@ METRICS: Final = (
     _gauge("disk_allocated_bytes", "size of the data directory"),
     _gauge("disk_free_bytes", "available space on the file system"),
     _gauge("disk_size_bytes", "size of the file system"),
-    _gauge("room_bytes", "room for more data, on disk and in memory; negative while it is missing"),
+    _gauge("room_bytes", "room for more data, on `disk` or in `memory`; negative while it is missing", "resource"),
     _gauge("memory_used_bytes", "memory of the container or service, without page cache; absent without a limit"),
     _gauge("memory_limit_bytes", "memory limit of the container or service; absent without one"),
     _gauge("snapshot_index", "last index in the newest snapshot", "group"),

@@ -33,6 +33,13 @@ def machine(root: Path, cgroup: str, mounts: str, files: dict[str, object]) -> M
     return MemoryLimit(root)
 
 
+def test_hard_limit_ignores_the_one_that_only_slows_a_process(tmp_path: Path) -> None:
+    files = {"memory.max": 100 * MIB, "memory.high": 10 * MIB, "memory.stat": "anon 1\n"}
+
+    assert machine(tmp_path, "0::/\n", V2_MOUNT, files).read() == (1, 10 * MIB)
+    assert MemoryLimit(tmp_path, is_hard=True).read() == (1, 100 * MIB)
+
+
 def container(root: Path, used_mib: int) -> MemoryLimit:
     """Return a limit of 100 MiB, of which the page cache fills all that isn't used."""
     stat = f"anon {used_mib * MIB}\nfile {(100 - used_mib) * MIB}\nshmem 0\n"
@@ -134,7 +141,7 @@ def test_unusable_certificate_files_are_announced_until_they_are_repaired(tmp_pa
 
 
 async def test_node_warns_in_its_log_status_and_metrics_until_the_cause_ends(tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr(assembly, "MemoryLimit", lambda: container(tmp_path, 90))
+    monkeypatch.setattr(assembly, "MemoryLimit", lambda **_: container(tmp_path, 90))
     certificates = Certificates(tmp_path / "certs")
     old = certificates.authority.issue("node", "n1", days=5)
 
