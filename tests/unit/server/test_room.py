@@ -144,6 +144,8 @@ async def test_job_that_stores_data_waits_for_room_without_using_its_attempts(ro
 
     async with await queue.get(), room.db.transaction(timeout=1) as tx:
         await tx.put("result", "sent")
+    async with await queue.get(), asyncio.TaskGroup() as group:
+        group.create_task(room.db.put("result", "sent", timeout=1))
 
     await room.set(2**40)
     assert (await queue.get(timeout=5)).attempt == 1

@@ -7,7 +7,7 @@ from typing import Final
 
 from aegis_replication._base.greenlets import threads_are_greenlets
 from aegis_replication._base.interruptions import handles_signals
-from aegis_replication.errors import readable
+from aegis_replication.errors import DiskFull, readable
 
 ERROR_CHARACTERS_MAX: Final = 1_000
 
@@ -51,6 +51,13 @@ def _follows_stop(error: BaseException, earlier: BaseException | None, is_cancel
             return True
         error = context
     return False
+
+
+def lacks_room(error: BaseException) -> bool:
+    """Return whether `error` is a DiskFull, was raised from one, or is a group of such errors."""
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(lacks_room, error.exceptions))
+    return isinstance(error, DiskFull) or isinstance(error.__cause__, DiskFull)
 
 
 def error_text(error: BaseException) -> str:

@@ -16,7 +16,7 @@ from aegis_replication._client.guards import Ttl, ttl_ms_of
 from aegis_replication._client.outcomes import convert_settled
 from aegis_replication._client.queues.claim import AGE_AT_ENTRY, JobClaim, JobCommit
 from aegis_replication._client.queues.claimer import OUTAGE, RELEASE_SECONDS, Delivery, log
-from aegis_replication._client.queues.failures import ERROR_CHARACTERS_MAX, error_text, stops_worker
+from aegis_replication._client.queues.failures import ERROR_CHARACTERS_MAX, error_text, lacks_room, stops_worker
 from aegis_replication._client.queues.layout import Body, parse
 from aegis_replication._client.queues.settings import VISIBILITY_MS_MIN, QueueSettings
 from aegis_replication._client.rpc.levels import QUORUM
@@ -28,7 +28,6 @@ from aegis_replication.errors import (
     AegisError,
     ClaimLost,
     Conflict,
-    DiskFull,
     InvalidArgument,
     LimitExceeded,
     OutcomeUnknown,
@@ -240,7 +239,7 @@ class Job(JobClaim, Generic[T]):
             await transaction.rollback()
         if error is not None and is_stop:
             await self._stop(error)
-        elif isinstance(error, DiskFull):
+        elif error is not None and lacks_room(error):
             await self._wait_for_room(error)
         elif error is not None:
             attempts = self._queue.attempts
@@ -302,19 +301,19 @@ class Job(JobClaim, Generic[T]):
             await self._finish()
         elif isinstance(error, asyncio.CancelledError | KeyboardInterrupt | SystemExit):
             await self._stop(error)
-        elif isinstance(error, DiskFull):
+        elif lacks_room(error):
             await self._wait_for_room(error)
         elif not isinstance(error, Conflict):  # `transact`, or a loop of the program, may enter the block again
             log.warning("%s stays claimed, because its transaction has raised %s", self._label, error_text(error))
 
-    async def _wait_for_room(self, error: DiskFull) -> None:
+    async def _wait_for_room(self, error: BaseException) -> None:
         """Postpone the job without using its attempt. A full cluster would otherwise bury all jobs that store data."""
         if self._is_ended:
             return
         deadline = self._queue.client._deadline(None)
         try:
             await self._end(await self._postponement(max(self._queue.backoff_ms / 1000, 1), deadline), deadline, QUORUM)
-            log.warning("%s was postponed: %s", self._label, error)
+            log.warning("%s was postponed: %s", self._label, error_text(error))
         except AegisError as failure:
             log.warning("%s couldn't be postponed, and has used an attempt: %s", self._label, failure)
 

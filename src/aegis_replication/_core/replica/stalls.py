@@ -40,11 +40,11 @@ class StallDetector:
             return self._commands.halted
         if not self._should_advance:
             return ""
-        has_own_work = self._commands.unapplied or self._flow.restoring is not None  # which needs no space
+        has_own_work = self._commands.unapplied or self._flow.restoring is not None  # which may need no space
         cause = self._error or ("" if has_own_work else full)
         if not cause and self._waited_ms < PATIENCE_TIMEOUTS * self._raft.config.election_timeout_max_ms:
             return ""
-        cause = cause or f"no progress for {self._waited_ms / 1000:.0f} s: see its log and its leader's"
+        cause = cause or full or f"no progress for {self._waited_ms / 1000:.0f} s: see its log and its leader's"
         return f"stalled at entry {self._commands.applied} of {self._target}: {cause}"
 
     @property

@@ -12,6 +12,7 @@ from aegis_replication._server.node.metrics import node_metrics
 from aegis_replication._server.observability.diagnosis import diagnose
 from aegis_replication._server.observability.survey import SurveyedNode
 from aegis_replication._server.runtime.snapshot_work import SnapshotWork
+from aegis_replication.cluster.cluster import _describe_problems
 from aegis_replication.errors import DiskFull
 from aegis_replication.shard.catalog import Sharding
 from aegis_replication.storage.snapshot_writing import FileSnapshotWriter
@@ -46,6 +47,7 @@ class Nodes(dict):
         assert cause in status
         assert cause in probe
         assert metric == 1
+        assert any(cause in each for each in _describe_problems(self["n3"].node.status_report()))
         assert not self["n3"].node.is_catching_up
 
     async def assert_catching_up(self, seconds):
