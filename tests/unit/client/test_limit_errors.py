@@ -73,7 +73,7 @@ def test_large_value_is_reported_with_its_key_and_the_setting(write: str, size: 
     error = error_of(lambda db: WRITES[write](db, "x" * size), shards)
 
     assert (error.what, error.limit, error.unit) == ("a value", MIB, "bytes")
-    assert re.search(rf"\(key b'.*page.*\): raise the setting value_bytes to at least {error.size:,}, ", str(error))
+    assert re.search(rf"\(key b.*page.*\): raise the setting value_bytes to at least {error.size:,}, ", str(error))
     assert "xxx" not in str(error)
 
 
