@@ -313,6 +313,7 @@ def test_each_setting_of_a_file_takes_effect(ports: Settings, tmp_path: Path) ->
         "node.http": addresses(1)[0],
         "node.host": "h7",
         "node.zone": "east",
+        "limits.memory_bytes": 2**36,
         "node.loop": "asyncio",
         "node.log_level": "warning",
         "node.log_format": "json",
