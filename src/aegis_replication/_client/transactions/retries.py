@@ -63,7 +63,7 @@ def _has_time(attempt: Attempt) -> bool:
 
 
 class Retries:
-    """What a transaction keeps from one attempt to the next."""
+    """The retry loop of one transaction. It counts the failed attempts, and creates the next one."""
 
     def __init__(self, random: Random) -> None:
         self._random = random
@@ -98,9 +98,8 @@ class Retries:
     async def _require_conflict(self, failed: Attempt, error: Exception) -> Conflict:
         """Return the conflict that calls for another attempt. Raises `error`, or what replaces it, if there is none."""
         is_own_warning = failed.bypassed_key is not None and isinstance(error, Warning)  # a filter has made it an error
-        may_have_written = failed.state is not TransactionState.ABORTED or isinstance(
-            error, OutcomeUnknown | NotEverywhere
-        )
+        is_aborted = failed.state is TransactionState.ABORTED
+        may_have_written = not is_aborted or isinstance(error, OutcomeUnknown | NotEverywhere)
         if may_have_written or is_interruption(error) or is_own_warning:
             raise error
         if len(self._bypassed_keys) >= OWN_WRITE_ATTEMPTS_MAX:

@@ -28,7 +28,7 @@ REPORTS_ROOM: Final = 1 << 27  # knows ROOM
 AWAITS_SNAPSHOTS: Final = 1 << 28  # knows SNAPSHOT_PENDING
 
 NOT_A_MEMBER: Final = " is not a member"
-"""What follows a stranger's name in its refusal. Never change it: the handshake has no code for this cause."""
+"""The text after a stranger's name in its refusal. Never change it: the handshake has no code for this cause."""
 
 
 class PeerInfo(msgspec.Struct, frozen=True, gc=False):

@@ -20,7 +20,7 @@ from aegis_replication._core.replica.events import RoomMeasured
 from aegis_replication._core.replica.replica import Replica
 
 PLENTY_BYTES: Final = 1024 * 1024 * 1024
-"""So much room limits nothing, and isn't reported."""
+"""The room from which a node limits no writes, and sends no reports."""
 
 _PLENTY: Final = RoomReport(PLENTY_BYTES)
 _REPORT_LIFE_MS: Final = 10_000.0

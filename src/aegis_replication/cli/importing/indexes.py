@@ -34,7 +34,7 @@ _Entries: TypeAlias = dict[bytes, list[bytes]]  # the keys of an index's entries
 
 
 class _Plan:
-    """What the write of one record must do for its indexes, apart from writing entries."""
+    """The conditions that one record's write needs, and the indexes that it maintains or makes unbuilt."""
 
     def __init__(self) -> None:
         self.conditions: list[Condition] = []  # that the entries taken from the cluster are unchanged

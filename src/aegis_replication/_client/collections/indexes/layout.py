@@ -21,7 +21,7 @@ from aegis_replication.state_machine.index_commands import (
     status_keys_of,
 )
 from aegis_replication.state_machine.limits import KEY_BYTES_HIGHEST
-from aegis_replication.state_machine.message import Span, contains
+from aegis_replication.state_machine.message import Span, contains, prefix_end
 
 PERMANENT, EXPIRING = b"p", b"x"  # the first byte of an entry's value; the record's key follows
 
@@ -63,6 +63,11 @@ class StoredIndex:
 
     def __str__(self) -> str:
         return f"{self.declared!r} of {self.schema!r}"
+
+    @property
+    def records(self) -> Span:
+        """The range of all records of the collection."""
+        return self.schema.prefix, prefix_end(self.schema.prefix)
 
     def entry_of(self, key: bytes, record: object) -> tuple[bytes, bool]:
         """Return the key of the entry for `record` at `key`, and whether it is unique. Raises InvalidValue."""

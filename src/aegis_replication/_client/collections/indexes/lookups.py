@@ -23,7 +23,7 @@ from aegis_replication._client.sharding.snapshot import Snapshot
 from aegis_replication._client.transactions.attempt import Found
 from aegis_replication._client.transactions.transaction import Transaction, attempt_of
 from aegis_replication.errors import IndexNotReady
-from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX, REPLY_BYTES_MAX, KeyValue, Page, prefix_end
+from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX, REPLY_BYTES_MAX, KeyValue, Page
 from aegis_replication.state_machine.index_commands import MARKED, TOKEN_BYTES, has_seal, state_of
 from aegis_replication.state_machine.message import Span
 
@@ -115,7 +115,7 @@ class Lookups:
                 return found
             if renewals >= RENEWALS_MAX:
                 break
-        async with live.snapshot(query.span, _records_of(query)) as view:
+        async with live.snapshot(query.span, query.stored.records) as view:
             await live.get_many([])
             return await self._read_with_marks_of(query, paging, view)
 
@@ -183,7 +183,7 @@ class Lookups:
                 return await self._collect(query, paging, view, live, is_tentative=True)
         except _Unsure:
             pass
-        async with live.snapshot(query.span, _records_of(query)) as view:
+        async with live.snapshot(query.span, query.stored.records) as view:
             await live.get_many([])
             return await self._collect(query, paging, view, view)
 
@@ -251,11 +251,6 @@ class Lookups:
             raise _Unsure
         if self._scope is None:
             remove_orphans_later(self._indexes, index, stale)
-
-
-def _records_of(query: Query) -> Span:
-    """Return the range of all records of the collection that `query` searches."""
-    return (prefix := query.stored.schema.prefix), prefix_end(prefix)
 
 
 def _covered(query: Query, paging: Paging, cursor: bytes | None) -> Span:

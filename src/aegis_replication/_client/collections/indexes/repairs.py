@@ -12,7 +12,7 @@ from aegis_replication._client.collections.indexes.sources import IndexClient, L
 from aegis_replication._client.transactions.transaction import Transaction
 from aegis_replication.errors import InvalidValue, LimitExceeded
 from aegis_replication.state_machine.commands import KeyValue
-from aegis_replication.state_machine.message import Span, intersection, prefix_end
+from aegis_replication.state_machine.message import Span, intersection
 
 LISTED_MAX: Final = 1_000
 _REMEMBERED_MAX: Final = 1_000_000
@@ -31,7 +31,7 @@ class Repair:
         self._client, self._reads, self._index, self._step_records = client, LiveReads(client), index, step_records
         self._is_built, self._is_dry = is_built, is_dry
         self._registry = Registry(client, index.schema.prefix, index.name.encode())
-        self._records: Span = index.schema.prefix, prefix_end(index.schema.prefix)
+        self._records = index.records
         self._lacking: dict[bytes, bytes] = {}  # in a dry run, the owner of each missing unique entry
         self.missing = self.kept = 0  # the entries that were missing, and the records that stay marked
         self.left_marked: set[bytes] = set()  # those of them whose own keys were marked

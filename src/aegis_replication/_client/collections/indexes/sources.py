@@ -1,4 +1,4 @@
-"""What the index code needs from a client, and the sources from which it reads."""
+"""The protocols of the client and of the readers that the index code uses, and the reader of live data."""
 
 from collections.abc import Awaitable, Callable, Sequence
 from random import Random

@@ -1,4 +1,4 @@
-"""What a transaction has assumed about the indexes that it uses, and how its commit validates that."""
+"""The commit hook that validates a transaction's reads of indexes, and the state of each index in one attempt."""
 
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
@@ -14,7 +14,7 @@ from aegis_replication._core.transactions.atomic_commit import TransactionState
 from aegis_replication.errors import Conflict, IndexNotReady
 from aegis_replication.state_machine.commands import Batch, BatchResult, Condition, KeyValue, Operation
 from aegis_replication.state_machine.index_commands import MARKED, TOKEN_BYTES, CheckMarks, Indexed, has_seal, state_of
-from aegis_replication.state_machine.message import Span, prefix_end
+from aegis_replication.state_machine.message import Span
 
 
 class IndexUpkeep:
@@ -186,7 +186,7 @@ class IndexUse:
 
     def want_collection(self) -> None:
         """Add all records to the attempt's next reservation, so that bypassing writers wait."""
-        self._attempt.ranges.scanned.append((prefix := self._index.schema.prefix, prefix_end(prefix)))
+        self._attempt.ranges.scanned.append(self._index.records)
 
     def overrun(self) -> Conflict:
         """Return the error of a commit that has found newer marks each time."""

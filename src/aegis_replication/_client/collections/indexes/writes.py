@@ -553,9 +553,10 @@ def checks_for(root: bytes, lifetime: bytes) -> list[CheckRange]:
 
 def _comparison(expect: bytes | None, expect_version: int | None) -> tuple[bytes | None, int | None]:
     """Return what a compare-and-set expects. Raises InvalidArgument unless that is a value or a valid version."""
-    if expect is None if expect_version is None else whole("expect_version", expect_version) < 0:
+    value, version = comparison(expect, expect_version)
+    if version is not None and version < 0:
         raise InvalidArgument(NOTHING_TO_COMPARE)
-    return comparison(expect, expect_version)
+    return value, version
 
 
 def _is_expected(expect: bytes | None, expect_version: int | None, found: KeyValue | None) -> bool:
