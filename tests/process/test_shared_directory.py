@@ -423,6 +423,15 @@ def test_later_process_replaces_a_node_that_lacks_its_setting(directory: Path) -
 
 
 @variant
+def test_node_refuses_data_beyond_memory_bytes(directory: Path) -> None:
+    with open_shared(directory, memory_bytes=1024 * 1024) as db:
+        with pytest.raises(sync.DiskFull, match=r"raise limits\.memory_bytes \(1 MiB\)"):
+            db.put("key", "value", timeout=2)
+
+        assert not db.delete("key")
+
+
+@variant
 def test_process_with_a_class_replaces_a_node_without_it(directory: Path, shop: ModuleType) -> None:
     with closing(open_shared(directory, machines=[shop.Till])) as earlier, open_shared(directory):
         assert earlier.machine(shop.Till).add(1) == 1

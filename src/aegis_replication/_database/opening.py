@@ -59,6 +59,7 @@ def open(
     timeout: float = TIMEOUT_SECONDS,
     consistency_level: DefaultLevel | None = None,
     value_bytes: int | None = None,
+    memory_bytes: int | None = None,
     **raft: "Unpack[server.RaftOptions]",
 ) -> "Database":
     """Return an embedded database: a node that runs in this process, and a client that is connected to it.
@@ -121,6 +122,8 @@ def open(
     * `http`: the "host:port" for probes and Prometheus, as `aegis node start --http` serves them.
     * `consistency_level`, `value_bytes`: this node's default level and value size limit. Without them, it follows the
       cluster's (see `cluster_settings`).
+    * `memory_bytes`: the memory that the node's process stays under by refusing more data; by default, the limit of its
+      container.
     * `timeout`: the default timeout of a call, in seconds.
     * Further arguments are those of RaftConfig, such as `election_timeout=(150, 300)`.
 
@@ -145,6 +148,7 @@ def open(
         "storage.store": None if store == "auto" else store,
         "replication.consistency_level": consistency_level,
         "limits.value_bytes": value_bytes,
+        "limits.memory_bytes": memory_bytes,
     }
     if shared:
         if path is None or not directory_of(path):
@@ -153,7 +157,8 @@ def open(
             raise not_shared_error(others[0])
         classes = () if machines in ((), []) else server.check_classes(machines)
         wishes = wishes_of(arguments, raft, classes, state_machine)
-        has_settings = any(each is not None for each in (node_id, shards, consistency_level, value_bytes))
+        given = (node_id, shards, consistency_level, value_bytes, memory_bytes)
+        has_settings = any(each is not None for each in given)
         name = DEFAULT_NODE_ID
         if has_settings or wishes.settings or raft or (classes and state_machine is not None):
             name = server.checked_node_id(arguments, raft, classes, state_machine)

@@ -114,6 +114,10 @@ def _load(source: ConfigLike, arguments: Arguments, *, uses_stored_address: bool
 def _with_arguments(config: NodeConfig, arguments: Arguments, *, is_loaded: bool) -> NodeConfig:
     """Return `config` with the arguments that were given. Only a loaded configuration has a default directory."""
     checked_settings(arguments.get("replication.consistency_level"), arguments.get("limits.value_bytes"))
+    if (memory := arguments.get("limits.memory_bytes")) is not None and not (
+        type(memory) is int and 0 <= memory <= 2**60
+    ):
+        raise ConfigError(f"memory_bytes = {memory!r}: give a whole number of bytes, such as 2 * 1024**3")
     values = {key: value for key, value in arguments.items() if value and key != "sharding"}
     if (path := arguments.get("node.data")) is not None or not is_loaded:
         values["node.data"] = directory_of(path) or "memory"

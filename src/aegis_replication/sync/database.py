@@ -108,6 +108,7 @@ def open(
     timeout: float = TIMEOUT_SECONDS,
     consistency_level: DefaultLevel | None = None,
     value_bytes: int | None = None,
+    memory_bytes: int | None = None,
     **raft: "Unpack[server.RaftOptions]",
 ) -> Database:
     """Return an embedded database: a node that runs in this process, and a client that is connected to it.
@@ -170,6 +171,8 @@ def open(
     * `http`: the "host:port" for probes and Prometheus, as `aegis node start --http` serves them.
     * `consistency_level`, `value_bytes`: this node's default level and value size limit. Without them, it follows the
       cluster's (see `cluster_settings`).
+    * `memory_bytes`: the memory that the node's process stays under by refusing more data; by default, the limit of its
+      container.
     * `timeout`: the default timeout of a call, in seconds.
     * Further arguments are those of RaftConfig, such as `election_timeout=(150, 300)`.
 
@@ -204,6 +207,7 @@ def open(
             timeout=timeout,
             consistency_level=consistency_level,
             value_bytes=value_bytes,
+            memory_bytes=memory_bytes,
             **raft,
         ),
         StartingThread(database._start_on_demand, shared),

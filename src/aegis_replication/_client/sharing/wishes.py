@@ -27,7 +27,7 @@ SOLE_CLASS: Final = ""
 _SHARED_SETTINGS: Final = frozenset(
     (
         *("cluster.node_id", "cluster.name", "node.host", "node.zone", "sharding", "storage.store"),
-        *("replication.consistency_level", "limits.value_bytes"),
+        *("replication.consistency_level", "limits.value_bytes", "limits.memory_bytes"),
     )
 )
 
