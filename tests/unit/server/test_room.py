@@ -152,6 +152,45 @@ async def test_job_that_stores_data_waits_for_room_without_using_its_attempts(ro
 
 
 @in_cluster
+async def test_job_that_encloses_a_refused_job_or_takes_a_lock_keeps_its_attempt(room):
+    outer, inner = room.db.queue("outer", str, attempts=1), room.db.queue("inner", str)
+    await outer.put("first")
+    await inner.put("second")
+    await room.set(-1)
+
+    async with await outer.get(), await inner.get():
+        await room.db.put("result", "sent", timeout=1)
+    async with await outer.get(timeout=5), room.db.lock("report", timeout=1):
+        pytest.fail("the lock needs room")
+    async with await outer.get(timeout=5), asyncio.timeout(1):
+        await room.db.put("result", "sent")
+
+    assert (await outer.get(timeout=5)).attempt == 1
+
+
+@in_cluster
+async def test_lock_that_times_out_names_the_missing_room(room):
+    await room.set(-1)
+
+    for db in (room.db, room.cluster.client(timeout=0.3)):  # whose timeouts are longer and shorter than the lock's
+        with pytest.raises(aegis.NotAcquired, match="7 MiB are missing"):
+            async with db.lock("report", timeout=1):
+                pass
+
+
+@in_cluster
+async def test_deletes_pass_the_writes_of_their_client_that_wait_for_room(room):
+    await room.set(-1)
+    waiting = [asyncio.create_task(room.db.increment("{a}/count")) for _ in range(1100)]  # more than a session's window
+    await asyncio.sleep(1)
+
+    await asyncio.gather(*[room.db.delete(f"{{a}}/{number}", timeout=5) for number in range(1100)])
+    await room.set(2**40)
+
+    assert sorted(await asyncio.gather(*waiting)) == list(range(1, 1101))
+
+
+@in_cluster
 async def test_acknowledgement_cannot_add_more_jobs_than_it_removes_without_room(room):
     queue = room.db.queue("pages", str)
     await queue.put("first")
@@ -226,3 +265,10 @@ async def test_members_change_without_room(room):
     added = await room.cluster.add_node()
 
     assert added in room.cluster.nodes
+
+
+@pytest.mark.parametrize("shared", [False, True])
+@pytest.mark.parametrize("memory_bytes", [-1, "2G", 1.5, True])
+def test_open_rejects_invalid_memory_bytes(tmp_path, memory_bytes, shared):
+    with pytest.raises(aegis.ConfigError, match="give a whole number of bytes"):
+        aegis.open(tmp_path, shared=shared, memory_bytes=memory_bytes)

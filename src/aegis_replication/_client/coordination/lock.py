@@ -24,6 +24,7 @@ from aegis_replication.errors import (
     AegisError,
     Compacted,
     DeadlineExceeded,
+    DiskFull,
     InvalidArgument,
     InvalidCommand,
     LeaseLost,
@@ -48,12 +49,13 @@ class NoReply(NotAcquired, Unavailable):
 class Entry:
     """One execution of a lock's block, entered by the task or thread `owner`."""
 
-    __slots__ = ("has_waited", "is_doubtful", "may_have_left", "owner", "statement")
+    __slots__ = ("has_waited", "is_doubtful", "may_have_left", "owner", "refusal", "statement")
 
     def __init__(self, owner: object, statement: Statement) -> None:
         self.owner = owner
         self.statement = statement
         self.has_waited = False  # for another holder
+        self.refusal: BaseException | None = None  # the last failure of a request for the lock
         self.may_have_left = False  # whether `owner` has made one of the lock's unmatched exits during this block
         self.is_doubtful = False  # whether another owner has made an unmatched exit through this block's statement
 
@@ -138,6 +140,9 @@ class Lock:
         except BaseException as error:
             await lease._end()
             if type(error) is TimeoutError:
+                refusal = (error.__cause__ and error.__cause__.__cause__) or entry.refusal  # see `Call.explain`
+                if isinstance(refusal, DiskFull):
+                    raise NoReply(f"{lease._name} was not granted within {self._seconds:g} s: {refusal}") from refusal
                 raise self._timeout_error(lease, entry) from None
             raise
         if self._recipe.prefix in self._contended:
@@ -215,6 +220,7 @@ class Lock:
         except LeaseLost:
             return None
         except (Retryable, DeadlineExceeded, OutcomeUnknown) as error:
+            entry.refusal = error
             if isinstance(error, OutcomeUnknown):  # the revocation of the lease undoes the write
                 await self._pause(lease, Unavailable(f"{lease._name} was not acquired ({error.why}): try again"))
             else:

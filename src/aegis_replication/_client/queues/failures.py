@@ -54,10 +54,16 @@ def _follows_stop(error: BaseException, earlier: BaseException | None, is_cancel
 
 
 def lacks_room(error: BaseException) -> bool:
-    """Return whether `error` is a DiskFull, was raised from one, or is a group of such errors."""
+    """Return whether `error` is a DiskFull, has one among its causes, or is a group of such errors."""
     if isinstance(error, BaseExceptionGroup):
         return all(map(lacks_room, error.exceptions))
-    return isinstance(error, DiskFull) or isinstance(error.__cause__, DiskFull)
+    causes: list[BaseException] = []
+    while not isinstance(error, DiskFull):
+        causes.append(error)
+        if error.__cause__ is None or error.__cause__ in causes:
+            return False
+        error = error.__cause__
+    return True
 
 
 def error_text(error: BaseException) -> str:

@@ -88,7 +88,7 @@ class Job(JobClaim, Generic[T]):
         self._cancellations = 0  # of its task, at the entry
         self._owner: object = None  # its task or thread, for as long as that holds the job
         self._earlier_error: BaseException | None = None  # being handled at the entry
-        self._inner_error: str | None = None  # suppressed by the block of another job inside it
+        self._inner_error: BaseException | None = None  # suppressed by the block of another job inside it
 
     def __repr__(self) -> str:
         return f"<{self._label}, attempt {self.attempt}>"
@@ -226,21 +226,22 @@ class Job(JobClaim, Generic[T]):
         owner = self._owner
         outer = self._unnest()
         self._stop_holding()
-        if error is None and self._inner_error is None:
+        failure, self._inner_error = self._inner_error if error is None else error, None
+        if failure is None:
             # Most jobs have no transaction, and save the calls of `_finish`.
             await (self._finish() if self._enclosing or self._transaction else self._conclude(None))
             if self._timer is not None:  # it is held until a transaction around the block has ended
                 self._owner = owner
             return
-        text = self._inner_error if error is None else error_text(error)
+        text = error_text(failure)
         if outer is not None and not is_stop:
-            outer._inner_error = text
+            outer._inner_error = failure
         for transaction in self._transactions():  # also at a stop, which the program may catch before the commit
             await transaction.rollback()
         if error is not None and is_stop:
             await self._stop(error)
-        elif error is not None and lacks_room(error):
-            await self._wait_for_room(error)
+        elif lacks_room(failure):
+            await self._wait_for_room(failure)
         elif error is not None:
             attempts = self._queue.attempts
             log.error("%s: attempt %d of %d has failed", self._label, self.attempt, attempts, exc_info=error)

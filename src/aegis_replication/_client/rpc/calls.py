@@ -119,6 +119,13 @@ class Call:
     backpressure: AegisError | None = None  # the error of the last refusal, if that was DISK_FULL or OVERLOADED
     # Called just before a write fails with OutcomeUnknown, while it still holds its sequence number.
     on_unknown: "Callable[[Call, OutcomeUnknown], None] | None" = None
+    # Set once a write has given up its sequence number to wait for room. It sends the write under a new one.
+    resend: "Callable[[Call], None] | None" = None
+
+    def explain(self, cancellation: asyncio.CancelledError) -> None:
+        """Make the last backpressure the cause of the caller's `cancellation`, so that its timeout shows the reason."""
+        if self.backpressure is not None:
+            cancellation.__cause__ = self.backpressure
 
     def encode_again(self) -> None:
         """Re-encode a write with the session's current floor before it is resent."""

@@ -107,7 +107,8 @@ class Group:
             result = type(command).decode_result(await call.future)
             if self.is_level_all(consistency) and (result or type(result) not in _CONDITIONAL):
                 await self.wait_applied(call.what, call.deadline)
-        except asyncio.CancelledError:
+        except asyncio.CancelledError as cancellation:
+            call.explain(cancellation)
             report_interrupted(partial(self.writer.abandon, call))
             raise
         return result

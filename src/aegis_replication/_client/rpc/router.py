@@ -159,6 +159,8 @@ class Router(Sender):
             if call.backpressure is not None:
                 self._backpressure_until = link.received_at + BACKPRESSURE_SECONDS
                 self._is_probing = True
+            if status == wire.DISK_FULL and call.session is not None:
+                call.session.on_no_room(call)
             call.encode_again()
             self._waiting.append(call)
             self._start_pause()
@@ -206,7 +208,10 @@ class Router(Sender):
                 return
             if call.number in self._exchange.calls:
                 sent_bytes += len(call.body)
-                self._exchange.send(call, leader, group, generation)
+                if call.resend is not None and call.session is None:
+                    call.resend(call)
+                else:
+                    self._exchange.send(call, leader, group, generation)
 
     def _follow_merge(self) -> GroupId:
         """Return the group for the queued calls. After a merge, keep only the writes whose outcome the heir knows."""

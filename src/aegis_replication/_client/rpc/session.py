@@ -17,6 +17,7 @@ class Session:
         self.id = session
         self.is_open = False  # whether the cluster knows the session, as far as this client was told
         self.on_expired: Callable[[Any], None]  # set by its writer; takes a call that was answered SESSION_EXPIRED
+        self.on_no_room: Callable[[Any], None]  # likewise, for DISK_FULL
         self.next_sequence = 1
         # The lowest sequence whose write still waits. Only rises. Invariant: 1 <= floor <= next_sequence.
         self.floor = 1

@@ -69,8 +69,7 @@ class Writer:
         if session.is_open and session.has_capacity and not self._queue:
             self._send(call)
         else:
-            self._queue.append(call)
-            self._send_queued()
+            self._enqueue(call)
         return call
 
     def resume(self, command: Any, body: bytes, session: Session, timeout: float, name: str) -> Call:
@@ -97,6 +96,11 @@ class Writer:
             return
         call.session, call.sequence = session, session.take_sequence()
         self.router.send(call)
+
+    def _enqueue(self, call: Call) -> None:
+        """Send a write after those that are queued."""
+        self._queue.append(call)
+        self._send_queued()
 
     def _send_queued(self) -> None:
         """Send queued writes until the session's window is full, and continue when calls complete."""
@@ -142,7 +146,7 @@ class Writer:
             return
         prefix = self._exchange.session_prefix
         session = Session(prefix + secrets.token_bytes(SESSION_BYTES - len(prefix)))
-        session.on_expired = self._on_session_expired
+        session.on_expired, session.on_no_room = self._on_session_expired, self._on_no_room
         seconds = self._queue[0].deadline - self._exchange.loop.time()
         self._opening = call = self.router.new_call(
             wire.COMMAND, OPEN_SESSION, encode_open(session.id), seconds, is_internal=True
@@ -182,6 +186,15 @@ class Writer:
         call.session = None
         self._queue.appendleft(call)
         self._exchange.call_after_ended(self._send_queued)
+
+    def _on_no_room(self, call: Call) -> None:
+        """Release the sequence of a write that waits for room, so that the deletes that make room can pass it.
+
+        A write that may have been applied keeps its sequence, which deduplicates it. A Commit is named after its own.
+        """
+        if call.session is not None and not call.may_have_applied and type(call.request) is not Commit:
+            call.session.on_answered(call.sequence)
+            call.session, call.resend = None, self._enqueue
 
 
 class SequenceLost(Unavailable):

@@ -92,7 +92,11 @@ class Topology:
     async def write(self, shard: Shard, command: Message) -> Any:
         """Return the result of a command without keys."""
         call = self.group(shard).lease_writer.write(command, self._timeout(), self.name)
-        return type(command).decode_result(await call.future)
+        try:
+            return type(command).decode_result(await call.future)
+        except asyncio.CancelledError as cancellation:
+            call.explain(cancellation)
+            raise
 
     async def as_owner(self, send: Callable[[bytes], Awaitable[Result]]) -> Result:
         """Return `send(owner)` for the owner of this user's leases, which the first denial reveals."""
