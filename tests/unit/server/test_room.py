@@ -164,6 +164,9 @@ async def test_job_that_encloses_a_refused_job_or_takes_a_lock_keeps_its_attempt
         pytest.fail("the lock needs room")
     async with await outer.get(timeout=5), asyncio.timeout(1):
         await room.db.put("result", "sent")
+    async with await outer.get(timeout=5), asyncio.timeout(1), room.db.transaction() as tx:
+        for number in range(8):
+            await tx.put(f"result/{number}", "sent")
 
     assert (await outer.get(timeout=5)).attempt == 1
 
@@ -176,6 +179,22 @@ async def test_lock_that_times_out_names_the_missing_room(room):
         with pytest.raises(aegis.NotAcquired, match="7 MiB are missing"):
             async with db.lock("report", timeout=1):
                 pass
+
+
+@in_cluster
+async def test_lock_blames_its_holder_once_room_has_returned(room):
+    async def wait_for_lock():
+        async with room.cluster.client(timeout=0.3).lock("report", timeout=10):
+            pass
+
+    async with room.db.lock("report"):
+        await room.set(-1)
+        waiter = asyncio.create_task(wait_for_lock())
+        await asyncio.sleep(1)
+        await room.set(2**40)
+
+        with pytest.raises(aegis.NotAcquired, match="held by others"):
+            await waiter
 
 
 @in_cluster

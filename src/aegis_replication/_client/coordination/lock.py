@@ -266,7 +266,7 @@ class Lock:
             if isinstance(step, Read):
                 result, positions = await self._retry(partial(read, topology, step), lease)
             elif isinstance(step, Wait):
-                entry.has_waited = True
+                entry.has_waited, entry.refusal = True, None
                 async with asyncio.timeout_at(deadline):
                     result = await self._wait(topology, step, positions, lease)
             else:

@@ -124,7 +124,7 @@ class Call:
 
     def explain(self, cancellation: asyncio.CancelledError) -> None:
         """Make the last backpressure the cause of the caller's `cancellation`, so that its timeout shows the reason."""
-        if self.backpressure is not None:
+        if self.backpressure is not None and self.future.cancelled() and not self.may_have_applied:
             cancellation.__cause__ = self.backpressure
 
     def encode_again(self) -> None:

@@ -191,9 +191,12 @@ class Writer:
         """Release the sequence of a write that waits for room, so that the deletes that make room can pass it.
 
         A write that may have been applied keeps its sequence, which deduplicates it. A Commit is named after its own.
+        Only the lowest sequence holds the window; releasing another would spend one on each retry.
         """
-        if call.session is not None and not call.may_have_applied and type(call.request) is not Commit:
-            call.session.on_answered(call.sequence)
+        session = call.session
+        assert session is not None, f"call {call.number} has no sequence to release"
+        if call.sequence == session.floor and not call.may_have_applied and type(call.request) is not Commit:
+            session.on_answered(call.sequence)
             call.session, call.resend = None, self._enqueue
 
 

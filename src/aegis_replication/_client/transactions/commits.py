@@ -116,7 +116,8 @@ class Commits:
                         call = reservation.write(commit, seconds_until(deadline), name)
                         try:
                             answer = await call.future
-                        except asyncio.CancelledError:
+                        except asyncio.CancelledError as cancellation:
+                            call.explain(cancellation)
                             report_interrupted(partial(_abandon, writer, call, coordinator))
                             raise
                         coordinator.on_vote(coordinator.anchor, _VOTE.decode(answer))
@@ -139,19 +140,22 @@ class Commits:
         name: str,
     ) -> None:
         """Send a round of Prepare commands at once, and give their votes to the coordinator."""
-        answers: dict[GroupId, asyncio.Future[bytes]] = {}
+        calls: dict[GroupId, Call] = {}
         try:
             for shard, command in commands.items():
-                answers[shard] = groups[shard].prepare_writer.write(command, seconds_until(deadline), name).future
-            for shard, answer in answers.items():
+                calls[shard] = groups[shard].prepare_writer.write(command, seconds_until(deadline), name)
+            for shard, call in calls.items():
                 try:
-                    coordinator.on_vote(shard, _VOTE.decode(await answer))
+                    coordinator.on_vote(shard, _VOTE.decode(await call.future))
+                except asyncio.CancelledError as cancellation:
+                    call.explain(cancellation)
+                    raise
                 except OutcomeUnknown as error:  # of a Prepare; without a Commit that of the transaction is certain
                     raise Unavailable(f"{name}: shard {shard} didn't vote ({error.why}); nothing was written") from None
         finally:
-            for answer in answers.values():
-                answer.cancel()
-                ignore_error(answer)
+            for call in calls.values():
+                call.future.cancel()
+                ignore_error(call.future)
 
 
 def _abandon(writer: Writer, call: Call, coordinator: Coordinator) -> OutcomeUnknown | None:
