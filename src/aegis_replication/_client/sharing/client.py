@@ -18,11 +18,9 @@ from aegis_replication.errors import AegisError, Unavailable
 class SharedClient(Client):
     """A client of the node `node`, which `dialer` starts when it is needed."""
 
-    _closes_when_collected = True
-
     def __init__(self, dialer: SharedDialer, node: NodeId, timeout: float, token: str) -> None:
         Client.__init__(self, dialer, [node], login=Login(token, insecure=True), timeout=timeout, on_close=dialer.leave)
-        self._dialer = dialer
+        self._dialer, self._closes_when_collected = dialer, True
 
     def _assemble(self, addresses: AddressBook) -> None:
         """Make the connections and sessions, also in a forked child, and let the dialer use them."""

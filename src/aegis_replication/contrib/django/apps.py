@@ -1,0 +1,17 @@
+"""The configuration of the Django application."""
+
+from django.apps import AppConfig
+from django.core import checks
+
+from aegis_replication.contrib.django._settings import check_location
+
+
+class AegisConfig(AppConfig):
+    """The application, which has no models. It adds the command `aegis_worker`, and checks the settings."""
+
+    name = "aegis_replication.contrib.django"
+    label = "aegis"
+
+    def ready(self) -> None:
+        """Register the system check."""
+        checks.register(check_location)

@@ -1,0 +1,88 @@
+"""A session engine for Django.
+
+SESSION_ENGINE = "aegis_replication.contrib.django.sessions"
+"""
+
+from typing import Any, Final
+
+from django.contrib.sessions.backends.base import CreateError, SessionBase, UpdateError
+
+from aegis_replication import sync
+from aegis_replication.contrib._keys import digest
+from aegis_replication.contrib.django._settings import client
+
+__all__ = ["SessionStore"]
+
+_TTL_SECONDS_MAX: Final = 99 * 365 * 86400  # within the limit of a ttl
+
+
+class SessionStore(SessionBase):
+    """A session that is stored as Django's signed JSON, in a key that expires with it.
+
+    The async methods are those of SessionBase, which call the blocking ones in a thread. During an outage, all raise
+    an AegisError, so that nobody is logged out by mistake.
+    """
+
+    _version = 0  # of the key when this object last read or wrote it
+
+    def exists(self, session_key: str | None) -> bool:
+        """Return whether a session is stored under `session_key`."""
+        return bool(session_key and client().get(_key(session_key)))
+
+    def load(self) -> dict[str, Any]:
+        """Return the session's data. If it isn't stored, forget its key, so that a client can't choose one."""
+        if self.session_key is None or (found := client().get(_key(self.session_key))) is None:
+            self._session_key = None
+            return {}
+        self._version = found.version
+        data: dict[str, Any] = self.decode(found.value.decode(errors="replace"))
+        return data
+
+    def create(self) -> None:
+        """Store the session under a new key."""
+        while True:
+            self._session_key = self._get_new_session_key()  # type: ignore[attr-defined]
+            try:
+                self.save(must_create=True)
+            except CreateError:
+                continue
+            self.modified = True
+            return
+
+    def save(self, must_create: bool = False) -> None:
+        """Store the session's data. Raises CreateError if `must_create` finds a session, and UpdateError for none."""
+        if self.session_key is None:
+            return self.create()
+        db, key = client(), _key(self.session_key)
+        data = self.encode(self._get_session(no_load=must_create))  # type: ignore[attr-defined]
+        ttl = min(self.get_expiry_age(), _TTL_SECONDS_MAX)
+        if ttl <= 0:
+            return None if must_create else self.delete()
+
+        def overwrite(tx: sync.Transaction) -> None:
+            """Replace what a concurrent request has saved, as Django's engines do, but never undo a logout."""
+            if tx.get(key) is None:
+                raise UpdateError
+            tx.put(key, data, ttl=ttl)
+
+        if must_create or self._version:
+            if swap := db.cas(key, data, expect_version=0 if must_create else self._version, ttl=ttl):
+                self._version = swap.version
+                return None
+            if must_create:
+                raise CreateError
+        return db.transact(overwrite)
+
+    def delete(self, session_key: str | None = None) -> None:
+        """Delete the session under `session_key`, or else this one."""
+        if session_key := self.session_key if session_key is None else session_key:
+            client().delete(_key(session_key))
+
+    @classmethod
+    def clear_expired(cls) -> None:
+        """Do nothing, because sessions expire by themselves."""
+
+
+def _key(session_key: str) -> str:
+    """Return the database's key for a session."""
+    return f"sessions/{digest(session_key)}"

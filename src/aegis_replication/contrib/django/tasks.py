@@ -1,0 +1,140 @@
+"""A backend for the tasks of Django 6. `manage.py aegis_worker` runs them.
+
+TASKS = {"default": {"BACKEND": "aegis_replication.contrib.django.tasks.Backend"}}
+"""
+
+import time
+import uuid
+from datetime import timedelta
+from typing import Any, Final, ParamSpec, TypeVar
+
+import msgspec
+from django.apps import apps
+from django.core import checks
+from django.core.exceptions import ImproperlyConfigured
+from django.tasks import Task, TaskResult
+from django.tasks.backends.base import BaseTaskBackend
+from django.tasks.exceptions import InvalidTask, TaskException, TaskResultDoesNotExist
+from django.tasks.signals import task_enqueued
+from django.utils import timezone
+from django.utils.functional import cached_property
+from django.utils.json import normalize_json
+
+from aegis_replication import sync
+from aegis_replication.contrib._keys import digest
+from aegis_replication.contrib.django._records import Record, import_task
+from aegis_replication.contrib.django._settings import client
+from aegis_replication.errors import InvalidArgument
+
+__all__ = ["Backend", "WorkerLost"]
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+_APP: Final = "aegis_replication.contrib.django"
+_SECONDS_MAX: Final = 99 * 365 * 86400  # within the limit of a ttl
+# The worker counts the runs and records a task's failure. A dead letter would leave the result unfinished.
+_DELIVERIES_MAX: Final = 1_000_000
+
+
+class WorkerLost(TaskException):
+    """The error of a task whose worker has died or was forced to stop in each of its attempts."""
+
+
+class _Options(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The backend's `OPTIONS`, with times in seconds."""
+
+    result_ttl: float | None = 86400
+    visibility: float = 30
+    attempts: int = 3
+
+    def __post_init__(self) -> None:
+        if not (self.result_ttl is None or 1 <= self.result_ttl <= _SECONDS_MAX):
+            raise ValueError("result_ttl must be 1 second or more, or None")
+        if not (1 <= self.visibility <= _SECONDS_MAX and self.attempts >= 1):
+            raise ValueError("visibility and attempts must be 1 or more")
+
+
+class Backend(BaseTaskBackend):
+    """A durable backend with several queues, `run_after`, async tasks and results, but without priorities.
+
+    Its `OPTIONS`, with times in seconds or as timedelta:
+
+    * `result_ttl`: for how long a finished task's result is kept; one day by default, and None for ever.
+    * `visibility`: after how long the task of a dead worker runs again; 30 seconds by default.
+    * `attempts`: how often a task is started before it fails with WorkerLost; 3 by default. A task that raises an
+      exception has failed at once, and isn't run again.
+    """
+
+    supports_defer = True
+    supports_async_task = True
+    supports_get_result = True
+    supports_priority = False
+
+    def enqueue(self, task: "Task[P, R]", args: Any, kwargs: Any) -> "TaskResult[P, R]":
+        """Store the task durably, and return its result. That isn't part of a transaction of Django's ORM."""
+        self.validate_task(task)
+        try:
+            import_task(task.module_path)
+            queue = self._queue(task.queue_name)
+        except (ImportError, InvalidArgument) as error:
+            raise InvalidTask(f"no worker could run {task.module_path}: {error}") from error
+        record = Record(
+            id=str(uuid.uuid4()),
+            path=task.module_path,
+            queue_name=task.queue_name,
+            args=normalize_json(args),
+            kwargs=normalize_json(kwargs),
+            run_after=None if task.run_after is None else task.run_after.isoformat(),
+            enqueued_at=timezone.now().isoformat(),
+        )
+        value = record.encode()
+        delay = 0 if task.run_after is None else max(task.run_after.timestamp() - time.time(), 0)
+
+        def store(tx: sync.Transaction) -> None:
+            tx.put(self._key(record.id), value)
+            queue.within(tx).put(record.id, delay=delay)
+
+        client().transact(store)
+        result = record.result(self.alias, task)
+        task_enqueued.send(type(self), task_result=result)
+        return result
+
+    def get_result(self, result_id: str) -> "TaskResult[..., Any]":
+        """Return the current result of a task. Raises TaskResultDoesNotExist if it is unknown or has expired."""
+        if (found := client().get(self._key(str(result_id)))) is None:
+            raise TaskResultDoesNotExist(result_id)
+        return Record.decode(found.value).result(self.alias)
+
+    def check(self, **kwargs: Any) -> list[checks.CheckMessage]:
+        """Return the faults of this backend's settings."""
+        if not apps.is_installed(_APP):
+            why = f"TASKS[{self.alias!r}] has no worker without its application"
+            return [checks.Error(why, hint=f"Add {_APP!r} to INSTALLED_APPS.", id="aegis.E003")]
+        try:
+            self._options  # noqa: B018
+            for name in self.queues:
+                self._queue(name)
+        except (ImproperlyConfigured, InvalidArgument) as error:
+            return [checks.Error(f"TASKS[{self.alias!r}] is unusable: {error}", id="aegis.E004")]
+        return []
+
+    @cached_property
+    def _options(self) -> _Options:
+        """The backend's options. Raises ImproperlyConfigured."""
+        given = {
+            name: each.total_seconds() if isinstance(each, timedelta) else each for name, each in self.options.items()
+        }
+        try:
+            return msgspec.convert(given, _Options)
+        except msgspec.ValidationError as error:
+            raise ImproperlyConfigured(f"OPTIONS takes result_ttl, visibility and attempts: {error}") from None
+
+    def _queue(self, name: str) -> sync.Queue[str]:
+        """Return the queue of the ids of the tasks that have the queue name `name`."""
+        visibility = self._options.visibility
+        return client().queue(f"django.{self.alias}.{name}", str, visibility=visibility, attempts=_DELIVERIES_MAX)
+
+    def _key(self, result_id: str) -> str:
+        """Return the key of a task's record."""
+        return f"tasks/{self.alias}/{digest(result_id)}"

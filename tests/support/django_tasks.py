@@ -1,0 +1,36 @@
+"""Tasks for the tests of the backend for Django. Import this module after Django's setup."""
+
+import signal
+
+from django.tasks import task
+
+
+@task
+def add(left, right=0):
+    return left + right
+
+
+@task(takes_context=True)
+async def attempt_of(context):
+    return context.attempt
+
+
+@task
+def leave():
+    raise SystemExit("no data")
+
+
+@task
+def repeat(text, times):
+    return text * times
+
+
+@task
+def send_sigterm(times):
+    for _ in range(times):
+        signal.raise_signal(signal.SIGTERM)
+    return "finished"
+
+
+def undecorated():
+    pass

@@ -1,0 +1,78 @@
+"""Tests of the session engine for Django. `make test-frameworks` runs Django's own tests of sessions."""
+
+import pytest
+from django.contrib.sessions.backends.base import CreateError, UpdateError
+from django.test import override_settings
+
+from aegis_replication import sync
+from aegis_replication.contrib.django import client
+from aegis_replication.contrib.django.sessions import SessionStore
+from tests.support.free_ports import NOBODY
+
+pytestmark = pytest.mark.usefixtures("django_project")
+
+
+def saved(**data):
+    session = SessionStore()
+    session.update(data)
+    session.save()
+    return session
+
+
+def test_session_is_signed_json_under_a_key_that_hides_its_own_and_expires():
+    session = saved(user="ada", _session_expiry=600)
+
+    (found,) = client().list(prefix="sessions/").items
+    assert session.decode(found.value.decode())["user"] == "ada"
+    assert session.session_key.encode() not in found.key
+    assert 0 < client().ttl(found.key) <= 600
+
+
+async def test_async_methods_load_and_save():
+    session = SessionStore()
+    await session.aset("user", "ada")
+    await session.asave()
+
+    assert await SessionStore(session.session_key).aget("user") == "ada"
+
+
+def test_later_save_replaces_a_concurrent_one():
+    first = saved(page=1)
+    second = SessionStore(first.session_key)
+    second["page"], first["page"] = 2, 3
+
+    second.save()
+    first.save()
+
+    assert SessionStore(first.session_key)["page"] == 3
+
+
+def test_save_does_not_undo_a_logout_or_take_a_used_key():
+    session = saved(user="ada")
+    with pytest.raises(CreateError):
+        SessionStore(session.session_key).save(must_create=True)
+
+    SessionStore(session.session_key).flush()
+
+    with pytest.raises(UpdateError):
+        session.save()
+
+
+def test_session_that_has_expired_is_deleted_by_its_save():
+    session = saved(user="ada")
+
+    session.set_expiry(-1)
+    session.save()
+
+    assert not session.exists(session.session_key)
+
+
+def test_unknown_cookie_of_any_length_gives_an_empty_session():
+    session = SessionStore("{\ud800}" * 100_000)
+
+    assert (session.load(), session.session_key) == ({}, None)
+
+
+def test_outage_raises_instead_of_logging_out():
+    with override_settings(AEGIS_TEST_LOCATION=f"aegis://{NOBODY}?timeout=0.05"), pytest.raises(sync.Unavailable):
+        SessionStore("a" * 32).load()

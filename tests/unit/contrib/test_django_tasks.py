@@ -1,0 +1,188 @@
+"""Tests of the backend for Django's tasks, and of its worker."""
+
+import importlib
+import io
+from datetime import timedelta
+
+import pytest
+from django.core import checks
+from django.core.management import CommandError, call_command
+from django.test import override_settings
+from django.utils import timezone
+
+from aegis_replication import sync
+from aegis_replication.contrib.django import client
+
+django_tasks = pytest.importorskip("django.tasks", reason="Django 6 needs Python 3.12")
+
+from django.tasks import signals  # noqa: E402
+from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist  # noqa: E402
+
+from aegis_replication.contrib.django import _worker  # noqa: E402
+from aegis_replication.contrib.django.tasks import WorkerLost  # noqa: E402
+
+
+@pytest.fixture
+def tasks(django_project):
+    return importlib.import_module("tests.support.django_tasks")
+
+
+def work(**options):
+    """Run the tasks that are due, and return the worker's lines about them."""
+    call_command("aegis_worker", **{"batch": True, **options}, stdout=(output := io.StringIO()))
+    return output.getvalue().splitlines()[1:]
+
+
+def with_backend(**settings):
+    return override_settings(
+        TASKS={"default": {"BACKEND": "aegis_replication.contrib.django.tasks.Backend", **settings}}
+    )
+
+
+def refreshed(result):
+    result.refresh()
+    return result
+
+
+def test_worker_runs_a_task_and_its_result_expires(tasks):
+    result = tasks.add.enqueue((1,), right=[2.5])
+    (key,) = [each.key for each in client().scan(prefix="tasks/")]
+    assert (refreshed(result).status, client().ttl(key)) == ("READY", float("inf"))
+
+    assert work() == [f"{result.id} tests.support.django_tasks.add SUCCESSFUL"]
+
+    assert (refreshed(result).return_value, result.attempts) == ([1, 2.5], 1)
+    assert result.enqueued_at <= result.started_at <= result.finished_at
+    assert 80_000 < client().ttl(key) <= 86_400
+    assert work() == []
+
+
+def test_async_task_gets_its_context(tasks):
+    result = tasks.attempt_of.enqueue()
+
+    work()
+
+    assert refreshed(result).return_value == 1
+
+
+def test_signals_follow_a_task_and_a_failing_receiver_changes_nothing(tasks):
+    seen = []
+
+    def receive(task_result, **_):
+        seen.append(task_result.status)
+        assert task_result.status == "READY", "the receiver fails"
+
+    for each in (signals.task_enqueued, signals.task_started, signals.task_finished):
+        each.connect(receive)
+    tasks.add.enqueue(1)
+    work()
+
+    assert seen == ["READY", "RUNNING", "SUCCESSFUL"]
+
+
+def test_task_that_raises_fails_without_a_second_run(tasks, caplog):
+    result = tasks.leave.enqueue()
+
+    assert len(work() + work()) == 1
+
+    assert (refreshed(result).status, result.errors[0].exception_class) == ("FAILED", SystemExit)
+    assert "SystemExit: no data" in result.errors[0].traceback
+    assert "SystemExit: no data" in caplog.text
+
+
+def test_task_fails_if_its_return_value_is_too_large(tasks):
+    result = tasks.repeat.enqueue("x", 2**20)
+
+    work()
+
+    assert refreshed(result).errors[0].exception_class is sync.LimitExceeded
+
+
+def test_worker_calls_nothing_but_tasks(tasks, monkeypatch):
+    result = tasks.add.enqueue(1)
+    monkeypatch.setattr(tasks, "add", lambda *_: pytest.fail("it was called"))
+
+    assert work() == [f"{result.id} tests.support.django_tasks.add FAILED django.tasks.exceptions.InvalidTask"]
+
+
+def test_worker_alternates_between_its_queues_and_leaves_others_and_later_tasks(tasks):
+    mail = tasks.add.using(queue_name="mail")
+    later = mail.using(run_after=timezone.now() + timedelta(hours=1)).enqueue(0)
+    first = mail.enqueue(0)
+    results = [tasks.add.enqueue(0), tasks.add.enqueue(0)]
+    assert [line.split()[0] for line in work(queue_name="mail")] == [first.id]
+    results.insert(1, mail.enqueue(0))
+
+    assert [line.split()[0] for line in work()] == [each.id for each in results]
+    assert tasks.add.get_result(later.id) == later
+
+
+def test_first_signal_stops_the_worker_after_its_task(tasks):
+    running, waiting = tasks.send_sigterm.enqueue(1), tasks.add.enqueue(1)
+
+    work(batch=False)
+
+    assert (refreshed(running).return_value, refreshed(waiting).status) == ("finished", "READY")
+
+
+def test_interrupted_task_runs_again_until_its_attempts_are_used_up(tasks):
+    result = tasks.send_sigterm.enqueue(2)
+
+    with with_backend(OPTIONS={"attempts": 2}):
+        for _ in range(2):
+            with pytest.raises(CommandError, match="will run again"):
+                work()
+        work()
+
+    assert (refreshed(result).attempts, result.errors[0].exception_class) == (2, WorkerLost)
+
+
+@pytest.mark.parametrize("is_applied", [False, True])
+def test_task_runs_once_although_each_write_of_its_worker_fails_once(tasks, monkeypatch, is_applied):
+    result, transact, calls = tasks.attempt_of.enqueue(), client().transact, []
+
+    def fail_every_other(function):
+        calls.append(function)
+        if len(calls) % 2 == 0:
+            return transact(function)
+        if is_applied:
+            transact(function)
+        raise sync.OutcomeUnknown("the commit", "its reply was lost")
+
+    monkeypatch.setattr(_worker, "_RETRY_SECONDS", 0)
+    monkeypatch.setattr(sync.Client, "transact", lambda _, function: fail_every_other(function))
+
+    assert len(work()) == 1
+    assert (refreshed(result).return_value, result.attempts, len(calls)) == (1, 1, 4)
+
+
+def test_finished_task_is_not_run_when_its_job_is_delivered_again(tasks):
+    result = tasks.add.enqueue(1)
+    work()
+
+    client().queue("django.default.default", str).put(result.id)
+
+    assert (work(), refreshed(result).attempts) == ([], 1)
+
+
+def test_backend_refuses_priorities_unreachable_functions_and_unknown_ids(tasks):
+    with pytest.raises(InvalidTask, match="priority"):
+        tasks.add.using(priority=1)
+    with pytest.raises(InvalidTask, match="decorate the function"):
+        django_tasks.task(tasks.undecorated).enqueue()
+    with pytest.raises(TaskResultDoesNotExist):
+        tasks.add.get_result("x" * 100_000)
+
+
+@pytest.mark.parametrize("options", [{"queue_name": "mial"}, {"backend": "other"}])
+def test_worker_refuses_an_unknown_queue_or_backend(tasks, options):
+    with pytest.raises(CommandError, match=next(iter(options.values()))):
+        work(**options)
+
+
+@pytest.mark.parametrize(
+    "settings", [{"OPTIONS": {"RESULT_TTL": 5}}, {"OPTIONS": {"visibility": timedelta(0)}}, {"QUEUES": ["{a}"]}]
+)
+def test_check_reports_a_wrong_setting_of_the_backend(tasks, settings):
+    with with_backend(**settings):
+        assert [each.id for each in checks.run_checks()] == ["aegis.E004"]
