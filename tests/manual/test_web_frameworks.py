@@ -169,7 +169,7 @@ from accounts import db, register
 register("Ada", "ada@example.org")
 db.close()
 """
-OPEN = 'db = sync.open("data", shared=True, timeout=5)\n'
+OPEN = 'db = client_for(os.environ.get("AEGIS_LOCATION", "data"))\n'
 
 
 class Site:
@@ -182,7 +182,7 @@ class Site:
         self.counts: list[int] = []
         self.workers: set[str] = set()
         self.log: Callable[[], str] = str
-        project.edit("database.py", OPEN, OPEN.replace("5", "120"))
+        project.environment["AEGIS_LOCATION"] = f"aegis://{project.directory}/data?timeout=120"
         self.extend("database.py", COUNTER)
         self.extend("flask_app.py", FLASK_COUNTER)
         self.extend("django_app.py", DJANGO_COUNTER)
@@ -241,10 +241,10 @@ def example_of(page: str, first_line: str) -> str:
 
 
 def use_cluster(project, address: str) -> None:
-    """Change the page's files as its section on clusters shows."""
-    page = project.copy_files("how-to/web-frameworks.md")
-    project.edit("database.py", OPEN, example_of(page, "import atexit"))
-    project.environment["AEGIS_ENDPOINTS"] = address
+    """Point the page's files at a cluster."""
+    if not (project.directory / "database.py").exists():
+        project.copy_files("how-to/web-frameworks.md")
+    project.environment["AEGIS_LOCATION"] = f"aegis://{address}?timeout={0.1 if address == NOBODY else 120}"
 
 
 @pytest.fixture
@@ -298,9 +298,7 @@ def test_django_project_registers_and_welcomes_an_address_once(project):
 def real_directory(project) -> Path:
     """The data directory, with one user, of a Django project that follows the page's section on tests."""
     project.run("django-admin startproject mysite .").check_returncode()
-    page = project.copy_files("how-to/web-frameworks.md")
-    project.edit("database.py", OPEN, example_of(page, "import os").replace("timeout=5", "timeout=120"))
-    project.edit("manage.py", "import os\nimport sys\n", example_of(page, "import multiprocessing"))
+    Site(project).extend("mysite/settings.py", 'AEGIS_LOCATION = BASE_DIR / "data"\n')
     output_of(project, REAL_USER)
     until("the node has ended", lambda: not project.shared_nodes())
     return project.directory / "data"
@@ -324,6 +322,10 @@ def files_of(directory: Path) -> dict[Path, tuple[int, bytes]]:
 def test_tests_of_an_application_use_empty_data_of_their_own(project, real_directory, command, processes, summary):
     set_up = "\n\nFirst.setUp = lambda self: reset_database()\n" if "manage.py" in command else ""
     (project.directory / "test_isolated.py").write_text(ISOLATED + set_up)
+    if "manage.py" in command:
+        page = project.copy_files("how-to/web-frameworks.md")
+        project.edit("database.py", OPEN, example_of(page, "from aegis_replication.contrib.django import client"))
+        project.edit("manage.py", "    try:", '    __import__("multiprocessing").set_start_method("spawn")\n    try:')
     before = files_of(real_directory)
 
     ended = project.run(f"PROCESSES={processes} PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 {command} 2>&1")
