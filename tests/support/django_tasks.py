@@ -1,5 +1,6 @@
 """Tasks for the tests of the backend for Django. Import this module after Django's setup."""
 
+import os
 import signal
 
 from django.tasks import task
@@ -26,10 +27,22 @@ def repeat(text, times):
 
 
 @task
-def send_sigterm(times):
-    for _ in range(times):
+def send_sigterm():
+    signal.raise_signal(signal.SIGTERM)
+    return signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
+
+
+@task
+def terminate_child():
+    if (child := os.fork()) == 0:
         signal.raise_signal(signal.SIGTERM)
-    return "finished"
+        os._exit(0)
+    return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+
+
+@task
+def interrupt():
+    raise KeyboardInterrupt
 
 
 def undecorated():

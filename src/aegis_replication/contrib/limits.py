@@ -25,6 +25,8 @@ from aegis_replication.errors import AegisError, ConfigError
 __all__ = ["Storage", "AsyncStorage"]
 
 _ROOT: Final = "limits/"
+_CHECK_KEY: Final = _ROOT + "check"
+_CHECK_SECONDS: Final = 1.0  # a limiter checks within a request
 
 
 class _Windows(NamedTuple):
@@ -76,16 +78,16 @@ class Storage(limits.storage.Storage, limits.storage.MovingWindowSupport, limits
         return AegisError
 
     def check(self) -> bool:
-        """Return whether the database answers."""
+        """Return whether the database takes a write. A full one doesn't, so a limiter keeps to its fallback."""
         try:
-            self._db.get(_ROOT)
+            self._db.put(_CHECK_KEY, "", ttl=1, timeout=_CHECK_SECONDS)
         except AegisError:
             return False
         return True
 
     def reset(self) -> int:
         """Clear all limits, and return the number of deleted keys."""
-        return self._db.delete_range(prefix=_ROOT)
+        return self._db.delete_range(prefix=_ROOT + "{")
 
     def clear(self, key: str) -> None:
         """Clear one limit, whatever its strategy."""
@@ -184,7 +186,7 @@ class AsyncStorage(
         return AegisError
 
     async def check(self) -> bool:
-        """Return whether the database answers."""
+        """Return whether the database takes a write."""
         return await asyncio.to_thread(self._blocking.check)
 
     async def reset(self) -> int:

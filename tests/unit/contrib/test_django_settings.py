@@ -4,11 +4,12 @@ import sys
 
 import pytest
 from django.core import checks
+from django.core.exceptions import ImproperlyConfigured
 from django.test import override_settings
 from django.test.utils import setup_test_environment, teardown_test_environment
 
 from aegis_replication.contrib import client_for
-from aegis_replication.contrib.django import client
+from aegis_replication.contrib.django import clear_test_data, client
 
 pytestmark = pytest.mark.usefixtures("django_project")
 
@@ -54,9 +55,22 @@ def test_any_runner_with_djangos_test_environment_gets_the_database_in_memory(tm
 @pytest.mark.usefixtures("outside_pytest")
 @pytest.mark.parametrize(
     ("location", "found"),
-    [("aegis://n1,n2", None), (None, "E001"), ("n1:7480", "E001"), (__file__, "E002"), ("data", "W001")],
-    ids=["valid", "missing", "no-scheme", "file", "relative"],
+    [
+        ("aegis://n1,n2", None),
+        (None, "E001"),
+        ("n1:7480", "E001"),
+        (f"{__file__}/data", "E002"),
+        ("data", "W001"),
+        ("memory://", "W002"),
+    ],
+    ids=["valid", "missing", "no-scheme", "file", "relative", "memory"],
 )
 def test_check_reports_a_wrong_location(location, found):
     with override_settings(AEGIS_LOCATION=location, TASKS={}):
         assert [each.id for each in checks.run_checks()] == ([f"aegis.{found}"] if found else [])
+
+
+@pytest.mark.usefixtures("outside_pytest")
+def test_clear_test_data_refuses_the_real_database():
+    with override_settings(AEGIS_LOCATION="memory://"), pytest.raises(ImproperlyConfigured, match="real data"):
+        clear_test_data()

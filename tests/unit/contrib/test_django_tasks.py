@@ -2,7 +2,10 @@
 
 import importlib
 import io
+import signal
 from datetime import timedelta
+from functools import partial
+from unittest.mock import Mock
 
 import pytest
 from django.core import checks
@@ -11,7 +14,11 @@ from django.test import override_settings
 from django.utils import timezone
 
 from aegis_replication import sync
-from aegis_replication.contrib.django import client
+from aegis_replication._client.rpc.groups import Group
+from aegis_replication._server.node.room_watch import RoomWatch
+from aegis_replication.contrib.django import clear_test_data, client
+from tests.support.free_ports import NOBODY
+from tests.support.waiting import until
 
 django_tasks = pytest.importorskip("django.tasks", reason="Django 6 needs Python 3.12")
 
@@ -65,7 +72,7 @@ def test_async_task_gets_its_context(tasks):
     assert refreshed(result).return_value == 1
 
 
-def test_signals_follow_a_task_and_a_failing_receiver_changes_nothing(tasks):
+def test_signals_follow_a_task_and_a_failing_receiver_changes_nothing(tasks, request):
     seen = []
 
     def receive(task_result, **_):
@@ -74,6 +81,7 @@ def test_signals_follow_a_task_and_a_failing_receiver_changes_nothing(tasks):
 
     for each in (signals.task_enqueued, signals.task_started, signals.task_finished):
         each.connect(receive)
+        request.addfinalizer(partial(each.disconnect, receive))
     tasks.add.enqueue(1)
     work()
 
@@ -98,11 +106,76 @@ def test_task_fails_if_its_return_value_is_too_large(tasks):
     assert refreshed(result).errors[0].exception_class is sync.LimitExceeded
 
 
-def test_worker_calls_nothing_but_tasks(tasks, monkeypatch):
+def test_arguments_and_return_value_may_each_be_large(tasks):
+    result = tasks.repeat.enqueue("\u044f" * 300_000, 1)
+
+    work()
+
+    assert refreshed(result).return_value == "\u044f" * 300_000
+
+
+def test_worker_leaves_a_task_that_it_cannot_import_to_others(tasks, monkeypatch):
+    result = tasks.add.enqueue(1)
+    monkeypatch.delattr(tasks, "add")
+
+    assert work() == []
+
+    assert refreshed(result).status == "READY"
+    assert client().queue("django.default.default", str).stats().waiting == 1
+
+
+def test_worker_calls_nothing_but_tasks_and_the_failure_can_be_read(tasks, monkeypatch):
     result = tasks.add.enqueue(1)
     monkeypatch.setattr(tasks, "add", lambda *_: pytest.fail("it was called"))
+    monkeypatch.setattr(_worker, "_IMPORT_ATTEMPTS", 0)
 
     assert work() == [f"{result.id} tests.support.django_tasks.add FAILED django.tasks.exceptions.InvalidTask"]
+    assert refreshed(result).errors[0].exception_class is InvalidTask
+
+
+def test_result_can_be_read_after_its_queue_was_removed(tasks):
+    result = tasks.add.using(queue_name="mail").enqueue(1)
+    work()
+
+    with with_backend():
+        assert tasks.add.get_result(result.id).return_value == 1
+
+
+def test_worker_drains_a_full_database_and_drops_the_results(tasks, monkeypatch):
+    results, rooms = [tasks.add.enqueue(number) for number in range(2)], [(-1, "no room")]
+    monkeypatch.setattr(RoomWatch, "_memory_rooms", lambda *_: rooms)
+    monkeypatch.setattr(_worker.Worker, "_timeout", _worker._FULL_TIMEOUT_SECONDS)
+    until("the node lacks room", lambda: client().status()[0].report["why_full"])
+
+    assert [line.split()[::2] for line in work()] == [[each.id, "SUCCESSFUL"] for each in results]
+
+    assert client().count() == 0
+
+
+def test_worker_ends_if_it_may_not_store_a_result(tasks, monkeypatch):
+    result = tasks.add.enqueue(1)
+    monkeypatch.setattr(sync.Client, "cas", Mock(side_effect=sync.PermissionDenied("needs the role write")))
+
+    with pytest.raises(CommandError, match="needs the role write"):
+        work()
+    assert refreshed(result).status == "READY"
+
+
+def test_idle_worker_reports_an_outage(tasks, monkeypatch, caplog):
+    monkeypatch.setattr(_worker, "time", Mock(monotonic=lambda: 0, sleep=lambda _: signal.raise_signal(signal.SIGTERM)))
+
+    with override_settings(AEGIS_TEST_LOCATION=f"aegis://{NOBODY}?timeout=0.05"):
+        work(batch=False)
+
+    assert "waits for the database" in caplog.text
+
+
+def test_task_can_terminate_a_process_that_it_forks(tasks):
+    result = tasks.terminate_child.enqueue()
+
+    work()
+
+    assert refreshed(result).return_value == -signal.SIGTERM
 
 
 def test_worker_alternates_between_its_queues_and_leaves_others_and_later_tasks(tasks):
@@ -117,20 +190,20 @@ def test_worker_alternates_between_its_queues_and_leaves_others_and_later_tasks(
     assert tasks.add.get_result(later.id) == later
 
 
-def test_first_signal_stops_the_worker_after_its_task(tasks):
-    running, waiting = tasks.send_sigterm.enqueue(1), tasks.add.enqueue(1)
+def test_first_signal_stops_the_worker_after_its_task_and_lets_the_next_kill_it(tasks):
+    running, waiting = tasks.send_sigterm.enqueue(), tasks.add.enqueue(1)
 
     work(batch=False)
 
-    assert (refreshed(running).return_value, refreshed(waiting).status) == ("finished", "READY")
+    assert (refreshed(running).return_value, refreshed(waiting).status) == (True, "READY")
 
 
 def test_interrupted_task_runs_again_until_its_attempts_are_used_up(tasks):
-    result = tasks.send_sigterm.enqueue(2)
+    result = tasks.interrupt.enqueue()
 
     with with_backend(OPTIONS={"attempts": 2}):
         for _ in range(2):
-            with pytest.raises(CommandError, match="will run again"):
+            with pytest.raises(KeyboardInterrupt):
                 work()
         work()
 
@@ -138,22 +211,24 @@ def test_interrupted_task_runs_again_until_its_attempts_are_used_up(tasks):
 
 
 @pytest.mark.parametrize("is_applied", [False, True])
-def test_task_runs_once_although_each_write_of_its_worker_fails_once(tasks, monkeypatch, is_applied):
-    result, transact, calls = tasks.attempt_of.enqueue(), client().transact, []
+def test_task_runs_once_although_each_write_of_its_worker_fails_once(tasks, monkeypatch, is_applied, caplog):
+    result, write, seen = tasks.attempt_of.enqueue(), Group.write, set()
 
-    def fail_every_other(function):
-        calls.append(function)
-        if len(calls) % 2 == 0:
-            return transact(function)
+    async def fail_once(group, command, *args, **kwargs):
+        if type(command) in seen:
+            return await write(group, command, *args, **kwargs)
+        seen.add(type(command))
         if is_applied:
-            transact(function)
-        raise sync.OutcomeUnknown("the commit", "its reply was lost")
+            await write(group, command, *args, **kwargs)
+        raise sync.OutcomeUnknown("the write", "its reply was lost")
 
     monkeypatch.setattr(_worker, "_RETRY_SECONDS", 0)
-    monkeypatch.setattr(sync.Client, "transact", lambda _, function: fail_every_other(function))
+    monkeypatch.setattr(Group, "write", fail_once)
 
     assert len(work()) == 1
-    assert (refreshed(result).return_value, result.attempts, len(calls)) == (1, 1, 4)
+    assert (refreshed(result).return_value, result.attempts) == (1, 1)
+    assert (caplog.text.count("waits for the database"), client().queues()) == (2, [])
+    assert is_applied or "ERROR" not in caplog.text
 
 
 def test_finished_task_is_not_run_when_its_job_is_delivered_again(tasks):
@@ -172,6 +247,19 @@ def test_backend_refuses_priorities_unreachable_functions_and_unknown_ids(tasks)
         django_tasks.task(tasks.undecorated).enqueue()
     with pytest.raises(TaskResultDoesNotExist):
         tasks.add.get_result("x" * 100_000)
+
+
+def test_clear_test_data_removes_the_tasks_of_an_earlier_test(tasks):
+    tasks.add.enqueue(1)
+
+    clear_test_data()
+
+    assert work() == []
+
+
+def test_worker_needs_names_if_the_backend_takes_any_queue(tasks):
+    with with_backend(QUEUES=[]), pytest.raises(CommandError, match="give --queue-name"):
+        work()
 
 
 @pytest.mark.parametrize("options", [{"queue_name": "mial"}, {"backend": "other"}])

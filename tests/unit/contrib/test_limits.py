@@ -2,6 +2,7 @@
 
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import limits.aio.strategies
 import pytest
@@ -10,6 +11,7 @@ from limits.errors import ConfigurationError, StorageError
 from limits.storage import storage_from_string
 from limits.strategies import STRATEGIES, MovingWindowRateLimiter, SlidingWindowCounterRateLimiter
 
+from aegis_replication import sync
 from aegis_replication.contrib import client_for
 from aegis_replication.contrib import limits as backend
 from tests.support.free_ports import NOBODY
@@ -77,3 +79,11 @@ def test_outage_raises_storage_error_and_fails_the_check():
 def test_invalid_setting_raises_configuration_error(uri, options):
     with pytest.raises(ConfigurationError):
         storage_from_string(uri, **options)
+
+
+def test_check_fails_if_writes_are_refused(storage, monkeypatch):
+    assert storage.check()
+
+    monkeypatch.setattr(sync.Client, "put", Mock(side_effect=sync.DiskFull("no room")))
+
+    assert not storage.check()

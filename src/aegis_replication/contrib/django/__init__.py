@@ -7,6 +7,6 @@
 instead, by default a database in memory.
 """
 
-from aegis_replication.contrib.django._settings import client
+from aegis_replication.contrib.django._settings import clear_test_data, client
 
-__all__ = ["client"]
+__all__ = ["client", "clear_test_data"]

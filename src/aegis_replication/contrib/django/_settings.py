@@ -26,6 +26,13 @@ def client() -> sync.Client:
         raise ImproperlyConfigured(f"{name}: {error}") from None
 
 
+def clear_test_data() -> None:
+    """Delete all keys of the tests' database, with its sessions and tasks. Raises ImproperlyConfigured elsewhere."""
+    if not _is_testing():
+        raise ImproperlyConfigured("clear_test_data() would delete the real data: call it only in a run of tests")
+    client().delete_range(start="")
+
+
 def check_location(**_: object) -> list[checks.CheckMessage]:
     """Return the faults of the location's setting. This doesn't connect, so it also works in a build."""
     try:
@@ -33,11 +40,13 @@ def check_location(**_: object) -> list[checks.CheckMessage]:
     except ImproperlyConfigured as error:
         return [checks.Error(str(error), id="aegis.E001")]
     name, location = _location()
+    if location == MEMORY and not _is_testing():
+        return [checks.Warning(f"{name} gives each process a database of its own, which ends with it", id="aegis.W002")]
     if (directory := directory_of(os.fspath(location))) is None:
         return []
     path = Path(directory).expanduser()
-    if os.path.exists(path) and not os.path.isdir(path):
-        return [checks.Error(f"{name}: {path} is not a directory", id="aegis.E002")]
+    if file := next((each for each in (path, *path.parents) if os.path.isfile(each)), None):
+        return [checks.Error(f"{name}: {file} is not a directory", id="aegis.E002")]
     if not path.is_absolute():
         why = f"{name} is a relative path, so each working directory gets a database of its own"
         return [checks.Warning(why, hint=f"Write BASE_DIR / {directory!r}.", id="aegis.W001")]

@@ -1,4 +1,4 @@
-"""The worker, which runs the tasks of one backend one after another, and records their results."""
+"""The worker, which runs the tasks of one backend one after another, and stores their results."""
 
 import itertools
 import logging
@@ -6,33 +6,33 @@ import time
 import uuid
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
-from traceback import format_exception
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from django.db import connections, reset_queries
-from django.tasks import TaskContext, TaskResultStatus
+from django.tasks import TaskContext, TaskResult
 from django.tasks.signals import task_finished, task_started
-from django.utils import timezone
 from django.utils.json import normalize_json
 
 from aegis_replication import sync
-from aegis_replication.contrib.django._records import Record
+from aegis_replication.contrib.django._records import Call, Progress, import_task, now
 from aegis_replication.contrib.django._settings import client
 from aegis_replication.contrib.django.tasks import Backend, WorkerLost
-from aegis_replication.errors import DeadlineExceeded, OutcomeUnknown, Retryable
+from aegis_replication.errors import AegisError, ClaimLost, DeadlineExceeded, DiskFull, OutcomeUnknown, Retryable
 
 log = logging.getLogger("aegis.tasks")
+
+T = TypeVar("T")
 
 # A client waits on one queue at a time, so a worker of several waits on each in turn.
 _SOLE_WAIT_SECONDS: Final = 0.5  # until a request to stop is noticed
 _IDLE_WAIT_SECONDS: Final = 0.05
 _BUSY_WAIT_SECONDS: Final = 0.001
+_PROBE_SECONDS: Final = 10.0  # between two checks of an idle worker, because waiting for a job hides an outage
 _RETRY_SECONDS: Final = 0.5
-_TRACEBACK_CHARACTERS_MAX: Final = 20_000
-
-Change = Callable[[Record], Record]
+_FULL_TIMEOUT_SECONDS: Final = 0.1
+_IMPORT_ATTEMPTS: Final = 10  # whose backoff adds up to 17 minutes, in which a deploy may bring the task's code
+_OUTAGES: Final = (Retryable, DeadlineExceeded, OutcomeUnknown)
 
 
 class Worker:
@@ -43,135 +43,153 @@ class Worker:
         self.is_stopping = False
         self._backend, self._db = backend, client()
         self._queues = [backend._queue(name) for name in queue_names]
+        self._is_full = False  # whether the last write has found no room, so that the next one needn't wait long
 
-    def run(self, *, is_batch: bool) -> Iterator[Record]:
-        """Run tasks, and yield the record of each. With `is_batch`, end when no task is due."""
-        misses = 0  # queues in a row that had no task
+    def run(self, *, is_batch: bool) -> Iterator["TaskResult[Any, Any]"]:
+        """Run tasks, and yield the result of each. With `is_batch`, end when no task is due.
+
+        Raises the database's errors, except those of an outage outside a batch.
+        """
+        misses, probe_at = 0, 0.0  # `misses` counts the queues in a row that had no task
         for queue in itertools.cycle(self._queues):
             is_idle = misses >= len(self._queues)
             if self.is_stopping or (is_batch and is_idle):
                 return
-            seconds = (
-                _SOLE_WAIT_SECONDS if len(self._queues) == 1 else _IDLE_WAIT_SECONDS if is_idle else _BUSY_WAIT_SECONDS
-            )
-            if (job := queue.get(timeout=0 if is_batch else seconds)) is None:
-                misses += 1
+            if not is_batch and time.monotonic() >= probe_at:
+                with suppress(*_OUTAGES):
+                    self._patiently(lambda _: self._backend._read(""), may_stop=True)
+                probe_at = time.monotonic() + _PROBE_SECONDS
                 continue
-            misses, record = 0, None
-            # The block renews the claim. If the worker dies before its end, the next one finds the result, if any.
-            with suppress(sync.ClaimLost), job:
-                record = self._run_job(job)
-            if record is not None:
-                yield record
+            shared_seconds = _IDLE_WAIT_SECONDS if is_idle else _BUSY_WAIT_SECONDS
+            job = queue.get(timeout=0 if is_batch else shared_seconds if self._queues[1:] else _SOLE_WAIT_SECONDS)
+            misses = misses + 1 if job is None else 0
+            if job is not None and (result := self._run_job(queue, job)) is not None:
+                yield result
 
-    def _run_job(self, job: sync.Job[str]) -> Record | None:
-        """Run the task of a claimed job, and return its final record; None if another worker has finished it."""
-        now = timezone.now().isoformat()
+    def _run_job(self, queue: sync.Queue[str], job: sync.Job[str]) -> "TaskResult[Any, Any] | None":
+        """Run the task of a job while its claim is renewed. Return its result, or None if it is left to others."""
+        failure = None
+        with suppress(ClaimLost), job:
+            try:
+                return self._run_task(queue, job)
+            except ClaimLost:
+                log.warning("task %s was cancelled, or another worker has taken it over", job.value)
+            except AegisError as error:  # the job's block would suppress it
+                failure = error
+                raise
+        if failure is not None and not self.is_stopping:
+            raise failure
+        return None
 
-        def start(record: Record) -> Record:
-            if record.last_attempted_at == now and record.worker_ids[-1:] == [self.id]:  # only the reply was lost
-                return record
-            if len(record.worker_ids) >= self._backend._options.attempts:
-                return _failed(record, WorkerLost(f"each of {len(record.worker_ids)} attempts has lost its worker"))
-            return replace(
-                record,
-                status=TaskResultStatus.RUNNING.value,
-                started_at=record.started_at or now,
-                last_attempted_at=now,
-                worker_ids=[*record.worker_ids, self.id],
-            )
-
-        # After an outage, only the claim's renewal shows that no other worker has taken the task.
-        record = self._store(job.value, start, job.extend)
-        if record is None or record.finished_at is not None:
-            return self._announce(record)
+    def _run_task(self, queue: sync.Queue[str], job: sync.Job[str]) -> "TaskResult[Any, Any] | None":
+        """Mark the task of a job as running, call it, and store its result."""
+        if (started := self._patiently(partial(self._start, job, now()), may_stop=True)) is None:
+            return None
+        call, progress = started
+        if progress.finished_at is not None:
+            return self._finish(queue, job, call, progress)
+        result = call.result(progress)
+        context: list[Any] = [TaskContext(task_result=result)] if result.task.takes_context else []
         _recycle_connections()
+        task_started.send_robust(type(self._backend), task_result=result)
         try:
-            value = normalize_json(self._call(record))
+            value = normalize_json(result.task.call(*context, *result.args, **result.kwargs))
         except KeyboardInterrupt:
             raise
         except BaseException as error:  # Django's log takes the traceback from the exception that is being handled
-            return self._announce(self._store(record.id, partial(_failed, error=error)))
+            return self._finish(queue, job, call, progress.failed(error))
         else:
-            return self._announce(self._store(record.id, partial(_succeeded, value=value)))
+            return self._finish(queue, job, call, progress.succeeded(value))
         finally:
             _recycle_connections()
 
-    def _call(self, record: Record) -> Any:
-        """Call the task of `record`, and return what it returns."""
-        result = record.result(self._backend.alias)
-        task_started.send_robust(type(self._backend), task_result=result)
-        context: list[Any] = [TaskContext(task_result=result)] if result.task.takes_context else []
-        return result.task.call(*context, *result.args, **result.kwargs)
-
-    def _announce(self, record: Record | None) -> Record | None:
-        """Send `task_finished` for a finished `record`, and return it."""
-        if record is not None:
-            try:
-                result = record.result(self._backend.alias)
-            except Exception:  # the signal needs the task, so nothing else would log its failure
-                log.exception("task %s has finished as %s, but can't be imported", record.id, record.status)
-            else:
-                task_finished.send_robust(type(self._backend), task_result=result)
-        return record
-
-    def _store(self, result_id: str, change: Change, before_retry: Callable[[], None] | None = None) -> Record | None:
-        """Do as `_update`. If the new record is too large, or isn't JSON, fail the task and drop its arguments."""
+    def _start(self, job: sync.Job[str], at: str, is_retry: bool) -> tuple[Call, Progress] | None:
+        """Store that this worker starts a task at the time `at`. Return None if the task isn't to run now."""
+        if is_retry:
+            job.extend()  # raises ClaimLost if another worker has taken the task meanwhile
+        found_call, found = self._backend._read(job.value)
+        progress = Progress.decode(found)
+        if found_call is None or progress.finished_at is not None:
+            return None
+        call = Call.decode(found_call)
+        if (progress.last_attempted_at, progress.worker_ids[-1:]) == (at, [self.id]):  # only the reply was lost
+            return call, progress
+        if len(progress.worker_ids) >= self._backend._options.attempts:
+            return call, progress.failed(WorkerLost(f"each of {len(progress.worker_ids)} attempts has lost its worker"))
         try:
-            return self._update(result_id, change, before_retry)
-        except ValueError as error:  # which includes LimitExceeded
-            fail = partial(_failed, error=error.with_traceback(None))
-            return self._update(result_id, lambda record: fail(replace(record, args=[], kwargs={})), before_retry)
-
-    def _update(self, result_id: str, change: Change, before_retry: Callable[[], None] | None) -> Record | None:
-        """Apply `change` to a task's record, and return the new one; None if it is gone, or was finished by another.
-
-        This outlasts any outage or lack of room, because giving up would run the task again.
-        """
-        finished_at: list[
-            str | None
-        ] = []  # of the attempts to write, one of which may have been applied without a reply
-        key = self._backend._key(result_id)
-
-        def update(tx: sync.Transaction) -> Record | None:
-            if (found := tx.get(key)) is None:
+            import_task(call.path)
+        except Exception as error:
+            if job.attempt <= _IMPORT_ATTEMPTS:
+                log.warning("task %s is left to a worker that can import it: %s", call.id, error)
+                job.retry()
                 return None
-            record = Record.decode(found.value)
-            if record.finished_at is not None:
-                return record if record.finished_at in finished_at else None
-            record = change(record)
-            finished_at.append(record.finished_at)
-            tx.put(key, record.encode(), ttl=None if record.finished_at is None else self._backend._options.result_ttl)
-            return record
+        progress, key = progress.started(self.id, at), self._backend._keys(call.id)[1]
+        try:
+            version = 0 if found is None else found.version
+            if not self._db.cas(key, progress.encode(), expect_version=version, timeout=self._timeout):
+                raise sync.Conflict(key.encode())
+            self._is_full = False
+        except DiskFull:  # only finished tasks make room, so the task runs without its mark
+            self._is_full = True
+        return call, progress
 
+    def _finish(
+        self, queue: sync.Queue[str], job: sync.Job[str], call: Call, progress: Progress
+    ) -> "TaskResult[Any, Any]":
+        """Store a task's result and acknowledge its job in one commit, and then send `task_finished`."""
+        keys, ttl = self._backend._keys(call.id), self._backend._options.result_ttl
+
+        def commit(values: Sequence[bytes], is_retry: bool) -> None:
+            """Store `values` under the task's keys, or delete the task if there are none."""
+            if is_retry:
+                found_call, found = self._backend._read(call.id)
+                if found_call is None or Progress.decode(found).finished_at == progress.finished_at:
+                    return  # only the reply was lost
+            with self._db.transaction(timeout=self._timeout if values else None) as tx:
+                for key, value in itertools.zip_longest(keys, values):
+                    if value is None:
+                        tx.delete(key)
+                    else:
+                        tx.put(key, value, ttl=ttl)
+                queue.within(tx).ack(job)
+
+        try:
+            try:
+                self._patiently(partial(commit, [call.encode(), progress.encode()]))
+            except ValueError as error:  # the return value is too large, or isn't JSON
+                progress = progress.failed(error)
+                self._patiently(partial(commit, [call.encode(), progress.encode()]))
+            self._is_full = False
+        except DiskFull as error:
+            log.warning("task %s has run, but its result is dropped to make room: %s", call.id, error)
+            self._is_full = True
+            self._patiently(partial(commit, []))
+        result = call.result(progress)
+        task_finished.send_robust(type(self._backend), task_result=result)
+        return result
+
+    @property
+    def _timeout(self) -> float | None:
+        """The timeout of a write that needs room."""
+        return _FULL_TIMEOUT_SECONDS if self._is_full else None
+
+    def _patiently(self, attempt: Callable[[bool], T], *, may_stop: bool = False) -> T:
+        """Repeat `attempt(is_retry)` through an outage, and return its result. With `may_stop`, a stop ends that."""
         is_retry = False
         while True:
             try:
-                if is_retry and before_retry is not None:
-                    before_retry()
-                return self._db.transact(update)
-            except (Retryable, DeadlineExceeded, OutcomeUnknown) as error:
+                result = attempt(is_retry)
+            except _OUTAGES as error:
+                if isinstance(error, DiskFull) or (may_stop and self.is_stopping):
+                    raise
                 if not is_retry:
-                    log.warning("task %s: waiting until its state can be stored: %s", result_id, error)
-                is_retry = True
+                    log.warning("worker %s waits for the database: %s", self.id, error)
+                is_retry, self._is_full = True, False  # the short timeout may have been the cause
                 time.sleep(_RETRY_SECONDS)
-
-
-def _succeeded(record: Record, value: Any) -> Record:
-    """Return `record` as finished with the return value `value`."""
-    now = timezone.now().isoformat()
-    return replace(record, status=TaskResultStatus.SUCCESSFUL.value, finished_at=now, return_value=value)
-
-
-def _failed(record: Record, error: BaseException) -> Record:
-    """Return `record` as finished with `error`."""
-    stored = {
-        "exception_class_path": f"{type(error).__module__}.{type(error).__qualname__}",
-        "traceback": "".join(format_exception(error))[-_TRACEBACK_CHARACTERS_MAX:],
-    }
-    return replace(
-        record, status=TaskResultStatus.FAILED.value, finished_at=timezone.now().isoformat(), errors=[stored]
-    )
+            else:
+                if is_retry:
+                    log.warning("worker %s has reached the database again", self.id)
+                return result
 
 
 def _recycle_connections() -> None:

@@ -1,5 +1,8 @@
 """The configuration of the Django application."""
 
+from contextlib import suppress
+from importlib import import_module
+
 from django.apps import AppConfig
 from django.core import checks
 
@@ -13,5 +16,7 @@ class AegisConfig(AppConfig):
     label = "aegis"
 
     def ready(self) -> None:
-        """Register the system check."""
+        """Register the system checks. Django checks the backends of tasks only if that package has been imported."""
         checks.register(check_location)
+        with suppress(ModuleNotFoundError):  # before Django 6
+            import_module("django.tasks")

@@ -16,13 +16,12 @@ from django.tasks import Task, TaskResult
 from django.tasks.backends.base import BaseTaskBackend
 from django.tasks.exceptions import InvalidTask, TaskException, TaskResultDoesNotExist
 from django.tasks.signals import task_enqueued
-from django.utils import timezone
 from django.utils.functional import cached_property
 from django.utils.json import normalize_json
 
 from aegis_replication import sync
 from aegis_replication.contrib._keys import digest
-from aegis_replication.contrib.django._records import Record, import_task
+from aegis_replication.contrib.django._records import Call, Progress, import_task, now
 from aegis_replication.contrib.django._settings import client
 from aegis_replication.errors import InvalidArgument
 
@@ -38,7 +37,7 @@ _DELIVERIES_MAX: Final = 1_000_000
 
 
 class WorkerLost(TaskException):
-    """The error of a task whose worker has died or was forced to stop in each of its attempts."""
+    """The error of a task whose worker has died in each of its attempts."""
 
 
 class _Options(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -79,32 +78,33 @@ class Backend(BaseTaskBackend):
             queue = self._queue(task.queue_name)
         except (ImportError, InvalidArgument) as error:
             raise InvalidTask(f"no worker could run {task.module_path}: {error}") from error
-        record = Record(
+        call = Call(
             id=str(uuid.uuid4()),
             path=task.module_path,
+            backend=self.alias,
             queue_name=task.queue_name,
             args=normalize_json(args),
             kwargs=normalize_json(kwargs),
             run_after=None if task.run_after is None else task.run_after.isoformat(),
-            enqueued_at=timezone.now().isoformat(),
+            enqueued_at=now(),
         )
-        value = record.encode()
         delay = 0 if task.run_after is None else max(task.run_after.timestamp() - time.time(), 0)
 
         def store(tx: sync.Transaction) -> None:
-            tx.put(self._key(record.id), value)
-            queue.within(tx).put(record.id, delay=delay)
+            tx.put(self._keys(call.id)[0], call.encode())
+            queue.within(tx).put(call.id, delay=delay)
 
         client().transact(store)
-        result = record.result(self.alias, task)
+        result = call.result(Progress(), task)
         task_enqueued.send(type(self), task_result=result)
         return result
 
     def get_result(self, result_id: str) -> "TaskResult[..., Any]":
         """Return the current result of a task. Raises TaskResultDoesNotExist if it is unknown or has expired."""
-        if (found := client().get(self._key(str(result_id)))) is None:
+        call, progress = self._read(str(result_id))
+        if call is None:
             raise TaskResultDoesNotExist(result_id)
-        return Record.decode(found.value).result(self.alias)
+        return Call.decode(call).result(Progress.decode(progress))
 
     def check(self, **kwargs: Any) -> list[checks.CheckMessage]:
         """Return the faults of this backend's settings."""
@@ -135,6 +135,12 @@ class Backend(BaseTaskBackend):
         visibility = self._options.visibility
         return client().queue(f"django.{self.alias}.{name}", str, visibility=visibility, attempts=_DELIVERIES_MAX)
 
-    def _key(self, result_id: str) -> str:
-        """Return the key of a task's record."""
-        return f"tasks/{self.alias}/{digest(result_id)}"
+    def _keys(self, result_id: str) -> tuple[str, str]:
+        """Return the keys of a task's call and of its progress. The braces keep them in one shard."""
+        prefix = f"tasks/{self.alias}/{{{digest(result_id)}}}/"
+        return prefix + "call", prefix + "progress"
+
+    def _read(self, result_id: str) -> list[sync.KeyValue | None]:
+        """Return a task's stored call and progress."""
+        # The progress first: if the two are read apart and expire in between, the call is missing too.
+        return client().get_many(self._keys(result_id)[::-1])[::-1]
