@@ -4,6 +4,7 @@ from collections.abc import Iterable, Iterator
 
 from aegis_replication.errors import CorruptRecord, DiskFailed
 from aegis_replication.storage._disk_store.engine import Write
+from aegis_replication.storage._disk_store.working_space import DELETED_BYTES_MAX
 
 
 class SimulatedEngine:
@@ -11,7 +12,8 @@ class SimulatedEngine:
 
     path = "store"
     full = ""
-    size_bytes = live_bytes = 0
+    size_bytes = live_bytes = compaction_bytes = 0
+    deleted_bytes_max = DELETED_BYTES_MAX
     is_behind = False
 
     def __init__(self) -> None:

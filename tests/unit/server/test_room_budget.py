@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from aegis_replication import LocalCluster
-from aegis_replication._server.node.room_budget import MIB, MemoryBudget, with_log_reserve
+from aegis_replication._server.node.room_budget import MIB, MemoryBudget, store_need, with_log_reserve
 from aegis_replication._server.observability.memory_limit import MemoryUse
 from aegis_replication.errors import DiskFull
 from aegis_replication.storage.files import RealFiles
@@ -18,6 +18,19 @@ LIMIT = 800 * MIB
 
 def test_small_database_needs_little_free_space():
     assert with_log_reserve(10_000) == 20_000
+
+
+def test_small_store_needs_no_more_than_two_copies_of_itself():
+    assert store_need(MIB, 0, compaction_bytes=100 * MIB, deleted_bytes_max=25 * MIB) == 2 * MIB
+
+
+@pytest.mark.parametrize("table_mib", [500, 50_000])
+def test_need_of_a_large_store_does_not_depend_on_its_size(table_mib):
+    assert store_need(table_mib * MIB, 0, compaction_bytes=100 * MIB, deleted_bytes_max=25 * MIB) == 250 * MIB
+
+
+def test_unsaved_entries_need_space_for_their_flush_and_for_their_compaction():
+    assert store_need(500 * MIB, 10 * MIB, compaction_bytes=0, deleted_bytes_max=0) == 20 * MIB
 
 
 def test_small_database_has_room_in_a_program_that_nearly_fills_its_container():

@@ -12,7 +12,7 @@ import pytest
 from aegis_replication.shard.map import token_of
 from aegis_replication.state_machine._references import decode_reference
 from aegis_replication.state_machine.base import finish
-from aegis_replication.storage._disk_store import gaps
+from aegis_replication.storage._disk_store import gaps, working_space
 from aegis_replication.storage._disk_store.disk_store import DiskStore
 from aegis_replication.storage._disk_store.node_state import DiskState
 from tests.support.disk_extra import import_or_skip
@@ -329,7 +329,8 @@ def test_continuous_deletions_trigger_a_checkpoint(node):
 
 
 def test_large_deletion_stalls_until_space_reclamation_starts(node, monkeypatch):
-    monkeypatch.setattr(reclaiming, "_BACKLOG_BYTES", MIB)
+    monkeypatch.setattr(working_space, "DELETED_BYTES_MAX", MIB)
+    node.engine._tune_options()
     node.put(JOBS[:400], 10 * KIB)
     node.delete(JOBS[:250])
     node.state.maintain()

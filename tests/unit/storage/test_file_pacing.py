@@ -27,6 +27,21 @@ def test_a_table_file_is_flushed_whenever_it_has_grown(tmp_path, flushed_sizes):
     assert flushed_sizes == [10, 30]
 
 
+def test_deleted_file_is_freed_at_once_on_a_nearly_full_volume(tmp_path, flushed_sizes, monkeypatch):
+    monkeypatch.setattr(file_pacing, "_FREE_BYTES_MIN", 2**70)
+    file = tmp_path / "1.sst"
+    file.touch()
+    os.truncate(file, 3 * STEP_BYTES)
+    with closing(FilePacer(str(tmp_path))) as pacer:
+        pacer.step()
+        file.unlink()
+
+        pacer.step()
+
+        assert flushed_sizes == [3 * STEP_BYTES]
+        assert not pacer._deleted_descriptors
+
+
 def test_deleted_file_is_truncated_in_steps_unless_hard_linked(tmp_path, flushed_sizes):
     files = [tmp_path / "1.sst", tmp_path / "2.sst"]
     for file in files:

@@ -11,8 +11,8 @@ from aegis_replication.log.layout import SEGMENT_BYTES
 
 MIB: Final = 1024 * 1024
 _LOG_RESERVE_BYTES: Final = 2 * SEGMENT_BYTES  # for deletes, and for the log's own fluctuation
-_COMPACTION_BYTES_MAX: Final = 1536 * MIB  # the largest first two levels of RocksDB, which it rewrites at once
-_UNDO_BYTES_MAX: Final = 160 * MIB  # of copies of deleted rows, until a checkpoint and a compaction drop them
+# Undo records are being written, awaiting a checkpoint and being dropped at once, and a compaction can copy all three.
+_UNDO_COPIES: Final = 6
 _KEY_OVERHEAD_BYTES: Final = 160  # of Python's objects, for each key of the memory store
 _MEMORY_RESERVE_DIVISOR: Final = 8
 
@@ -43,10 +43,14 @@ def holdings_of(engine: ReplicationEngine) -> Holdings:
     return Holdings(largest + growth, unsaved, memory)
 
 
-def store_need(table_bytes: int, unsaved_bytes: int) -> int:
-    """Return the free space that RocksDB needs to flush the unsaved entries, to compact, and to delete rows."""
+def store_need(table_bytes: int, unsaved_bytes: int, *, compaction_bytes: int, deleted_bytes_max: int) -> int:
+    """Return the free space that RocksDB needs to flush the unsaved entries, to compact, and to delete rows.
+
+    The unsaved entries count twice, because they join level 0 and so the next compaction.
+    """
     total_bytes = table_bytes + unsaved_bytes
-    return unsaved_bytes + min(total_bytes, _COMPACTION_BYTES_MAX) + min(total_bytes, _UNDO_BYTES_MAX)
+    output_bytes = min(table_bytes, compaction_bytes) + unsaved_bytes
+    return unsaved_bytes + output_bytes + min(total_bytes, _UNDO_COPIES * deleted_bytes_max)
 
 
 def with_log_reserve(need_bytes: int) -> int:

@@ -118,7 +118,12 @@ class RoomWatch:
         needs = {storage.path: (holdings.snapshot_bytes, self._snapshot_work.unfinished_bytes)}
         if storage.state is not None:
             store = storage.state.engine
-            need = store_need(store.live_bytes, holdings.unsaved_bytes)
+            need = store_need(
+                store.live_bytes,
+                holdings.unsaved_bytes,
+                compaction_bytes=store.compaction_bytes,
+                deleted_bytes_max=store.deleted_bytes_max,
+            )
             is_tight = storage.files.space(store.path)[0] < need + PLENTY_BYTES  # listing the files takes time
             unfinished = _unlisted_table_bytes(store.path, store.size_bytes) if is_tight else 0
             if store.full:

@@ -30,6 +30,14 @@ class Engine(Protocol):
     def live_bytes(self) -> int:
         """The size of its files without those that only open scans still use."""
 
+    @property
+    def compaction_bytes(self) -> int:
+        """The most that one compaction of the present files writes before it frees any space."""
+
+    @property
+    def deleted_bytes_max(self) -> int:
+        """The size of the deleted rows that may wait for a checkpoint and a compaction."""
+
     def get(self, key: bytes) -> bytes | None:
         """Return the value of `key`, or None."""
 

@@ -6,6 +6,7 @@ event loop that reads a row. RocksDB's remedies aren't available: rocksdict is b
 """
 
 import os
+import shutil
 import threading
 from contextlib import suppress
 from itertools import islice
@@ -20,6 +21,7 @@ _BUSY_INTERVAL_SECONDS: Final = 0.04  # between two steps
 _IDLE_INTERVAL_SECONDS: Final = 0.2
 _STEPS_WITHOUT_GROWTH_MAX: Final = 100  # without growth, until a file counts as complete
 _DELETED_FILES_PER_STEP: Final = 16  # with each such number of waiting files, a step frees one more part
+_FREE_BYTES_MIN: Final = 256 * 1024 * 1024  # with less, the next compaction may need the space of deleted files at once
 
 
 class FilePacer:
@@ -53,6 +55,8 @@ class FilePacer:
     def step(self) -> None:
         """Flush what was written since the last step, and free a part of the deleted files. Raises OSError."""
         self._rescan_directory()
+        if shutil.disk_usage(self._path).free < _FREE_BYTES_MIN:
+            self._release_finished_files()
         for descriptor in self._deleted_descriptors[: 1 + len(self._deleted_descriptors) // _DELETED_FILES_PER_STEP]:
             self._shrink_deleted_file(descriptor)
         for name, (flushed, steps) in list(self._growing.items()):
@@ -62,6 +66,15 @@ class FilePacer:
                 sync_descriptor(self._descriptors_by_name[name])
             elif steps >= _STEPS_WITHOUT_GROWTH_MAX:
                 del self._growing[name]
+
+    def _release_finished_files(self) -> None:
+        """Close the files that are deleted or have stopped growing, so that a deletion frees their space at once."""
+        for name in list(self._descriptors_by_name):
+            if name not in self._growing or self._growing[name][1]:
+                self._growing.pop(name, None)
+                os.close(self._descriptors_by_name.pop(name))
+        while self._deleted_descriptors:
+            os.close(self._deleted_descriptors.pop())
 
     def _rescan_directory(self) -> None:
         """Open the new files, and note those that were deleted."""

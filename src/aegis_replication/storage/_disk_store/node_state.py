@@ -15,7 +15,8 @@ from aegis_replication.storage._disk_store.table_space import TableSpace
 from aegis_replication.storage.snapshots import FileSnapshots
 
 # Deleted rows stay in undo records until a checkpoint, which the few bytes of their log entries don't make due. So one
-# is requested once the node has deleted so many batches, or fewer if deletions have paused for some rounds.
+# is requested once the node has deleted so many batches, or fewer if deletions have paused for some rounds, or if
+# the volume is small.
 _DELETED_BATCHES_MAX: Final = 128
 _DELETED_BATCHES_IDLE_MAX: Final = 8
 _IDLE_ROUNDS: Final = 20
@@ -127,6 +128,6 @@ class DiskState:
         self._idle_rounds = self._idle_rounds + 1 if total <= self._deleted_bytes else 0
         self._deleted_bytes = total
         batches = _DELETED_BATCHES_IDLE_MAX if self._idle_rounds >= _IDLE_ROUNDS else _DELETED_BATCHES_MAX
-        if total >= batches * self._batch_bytes:
+        if total >= min(batches * self._batch_bytes, self.engine.deleted_bytes_max):
             for store, size_bytes in deleted.items():
                 store.needs_checkpoint |= size_bytes * len(deleted) >= total

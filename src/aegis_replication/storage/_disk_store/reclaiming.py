@@ -16,13 +16,12 @@ import msgspec
 import rocksdict
 
 from aegis_replication.storage._disk_store.engine import AFTER_ALL_KEYS
+from aegis_replication.storage._disk_store.working_space import DELETED_BYTES_MAX
 
 GarbageRange: TypeAlias = tuple[bytes, bytes, int]
 """The first and the last key of a range, and how many bytes were deleted in or near it."""
 
 _MEBIBYTE: Final = 1024 * 1024
-TABLE_BYTES: Final = 64 * _MEBIBYTE
-"""The size of a full file. This much garbage is always compacted."""
 
 BACKGROUND_ERRORS: Final = "rocksdb.background-errors"
 """The property that counts failed flushes and compactions."""
@@ -33,7 +32,6 @@ _SAMPLES_MAX: Final = 4096
 _GARBAGE_RATIO_DIVISOR: Final = 4  # a file is compacted once one part in so many is garbage
 _WORTHWHILE_BYTES: Final = 2 * _MEBIBYTE
 _FILES_PER_ROUND: Final = 16
-_BACKLOG_BYTES: Final = 128 * _MEBIBYTE
 _PAUSE_SECONDS: Final = 1.0  # the least time between two rounds
 _PAUSE_FACTOR: Final = 1  # the same, relative to the duration of a round
 _RETRY_SECONDS: Final = 60.0  # the same after a failure, as on a full disk
@@ -47,6 +45,7 @@ class Reclaimer:
         self._new_samples: list[GarbageRange] = []
         self._unsampled_bytes = 0
         self._backlog_bytes = 0  # of the single rows that were deleted since the last round began
+        self.backlog_bytes_max = DELETED_BYTES_MAX
         self._thread: threading.Thread | None = None
         self._is_closing = False
         # While a round runs, only its thread uses these.
@@ -69,7 +68,7 @@ class Reclaimer:
     @property
     def is_behind(self) -> bool:
         """Whether so much was deleted since the last round began that deletions should wait for the next."""
-        return self._backlog_bytes >= _BACKLOG_BYTES
+        return self._backlog_bytes >= self.backlog_bytes_max
 
     @property
     def is_due(self) -> bool:

@@ -30,7 +30,7 @@ from aegis_replication.storage._disk_store.engine import Write
 from aegis_replication.storage._disk_store.file_pacing import FilePacer
 from aegis_replication.storage._disk_store.flush_mark import read_flush_mark, write_flush_mark
 from aegis_replication.storage._disk_store.page_cache import PageCacheWatch, blocks_read
-from aegis_replication.storage._disk_store.reclaiming import BACKGROUND_ERRORS, TABLE_BYTES, Reclaimer
+from aegis_replication.storage._disk_store.reclaiming import BACKGROUND_ERRORS, Reclaimer
 from aegis_replication.storage._disk_store.rocks_options import (
     COMPACTION_TRIGGER,
     WRITE_BUFFER_BYTES,
@@ -38,9 +38,17 @@ from aegis_replication.storage._disk_store.rocks_options import (
     options_for_size,
 )
 from aegis_replication.storage._disk_store.rocks_scans import Scanner
+from aegis_replication.storage._disk_store.working_space import (
+    TABLE_BYTES,
+    largest_compaction_bytes,
+    limits_for,
+    settled_capacity,
+)
 from aegis_replication.storage.files import RealFiles
 
 _BYTES_PER_TUNING: Final = 16 * 1024 * 1024  # written between two checks of the size
+_TUNING_SECONDS: Final = 1.0  # between two checks without writes, because other files can fill the volume
+_LISTED_BYTES_MAX: Final = 1024 * TABLE_BYTES  # listing the files of a larger store would hold up the event loop
 _RETRY_SECONDS: Final = 3.0  # RocksDB retries a failed compaction every second
 _STARTING_SECONDS: Final = 5.0  # after opening a database with data, for which compactions wait
 # At opening, the compaction of level 0 is overdue if it has so many files, or one part in so many of all bytes.
@@ -91,6 +99,9 @@ class RocksEngine:
         self.may_read_disk = self._page_cache.may_miss
         self._compact_after = 0.0  # when compactions may begin; 0 once they have
         self._overdue_files: set[str] = set()  # of level 0, at opening
+        self._capacity_bytes = sys.maxsize  # of the table files plus the free space
+        self._limits = limits_for(self._capacity_bytes)
+        self._next_tuning_at = 0.0
         self._db: Any = None
         self._scanner = Scanner(None)
         self._pacer: FilePacer | None = None
@@ -134,11 +145,11 @@ class RocksEngine:
             self._peak_keys = self._peak_bytes = 0
             self._tuning: dict[str, str] = {}
             self._compact_after = time.monotonic() + _STARTING_SECONDS if self.size_bytes else 0.0
+            self._reclaimer = Reclaimer(self._db, self._pinned_path)
             self._tune_options()
             sizes = self._level_0_sizes()
             is_overdue = len(sizes) >= _OVERDUE_FILES or sum(sizes.values()) * _OVERDUE_RATIO_DIVISOR >= self.size_bytes
             self._overdue_files = set(sizes) if is_overdue else set()
-            self._reclaimer = Reclaimer(self._db, self._pinned_path)
             if os.name == "posix":  # elsewhere, an open file can't be deleted
                 self._pacer = FilePacer(self._pinned_path, open_files_max)
                 self._pacer.start()
@@ -173,15 +184,18 @@ class RocksEngine:
             raise self.damage
 
     def _tune_options(self) -> None:
-        """Apply the options for the largest size since opening.
+        """Apply the options for the largest size since opening, and for the capacity of the volume.
 
         A change makes RocksDB flush its options file. Using the peak size limits that to a few times per process.
         """
-        self._bytes_until_tuning = _BYTES_PER_TUNING
+        self._bytes_until_tuning, self._next_tuning_at = _BYTES_PER_TUNING, time.monotonic() + _TUNING_SECONDS
+        self._update_limits()
         self._peak_keys = max(self._peak_keys, self._db.property_int_value("rocksdb.estimate-num-keys"))
         self._peak_bytes = max(self._peak_bytes, self._db.property_int_value("rocksdb.live-sst-files-size"))
         is_starting = time.monotonic() < self._compact_after
-        tuning = options_for_size(self._peak_keys, self._peak_bytes, is_stuck=self._is_stuck, is_starting=is_starting)
+        tuning = options_for_size(
+            self._peak_keys, self._peak_bytes, self._limits, is_stuck=self._is_stuck, is_starting=is_starting
+        )
         if tuning != self._tuning:
             self._tuning = tuning
             # This fails if the database can't save the options. No data depends on them.
@@ -189,6 +203,14 @@ class RocksEngine:
                 self._db.set_options(tuning)
             except Exception:
                 self._overdue_files = set()  # compactions may still be disabled
+
+    def _update_limits(self) -> None:
+        """Fit the limits to the space that the store can use, if the volume tells it."""
+        free_bytes, volume_bytes = self._files.space(self._pinned_path)
+        if volume_bytes and self._reclaimer is not None:
+            self._capacity_bytes = settled_capacity(self._capacity_bytes, free_bytes + self.size_bytes)
+            self._limits = limits_for(self._capacity_bytes)
+            self._reclaimer.backlog_bytes_max = self._limits.deleted_bytes
 
     def _level_0_sizes(self) -> dict[str, int]:
         """Return the sizes of the files in level 0, by name."""
@@ -203,6 +225,19 @@ class RocksEngine:
     def live_bytes(self) -> int:
         """The size of the table files without those that only open scans still use."""
         return 0 if self._db is None else self._db.property_int_value("rocksdb.live-sst-files-size") or 0
+
+    @property
+    def compaction_bytes(self) -> int:
+        """The most that one compaction of the present files writes before it frees any space."""
+        if self._db is None or self.live_bytes > _LISTED_BYTES_MAX:
+            return self._limits.compaction_bytes + TABLE_BYTES
+        base_level = self._db.property_int_value("rocksdb.base-level")
+        return largest_compaction_bytes(self._db.live_files(), base_level, self._limits)
+
+    @property
+    def deleted_bytes_max(self) -> int:
+        """The size of the deleted rows that may wait for a checkpoint and a compaction."""
+        return self._limits.deleted_bytes
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of `key`, or None."""
@@ -316,6 +351,8 @@ class RocksEngine:
         """Begin to free the space of deleted rows in the background, if that is worthwhile."""
         if self._compact_after <= time.monotonic():
             self._allow_compactions()
+        if self._reclaimer is not None and self._next_tuning_at <= time.monotonic() and not _lacks_descriptors():
+            self._tune_options()
         if self._reclaimer is not None and self._reclaimer.is_due and not _lacks_descriptors():
             self._reclaimer.start()
 

@@ -4,6 +4,8 @@ from typing import Final
 
 import rocksdict
 
+from aegis_replication.storage._disk_store.working_space import SpaceLimits
+
 _MEBIBYTE: Final = 1024 * 1024
 CACHE_BYTES: Final = 96 * _MEBIBYTE
 _BLOCK_BYTES: Final = 8 * 1024
@@ -52,14 +54,16 @@ def opening_options() -> rocksdict.Options:
     return options
 
 
-def options_for_size(keys: int, size_bytes: int, *, is_stuck: bool, is_starting: bool = False) -> dict[str, str]:
-    """Return the options that are set on an open database of this size.
+def options_for_size(
+    keys: int, size_bytes: int, limits: SpaceLimits, *, is_stuck: bool, is_starting: bool = False
+) -> dict[str, str]:
+    """Return the options that are set on an open database of this size, within the `limits` of its volume.
 
     `is_stuck` means that the engine refuses writes, because a compaction doesn't fit on the disk. While
     `is_starting`, compactions wait, so that they don't slow the replay of the log.
     """
     # Larger first levels make compaction cheaper, but each file in level 0 slows every scan and may hold obsolete rows.
-    scale = min(1 + size_bytes // _SCALE_STEP_BYTES, _SCALE_MAX)
+    scale = min(1 + size_bytes // _SCALE_STEP_BYTES, _SCALE_MAX, max(limits.compaction_bytes // _BASE_LEVEL_BYTES, 1))
     files = scale * _LEVEL_0_FILES
     # While the engine is stuck, RocksDB's limit on level 0 would block flushes, and so the shutdown of the node.
     backlog_files = 1000 if is_stuck else 16
@@ -71,7 +75,10 @@ def options_for_size(keys: int, size_bytes: int, *, is_stuck: bool, is_starting:
         COMPACTION_TRIGGER: str(files),
         "level0_slowdown_writes_trigger": str(files + backlog_files),
         "level0_stop_writes_trigger": str(files + 2 * backlog_files),
-        "max_bytes_for_level_base": str(scale * _BASE_LEVEL_BYTES),
+        # The base level is rewritten together with level 0, for which it leaves a third of the limit.
+        "max_bytes_for_level_base": str(min(scale * _BASE_LEVEL_BYTES, limits.compaction_bytes * 2 // 3)),
+        "max_compaction_bytes": str(limits.compaction_bytes // 2),  # RocksDB may widen a compaction to twice this
+        "target_file_size_base": str(limits.table_bytes),
         "block_based_table_factory": f"{{partition_filters={str(is_partitioned).lower()}}}",
         "uncache_aggressiveness": "10000",  # evict the blocks of deleted files; rocksdict can't set this before opening
     }
