@@ -145,7 +145,7 @@ def test_worker_drains_a_full_database_and_drops_the_results(tasks, monkeypatch)
     results, rooms = [tasks.add.enqueue(number) for number in range(2)], [(-1, "no room")]
     monkeypatch.setattr(RoomWatch, "_memory_rooms", lambda *_: rooms)
     monkeypatch.setattr(_worker.Worker, "_timeout", _worker._FULL_TIMEOUT_SECONDS)
-    until("the node lacks room", lambda: client().status()[0].report["why_full"])
+    until("the node lacks room", lambda: client().node.status_report().why_full)
 
     assert [line.split()[::2] for line in work()] == [[each.id, "SUCCESSFUL"] for each in results]
 
