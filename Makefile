@@ -23,6 +23,9 @@ ACCEPTANCE_INSTALLED := $(VENV)/.acceptance-installed
 DOCS_INSTALLED := $(VENV)/.docs-installed
 UWSGI_INSTALLED := $(VENV)/.uwsgi-installed
 BENCH_INSTALLED := $(VENV)/.bench-installed
+FRAMEWORKS_INSTALLED := $(VENV)/.frameworks-installed
+# One for each environment, because the version of Django depends on that of Python.
+UPSTREAM_UNPACKED := build/upstream/$(notdir $(VENV)).unpacked
 
 # Each lock is complete, so pip needn't resolve it. If it does, older versions such as 23.2 take a dependency with an
 # extra, like anyio[trio], for another package than the pinned anyio, and refuse it as unpinned.
@@ -56,7 +59,7 @@ WORKERS ?= 4
 # The versions that `make test-pythons` runs: those of the classifiers in pyproject.toml.
 PYTHONS ?= 3.11 3.12 3.13 3.14 3.15
 
-.PHONY: help install install-extras demo test test-long test-pythons test-postgres test-manual test-grpc test-browser test-deploy test-machines check-deploy test-etcdctl test-interop bench-gateway test-lowest test-newest check format cost bench bench-python bench-peers sim sim-many application index-versions class-versions soak aging mutants scenarios laws fuzz sync references lock docs site clean
+.PHONY: help install install-extras install-frameworks demo test test-long test-pythons test-postgres test-manual test-frameworks test-grpc test-browser test-deploy test-machines check-deploy test-etcdctl test-interop bench-gateway test-lowest test-newest check format cost bench bench-python bench-peers sim sim-many application index-versions class-versions soak aging mutants scenarios laws fuzz sync references lock docs site clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-13s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -100,6 +103,21 @@ $(POSTGRES_INSTALLED): requirements/postgres.txt | $(INSTALLED)
 	$(INSTALL_LOCKED) --no-compile -r requirements/postgres.txt
 	@touch $@
 
+install-frameworks: $(FRAMEWORKS_INSTALLED) $(UPSTREAM_UNPACKED) ## add the packages of `make test-frameworks`, and download the frameworks' own tests
+
+$(FRAMEWORKS_INSTALLED): requirements/frameworks.txt | $(INSTALLED)
+	$(INSTALL_LOCKED) --no-compile -r requirements/frameworks.txt
+	@touch $@
+
+# Only the source distributions have the tests. With `--no-binary :all:`, pip would also build their build tools.
+$(UPSTREAM_UNPACKED): requirements/dev.txt tests/frameworks/upstream/unpack.py | $(INSTALLED)
+	mkdir -p $(@D)
+	awk '/^[a-z]/ {wanted = /^(django|limits)==/} wanted' requirements/dev.txt >$(@D)/requirements.txt
+	$(BIN)/python -m pip download --quiet --disable-pip-version-check --require-hashes --no-deps \
+		--no-binary django --no-binary limits --dest $(@D) -r $(@D)/requirements.txt
+	$(BIN)/python tests/frameworks/upstream/unpack.py $(@D)
+	@touch $@
+
 demo: install ## three nodes, a real data set, the leader killed, nothing lost
 	$(BIN)/aegis demo --check
 
@@ -124,6 +142,13 @@ test-postgres: $(POSTGRES_INSTALLED) ## commits with two PostgreSQL servers, und
 
 test-manual: install $(DOCS_INSTALLED) $(UWSGI_INSTALLED) ## the tutorial and the examples for web frameworks; needs curl and a C compiler
 	$(BIN)/pytest tests/manual -n 2 --dist worksteal
+
+test-frameworks: install-frameworks ## the backends of contrib under the tests of limits and Django, and under gunicorn; tasks need Python 3.12
+	$(BIN)/pytest $(if $(filter tests,$(TESTS)),tests/frameworks,$(TESTS)) -n $(WORKERS) --dist worksteal
+
+# With a version, as in test-frameworks-on-3.14, the target can share one `make --jobs` with those of another Python.
+test-frameworks-on-%:
+	python=$$(bash tools/find_python.sh $*) && $(MAKE) test-frameworks PYTHON="$$python"
 
 test-grpc: install ## the tests with real processes, with nodes and clients that speak gRPC
 	PYTHONPATH=$(CURDIR)/tests/process/over_grpc $(BIN)/pytest $(if $(filter tests,$(TESTS)),tests/process,$(TESTS)) -m 'not tcp_only'

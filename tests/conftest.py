@@ -50,7 +50,7 @@ gc.set_threshold(50_000, 10, 10)
 FIRST = ("tests/process/", "tests/application/", "tests/aging/", "tests/simulation/", "tests/properties/")
 
 # These tests need other programs, and run only when their path is named.
-collect_ignore = ["browser", "deploy", "interop", "machines", "manual"]
+collect_ignore = ["browser", "deploy", "frameworks", "interop", "machines", "manual"]
 
 SMALL_SEGMENT_BYTES = 2 * 1024 * 1024
 
