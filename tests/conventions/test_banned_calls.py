@@ -48,7 +48,8 @@ def test_source_has_no_banned_call() -> None:
 def test_library_runs_blocking_work_only_through_its_own_thread_pool() -> None:
     """The executors of the standard library refuse work once the main thread has returned."""
     executors = re.compile(r"\b(to_thread|ThreadPoolExecutor|run_in_executor\(|loop\.get(addr|name)info)")
-    programs = {"_tools", "cli", "simulation"}  # they own their main thread
+    # These own their main thread, except `contrib`, which uses only the public API, like the application around it.
+    programs = {"_tools", "cli", "simulation", "contrib"}
 
     library = [path for path in FILES if programs.isdisjoint(path.relative_to(SOURCE).parts)]
 

@@ -26,8 +26,7 @@ OF_EVERY_COMMAND = {"--debug", "--help", "--version"}
 UNCHECKED = {
     "docs/how-to/deploy.md": "--build-arg --volumes",
     "docs/how-to/security.md": "--dry-run",
-    "docs/how-to/web-frameworks.md": "--enable-threads --lazy-apps --max-requests --parallel --preload "
-    "--py-call-uwsgi-fork-hooks",
+    "docs/how-to/web-frameworks.md": "--enable-threads --lazy-apps --max-requests --preload --py-call-uwsgi-fork-hooks",
     "docs/performance.md": "--how",
     "docs/reference/details/security.md": "--prefix",
     "docs/reference/details/typed-values.md": "--typed",

@@ -26,8 +26,8 @@ def test_a_task_that_outlasts_its_visibility_runs_once(project: Project) -> None
     task = start_holding(project)
     start_worker(project)
 
-    # The second worker would take the first task before this one, had the claim of 4 seconds run out.
-    evaluate(project, "ship.using(run_after=datetime.now(UTC) + timedelta(seconds=8)).enqueue('later')")
+    # The second worker would take the first task before this one, had the claim of 6 seconds run out.
+    evaluate(project, "ship.using(run_after=datetime.now(UTC) + timedelta(seconds=10)).enqueue('later')")
     until("the second worker has run the later task", lambda: lines(project, "shipped"))
 
     assert outcome(project, task) == "SUCCESSFUL 1"

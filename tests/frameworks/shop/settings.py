@@ -16,5 +16,5 @@ LOGGING = {
 
 INSTALLED_APPS = ["aegis_replication.contrib.django"]
 SESSION_ENGINE = "aegis_replication.contrib.django.sessions"
-TASKS = {"default": {"BACKEND": "aegis_replication.contrib.django.tasks.Backend", "OPTIONS": {"visibility": 4}}}
+TASKS = {"default": {"BACKEND": "aegis_replication.contrib.django.tasks.Backend", "OPTIONS": {"visibility": 6}}}
 AEGIS_LOCATION = os.environ["AEGIS_LOCATION"]

@@ -60,7 +60,7 @@ def task_tests() -> list[unittest.TestSuite]:
 
         @property
         def results(self):
-            return [self.get_result(each) for each in enqueued if client().get(self._key(each))]
+            return [self.get_result(each) for each in enqueued if self._read(each)[0]]
 
         def clear(self):
             empty_database()
