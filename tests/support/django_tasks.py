@@ -27,9 +27,10 @@ def repeat(text, times):
 
 
 @task
-def send_sigterm():
-    signal.raise_signal(signal.SIGTERM)
-    return signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
+def send_sigterm(times):
+    for _ in range(times):
+        signal.raise_signal(signal.SIGTERM)
+    return "finished"
 
 
 @task

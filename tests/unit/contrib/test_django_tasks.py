@@ -25,7 +25,7 @@ django_tasks = pytest.importorskip("django.tasks", reason="Django 6 needs Python
 from django.tasks import signals  # noqa: E402
 from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist  # noqa: E402
 
-from aegis_replication.contrib.django import _worker  # noqa: E402
+from aegis_replication.contrib.django import _records, _worker  # noqa: E402
 from aegis_replication.contrib.django.tasks import WorkerLost  # noqa: E402
 
 
@@ -162,7 +162,7 @@ def test_worker_ends_if_it_may_not_store_a_result(tasks, monkeypatch):
 
 
 def test_idle_worker_reports_an_outage(tasks, monkeypatch, caplog):
-    monkeypatch.setattr(_worker, "time", Mock(monotonic=lambda: 0, sleep=lambda _: signal.raise_signal(signal.SIGTERM)))
+    monkeypatch.setattr(sync.Queue, "get", lambda *_, **__: signal.raise_signal(signal.SIGTERM))
 
     with override_settings(AEGIS_TEST_LOCATION=f"aegis://{NOBODY}?timeout=0.05"):
         work(batch=False)
@@ -190,12 +190,38 @@ def test_worker_alternates_between_its_queues_and_leaves_others_and_later_tasks(
     assert tasks.add.get_result(later.id) == later
 
 
-def test_first_signal_stops_the_worker_after_its_task_and_lets_the_next_kill_it(tasks):
-    running, waiting = tasks.send_sigterm.enqueue(), tasks.add.enqueue(1)
+def test_first_signal_stops_the_worker_after_its_task(tasks):
+    running, waiting = tasks.send_sigterm.enqueue(1), tasks.add.enqueue(1)
 
     work(batch=False)
 
-    assert (refreshed(running).return_value, refreshed(waiting).status) == (True, "READY")
+    assert (refreshed(running).return_value, refreshed(waiting).status) == ("finished", "READY")
+
+
+def test_second_signal_kills_the_worker(tasks, monkeypatch):
+    tasks.send_sigterm.enqueue(2)
+    monkeypatch.setattr("os._exit", exit_process := Mock())
+
+    work()
+
+    exit_process.assert_called_once_with(128 + signal.SIGTERM)
+
+
+def test_each_queue_keeps_its_turn_after_a_probe(tasks, monkeypatch):
+    results = [tasks.add.enqueue(0), tasks.send_sigterm.using(queue_name="mail").enqueue(1)]
+    monkeypatch.setattr(_worker, "_PROBE_SECONDS", 0)
+
+    assert [line.split()[0] for line in work(batch=False)] == [each.id for each in results]
+
+
+def test_worker_survives_a_module_that_exits_at_its_import(tasks, monkeypatch):
+    result = tasks.add.enqueue(1)
+    monkeypatch.setattr(_records, "import_string", Mock(side_effect=SystemExit("no key")))
+    monkeypatch.setattr(_worker, "_IMPORT_ATTEMPTS", 0)
+
+    work()
+
+    assert refreshed(result).errors[0].exception_class is SystemExit
 
 
 def test_interrupted_task_runs_again_until_its_attempts_are_used_up(tasks):

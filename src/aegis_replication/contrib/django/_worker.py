@@ -56,15 +56,20 @@ class Worker:
             if self.is_stopping or (is_batch and is_idle):
                 return
             if not is_batch and time.monotonic() >= probe_at:
-                with suppress(*_OUTAGES):
-                    self._patiently(lambda _: self._backend._read(""), may_stop=True)
+                self._probe()
                 probe_at = time.monotonic() + _PROBE_SECONDS
-                continue
             shared_seconds = _IDLE_WAIT_SECONDS if is_idle else _BUSY_WAIT_SECONDS
             job = queue.get(timeout=0 if is_batch else shared_seconds if self._queues[1:] else _SOLE_WAIT_SECONDS)
             misses = misses + 1 if job is None else 0
             if job is not None and (result := self._run_job(queue, job)) is not None:
                 yield result
+
+    def _probe(self) -> None:
+        """Log a warning if the database doesn't answer. Raises PermissionDenied if the tasks can't be read."""
+        try:
+            self._backend._read("")
+        except _OUTAGES as error:
+            log.warning("worker %s waits for the database: %s", self.id, error)
 
     def _run_job(self, queue: sync.Queue[str], job: sync.Job[str]) -> "TaskResult[Any, Any] | None":
         """Run the task of a job while its claim is renewed. Return its result, or None if it is left to others."""
@@ -77,13 +82,13 @@ class Worker:
             except AegisError as error:  # the job's block would suppress it
                 failure = error
                 raise
-        if failure is not None and not self.is_stopping:
+        if failure is not None:
             raise failure
         return None
 
     def _run_task(self, queue: sync.Queue[str], job: sync.Job[str]) -> "TaskResult[Any, Any] | None":
         """Mark the task of a job as running, call it, and store its result."""
-        if (started := self._patiently(partial(self._start, job, now()), may_stop=True)) is None:
+        if (started := self._patiently(partial(self._start, job, now()))) is None:
             return None
         call, progress = started
         if progress.finished_at is not None:
@@ -103,9 +108,9 @@ class Worker:
         finally:
             _recycle_connections()
 
-    def _start(self, job: sync.Job[str], at: str, is_retry: bool) -> tuple[Call, Progress] | None:
+    def _start(self, job: sync.Job[str], at: str, earlier: AegisError | None) -> tuple[Call, Progress] | None:
         """Store that this worker starts a task at the time `at`. Return None if the task isn't to run now."""
-        if is_retry:
+        if earlier is not None:
             job.extend()  # raises ClaimLost if another worker has taken the task meanwhile
         found_call, found = self._backend._read(job.value)
         progress = Progress.decode(found)
@@ -114,11 +119,13 @@ class Worker:
         call = Call.decode(found_call)
         if (progress.last_attempted_at, progress.worker_ids[-1:]) == (at, [self.id]):  # only the reply was lost
             return call, progress
-        if len(progress.worker_ids) >= self._backend._options.attempts:
-            return call, progress.failed(WorkerLost(f"each of {len(progress.worker_ids)} attempts has lost its worker"))
+        attempts = self._backend._options.attempts
+        # The job's count covers the deaths that leave no mark: during the import, or in a full database.
+        if len(progress.worker_ids) >= attempts or job.attempt > attempts + _IMPORT_ATTEMPTS:
+            return call, progress.failed(WorkerLost("each attempt has lost its worker"))
         try:
             import_task(call.path)
-        except Exception as error:
+        except (Exception, SystemExit) as error:
             if job.attempt <= _IMPORT_ATTEMPTS:
                 log.warning("task %s is left to a worker that can import it: %s", call.id, error)
                 job.retry()
@@ -139,19 +146,22 @@ class Worker:
         """Store a task's result and acknowledge its job in one commit, and then send `task_finished`."""
         keys, ttl = self._backend._keys(call.id), self._backend._options.result_ttl
 
-        def commit(values: Sequence[bytes], is_retry: bool) -> None:
+        def commit(values: Sequence[bytes], earlier: AegisError | None) -> None:
             """Store `values` under the task's keys, or delete the task if there are none."""
-            if is_retry:
-                found_call, found = self._backend._read(call.id)
-                if found_call is None or Progress.decode(found).finished_at == progress.finished_at:
-                    return  # only the reply was lost
-            with self._db.transaction(timeout=self._timeout if values else None) as tx:
-                for key, value in itertools.zip_longest(keys, values):
-                    if value is None:
-                        tx.delete(key)
-                    else:
-                        tx.put(key, value, ttl=ttl)
-                queue.within(tx).ack(job)
+            with suppress(OutcomeUnknown):
+                if isinstance(earlier, OutcomeUnknown) and earlier.settle():
+                    return
+            try:
+                with self._db.transaction(timeout=self._timeout if values else None) as tx:
+                    for key, value in itertools.zip_longest(keys, values):
+                        if value is None:
+                            tx.delete(key)
+                        else:
+                            tx.put(key, value, ttl=ttl)
+                    queue.within(tx).ack(job)
+            except ClaimLost:  # perhaps to an earlier commit of this worker, whose outcome couldn't be settled
+                if Progress.decode(self._backend._read(call.id)[1]).finished_at != progress.finished_at:
+                    raise
 
         try:
             try:
@@ -173,21 +183,21 @@ class Worker:
         """The timeout of a write that needs room."""
         return _FULL_TIMEOUT_SECONDS if self._is_full else None
 
-    def _patiently(self, attempt: Callable[[bool], T], *, may_stop: bool = False) -> T:
-        """Repeat `attempt(is_retry)` through an outage, and return its result. With `may_stop`, a stop ends that."""
-        is_retry = False
+    def _patiently(self, attempt: Callable[[AegisError | None], T]) -> T:
+        """Repeat `attempt` through an outage, and return its result. Its argument is the first error, if any."""
+        first: AegisError | None = None
         while True:
             try:
-                result = attempt(is_retry)
+                result = attempt(first)
             except _OUTAGES as error:
-                if isinstance(error, DiskFull) or (may_stop and self.is_stopping):
+                if isinstance(error, DiskFull):
                     raise
-                if not is_retry:
+                if first is None:
                     log.warning("worker %s waits for the database: %s", self.id, error)
-                is_retry, self._is_full = True, False  # the short timeout may have been the cause
+                first, self._is_full = first or error, False  # the short timeout may have been the cause
                 time.sleep(_RETRY_SECONDS)
             else:
-                if is_retry:
+                if first is not None:
                     log.warning("worker %s has reached the database again", self.id)
                 return result
 

@@ -132,8 +132,8 @@ class Backend(BaseTaskBackend):
 
     def _queue(self, name: str) -> sync.Queue[str]:
         """Return the queue of the ids of the tasks that have the queue name `name`."""
-        visibility = self._options.visibility
-        return client().queue(f"django.{self.alias}.{name}", str, visibility=visibility, attempts=_DELIVERIES_MAX)
+        alias, visibility = self.alias.replace(".", "%2E"), self._options.visibility  # no two backends share a queue
+        return client().queue(f"django.{alias}.{name}", str, visibility=visibility, attempts=_DELIVERIES_MAX)
 
     def _keys(self, result_id: str) -> tuple[str, str]:
         """Return the keys of a task's call and of its progress. The braces keep them in one shard."""

@@ -83,10 +83,10 @@ def _stopping_at_signals(worker: Worker) -> Iterator[None]:
     An exception wouldn't do for the second: an async task runs on in another thread, while its job is returned.
     """
 
-    def stop(*_: object) -> None:
+    def stop(number: int, _: object) -> None:
+        if worker.is_stopping:
+            os._exit(128 + number)  # the first process of a container would ignore the signal's default action
         worker.is_stopping = True
-        for number in earlier:
-            signal.signal(number, signal.SIG_DFL)
 
     def restore() -> None:
         while earlier:
