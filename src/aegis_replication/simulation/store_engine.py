@@ -92,6 +92,9 @@ class SimulatedEngine:
     def reclaim(self) -> None:
         pass
 
+    def drop_overwritten(self) -> None:
+        pass
+
     def expedite_compactions(self) -> bool:
         return False
 

@@ -14,6 +14,7 @@ from aegis_replication.state_machine._references import decode_reference
 from aegis_replication.state_machine.base import finish
 from aegis_replication.storage._disk_store import gaps, working_space
 from aegis_replication.storage._disk_store.disk_store import DiskStore
+from aegis_replication.storage._disk_store.engine import AFTER_ALL_KEYS
 from aegis_replication.storage._disk_store.node_state import DiskState
 from tests.support.disk_extra import import_or_skip
 from tests.support.variants import long
@@ -326,6 +327,24 @@ def test_continuous_deletions_trigger_a_checkpoint(node):
             break
 
     assert 2 * MIB <= node.store.deleted_bytes < 2 * MIB + 11 * KIB  # 128 batches
+
+
+@pytest.mark.parametrize(("overwritten", "is_dropped"), [(80, True), (10, False)])
+def test_overwritten_rows_are_dropped_on_request_if_they_are_many(node, overwritten, is_dropped):
+    node.put(JOBS[:400], 10 * KIB)
+    node.checkpoint()
+    node.engine._db.compact_range(None, None)
+    live_bytes = node.file_bytes
+    rows = [row for row in node.engine.scan(b"", AFTER_ALL_KEYS) if len(row[1]) > KIB]
+    node.engine.write([(key, os.urandom(len(value))) for key, value in rows[:overwritten]])
+    node.engine.flush()
+    node.idle()
+    assert node.file_bytes > live_bytes + overwritten * 9 * KIB
+
+    node.engine.drop_overwritten()
+    node.idle()
+
+    assert (node.file_bytes < live_bytes + 50 * KIB) == is_dropped
 
 
 def test_large_deletion_stalls_until_space_reclamation_starts(node, monkeypatch):

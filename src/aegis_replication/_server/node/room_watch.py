@@ -116,6 +116,7 @@ class RoomWatch:
             return
         # By path: the bytes that must be free, and the bytes of unfinished files.
         needs = {storage.path: (holdings.snapshot_bytes, self._snapshot_work.unfinished_bytes)}
+        store_volume = ""
         if storage.state is not None:
             store = storage.state.engine
             need = store_need(
@@ -128,9 +129,9 @@ class RoomWatch:
             unfinished = _unlisted_table_bytes(store.path, store.size_bytes) if is_tight else 0
             if store.full:
                 need, unfinished = max(need, _STORE_RECOVERY_BYTES), 0
-            path = storage.path if _is_same_volume(store.path, storage.path) else store.path
-            before = needs.get(path, (0, 0))
-            needs[path] = before[0] + need, before[1] + unfinished
+            store_volume = storage.path if _is_same_volume(store.path, storage.path) else store.path
+            before = needs.get(store_volume, (0, 0))
+            needs[store_volume] = before[0] + need, before[1] + unfinished
         for path, (need, unfinished) in needs.items():
             free_bytes, size_bytes = storage.files.space(path)
             if not size_bytes:
@@ -140,6 +141,8 @@ class RoomWatch:
                 continue
             lacked_by_log = storage.missing_log_bytes if path == storage.path else 0
             room = free_bytes + min(unfinished, need) - with_log_reserve(need) - lacked_by_log
+            if room < 0 and free_bytes >= need and storage.state is not None and path == store_volume:
+                storage.state.engine.drop_overwritten()  # refused writes start no compaction
             yield room, readable(f"{path}: the disk is full: free {_missing_mib(room)} MiB or more, or delete data")
 
     def _memory_rooms(self, holdings: Holdings) -> Iterator[tuple[int, str]]:

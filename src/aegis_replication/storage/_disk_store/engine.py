@@ -70,6 +70,9 @@ class Engine(Protocol):
     def reclaim(self) -> None:
         """Begin to free the space of deleted rows in the background, if that is worthwhile."""
 
+    def drop_overwritten(self) -> None:
+        """Let `reclaim` free the space of overwritten rows too, even if that takes rewriting all files."""
+
     def expedite_compactions(self) -> bool:
         """Start the compactions that were already overdue at opening, and return whether any is unfinished."""
 

@@ -32,6 +32,7 @@ _SAMPLES_MAX: Final = 4096
 _GARBAGE_RATIO_DIVISOR: Final = 4  # a file is compacted once one part in so many is garbage
 _WORTHWHILE_BYTES: Final = 2 * _MEBIBYTE
 _FILES_PER_ROUND: Final = 16
+_SWEEP_RATIO_DIVISOR: Final = 16  # all files are rewritten only if that may free one part in so many
 _PAUSE_SECONDS: Final = 1.0  # the least time between two rounds
 _PAUSE_FACTOR: Final = 1  # the same, relative to the duration of a round
 _RETRY_SECONDS: Final = 60.0  # the same after a failure, as on a full disk
@@ -50,6 +51,7 @@ class Reclaimer:
         self._is_closing = False
         # While a round runs, only its thread uses these.
         self._garbage: list[GarbageRange] = []
+        self._unswept: list[GarbageRange] = []  # the files of the last level that a sweep has yet to reach
         self._next_round_at = 0.0
         with suppress(OSError, msgspec.DecodeError):
             self._garbage = msgspec.msgpack.decode(self._file.read_bytes(), type=list[GarbageRange])
@@ -64,6 +66,13 @@ class Reclaimer:
         if self._unsampled_bytes >= _SAMPLE_BYTES:
             self._new_samples.append((first, last, self._unsampled_bytes))
             self._unsampled_bytes = 0
+
+    def sweep(self) -> None:
+        """Let the next rounds merge all levels into the last, which drops overwritten rows, if that is worthwhile."""
+        if self._unswept or (self._thread is not None and self._thread.is_alive()):
+            return
+        self._unswept = plan_sweep(self._db.live_files())
+        self._has_more |= bool(self._unswept)
 
     @property
     def is_behind(self) -> bool:
@@ -104,7 +113,11 @@ class Reclaimer:
         """Compact the ranges that are due."""
         began_at, errors = time.monotonic(), self._db.property_int_value(BACKGROUND_ERRORS)
         self._save_samples()
-        ranges, rest = plan(self._garbage, self._db.live_files())
+        files = self._db.live_files()
+        ranges, rest = plan(self._garbage, files)
+        if not ranges and self._unswept:  # deleted rows come first, because their space is sure to return
+            ranges, unswept = plan(self._unswept, files)
+            self._unswept = unswept if ranges else []
         options = rocksdict.CompactOptions()
         options.set_exclusive_manual_compaction(False)
         # Otherwise a file that overlaps no other would move to the last level with its deleted keys.
@@ -160,6 +173,14 @@ def plan(garbage: list[GarbageRange], files: list[dict[str, Any]]) -> tuple[list
         else:
             ranges.append([starts[at], last])
     return ranges, [each for section in sections.values() for each in section]
+
+
+def plan_sweep(files: list[dict[str, Any]]) -> list[GarbageRange]:
+    """Return the files of the last level as garbage, unless the levels above are too small to replace much of it."""
+    last_level = max((file["level"] for file in files), default=0)
+    bottom = [(file["start_key"], file["end_key"], file["size"]) for file in files if file["level"] == last_level > 0]
+    upper_bytes = sum(file["size"] for file in files) - _size_of(bottom)
+    return bottom if upper_bytes >= max(_size_of(bottom) // _SWEEP_RATIO_DIVISOR, _WORTHWHILE_BYTES) else []
 
 
 def _size_of(garbage: list[GarbageRange]) -> int:

@@ -101,7 +101,7 @@ class RocksEngine:
         self._overdue_files: set[str] = set()  # of level 0, at opening
         self._capacity_bytes = sys.maxsize  # of the table files plus the free space
         self._limits = limits_for(self._capacity_bytes)
-        self._next_tuning_at = 0.0
+        self._next_tuning_at = self._next_sweep_at = 0.0
         self._db: Any = None
         self._scanner = Scanner(None)
         self._pacer: FilePacer | None = None
@@ -355,6 +355,12 @@ class RocksEngine:
             self._tune_options()
         if self._reclaimer is not None and self._reclaimer.is_due and not _lacks_descriptors():
             self._reclaimer.start()
+
+    def drop_overwritten(self) -> None:
+        """Let `reclaim` free the space of overwritten rows too, even if that takes rewriting all files."""
+        if self._reclaimer is not None and self._next_sweep_at <= time.monotonic():
+            self._next_sweep_at = time.monotonic() + max(self.live_bytes / _LISTED_BYTES_MAX, 1.0)  # it lists the files
+            self._reclaimer.sweep()
 
     def _allow_compactions(self) -> None:
         """End the pause of compactions that follows opening."""
