@@ -83,3 +83,16 @@ def test_make_help_lists_every_target() -> None:
 
     assert phony is not None
     assert set(phony.group(1).split()) == words
+
+
+def test_only_the_compatibility_page_names_earlier_releases() -> None:
+    changelog = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
+    earlier = set(re.findall(r"^## \[([\d.]+)\]", changelog, flags=re.MULTILINE)) - {VERSION}
+
+    naming = [
+        page.name
+        for page in [ROOT / "README.md", *(ROOT / "docs").rglob("*.md")]
+        if earlier.intersection(re.findall(r"\d+(?:\.\d+)+", page.read_text(encoding="utf-8")))
+    ]
+
+    assert naming == ["compatibility.md"]
