@@ -18,6 +18,7 @@ SUBMODULES = (
     "events",
     "config",
     "testing",
+    "contrib",
     "raft",
     "log",
     "transport",
@@ -41,13 +42,13 @@ def generated_pages() -> dict[str, str]:
     return {
         "reference/api.md": front_page(),
         **{f"reference/api/{name}.rst": module_page(name) for name in MODULES},
-        **{f"reference/api/{_homes()[cls]}.rst": class_page(cls) for cls in main_classes()},
+        **{f"reference/api/{homes()[cls]}.rst": class_page(cls) for cls in main_classes()},
     }
 
 
 def front_page() -> str:
     """Return the page that lists the main classes and the modules."""
-    classes = "".join(f"api/{_homes()[cls]}\n" for cls in main_classes())
+    classes = "".join(f"api/{homes()[cls]}\n" for cls in main_classes())
     modules = "".join(f"{name.removeprefix(f'{PACKAGE}.')} <api/{name}>\n" for name in MODULES)
     return (
         f"# Python API\n\n{aegis_replication.__doc__.splitlines()[0]}\n\n"
@@ -61,8 +62,8 @@ def front_page() -> str:
 def module_page(name: str) -> str:
     """Return the autodoc directives for a module. Names that another page documents become links."""
     parts, main, others = [], [], []
-    for attribute, value in _public(name):
-        home = _homes()[value]
+    for attribute, value in public_values(name):
+        home = homes()[value]
         if value in main_classes() or home != f"{name}.{attribute}":
             (main if value in main_classes() else others).append(f":obj:`{attribute} <{home}>`")
         elif inspect.isclass(value):
@@ -78,10 +79,10 @@ def module_page(name: str) -> str:
 
 def class_page(cls: type) -> str:
     """Return the autodoc directives for a main class, with a section for each group of its members."""
-    module, _, name = _homes()[cls].rpartition(".")
+    module, _, name = homes()[cls].rpartition(".")
     title = f"sync.{name}" if module.endswith(".sync") else name
     parts = [_heading(title, "="), f".. currentmodule:: {module}", f".. autoclass:: {name}"]
-    parts += [f"Subclass of :class:`~{_homes()[base]}`." for base in _documented_bases(cls)]
+    parts += [f"Subclass of :class:`~{homes()[base]}`." for base in _documented_bases(cls)]
     for heading, members in main_classes()[cls].items():
         parts.append(_heading(heading, "-"))
         for member in members.split():
@@ -93,7 +94,7 @@ def class_page(cls: type) -> str:
 @functools.cache
 def main_classes() -> dict[type, dict[str, str]]:
     """Return the groups of each class that has a page of its own: the async classes, then their blocking forms."""
-    classes = {home.removeprefix(f"{PACKAGE}."): value for value, home in _homes().items()}
+    classes = {home.removeprefix(f"{PACKAGE}."): value for value, home in homes().items()}
     blocking = {f"sync.{path.rpartition('.')[2]}": groups for path, groups in GROUPS.items()}
     return {classes[path]: groups for path, groups in (GROUPS | blocking).items() if path in GROUPS or path in classes}
 
@@ -121,7 +122,7 @@ def has_internal_constructor(cls: type) -> bool:
 @functools.cache
 def error_links() -> dict[str, str]:
     """Return the URL of each error's entry, relative to the pages of the API, by the error's name."""
-    errors = [home for value, home in _homes().items() if inspect.isclass(value) and issubclass(value, BaseException)]
+    errors = [home for value, home in homes().items() if inspect.isclass(value) and issubclass(value, BaseException)]
     return {home.rpartition(".")[2]: f"{home.rpartition('.')[0]}.html#{home}" for home in errors}
 
 
@@ -130,21 +131,21 @@ def _heading(text: str, underline: str) -> str:
 
 
 def _documented_bases(cls: type) -> list[type]:
-    return [base for base in cls.__mro__[1:] if base in _homes()]
+    return [base for base in cls.__mro__[1:] if base in homes()]
 
 
 def _class_directive(name: str, cls: type) -> str:
     """Return the directive for a class. It includes the members that the class inherits from private bases."""
     lines = [f".. {'autoexception' if issubclass(cls, BaseException) else 'autoclass'}:: {name}", ":members:"]
-    omitted = [base.__name__ for base in cls.__mro__[1:] if base in _homes() or not base.__module__.startswith(PACKAGE)]
+    omitted = [base.__name__ for base in cls.__mro__[1:] if base in homes() or not base.__module__.startswith(PACKAGE)]
     if len(omitted) < len(cls.__mro__[1:]) and Protocol not in cls.__mro__:  # autodoc fails on protocols as bases
         lines.append(f":inherited-members: {', '.join(omitted)}")
-    if bases := [f":class:`~{_homes()[base]}`" for base in _documented_bases(cls)]:
+    if bases := [f":class:`~{homes()[base]}`" for base in _documented_bases(cls)]:
         lines += ["", f"Subclass of {', '.join(bases)}."]
     return "\n   ".join(lines)
 
 
-def _public(name: str) -> Iterator[tuple[str, Any]]:
+def public_values(name: str) -> Iterator[tuple[str, Any]]:
     """Yield the public classes and functions of a module. Without `__all__`, omit what a plain module only imports."""
     module = import_module(name)
     names = getattr(module, "__all__", None)
@@ -156,10 +157,10 @@ def _public(name: str) -> Iterator[tuple[str, Any]]:
 
 
 @functools.cache
-def _homes() -> dict[Any, str]:
+def homes() -> dict[Any, str]:
     """Return the one path under which each class or function is documented."""
-    homes: dict[Any, str] = {}
+    found: dict[Any, str] = {}
     for name in sorted(MODULES, key=lambda name: (name.endswith(".sync"), name == PACKAGE)):
-        for attribute, value in _public(name):
-            homes.setdefault(value, f"{name}.{attribute}")
-    return homes
+        for attribute, value in public_values(name):
+            found.setdefault(value, f"{name}.{attribute}")
+    return found

@@ -18,14 +18,15 @@ ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs"
 IMAGES = (".png", ".svg")
 LINK = re.compile(r"^```.*?^```|\]\((?P<path>[^)#:\s]+)(?P<anchor>#[^)\s]*)?\)", re.MULTILINE | re.DOTALL)
-REFERENCE = "## Reference\n\n- [Python API](reference/api.md)\n"
+# The site has its own pages of the whole API, which replace reference/api.md and this page.
+LIBRARIES = DOCS / "reference" / "api-libraries.md"
 
 
 def stage(target: Path) -> None:
     """Replace the contents of `target` with the sources of the site."""
     shutil.rmtree(target, ignore_errors=True)
     files = {Path(path): text.encode() for path, text in generated_pages().items()}
-    pending = sorted(DOCS.rglob("*.md"))
+    pending = sorted({*DOCS.rglob("*.md")} - {LIBRARIES})
     while pending:
         source = pending.pop()
         if site_path(source) not in files:
@@ -54,6 +55,7 @@ def page(source: Path, linked: list[Path]) -> str:
         target = (source if source.is_dir() else source.parent).joinpath(link["path"]).resolve()
         if not target.exists():
             sys.exit(f"{source.relative_to(ROOT)}: the link to {link['path']} is broken")
+        target = DOCS / "reference" / "api.md" if target == LIBRARIES else target
         linked.append(target)
         return f"]({os.path.relpath(site_path(target), site_path(source).parent)}{link['anchor'] or ''})"
 
@@ -67,7 +69,7 @@ def page(source: Path, linked: list[Path]) -> str:
         language = {".py": "python", ".toml": "toml"}.get(source.suffix, "text")
         text = f"# {name}\n\n`````{language}\n{source.read_text(encoding='utf-8')}\n`````\n"
     if source == DOCS / "index.md":
-        return with_navigation(text.replace("## Reference\n\n", REFERENCE))
+        return with_navigation(re.sub(r"- \[Python API of the libraries.*\n", "", text))
     return text if source.is_relative_to(DOCS) else f"---\norphan: true\nnosearch: true\n---\n{text}"
 
 
