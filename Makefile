@@ -61,71 +61,31 @@ PYTHONS ?= 3.11 3.12 3.13 3.14 3.15
 
 .PHONY: help install install-extras install-frameworks demo test test-long test-pythons test-postgres test-manual test-frameworks test-grpc test-browser test-deploy test-machines check-deploy test-etcdctl test-interop bench-gateway test-lowest test-newest check format cost bench bench-python bench-peers sim sim-many application index-versions class-versions soak aging mutants scenarios laws fuzz sync references lock docs site clean
 
-help: ## this list
-	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-13s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+# The order of a set of strings is the same in each run. `make test PYTHONHASHSEED=random` looks for what depends on it.
+test test-long test-newest: export PYTHONHASHSEED ?= 0
 
-install: $(INSTALLED) ## .venv with hash-pinned tools and this package in it
-
-$(BIN)/python:
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
-		echo "make: $(PYTHON) is not Python 3.11 or later; name one: make PYTHON=python3.12 $(MAKECMDGOALS)" >&2; exit 1; }
-	@$(PYTHON) -c 'import ensurepip, venv' 2>/dev/null || { \
-		echo "make: $(PYTHON) cannot make a virtual environment: ensurepip is missing." >&2; \
-		echo "make: on Debian or Ubuntu: apt-get install python3-venv, then again: make $(MAKECMDGOALS)" >&2; exit 1; }
-	$(PYTHON) -m venv $(VENV)
-
-$(INSTALLED): requirements/dev.txt requirements/build.txt pyproject.toml | $(BIN)/python
-	$(INSTALL_LOCKED) -r requirements/dev.txt -r requirements/build.txt
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-index --no-deps --no-build-isolation -e .
-	@touch $@
-
-$(BENCH_INSTALLED): requirements/bench.txt | $(INSTALLED)
-	$(INSTALL_LOCKED) -r requirements/bench.txt
-	@touch $@
-
-install-extras: $(ACCEPTANCE_INSTALLED) $(DOCS_INSTALLED) $(POSTGRES_INSTALLED) $(UWSGI_INSTALLED) ## add the packages of the site and of the other test targets to .venv
-
-# --no-compile: only a small part of these packages is ever imported.
-$(ACCEPTANCE_INSTALLED): requirements/acceptance.txt | $(INSTALLED)
-	$(INSTALL_LOCKED) --no-compile -r requirements/acceptance.txt
-	@touch $@
-
-$(DOCS_INSTALLED): requirements/docs.txt | $(INSTALLED)
-	$(INSTALL_LOCKED) --no-compile -r requirements/docs.txt
-	@touch $@
-
-# uWSGI has no wheels. The tests need only its Python plugin, and no optimization.
-$(UWSGI_INSTALLED): requirements/uwsgi.txt | $(INSTALLED)
-	UWSGI_PROFILE=pyonly CFLAGS=-O0 $(INSTALL_LOCKED) --no-cache-dir -r requirements/uwsgi.txt
-	@touch $@
-
-$(POSTGRES_INSTALLED): requirements/postgres.txt | $(INSTALLED)
-	$(INSTALL_LOCKED) --no-compile -r requirements/postgres.txt
-	@touch $@
-
-install-frameworks: $(FRAMEWORKS_INSTALLED) $(UPSTREAM_UNPACKED) ## add the packages of `make test-frameworks`, and download the frameworks' own tests
-
-$(FRAMEWORKS_INSTALLED): requirements/frameworks.txt | $(INSTALLED)
-	$(INSTALL_LOCKED) --no-compile -r requirements/frameworks.txt
-	@touch $@
-
-# Only the source distributions have the tests. With `--no-binary :all:`, pip would also build their build tools.
-$(UPSTREAM_UNPACKED): requirements/dev.txt tests/frameworks/upstream/unpack.py | $(INSTALLED)
-	mkdir -p $(@D)
-	awk '/^[a-z]/ {wanted = /^(django|limits)==/} wanted' requirements/dev.txt >$(@D)/requirements.txt
-	$(BIN)/python -m pip download --quiet --disable-pip-version-check --require-hashes --no-deps \
-		--no-binary django --no-binary limits --dest $(@D) -r $(@D)/requirements.txt
-	$(BIN)/python tests/frameworks/upstream/unpack.py $(@D)
-	@touch $@
+##@ Start here
 
 demo: install ## three nodes, a real data set, the leader killed, nothing lost
 	$(BIN)/aegis demo --check
 
-# The order of a set of strings is the same in each run. `make test PYTHONHASHSEED=random` looks for what depends on it.
-test test-long test-newest: export PYTHONHASHSEED ?= 0
-
 test: install ## the tests of every change; TESTS=tests/paper for a part
 	$(BIN)/pytest $(TESTS) -m 'not long' -n $(WORKERS) --dist loadgroup
+
+check: install ## lint, format, types, layers, spelling
+	$(BIN)/ruff check .
+	$(BIN)/ruff format --check .
+	$(BIN)/mypy
+	$(BIN)/lint-imports --no-logo
+	$(BIN)/codespell
+
+format: install ## let ruff rewrite what it can
+	$(BIN)/ruff check --fix .
+	$(BIN)/ruff format .
+
+install: $(INSTALLED) ## .venv with hash-pinned tools and this package in it
+
+##@ More tests
 
 test-long: install ## the tests that take too long for `make test`; MARKS=variant for a part
 	$(BIN)/pytest $(TESTS) -m '$(MARKS)' -n $(WORKERS) --dist loadgroup
@@ -136,43 +96,6 @@ test-pythons: install ## `make test` on each supported Python, from PATH or else
 		python=$$(bash tools/find_python.sh $$version) && $(MAKE) test PYTHON="$$python" || failed+=" $$version"; \
 	done; \
 	[[ -z $$failed ]] || { echo "make: test-pythons failed on Python$$failed" >&2; exit 1; }
-
-test-postgres: $(POSTGRES_INSTALLED) ## commits with two PostgreSQL servers, under kills and pauses
-	$(BIN)/pytest tests/postgres -n 2
-
-test-manual: install $(DOCS_INSTALLED) $(UWSGI_INSTALLED) ## the tutorial and the examples for web frameworks; needs curl and a C compiler
-	$(BIN)/pytest tests/manual -n 2 --dist worksteal
-
-test-frameworks: install-frameworks ## the backends of contrib under the tests of limits and Django, and under gunicorn; tasks need Python 3.12
-	$(BIN)/pytest $(if $(filter tests,$(TESTS)),tests/frameworks,$(TESTS)) -n $(WORKERS) --dist worksteal
-
-# With a version, as in test-frameworks-on-3.14, the target can share one `make --jobs` with those of another Python.
-test-frameworks-on-%:
-	python=$$(bash tools/find_python.sh $*) && $(MAKE) test-frameworks PYTHON="$$python"
-
-test-grpc: install ## the tests with real processes, with nodes and clients that speak gRPC
-	PYTHONPATH=$(CURDIR)/tests/process/over_grpc $(BIN)/pytest $(if $(filter tests,$(TESTS)),tests/process,$(TESTS)) -m 'not tcp_only'
-
-test-browser: install $(ACCEPTANCE_INSTALLED) ## the status page in the chromium on PATH; screenshots go to build/screenshots
-	$(BIN)/pytest tests/browser
-
-test-deploy: install $(ACCEPTANCE_INSTALLED) ## the commands of deploy/ as local processes, through restarts and a scale-up
-	$(BIN)/pytest tests/deploy -n 2
-
-test-machines: install $(ACCEPTANCE_INSTALLED) ## tests in network namespaces, such as deploy/ under Kubernetes' controllers; needs root
-	bash tests/machines/install.sh
-	$(BIN)/pytest -v --basetemp build/machines/tmp $(if $(filter tests,$(TESTS)),tests/machines,$(TESTS))
-
-check-deploy: install ## each file of deploy/ with its own tool; installs the tools into build/
-	bash tests/interop/install.sh $(BIN)/python deploy
-	$(BIN)/pytest -v tests/interop/test_deploy_files.py
-
-test-etcdctl: install ## the etcd gateway with the etcdctl on PATH
-	$(BIN)/pytest tests/interop/test_etcdctl.py
-
-test-interop: install ## the etcd gateway against etcd, and with etcdctl, jetcd, etcd-client-py, Node, Patroni and kube-apiserver
-	bash tests/interop/install.sh $(BIN)/python
-	$(BIN)/pytest -v $(if $(filter tests,$(TESTS)),tests/interop,$(TESTS))
 
 test-lowest: $(LOCK_VENV)/bin/uv ## the tests on the oldest versions that pyproject.toml admits
 	$(BIN)/python -m venv --clear $(LOWEST_VENV)
@@ -188,32 +111,49 @@ test-newest: $(LOCK_VENV)/bin/uv ## the tests on the newest versions that pyproj
 	$(NEWEST_VENV)/bin/python -m pip install --quiet --disable-pip-version-check --no-index --no-deps --no-build-isolation -e .
 	$(NEWEST_VENV)/bin/pytest $(TESTS) -m 'not long' -n $(WORKERS) --dist loadgroup
 
-check: install ## lint, format, types, layers, spelling
-	$(BIN)/ruff check .
-	$(BIN)/ruff format --check .
-	$(BIN)/mypy
-	$(BIN)/lint-imports --no-logo
-	$(BIN)/codespell
+test-grpc: install ## the tests with real processes, with nodes and clients that speak gRPC
+	PYTHONPATH=$(CURDIR)/tests/process/over_grpc $(BIN)/pytest $(if $(filter tests,$(TESTS)),tests/process,$(TESTS)) -m 'not tcp_only'
 
-format: install ## let ruff rewrite what it can
-	$(BIN)/ruff check --fix .
-	$(BIN)/ruff format .
+docs: install ## run every Python block of README.md and docs/
+	$(BIN)/pytest tests/conventions/test_documents.py
 
-cost: install ## function calls, turns and packets of a write and a read
-	$(BIN)/python tools/cost.py
+test-manual: install $(DOCS_INSTALLED) $(UWSGI_INSTALLED) ## the tutorial and the examples for web frameworks; needs curl and a C compiler
+	$(BIN)/pytest tests/manual -n 2 --dist worksteal
 
-bench: install ## three durable nodes on this disk under load
-	$(BIN)/aegis bench kv --local 3 --clients 64 --value-bytes 256 --seconds 10
+test-frameworks: install-frameworks ## the backends of contrib under the tests of limits and Django, and under gunicorn; tasks need Python 3.12
+	$(BIN)/pytest $(if $(filter tests,$(TESTS)),tests/frameworks,$(TESTS)) -n $(WORKERS) --dist worksteal
 
-bench-python: $(BENCH_INSTALLED) ## one Python program's writes and reads, beside the etcd, NATS and Redis on PATH and PySyncObj
-	$(BIN)/python benchmarks/versus_python.py
+# With a version, as in test-frameworks-on-3.14, the target can share one `make --jobs` with those of another Python.
+test-frameworks-on-%:
+	python=$$(bash tools/find_python.sh $*) && $(MAKE) test-frameworks PYTHON="$$python"
 
-bench-gateway: install ## the etcd gateway's calls and watches beside etcd's; needs h2load
-	bash tests/interop/install.sh $(BIN)/python etcd
-	PATH="$(CURDIR)/build/interop/bin:$$PATH" $(BIN)/python benchmarks/etcd_gateway.py
-	PATH="$(CURDIR)/build/interop/bin:$$PATH" $(BIN)/python benchmarks/etcd_watches.py
+##@ Tests with other programs
 
-bench-peers: $(BENCH_INSTALLED) ## add the packages that benchmarks/ compares with to .venv
+test-postgres: $(POSTGRES_INSTALLED) ## commits with two PostgreSQL servers, under kills and pauses
+	$(BIN)/pytest tests/postgres -n 2
+
+test-browser: install $(ACCEPTANCE_INSTALLED) ## the status page in the chromium on PATH; screenshots go to build/screenshots
+	$(BIN)/pytest tests/browser
+
+test-deploy: install $(ACCEPTANCE_INSTALLED) ## the commands of deploy/ as local processes, through restarts and a scale-up
+	$(BIN)/pytest tests/deploy -n 2
+
+check-deploy: install ## each file of deploy/ with its own tool; installs the tools into build/
+	bash tests/interop/install.sh $(BIN)/python deploy
+	$(BIN)/pytest -v tests/interop/test_deploy_files.py
+
+test-machines: install $(ACCEPTANCE_INSTALLED) ## tests in network namespaces, such as deploy/ under Kubernetes' controllers; needs root
+	bash tests/machines/install.sh
+	$(BIN)/pytest -v --basetemp build/machines/tmp $(if $(filter tests,$(TESTS)),tests/machines,$(TESTS))
+
+test-etcdctl: install ## the etcd gateway with the etcdctl on PATH
+	$(BIN)/pytest tests/interop/test_etcdctl.py
+
+test-interop: install ## the etcd gateway against etcd, and with etcdctl, jetcd, etcd-client-py, Node, Patroni and kube-apiserver
+	bash tests/interop/install.sh $(BIN)/python
+	$(BIN)/pytest -v $(if $(filter tests,$(TESTS)),tests/interop,$(TESTS))
+
+##@ Search for faults
 
 sim: install ## one simulated run, e.g. make sim SEED=7
 	$(BIN)/aegis simulate --seed $(SEED)
@@ -236,23 +176,47 @@ soak: install ## histories, kill and pause loops, steady and queue loads on real
 aging: install ## repeat each operation REPETITIONS=1000 times in virtual time, and print what has grown
 	REPETITIONS=$(REPETITIONS) $(BIN)/pytest tests/aging --timeout 0 -n $(WORKERS) --dist worksteal
 
-mutants: install ## replace the seeds that no longer find their mutants; MUTANTS="half_wins" for some
-	$(BIN)/python tools/find_mutants.py $(MUTANTS)
-
-scenarios: install ## rewrite the expected halves of tests/scenarios; review the diff
-	$(BIN)/pytest tests/scenarios --rewrite
-
 laws: install ## the property tests alone, with EXAMPLES=10000 for each law and type
 	LAW_EXAMPLES=$(EXAMPLES) $(BIN)/pytest tests/properties --hypothesis-profile=laws --timeout 3600 -n $(WORKERS) --dist worksteal
 
 fuzz: install ## INPUTS=10000000 generated inputs for each decoder; DECODERS="frame query" for some
 	$(BIN)/python -m tests.fuzz.run_fuzz --inputs $(INPUTS) --seed $(SEED) $(DECODERS)
 
+##@ Measure
+
+bench: install ## three durable nodes on this disk under load
+	$(BIN)/aegis bench kv --local 3 --clients 64 --value-bytes 256 --seconds 10
+
+bench-python: $(BENCH_INSTALLED) ## one Python program's writes and reads, beside the etcd, NATS and Redis on PATH and PySyncObj
+	$(BIN)/python benchmarks/versus_python.py
+
+bench-gateway: install ## the etcd gateway's calls and watches beside etcd's; needs h2load
+	bash tests/interop/install.sh $(BIN)/python etcd
+	PATH="$(CURDIR)/build/interop/bin:$$PATH" $(BIN)/python benchmarks/etcd_gateway.py
+	PATH="$(CURDIR)/build/interop/bin:$$PATH" $(BIN)/python benchmarks/etcd_watches.py
+
+cost: install ## function calls, turns and packets of a write and a read
+	$(BIN)/python tools/cost.py
+
+##@ Generate files
+
 sync: install ## write the blocking API, src/aegis_replication/sync/, from the async one
 	$(BIN)/python tools/make_sync.py
 
-references: install ## write the references of commands, settings and metrics into docs/reference
+references: install ## write the references of the Python API, commands, settings and metrics into docs/reference
 	$(BIN)/python tools/make_references.py
+
+site: install $(DOCS_INSTALLED) ## build the manual as a website in site/; a broken link fails
+	$(BIN)/python tools/site/stage.py build/site
+	rm -rf site
+	$(BIN)/sphinx-build --quiet --jobs auto --fail-on-warning --fresh-env -c tools/site -d build/site-cache build/site site
+	@echo "Open site/index.html"
+
+scenarios: install ## rewrite the expected halves of tests/scenarios; review the diff
+	$(BIN)/pytest tests/scenarios --rewrite
+
+mutants: install ## replace the seeds that no longer find their mutants; MUTANTS="half_wins" for some
+	$(BIN)/python tools/find_mutants.py $(MUTANTS)
 
 lock: $(LOCK_VENV)/bin/uv ## resolve requirements/*.txt anew, with hashes (LOCK_ARGS=--upgrade for newer versions)
 	$(LOCK) $(LOCK_ARGS) pyproject.toml --extra all --extra test --group dev -o requirements/dev.txt
@@ -265,19 +229,72 @@ lock: $(LOCK_VENV)/bin/uv ## resolve requirements/*.txt anew, with hashes (LOCK_
 	$(LOCK) $(LOCK_ARGS) --group interop -o requirements/interop.txt
 	$(LOCK) $(LOCK_ARGS) --group postgres -c requirements/bench.txt -c requirements/docs.txt -o requirements/postgres.txt
 
-$(LOCK_VENV)/bin/uv: | $(BIN)/python
-	$(BIN)/python -m venv $(LOCK_VENV)
-	$(LOCK_VENV)/bin/python -m pip install --quiet --disable-pip-version-check $(LOCK_TOOL)
+##@ Environment
 
-docs: install ## run every Python block of README.md and docs/
-	$(BIN)/pytest tests/conventions/test_documents.py
+install-extras: $(ACCEPTANCE_INSTALLED) $(DOCS_INSTALLED) $(POSTGRES_INSTALLED) $(UWSGI_INSTALLED) ## add the packages of the site and of the other test targets to .venv
 
-site: install $(DOCS_INSTALLED) ## build the manual as a website in site/; a broken link fails
-	$(BIN)/python tools/site/stage.py build/site
-	rm -rf site
-	$(BIN)/sphinx-build --quiet --jobs auto --fail-on-warning --fresh-env -c tools/site -d build/site-cache build/site site
-	@echo "Open site/index.html"
+install-frameworks: $(FRAMEWORKS_INSTALLED) $(UPSTREAM_UNPACKED) ## add the packages of `make test-frameworks`, and download the frameworks' own tests
+
+bench-peers: $(BENCH_INSTALLED) ## add the packages that benchmarks/ compares with to .venv
 
 clean: ## remove .venv and everything built or cached
 	rm -rf .venv .venv-* build dist site .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache .demo
 	find src tests -name __pycache__ -type d -prune -exec rm -rf {} +
+
+help: ## this list
+	@awk -F ':.*## ' '/^##@ /{printf "%s%s\n", groups++ ? "\n" : "", substr($$0, 5)} \
+		/^[a-z-]+:.*## /{printf "  make %-18s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+
+# The environments, and the files that mark what is installed in them.
+
+$(BIN)/python:
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
+		echo "make: $(PYTHON) is not Python 3.11 or later; name one: make PYTHON=python3.12 $(MAKECMDGOALS)" >&2; exit 1; }
+	@$(PYTHON) -c 'import ensurepip, venv' 2>/dev/null || { \
+		echo "make: $(PYTHON) cannot make a virtual environment: ensurepip is missing." >&2; \
+		echo "make: on Debian or Ubuntu: apt-get install python3-venv, then again: make $(MAKECMDGOALS)" >&2; exit 1; }
+	$(PYTHON) -m venv $(VENV)
+
+$(INSTALLED): requirements/dev.txt requirements/build.txt pyproject.toml | $(BIN)/python
+	$(INSTALL_LOCKED) -r requirements/dev.txt -r requirements/build.txt
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-index --no-deps --no-build-isolation -e .
+	@touch $@
+
+$(BENCH_INSTALLED): requirements/bench.txt | $(INSTALLED)
+	$(INSTALL_LOCKED) -r requirements/bench.txt
+	@touch $@
+
+# --no-compile: only a small part of these packages is ever imported.
+$(ACCEPTANCE_INSTALLED): requirements/acceptance.txt | $(INSTALLED)
+	$(INSTALL_LOCKED) --no-compile -r requirements/acceptance.txt
+	@touch $@
+
+$(DOCS_INSTALLED): requirements/docs.txt | $(INSTALLED)
+	$(INSTALL_LOCKED) --no-compile -r requirements/docs.txt
+	@touch $@
+
+# uWSGI has no wheels. The tests need only its Python plugin, and no optimization.
+$(UWSGI_INSTALLED): requirements/uwsgi.txt | $(INSTALLED)
+	UWSGI_PROFILE=pyonly CFLAGS=-O0 $(INSTALL_LOCKED) --no-cache-dir -r requirements/uwsgi.txt
+	@touch $@
+
+$(POSTGRES_INSTALLED): requirements/postgres.txt | $(INSTALLED)
+	$(INSTALL_LOCKED) --no-compile -r requirements/postgres.txt
+	@touch $@
+
+$(FRAMEWORKS_INSTALLED): requirements/frameworks.txt | $(INSTALLED)
+	$(INSTALL_LOCKED) --no-compile -r requirements/frameworks.txt
+	@touch $@
+
+# Only the source distributions have the tests. With `--no-binary :all:`, pip would also build their build tools.
+$(UPSTREAM_UNPACKED): requirements/dev.txt tests/frameworks/upstream/unpack.py | $(INSTALLED)
+	mkdir -p $(@D)
+	awk '/^[a-z]/ {wanted = /^(django|limits)==/} wanted' requirements/dev.txt >$(@D)/requirements.txt
+	$(BIN)/python -m pip download --quiet --disable-pip-version-check --require-hashes --no-deps \
+		--no-binary django --no-binary limits --dest $(@D) -r $(@D)/requirements.txt
+	$(BIN)/python tests/frameworks/upstream/unpack.py $(@D)
+	@touch $@
+
+$(LOCK_VENV)/bin/uv: | $(BIN)/python
+	$(BIN)/python -m venv $(LOCK_VENV)
+	$(LOCK_VENV)/bin/python -m pip install --quiet --disable-pip-version-check $(LOCK_TOOL)
