@@ -443,6 +443,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         separate read. `reverse=True` lists the same range in descending order. The other options are those of `get`.
 
         No `cursor` can widen the range: one before it gives the first page, and one after it gives an empty page.
+        A cursor isn't encrypted, and reveals the key at the boundary of its page.
         """
         query = range_query(key_range(prefix, start, end), limit, reverse, cursor)
         options = read_options(consistency, replica, max_staleness)
@@ -472,6 +473,8 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         The range and the options are those of `list`. The scan ends after `max_items` keys, if that is given. The keys
         are fetched in pages of `page_size` (1,000 by default), and `timeout` is for each page. A key that is written
         meanwhile appears if its page was not fetched yet. `limit` is another name for `page_size`.
+
+        A scan ends when it raises. To continue, start a new one after the last key that you got.
         """
         query = scan_query(key_range(prefix, start, end), reverse, page_size, max_items, limit)
         options = read_options(consistency, replica, max_staleness)
