@@ -211,7 +211,11 @@ class BoundedCounter(Replica):
         return held
 
     def value(self) -> int:
-        """Return the bound plus all increments minus all decrements."""
+        """Return the bound plus all increments minus all decrements.
+
+        This can be below the bound while the replica has merged a decrement's delta, but not yet the increment that
+        paid for it.
+        """
         rows: dict[str | Dot, Row] = latest(self._store)
         return self.bound + sum(plus - minus for plus, minus, _ in rows.values())
 

@@ -76,7 +76,11 @@ class LWWMap(TimestampedReplica):
         return self._write(key, old, stamp, ())
 
     def set_if_newer(self, key: Any, value: Any, timestamp: Stamp) -> Delta:
-        """Import a write with its exact timestamp, if it is newer than the stored one. Return the delta."""
+        """Import a write with its exact timestamp, if it is newer than the stored one. Return the delta.
+
+        Finish an import before you call `collect`, which discards the times of removals. Afterwards, an older write
+        brings a removed key back.
+        """
         return self._write_if_newer(checked_key(key), stamp_of(timestamp), (freeze(value),))
 
     def remove_if_newer(self, key: Any, timestamp: Stamp) -> Delta:
@@ -169,7 +173,11 @@ class ORMap(TimestampedReplica):
     SHAPE: ClassVar[Shape] = Shape.FIELDS
 
     def at(self, key: Any, kind: type[R]) -> R:
-        """Return a mutable view of the object of type `kind` under `key`. Its updates return the map's deltas."""
+        """Return a mutable view of the object of type `kind` under `key`. Its updates return the map's deltas.
+
+        An object that you empty through the view, or only read, stays in memory until `release` or `remove`. Nest maps
+        at most 64 deep, because `from_bytes` rejects deeper ones.
+        """
         field = (_name_of(kind), checked_key(key))
         if not kind.IS_RESETTABLE:
             raise InvalidArgument(

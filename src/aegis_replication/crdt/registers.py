@@ -20,7 +20,7 @@ class LWWRegister(TimestampedReplica):
         register = LWWRegister("node-1", clock=time.time)
 
     If the later of two concurrent writes is to win, pass `clock=time.time` or give each write a timestamp. Without
-    either, the register is deterministic, as replicated classes require, and the winner doesn't depend on time.
+    either, the register is deterministic, and the winner doesn't depend on time.
 
     A local write always takes effect. If its timestamp isn't above the stored one (a slow clock, or two writes in one
     tick), it gets the stored timestamp with the logical counter incremented. The register also accepts writes without

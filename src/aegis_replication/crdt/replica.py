@@ -183,7 +183,11 @@ class Replica(Kind):
         return self.delta().decompose()
 
     def copy(self, actor: str | int | None = None) -> Self:
-        """Return a replica with the same state and the new id `actor`, or no actor id by default."""
+        """Return a replica with the same state and the new id `actor`, or no actor id by default.
+
+        For a child process, copy before the fork. If the child makes the copy, its reset of a ResettableCounter or Bag
+        can also undo what the parent has added since the fork.
+        """
         return self._from_parts(self._copy_state(), actor)
 
     def to_bytes(self) -> bytes:
@@ -206,7 +210,13 @@ class Replica(Kind):
     # --- subscriptions, inspection and garbage collection
 
     def subscribe(self, watcher: Callable[[Change], None]) -> Callable[[], None]:
-        """Call `watcher` after every local or merged change. Return a function that unsubscribes it."""
+        """Call `watcher` after every local or merged change. Return a function that unsubscribes it.
+
+        An update that changes nothing also calls `watcher`, with an empty delta. If `watcher` raises, the change stays
+        in effect, the remaining watchers are skipped, and the update or merge raises that exception. To forward an
+        ORMap's deltas, subscribe to the outermost map: a nested object's watcher gets a delta of its own type for a
+        local change, but the whole map's delta for a merge.
+        """
         self._watchers.append(watcher)
         view: Replica = self
         while view._parent is not None:

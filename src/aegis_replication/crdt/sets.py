@@ -223,7 +223,11 @@ class Bag(ElementSet):
         return self._change(checked_key(element), count(times, "times", least=1), 0)
 
     def remove(self, element: Any, times: int = 1) -> Delta:
-        """Remove up to `times` occurrences of an element and return the delta."""
+        """Remove up to `times` occurrences of an element and return the delta.
+
+        If two replicas both remove the last occurrence, the bag shows 0 but holds -1, so the next `add` only brings it
+        back to 0. Call `discard` first to start from 0 again.
+        """
         element = checked_key(element)
         taken = min(count(times, "times", least=1), self.count(element))
         return self._change(element, 0, taken) if taken else self._emit({})

@@ -303,7 +303,11 @@ class PlacementBase(Generic[View]):
     # --- serialization -----------------------------------------------------------------------------------------------
 
     def to_bytes(self) -> bytes:
-        """Return a versioned encoding that is identical for equal placements on every host."""
+        """Return a versioned encoding that is identical for equal placements on every host.
+
+        The bytes don't record a subclass, so decode them with the subclass's `from_bytes`. If the subclass overrides a
+        method, but not this one, a RuntimeWarning is issued.
+        """
         if type(self).to_bytes is PlacementBase.to_bytes:  # otherwise the subclass has its own encoding
             warn_of_lost_overrides(type(self), "algorithm", f"decode it only with {type(self).__name__}.from_bytes")
         return self._payload_bytes()

@@ -41,6 +41,9 @@ class MaglevHash(PlacementBase[MaglevTable]):
 
     `table_size` must be a prime with at least 100 slots per node. Changing it remaps the keys, so choose it for the
     largest expected number of nodes.
+
+    A node whose weight amounts to barely one slot may get none, and then holds no keys or replicas. The first lookup
+    then issues a RuntimeWarning: raise the node's weight or `table_size`.
     """
 
     __slots__ = ("_table_size",)

@@ -27,12 +27,19 @@ class PartitionKey:
         self.encoded = encode(value)
 
     def to_bytes(self) -> bytes:
-        """Return the order-preserving encoding of the key."""
+        """Return the order-preserving encoding of the key.
+
+        Among keys of different types, datetimes sort last.
+        """
         return self.encoded
 
     @classmethod
     def from_bytes(cls, encoded: bytes) -> Self:
-        """Decode the result of `to_bytes`. Raises CorruptKey."""
+        """Decode the result of `to_bytes`. Raises CorruptKey.
+
+        A datetime outside the years 1 to 9999 in UTC can't be decoded, so give `datetime.min` and `datetime.max` the
+        zone UTC.
+        """
         return cls(decode(bytes(encoded)))
 
     def hash_value(self, function: str | HashFunction = DEFAULT_HASH_FUNCTION) -> int:

@@ -63,7 +63,10 @@ class PartitionMap:
         )
 
     def partitions_for_prefix(self, *values: KeyValue) -> list[int]:
-        """Return the indexes of the partitions that may contain a composite key beginning with `values`."""
+        """Return the indexes of the partitions that may contain a composite key beginning with `values`.
+
+        For plain keys, including text that begins with given characters, use `partitions_for_scan`.
+        """
         return self.partitions_meeting(self.strategy.scan_prefix(*values))
 
     def partitions_meeting(self, token_ranges: Iterable[PartitionRange]) -> list[int]:

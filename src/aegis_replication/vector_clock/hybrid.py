@@ -17,7 +17,11 @@ PHYSICAL_MAX: Final = 2**48 - 1
 
 
 class HybridTimestamp(Encodable, msgspec.Struct, frozen=True, gc=False, order=True):
-    """A timestamp that is totally ordered by physical milliseconds, then logical counter, then node."""
+    """A timestamp that is totally ordered by physical milliseconds, then logical counter, then node.
+
+    `node` must be text: "7" for `HybridLogicalClock(7)`. With a number, the timestamp can't be decoded, and ordering it
+    against a clock's timestamp of the same time raises TypeError.
+    """
 
     physical_ms: int
     logical: int = 0
@@ -77,6 +81,9 @@ class HybridLogicalClock:
     timestamp above the previous bound is issued, and must not return until the bound is durable. While the wall clock
     runs normally, that happens at most once per `persist_step_ms`. After a restart, pass the bound as
     `resume_after_ms`.
+
+    If the old clock was almost `max_offset_ms` ahead, the resumed one can raise ClockSkewError for up to
+    `persist_step_ms`. If the 16-bit logical counter overflows, the clock continues with the next millisecond.
     """
 
     __slots__ = ("node", "max_offset_ms", "_physical_ms", "_logical", "_bound_ms", "_persist", "_persist_step_ms")
