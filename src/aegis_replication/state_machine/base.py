@@ -269,7 +269,7 @@ class MachineBase:
         raise NotImplementedError
 
     def check_logged(self, decoded: Any, call: Any) -> None:
-        """Do nothing. Release 0.2.0 has this method."""
+        """Do nothing. The method remains for the programs that call it."""
 
     def comparable_pieces(self) -> Iterator[bytes]:
         """Return the pieces by which replicas are compared; by default those of `freeze`."""

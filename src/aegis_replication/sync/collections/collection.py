@@ -302,7 +302,7 @@ class Collection(Keyed[T, K]):
     # --- indexes ---
 
     def build_indexes(self, *, progress: Callable[[IndexProgress], object] | None = None) -> None:
-        """Index the existing objects, and enable lookups. Call it once all writers declare the indexes.
+        """Index the existing objects, and enable lookups. You can call it at every start.
 
         The build runs beside writers and other builds, resumes where it was interrupted, and skips built indexes. It
         calls `progress` after each step, and each step has the client's timeout. Raises UniqueViolation with the
