@@ -30,7 +30,7 @@ def test_need_of_a_large_store_does_not_depend_on_its_size(table_mib):
 
 
 def test_unsaved_entries_need_space_for_their_flush_and_for_their_compaction():
-    assert store_need(500 * MIB, 10 * MIB, compaction_bytes=0, deleted_bytes_max=0) == 20 * MIB
+    assert store_need(500 * MIB, 10 * MIB, compaction_bytes=100 * MIB, deleted_bytes_max=0) == 120 * MIB
 
 
 def test_small_database_has_room_in_a_program_that_nearly_fills_its_container():
@@ -76,3 +76,7 @@ async def refuse_and_save(tmp_path, monkeypatch):
         await db.put("more", "x")
         await asyncio.sleep(3)
         assert begun
+
+
+def test_small_store_keeps_room_to_be_rewritten_whole():
+    assert store_need(50 * MIB, 0, compaction_bytes=16 * MIB, deleted_bytes_max=0) == 50 * MIB

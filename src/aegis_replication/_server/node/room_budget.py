@@ -13,6 +13,8 @@ MIB: Final = 1024 * 1024
 _LOG_RESERVE_BYTES: Final = 2 * SEGMENT_BYTES  # for deletes, and for the log's own fluctuation
 # Undo records are being written, awaiting a checkpoint and being dropped at once, and a compaction can copy all three.
 _UNDO_COPIES: Final = 6
+# On a busy machine, level 0 outgrows the limit of a small volume before it is compacted, and takes all files along.
+_COMPACTION_BYTES_MIN: Final = 64 * MIB
 _KEY_OVERHEAD_BYTES: Final = 160  # of Python's objects, for each key of the memory store
 _MEMORY_RESERVE_DIVISOR: Final = 8
 
@@ -49,7 +51,7 @@ def store_need(table_bytes: int, unsaved_bytes: int, *, compaction_bytes: int, d
     The unsaved entries count twice, because they join level 0 and so the next compaction.
     """
     total_bytes = table_bytes + unsaved_bytes
-    output_bytes = min(table_bytes, compaction_bytes) + unsaved_bytes
+    output_bytes = min(table_bytes, max(compaction_bytes, _COMPACTION_BYTES_MIN)) + unsaved_bytes
     return unsaved_bytes + output_bytes + min(total_bytes, _UNDO_COPIES * deleted_bytes_max)
 
 
