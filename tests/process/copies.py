@@ -29,6 +29,8 @@ from tests.process import launch_node
 PAUSE_SECONDS = 0.01
 # The modules that a copy can run as `python -m` does.
 PROGRAMS = ("aegis_replication.cli.main", "aegis_replication._tools.verify.faulty_node")
+# Most copies need none of these, and parts of contrib can be imported only in a configured Django project.
+NOT_IMPORTED = ("contrib", "simulation", "testing", "transport.grpc")
 
 
 class Copy:
@@ -135,9 +137,7 @@ ORIGINAL = Original()
 def read_program() -> None:
     """Import all that a node or a command may use, and fill the cache of command descriptions."""
     for module in pkgutil.walk_packages(aegis_replication.__path__, "aegis_replication."):
-        if module.name.startswith(
-            ("aegis_replication.simulation", "aegis_replication.testing", "aegis_replication.transport.grpc")
-        ):
+        if module.name.removeprefix("aegis_replication.").startswith(NOT_IMPORTED):
             continue
         try:
             importlib.import_module(module.name)
