@@ -55,7 +55,12 @@ def count_references(roots: Iterable[object]) -> Counter[str]:
     counts as a reference, too.
     """
     gc.collect()
-    modules = [module for name, module in [*sys.modules.items()] if name.partition(".")[0] == PACKAGE]
+    modules = [
+        module
+        for name, module in [*sys.modules.items()]
+        # Other tests import the backends for Django, whose lazy settings raise an error even in `isinstance`.
+        if name.partition(".")[0] == PACKAGE and not name.startswith(f"{PACKAGE}.contrib.django")
+    ]
     waiting = [(each, "root") for each in (*roots, *map(vars, modules))]
     seen, counts = {}, Counter[str]()
     while waiting:
