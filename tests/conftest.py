@@ -15,7 +15,7 @@ from xdist.scheduler import LoadScopeScheduling
 
 from aegis_replication._server import assembly
 from aegis_replication.storage.directory import DirectoryStorage
-from tests.support import disk_extra, steady_time
+from tests.support import disk_extra, steady_time, variants
 
 # Time is never a test's verdict, and every run draws the same examples. `make laws` draws many more, and new ones.
 settings.register_profile(
@@ -110,6 +110,10 @@ class InGroups(LoadScopeScheduling):  # type: ignore[misc]
         urgent = next((group for folder in FIRST for group in self.workqueue if group.startswith(folder)), None)
         if urgent is not None:
             self.workqueue.move_to_end(urgent, last=False)
+        # After each test, pytest-xdist counts the pending tests of all groups that the worker has ever been given.
+        assigned = self.assigned_work.get(node, {})
+        for group in [group for group, tests in assigned.items() if all(tests.values())]:
+            del assigned[group]
         super()._assign_work_unit(node)
 
 
@@ -121,12 +125,39 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> InGroups | N
 
 @pytest.hookimpl(wrapper=True)
 def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, Any, Any]:
-    """Let one worker at a time import a test file: the first compiles it, and the others find its bytecode."""
+    """Let one worker at a time import a test file: the first compiles it, and the others find its bytecode.
+
+    Every second worker goes through the folders backwards. Otherwise all would wait for the same file, on one core.
+    """
+    if isinstance(collector, pytest.Directory) and _collects_backwards(collector.config):
+        report = yield
+        report.result.reverse()
+        return report
     if not isinstance(collector, pytest.Module) or sys.dont_write_bytecode:
         return (yield)
     with collector.path.open("rb") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         return (yield)
+
+
+def _collects_backwards(config: pytest.Config) -> bool:
+    return hasattr(config, "workerinput") and int(config.workerinput["workerid"].removeprefix("gw")) % 2 == 1
+
+
+@pytest.hookimpl(specname="pytest_collection_modifyitems", tryfirst=True)
+def pytest_sort_files(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Put the files in the same order in all workers, as pytest-xdist requires."""
+    if hasattr(config, "workerinput"):
+        items.sort(key=lambda item: item.path.parts)
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_pycollect_makeitem() -> Generator[None, Any, Any]:
+    """Apply `variants.quick` while all variants of a test are together, before any is deselected."""
+    made = yield
+    if isinstance(made, list) and made and isinstance(made[0], pytest.Function):
+        variants.mark_others_long(made)
+    return made
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -12,3 +12,25 @@ def long(*values: object) -> list[Any]:
     """
     marks = [pytest.mark.long, pytest.mark.variant]
     return [pytest.param(*each if isinstance(each, tuple) else [each], marks=marks) for each in values]
+
+
+def quick(*ids: str) -> pytest.MarkDecorator:
+    """Return a decorator that keeps only the variants with these ids in `make test`, and marks the others like `long`.
+
+    An id is what pytest shows in brackets. Use this where the variants come from a fixture, a shared list or a product.
+    """
+    return pytest.mark.quick_variants(*ids)
+
+
+def mark_others_long(tests: list[pytest.Function]) -> None:
+    """Apply the decorator `quick`, if there is one, to all variants of one test function."""
+    mark = tests[0].get_closest_marker("quick_variants")
+    if mark is None:
+        return
+    # Without this check, a renamed parameter would take the whole test out of `make test`.
+    if unknown := set(mark.args) - {test.callspec.id for test in tests}:
+        pytest.fail(f"{tests[0].originalname} has no variants {sorted(unknown)}", pytrace=False)
+    for test in tests:
+        if test.callspec.id not in mark.args and not test.get_closest_marker("long"):
+            test.add_marker(pytest.mark.long)
+            test.add_marker(pytest.mark.variant)
