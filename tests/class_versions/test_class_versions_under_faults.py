@@ -3,9 +3,10 @@
 import pytest
 
 from tests.class_versions.scenario import run_seed
-from tests.support.variants import long
+from tests.support.variants import long, quick
 
 
+@quick("1")
 @pytest.mark.parametrize("seed", [1, 2, *long(0, *range(3, 24))])
 def test_final_state_matches_every_acknowledged_outcome(seed: int) -> None:
     outcome = run_seed(seed)

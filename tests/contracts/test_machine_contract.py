@@ -15,6 +15,7 @@ from aegis_replication.state_machine._user.machine import machine_for
 from aegis_replication.state_machine.base import Failure, Machine
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
+from tests.support import variants
 from tests.support.instance_lab import EffectNode
 
 ENTRIES = 120
@@ -178,6 +179,7 @@ def encoded(results: Sequence[Any]) -> list[bytes]:
     return [msgspec.msgpack.encode((type(result) is Failure, result)) for result in results]
 
 
+@variants.quick("effects-1")
 def test_apply_returns_one_result_per_command(kit: Kit, seed: int) -> None:
     machine = kit.make()
 
@@ -185,6 +187,7 @@ def test_apply_returns_one_result_per_command(kit: Kit, seed: int) -> None:
         assert len(machine.apply(entry)) == entry.count
 
 
+@pytest.mark.long
 def test_equal_logs_give_equal_results_states_and_answers(kit: Kit, seed: int) -> None:
     one, other = kit.make(), kit.make()
 
@@ -196,6 +199,7 @@ def test_equal_logs_give_equal_results_states_and_answers(kit: Kit, seed: int) -
     assert list(one.freeze()) == list(other.freeze())
 
 
+@pytest.mark.long
 def test_restored_machine_continues_identically(kit: Kit, seed: int) -> None:
     entries = kit.entries(seed)
     one, other = kit.make(), kit.make()
@@ -211,6 +215,7 @@ def test_restored_machine_continues_identically(kit: Kit, seed: int) -> None:
     assert list(one.freeze()) == list(other.freeze())
 
 
+@pytest.mark.long
 def test_snapshot_ignores_commands_applied_while_it_is_read(kit: Kit, seed: int) -> None:
     entries = kit.entries(seed)
     machine = kit.make()
@@ -229,6 +234,7 @@ def test_snapshot_ignores_commands_applied_while_it_is_read(kit: Kit, seed: int)
     assert pulled == [expected, expected]
 
 
+@pytest.mark.long
 def test_query_does_not_change_state(kit: Kit, seed: int) -> None:
     machine = kit.make()
     for entry in kit.entries(seed):
@@ -241,6 +247,7 @@ def test_query_does_not_change_state(kit: Kit, seed: int) -> None:
     assert list(machine.freeze()) == before
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kit", ["key-value", "effects"], indirect=True)  # what logged calls write isn't compared
 def test_different_states_have_different_digests(kit: Kit, seed: int) -> None:
     machine = kit.make()
@@ -256,6 +263,7 @@ def test_different_states_have_different_digests(kit: Kit, seed: int) -> None:
     assert len(digests) > 10
 
 
+@pytest.mark.long
 def test_generated_logs_cover_several_failure_statuses(kit: Kit) -> None:
     statuses: set[int] = set()
     for seed in range(3):

@@ -20,6 +20,7 @@ from aegis_replication.log import (
 from aegis_replication.storage.base import Identity, Storage
 from aegis_replication.storage.directory import DirectoryStorage
 from aegis_replication.storage.memory import MemoryStorage
+from tests.support import variants
 from tests.support.snapshot_chunks import keep_received, resume_receiving
 
 IDENTITY = Identity("contract", "n1", 0x1234_5678_9ABC_DEF0)
@@ -159,6 +160,7 @@ def test_writes_with_deferred_flush_survive_restart(reopen: Open) -> None:
     assert len(restarted(reopen).entries) == 4
 
 
+@pytest.mark.long
 def test_appends_continue_across_restarts(reopen: Open) -> None:
     storage = reopen()
     for first in range(1, 40):
@@ -169,6 +171,7 @@ def test_appends_continue_across_restarts(reopen: Open) -> None:
     assert storage.recover()[1].entries == list(entries(1, 40))
 
 
+@pytest.mark.long
 def test_flush_marks_and_maintenance_preserve_entries(reopen: Open) -> None:
     storage = reopen()
     storage.recover()
@@ -321,6 +324,7 @@ def test_an_aborted_snapshot_leaves_no_trace(reopen: Open) -> None:
     assert storage.stats().live_bytes == 0
 
 
+@variants.quick("directory-1")
 @pytest.mark.parametrize("chunk_bytes", [1, 7, 100, 1 << 20])
 def test_snapshot_can_be_transferred_in_raw_chunks(reopen: Open, chunk_bytes: int) -> None:
     source = MemoryStorage(Identity("contract", "n2", 99))
@@ -350,6 +354,7 @@ def sent_snapshot(pieces: tuple[bytes, ...] = (b"state" * 100, b"of", b"several 
     return source.snapshots.read(1, meta(9).id, 0, total)[0]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("chunk_bytes", [40, 10_000])
 def test_corrupt_chunk_rewinds_transfer_to_last_valid_piece(reopen: Open, chunk_bytes: int) -> None:
     data = sent_snapshot()
@@ -397,6 +402,7 @@ def test_chunks_of_a_different_snapshot_are_not_appended(reopen: Open) -> None:
     assert target.snapshots.newest(1) is None
 
 
+@variants.quick("directory-880", "memory-1")
 @pytest.mark.parametrize("sent_bytes", [1, 60, 530, 570, 880, 895])
 def test_transfer_resumes_after_last_complete_piece_on_restart(reopen: Open, sent_bytes: int) -> None:
     data = sent_snapshot()
@@ -508,6 +514,7 @@ def test_stats_count_live_bytes(reopen: Open) -> None:
 # --- a group that leaves --------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_removed_group_leaves_no_records(reopen: Open) -> None:
     storage = reopen()
     storage.recover()

@@ -18,6 +18,7 @@ from aegis_replication.state_machine.memory_store import MemoryStore
 from aegis_replication.state_machine.store import OrderedStore
 from aegis_replication.storage._disk_store.disk_store import DiskStore
 from aegis_replication.storage._disk_store.table_space import TableSpace
+from tests.support import variants
 from tests.support.disk_extra import import_or_skip
 
 KEYS = sorted(bytes(key) for length in range(4) for key in product(b"\x00a\xff", repeat=length))
@@ -78,6 +79,7 @@ def write_randomly(store, model, random):
             del model[key]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 def test_a_store_behaves_like_a_sorted_dict(store, seed):
     random, model = Random(seed), {}
@@ -94,6 +96,7 @@ def test_a_store_behaves_like_a_sorted_dict(store, seed):
         assert (store.count(start, end), len(store), store.get(start)) == (len(expected), len(model), model.get(start))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 def test_overlapping_snapshots_do_not_see_later_writes(store, seed):
     random, model, snapshots = Random(seed), {}, []
@@ -109,6 +112,7 @@ def test_overlapping_snapshots_do_not_see_later_writes(store, seed):
         assert list(chain(pulled, *pieces)) == [(key, *item) for key, item in expected]
 
 
+@variants.quick("disk after a split")
 def test_snapshot_piece_ends_at_first_row_reaching_size_limit(store):
     finish(store.restore([rows(b"a", b"b", b"c")]))  # 18 bytes each
 
@@ -117,6 +121,7 @@ def test_snapshot_piece_ends_at_first_row_reaching_size_limit(store):
     assert list(store.snapshot(36, b"d")) == []
 
 
+@variants.quick("disk after a split")
 def test_restore_is_atomic_and_does_not_affect_open_snapshots(store):
     store.put(b"old", ITEM)
     snapshot = store.snapshot(100)
@@ -133,6 +138,7 @@ def truncated():
     raise ProtocolError("truncated")
 
 
+@variants.quick("memory", "disk after a split")
 def test_a_failed_or_abandoned_restore_changes_nothing(store):
     store.put(b"old", ITEM)
 
@@ -144,6 +150,7 @@ def test_a_failed_or_abandoned_restore_changes_nothing(store):
     assert list(store.items()) == [(b"old", ITEM)]
 
 
+@variants.quick("disk after a split-hash")
 @pytest.mark.parametrize("strategy", ["range", "hash"])
 def test_shard_splits_and_restores_on_custom_store(store, strategy):
     given, default = shard_machine(store=store), shard_machine()
@@ -158,6 +165,7 @@ def test_shard_splits_and_restores_on_custom_store(store, strategy):
     assert list(given.freeze()) == list(default.freeze())
 
 
+@variants.quick("disk after a split")
 def test_a_new_machine_refuses_a_store_with_keys(store):
     store.put(b"a", ITEM)
 
@@ -165,6 +173,7 @@ def test_a_new_machine_refuses_a_store_with_keys(store):
         KeyValueMachine(store=store)
 
 
+@variants.quick("disk after a split")
 def test_freeze_returns_the_encoded_pieces_as_of_the_call(store):
     finish(store.restore([rows(b"a", b"b", b"c")]))
 
@@ -174,6 +183,7 @@ def test_freeze_returns_the_encoded_pieces_as_of_the_call(store):
     assert list(pieces) == [msgspec.msgpack.encode(piece) for piece in (rows(b"a", b"b"), rows(b"c"))]
 
 
+@variants.quick("disk after a split-hash-\\x80")
 @pytest.mark.parametrize("at", [b"\0", b"\x80", b"\xff" * 8])
 @pytest.mark.parametrize("strategy", ["range", "hash"])
 def test_split_off_removes_and_returns_the_rows_that_the_cut_moves(store, strategy, at):
@@ -189,6 +199,7 @@ def test_split_off_removes_and_returns_the_rows_that_the_cut_moves(store, strate
     assert len(store) == len(list(store.keys()))
 
 
+@variants.quick("disk after a split-range")
 @pytest.mark.parametrize("strategy", ["range", "hash"])
 def test_split_off_reports_removed_items_unless_the_store_indexes_them(store, strategy):
     finish(store.restore([rows(*KEYS)]))
@@ -199,6 +210,7 @@ def test_split_off_reports_removed_items_unless_the_store_indexes_them(store, st
     assert removed == ([] if isinstance(store, DiskStore) else [(key, ITEM) for key in KEYS if cut.moves(key)])
 
 
+@variants.quick("disk after a split")
 def test_split_off_accepts_the_totals_of_count_moving(store):
     finish(store.restore([rows(b"a", b"b", b"c")]))
     cut = Split("range", b"b").cut()
@@ -211,6 +223,7 @@ def test_split_off_accepts_the_totals_of_count_moving(store):
     assert (list(store.resolve(pieces)), len(store)) == ([msgspec.msgpack.encode(rows(b"b", b"c"))], 1)
 
 
+@variants.quick("memory", "disk after a split")
 def test_attach_rejects_a_reference_to_unknown_rows(store):
     store.put(b"old", ITEM)
 
@@ -220,6 +233,7 @@ def test_attach_rejects_a_reference_to_unknown_rows(store):
     assert list(store.keys()) == [b"old"]
 
 
+@variants.quick("disk after a split")
 def test_a_sibling_has_keys_of_its_own(store):
     store.put(b"a", ITEM)
 
@@ -231,6 +245,7 @@ def test_a_sibling_has_keys_of_its_own(store):
     assert (list(store.keys()), list(kept.keys())) == ([b"a"], [b"b"])
 
 
+@variants.quick("disk after a split")
 def test_freeing_replaced_contents_keeps_the_new_ones(store):
     finish(store.restore([rows(*(b"%04d" % number for number in range(1_001)))]))
 
@@ -241,6 +256,7 @@ def test_freeing_replaced_contents_keeps_the_new_ones(store):
     assert list(store.keys()) == [b"new"]
 
 
+@variants.quick("disk after a split")
 def test_free_memory_removes_only_rows_that_are_in_memory(store):
     store.put(b"a", ITEM)
 

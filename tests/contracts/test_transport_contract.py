@@ -141,6 +141,7 @@ async def world(request: pytest.FixtureRequest) -> AsyncIterator[World]:
 # --- peers ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 async def test_peer_is_reported_up_once_with_its_handshake(world: World) -> None:
     _, heard_by_first, _, heard_by_second = await world.pair(incarnation=9)
 
@@ -148,6 +149,7 @@ async def test_peer_is_reported_up_once_with_its_handshake(world: World) -> None
     assert [hello.node for hello in heard_by_second.up] == ["n1"]
 
 
+@pytest.mark.long
 async def test_packets_arrive_whole_with_their_sender(world: World) -> None:
     first, heard_by_first, second, heard_by_second = await world.pair()
 
@@ -170,6 +172,7 @@ async def test_send_all_delivers_packets_separately(world: World, size: int) -> 
     assert sorted(heard.packets) == [("n1", APPEND, b"entries"), ("n1", NODE_MESSAGE, bytes(size))]
 
 
+@pytest.mark.long
 async def test_bulk_packets_keep_their_order_whatever_their_size(world: World) -> None:
     first, _, _, heard = await world.pair(queue_bytes=100_000_000)
     random = Random(11)
@@ -184,6 +187,7 @@ async def test_bulk_packets_keep_their_order_whatever_their_size(world: World) -
     assert [body for _, _, body in heard.packets] == bodies
 
 
+@pytest.mark.long
 async def test_urgent_packet_overtakes_queued_bulk_packets(world: World) -> None:
     first, _, _, heard = await world.pair(queue_bytes=100_000_000)
 
@@ -196,6 +200,7 @@ async def test_urgent_packet_overtakes_queued_bulk_packets(world: World) -> None
     assert place < 10, f"arrived after {place} of 30 bulk packets"
 
 
+@pytest.mark.long
 async def test_packet_for_unreachable_peer_is_dropped(world: World) -> None:
     first, _ = await world.start("n1", ["n1", "n2"])
 
@@ -209,6 +214,7 @@ async def test_packet_for_unreachable_peer_is_dropped(world: World) -> None:
     assert heard.bodies(REQUEST_VOTE) == [b"later"]
 
 
+@pytest.mark.long
 async def test_restarted_peer_is_reported_down_then_up(world: World) -> None:
     first, heard_by_first, _, _ = await world.pair()
 
@@ -224,6 +230,7 @@ async def test_restarted_peer_is_reported_down_then_up(world: World) -> None:
     assert heard_by_second.bodies(APPEND) == [b"again"]
 
 
+@pytest.mark.long
 async def test_send_queue_for_stalled_peer_is_bounded(world: World) -> None:
     first, _, _, heard = await world.pair(queue_bytes=4_000_000)
     offered = 60
@@ -246,6 +253,7 @@ async def test_send_queue_for_stalled_peer_is_bounded(world: World) -> None:
     assert arrived == sorted(arrived)
 
 
+@pytest.mark.long
 async def test_a_packet_above_the_limit_is_dropped_and_the_next_one_arrives(world: World) -> None:
     first, heard_by_first, _, heard = await world.pair()
 
@@ -272,6 +280,7 @@ async def test_packets_from_unlisted_node_are_not_delivered(world: World) -> Non
     assert heard_by_first.packets == []
 
 
+@pytest.mark.long
 async def test_removed_node_learns_which_peer_refused_it(world: World) -> None:
     """It may be the leader, and have no other way to learn that it was removed."""
     first, heard_by_first, second, heard_by_second = await world.pair()
@@ -285,6 +294,7 @@ async def test_removed_node_learns_which_peer_refused_it(world: World) -> None:
     assert first.connected() == set()
 
 
+@pytest.mark.long
 async def test_handler_gets_no_callbacks_after_stop(world: World) -> None:
     first, _, _, heard_by_second = await world.pair()
 
@@ -354,6 +364,7 @@ async def counter(request: pytest.FixtureRequest) -> AsyncIterator[Counter]:
     await counter.client_port.stop()
 
 
+@pytest.mark.long
 async def test_requests_arrive_in_order_and_in_batches(counter: Counter) -> None:
     connection = await counter.connect()
     sent = [
@@ -371,6 +382,7 @@ async def test_requests_arrive_in_order_and_in_batches(counter: Counter) -> None
     assert counter.node.batches[0] >= 3
 
 
+@pytest.mark.long
 async def test_replies_reach_the_client_that_asked(counter: Counter) -> None:
     first, second = await counter.connect(), await counter.connect()
 
@@ -387,6 +399,7 @@ async def test_replies_reach_the_client_that_asked(counter: Counter) -> None:
     )
 
 
+@pytest.mark.long
 async def test_ping_is_answered_without_calling_the_handler(counter: Counter) -> None:
     connection = await counter.connect()
 
@@ -397,6 +410,7 @@ async def test_ping_is_answered_without_calling_the_handler(counter: Counter) ->
     assert counter.node.requests == []
 
 
+@pytest.mark.long
 async def test_a_request_above_the_limit_is_refused_before_it_is_sent(counter: Counter) -> None:
     connection = await counter.connect()
 
@@ -425,6 +439,7 @@ async def test_mismatched_client_handshake_is_refused_with_reason(
         await counter.connect(**hello)
 
 
+@pytest.mark.long
 async def test_closed_connection_is_reported_once_and_its_replies_are_dropped(counter: Counter) -> None:
     connection = await counter.connect()
     connection.send(encode_request(COMMAND, 0, 1, b"asked"))
@@ -442,6 +457,7 @@ async def test_closed_connection_is_reported_once_and_its_replies_are_dropped(co
     assert counter.replies == []
 
 
+@pytest.mark.long
 async def test_client_is_notified_once_when_port_stops(counter: Counter) -> None:
     connection = await counter.connect()
 

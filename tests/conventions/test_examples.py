@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import steady_time
+from tests.support import steady_time, variants
 
 ROOT = Path(__file__).parents[2]
 LAST = {
@@ -33,6 +33,7 @@ LAST = {
 LONG = LAST.keys() - {"kv.py", "replicated_class.py", "raft_node.py", "embedded.py", "sync_client.py"}
 
 
+@variants.quick("embedded.py", "sync_client.py")
 @pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.long] * (name in LONG)) for name in LAST])
 def test_example_runs_and_prints_its_result(name: str) -> None:
     path = ROOT / "examples" / name

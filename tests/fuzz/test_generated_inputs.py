@@ -7,11 +7,13 @@ import pytest
 
 from tests.fuzz.fuzz_decoders import DECODERS, Decoder, feed
 from tests.fuzz.fuzz_inputs import generate
+from tests.support import variants
 
 INPUTS = 1000
 PEAK_BYTES_MAX = 16 * 1024 * 1024
 
 
+@variants.quick("refusal", "frame", "log-record", "snapshot-file", "object-call")
 @pytest.mark.parametrize("name", DECODERS)
 def test_decoders_raise_only_declared_errors_and_use_bounded_memory(name: str) -> None:
     inputs = [*islice(generate(DECODERS[name].samples, name), INPUTS)]

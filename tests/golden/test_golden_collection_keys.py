@@ -11,6 +11,7 @@ import pytest
 
 from aegis_replication._client.collections.keys import KeyCodec
 from aegis_replication._client.collections.pages import decode_cursor, encode_cursor
+from tests.support import variants
 
 
 class Color(Enum):
@@ -40,6 +41,7 @@ GOLDEN = {
 }
 
 
+@variants.quick("tuple with a date and enums")
 @pytest.mark.parametrize("name", KEYS)
 def test_keys_and_cursors_match_the_golden_file(name: str) -> None:
     golden = GOLDEN[name]

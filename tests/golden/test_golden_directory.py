@@ -11,6 +11,7 @@ from aegis_replication.storage.base import FORMAT_VERSION
 from aegis_replication.storage.directory import DirectoryStorage
 from aegis_replication.storage.inspection import Inspection
 from tests.golden.make_directory import IDENTITY, RENEWED, SHARDED, show
+from tests.support import variants
 
 HERE = Path(__file__).parent
 VERSIONS = sorted(HERE.glob("directory-*[0-9]"))
@@ -27,6 +28,7 @@ def test_every_frame_format_has_a_golden_directory() -> None:
     assert [path.name for path in FRAMES] == [f"frames-{format}" for format in later]
 
 
+@variants.quick("frames-3")
 @pytest.mark.parametrize("golden", GOLDEN, ids=lambda path: path.name)
 def test_golden_directory_opens_with_expected_contents(golden: Path, tmp_path: Path) -> None:
     expected = json.loads(golden.with_suffix(".json").read_text())
@@ -52,6 +54,7 @@ def test_golden_directory_opens_with_expected_contents(golden: Path, tmp_path: P
         assert inspection.groups()[1].entries[-1].id == EntryId(999, last + 1)
 
 
+@variants.quick("frames-4")
 @pytest.mark.parametrize("golden", GOLDEN, ids=lambda path: path.name)
 def test_a_golden_directory_has_every_kind_of_record(golden: Path, tmp_path: Path) -> None:
     data = tmp_path / "data"

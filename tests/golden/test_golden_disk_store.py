@@ -9,6 +9,7 @@ import aegis_replication as aegis
 from aegis_replication.errors import ConfigError, StorageError
 from aegis_replication.storage._disk_store import opening
 from aegis_replication.storage.inspection import Inspection
+from tests.support import variants
 
 EXPECTED = [b"1", *(b"%d" % number for number in range(1, 99)), None]
 
@@ -50,6 +51,7 @@ def test_offline_inspection_changes_no_file(directory):
     assert described(directory) == before
 
 
+@variants.quick("disk")
 @pytest.mark.parametrize("store", ["memory", "disk"])
 async def test_directory_opens_after_interrupted_store_conversion(directory, store, monkeypatch):
     def first_group_only(snapshots, group, snapshot, full_pieces=opening.full_pieces):

@@ -12,6 +12,7 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication._client.collections.indexes import builds, maintenance, registry
+from tests.support import variants
 
 UNREGISTERED, REGISTERED = (json.loads(Path(__file__).with_name(f"indexes-{n}.json").read_text()) for n in (1, 2))
 NOON = datetime(2026, 1, 1, 12, tzinfo=UTC)
@@ -62,6 +63,7 @@ async def test_indexes_are_written_as_in_the_golden_file(monkeypatch: pytest.Mon
     assert await written(monkeypatch) == REGISTERED
 
 
+@variants.quick("unregistered")
 @pytest.mark.parametrize("golden", [UNREGISTERED, REGISTERED], ids=["unregistered", "registered"])
 async def test_the_golden_indexes_serve_lookups_and_finish_their_build(golden: dict[str, str]) -> None:
     async with aegis.open() as db:

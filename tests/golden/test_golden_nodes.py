@@ -9,6 +9,7 @@ import pytest
 import aegis_replication as aegis
 from tests.golden.make_nodes import WRITES, Seats
 from tests.golden.make_users import ROOT, SHOP
+from tests.support import variants
 
 WITH_SHARDS = ["nodes-3e86c43.tar.xz", "nodes-b60b47f1.tar.xz"]
 
@@ -19,6 +20,7 @@ def unpack(name: str, into: Path, *folders: str) -> None:
         archive.extractall(into, [member for member in archive if member.name.startswith(folders)])
 
 
+@variants.quick("nodes-b60b47f1.tar.xz")
 @pytest.mark.parametrize("name", WITH_SHARDS)
 async def test_sharded_directory_of_earlier_release_stays_usable(name: str, tmp_path: Path) -> None:
     unpack(name, tmp_path, "./shards")
@@ -30,6 +32,7 @@ async def test_sharded_directory_of_earlier_release_stays_usable(name: str, tmp_
         assert (len(await db.shard_map()), await db.increment("total")) == (4, WRITES + 1)
 
 
+@variants.quick("nodes-b60b47f1.tar.xz")
 @pytest.mark.parametrize("name", ["nodes-316b77d.tar.xz", *WITH_SHARDS])
 async def test_unsharded_directories_of_earlier_release_stay_usable(name: str, tmp_path: Path) -> None:
     unpack(name, tmp_path, "./keys", "./seats")

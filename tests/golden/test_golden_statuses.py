@@ -12,7 +12,7 @@ from aegis_replication._core.protocol.status import decode_status, parse_status
 from aegis_replication._server.observability.diagnosis import diagnose
 from aegis_replication._server.observability.survey import SurveyedNode
 from aegis_replication.errors import ProtocolError
-from tests.support import virtual_time
+from tests.support import variants, virtual_time
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 
 CLUSTERS = [json.loads(line) for line in Path(__file__).with_name("statuses.jsonl").read_text().splitlines()]
@@ -53,6 +53,7 @@ def test_diagnosis_finds_the_leader_of_released_nodes(reports):
     assert [row["python"] for row in found.rows] == [report.get("python") for report in reports]
 
 
+@variants.quick("6d7b90e1_1")
 @pytest.mark.parametrize("released", [pytest.param(each["reports"][0], id=each["release"]) for each in CLUSTERS[2:]])
 def test_a_node_sends_the_fields_that_released_clients_read(released):
     is_sharded = "0" in released["groups"]

@@ -11,6 +11,7 @@ from aegis_replication.crdt import KINDS, Delta
 from aegis_replication.errors import IncompatibleVersion, UndecodableBytes
 from aegis_replication.vector_clock.codec import FORMAT_VERSION
 from tests.golden.make_values import MADE
+from tests.support import variants
 
 HERE = Path(__file__).parent
 GOLDEN: dict[str, str] = json.loads((HERE / f"values-{FORMAT_VERSION}.json").read_text())
@@ -23,6 +24,7 @@ def test_every_crdt_type_has_golden_bytes() -> None:
     assert GOLDEN.keys() == MADE.keys()
 
 
+@variants.quick("ORMap")
 @pytest.mark.parametrize("name", MADE)
 def test_encoding_and_decoding_match_golden_bytes(name: str) -> None:
     made, golden = MADE[name](), bytes.fromhex(GOLDEN[name])
@@ -37,6 +39,7 @@ def test_encoding_and_decoding_match_golden_bytes(name: str) -> None:
         assert Delta.from_bytes(golden) == made.delta()
 
 
+@variants.quick("ORMap")
 @pytest.mark.parametrize("name", MADE)
 def test_from_bytes_rejects_newer_version(name: str) -> None:
     _, kind, body = msgspec.msgpack.decode(bytes.fromhex(GOLDEN[name]))
@@ -48,6 +51,7 @@ def test_from_bytes_rejects_newer_version(name: str) -> None:
         type(MADE[name]()).from_bytes(newer)
 
 
+@variants.quick("ORMap")
 @pytest.mark.parametrize("name", MADE)
 def test_from_bytes_rejects_another_type(name: str) -> None:
     other: Any = MADE["VectorClock" if name != "VectorClock" else "GCounter"]()

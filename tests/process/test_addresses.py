@@ -63,6 +63,7 @@ def test_member_with_a_lost_directory_does_not_bootstrap_a_new_cluster(cluster):
     assert not node.directory.exists()
 
 
+@pytest.mark.long
 def test_moved_node_is_found_by_a_peer_configured_with_its_old_address(cluster):
     moved, old_fashioned = cluster.nodes["n2"], cluster.nodes["n1"]
     moved.terminate()

@@ -12,6 +12,7 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication import sync
+from tests.support import variants
 from tests.support.free_ports import addresses
 from tests.support.shared_nodes import no_node_left
 from tests.support.waiting import HUNG_SECONDS
@@ -105,6 +106,7 @@ def forbidden_imports(program: str, folder: Path) -> list[str]:
     return sorted(name for name in forbidden if not any(each.startswith(f"{name}.") for each in allowed))
 
 
+@variants.quick("async")
 @both_apis
 def test_connecting_imports_no_server(program: str, address: str, folder: Path) -> None:
     opening = f"connect({address!r}, timeout={HUNG_SECONDS})"
@@ -112,6 +114,7 @@ def test_connecting_imports_no_server(program: str, address: str, folder: Path) 
     assert forbidden_imports(program.format(opening=opening, kind="Client"), folder) == []
 
 
+@variants.quick("blocking")
 @both_apis
 def test_sharing_a_directory_imports_no_server(program: str, folder: Path) -> None:
     opening = f"open('data', shared=True, timeout={HUNG_SECONDS})"
@@ -119,6 +122,7 @@ def test_sharing_a_directory_imports_no_server(program: str, folder: Path) -> No
     assert forbidden_imports(program.format(opening=opening, kind="Database"), folder) == []
 
 
+@variants.quick("blocking")
 @both_apis
 def test_sharing_a_directory_with_classes_imports_only_their_runner(program: str, folder: Path) -> None:
     (folder / "shop.py").write_text(SHOP)
@@ -129,6 +133,7 @@ def test_sharing_a_directory_with_classes_imports_only_their_runner(program: str
     assert [name for name in loaded if not name.startswith(ALLOWED_WITH_CLASSES)] == []
 
 
+@pytest.mark.long
 def test_an_embedded_database_counts_as_importing_the_server(folder: Path) -> None:
     loaded = forbidden_imports(BLOCKING.format(opening="open()", kind="Database"), folder)
 
@@ -154,6 +159,7 @@ def test_data_calls_errors_and_closing_import_no_further_module(folder: Path) ->
     assert run(program, folder).split() == []
 
 
+@pytest.mark.long
 def test_late_imports_work_in_concurrent_threads_of_an_exit_handler(folder: Path) -> None:
     program = f"""
         import atexit, threading

@@ -111,6 +111,7 @@ def test_keys_and_values_may_be_arbitrary_bytes(aegis, tmp_path):
     assert set(shown) == {"key_base64", "value_base64", "version"}
 
 
+@pytest.mark.long
 def test_kv_put_accepts_negative_numbers_and_dashed_values_after_double_dash(aegis):
     aegis("kv", "put", "--", "--consitency", "--all")
     aegis("kv", "put", "frost", "-5")
@@ -312,6 +313,7 @@ def test_import_reports_the_line_of_an_oversized_value(aegis, tmp_path):
     assert b"limit" in ran.stderr
 
 
+@pytest.mark.long
 def test_closed_pipe_ends_an_export_quietly(aegis, cluster):
     ran = subprocess.run(
         [

@@ -80,6 +80,7 @@ def directory(tmp_path):
         yield path
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("kinds", "kills_node"),
     [

@@ -81,6 +81,7 @@ def after_next_send(monkeypatch: pytest.MonkeyPatch, action: Callable[[], Any]) 
     monkeypatch.setattr(SocketChannel, "_reply", lose)
 
 
+@pytest.mark.long
 def test_short_program_opens_no_second_connection(url, monkeypatch):
     monkeypatch.setattr(direct, "CALLS_BEFORE_CHANNEL", 8)
 
@@ -124,6 +125,7 @@ def test_interrupt_at_any_point_leaves_no_reply_or_sequence_for_the_next_call(db
     assert point > 40
 
 
+@pytest.mark.long
 @DROPS_COROUTINES
 @pytest.mark.parametrize("kind", [TimeoutError, *long(ValueError, RuntimeError)])
 def test_exception_of_a_signal_handler_reaches_the_caller_from_any_point(db, kind):
@@ -131,6 +133,7 @@ def test_exception_of_a_signal_handler_reaches_the_caller_from_any_point(db, kin
         assert not swallowed(call, kind, prepare=lambda: warm_up(db))
 
 
+@pytest.mark.long
 @DROPS_COROUTINES
 def test_exception_of_a_signal_handler_reaches_a_caller_that_opens_a_channel(db):
     assert not swallowed(lambda: db.put("k", ""), TimeoutError, prepare=lambda: warm_up(db).close_channel())

@@ -183,6 +183,7 @@ run(db.close())
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("api", ["sync", *long("async")])
 def test_any_first_call_works_in_a_child_that_was_forked_without_pythons_hooks(api: str, tmp_path: Path) -> None:
     assert run_program("aegis", api, False, str(tmp_path), program=WITHOUT_HOOKS) == ["0 2 2"]
@@ -303,6 +304,7 @@ db.close()
 """
 
 
+@pytest.mark.long
 def test_open_blocks_stay_with_the_parent_and_other_objects_work_in_a_child() -> None:
     assert run_program("aegis", "sync", False, program=INHERITED_BLOCKS) == [
         "write refused",

@@ -76,6 +76,7 @@ async def test_readyz_fails_without_a_majority_and_recovers_with_it(cluster_of):
     assert alive[0] == 200
 
 
+@pytest.mark.long
 async def test_draining_leader_fails_readyz_before_it_exits(cluster_of):
     """The followers are paused, so the leadership transfer waits, and probes can observe the draining state."""
     cluster = cluster_of(changed="calm", http=True, options=("--log-level", "debug"))

@@ -180,6 +180,7 @@ def test_fatal_signal_stops_all_descendants_before_the_lock_is_released(jobs: Jo
     assert (process.wait(HUNG_SECONDS), jobs.is_held()) == (-number, False)
 
 
+@pytest.mark.long
 def test_background_processes_finish_under_the_lock(jobs: Jobs) -> None:
     process = jobs.start(f"({UNTIL_RELEASED}; echo finished) & echo $$")
     shell = int(line_of(process))
@@ -228,6 +229,7 @@ def test_lock_command_returns_the_exit_code_of_a_signal_handler(jobs: Jobs) -> N
     until("the release", lambda: not jobs.is_held())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("flags", [(), pytest.param(("--ignore-daemons",), marks=long)])
 def test_daemon_keeps_the_lock_after_the_lock_command_exits(jobs: Jobs, flags: tuple[str, ...]) -> None:
     process = jobs.start(f"setsid bash -c '{UNTIL_RELEASED}' &> /dev/null & exit 3", *flags)

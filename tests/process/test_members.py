@@ -193,6 +193,7 @@ def test_sigterm_transfers_leadership_before_the_leader_stops(cluster_of):
     assert group_of(cluster, cluster.wait_leader())["term"] == term + 1
 
 
+@pytest.mark.long
 def test_removed_node_that_keeps_running_neither_disrupts_nor_rejoins(cluster_of):
     cluster = started(cluster_of(changed="calm"))
     leader = cluster.wait_leader()

@@ -15,6 +15,7 @@ from aegis_replication.log import SnapshotMeta
 from aegis_replication.storage.files import RealFiles
 from aegis_replication.storage.snapshots import FileSnapshots
 from tests.process.copies import ORIGINAL
+from tests.support import variants
 from tests.support.free_ports import NOBODY
 from tests.support.waiting import start_all
 
@@ -211,6 +212,7 @@ def test_full_disk_at_startup_gives_a_one_line_error(tmp_path):
     assert ran.stderr.count("\n") == 1
 
 
+@variants.quick("failing-disk,aside")
 @pytest.mark.parametrize("changed", ["failing-disk", "failing-disk,aside"])
 def test_disk_failure_stops_only_that_node_with_a_clear_error(cluster_of, changed):
     cluster = cluster_of(changed=changed)

@@ -9,7 +9,7 @@ import pytest
 
 from aegis_replication._tools.harness.processes import free_ports
 from aegis_replication.cli import exit_codes
-from tests.support import steady_time
+from tests.support import steady_time, variants
 from tests.support.free_ports import NOBODY
 
 HUNG_SECONDS = 60.0
@@ -28,6 +28,7 @@ raise SystemExit(main())
 """
 
 
+@variants.quick("words0-3")
 @pytest.mark.parametrize(
     ("words", "code"), [(["kv", "put", "key", "value"], exit_codes.UNAVAILABLE), (["status"], exit_codes.UNHEALTHY)]
 )
@@ -59,6 +60,7 @@ def test_sigterm_stops_a_node_that_is_resolving_its_peers(loop: str, tmp_path: P
         assert node.wait(HUNG_SECONDS) == exit_codes.OK
 
 
+@pytest.mark.long
 def test_sigterm_stops_a_node_that_is_resolving_its_own_address(tmp_path: Path) -> None:
     words = ["node", "start", "--name", "n1", "--data", str(tmp_path / "n1"), "--listen", "n1.silent:7480"]
     words += ["--peers", f"n1={NOBODY}", "--insecure"]

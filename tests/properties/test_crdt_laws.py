@@ -5,7 +5,7 @@ from hypothesis import example, given
 
 from tests.properties.crdt_histories import LIVES, Step, steps
 from tests.properties.crdt_laws import LAWS
-from tests.support.variants import long
+from tests.support.variants import long, quick
 
 MIXED_MAPS = [name for name in LIVES if name.startswith("ORMap of ")]
 
@@ -18,6 +18,7 @@ ONCE_BROKEN: dict[str, list[list[Step]]] = {
 }
 
 
+@quick("MinRegister", "Text")
 @pytest.mark.parametrize("name", [*(name for name in LIVES if name not in MIXED_MAPS), *long(*MIXED_MAPS)])
 def test_crdt_satisfies_lattice_laws(name: str) -> None:
     """All laws check the same histories, because generating one costs as much as checking it."""

@@ -13,10 +13,12 @@ from aegis_replication.crdt import LWWMap, LWWRegister, MVRegister, ORSet
 from tests.properties.crdt_histories import LIVES, History, Step, joined, steps
 from tests.properties.crdt_laws import check_bound
 from tests.properties.crdt_oracle import ORACLES, judge
+from tests.support import variants
 
 HOUR_MS = 3_600_000
 
 
+@variants.quick("ORMap of ORSet")
 @pytest.mark.parametrize("name", ORACLES)
 def test_crdt_value_matches_happens_before_model(name: str) -> None:
     """L11: add wins, remove wins, reset-remove and the rest, from the causes of each event alone."""
@@ -28,6 +30,7 @@ def test_crdt_value_matches_happens_before_model(name: str) -> None:
     means()
 
 
+@pytest.mark.long
 @given(taken=st.lists(st.tuples(st.booleans(), st.sampled_from("xyz")), max_size=30))
 def test_single_replica_behaves_like_python_set_dict_and_list(taken: list[tuple[bool, str]]) -> None:
     """L11, sequential: set, dict and list."""
@@ -74,6 +77,7 @@ def test_remove_affects_only_adds_in_its_read_context(taken: list[Step]) -> None
     assert all(dot in read.context for dot in delta.context.dots())
 
 
+@pytest.mark.long
 @given(
     writes=st.lists(
         st.tuples(st.integers(0, 2), st.integers(-HOUR_MS, HOUR_MS), st.sampled_from([1, True, 1.0, "1", None, [1]])),
@@ -100,6 +104,7 @@ def test_lww_register_converges_for_every_delivery_order(writes: list[tuple[int,
     assert len(winners) == 1
 
 
+@pytest.mark.long
 @given(stamps=st.lists(st.tuples(st.integers(0, 2), st.integers(0, 3)), min_size=1, max_size=6))
 def test_lww_local_write_is_visible_despite_slow_clock(stamps: list[tuple[int, int]]) -> None:
     """L13: of a register and of a map, also just after merging a stamp from the future."""
@@ -120,6 +125,7 @@ def test_lww_local_write_is_visible_despite_slow_clock(stamps: list[tuple[int, i
             each.merge(maps[at])
 
 
+@pytest.mark.long
 @given(
     taken=st.lists(st.tuples(st.integers(0, 3), st.integers(0, 2), st.integers(0, 2), st.integers(1, 9)), max_size=40),
     bound=st.integers(-5, 5),
@@ -129,6 +135,7 @@ def test_a_bounded_counter_never_falls_below_its_bound(taken: list[tuple[int, in
     check_bound(taken, bound)
 
 
+@variants.quick("MVRegister")
 @pytest.mark.parametrize("make", [ORSet, LWWMap, MVRegister])
 def test_delta_of_one_update_is_at_most_200_bytes(make: Callable[[str], Any]) -> None:
     """L7: one add to 10,000 elements travels in at most 200 bytes, and says nothing of the others."""
@@ -163,6 +170,7 @@ def test_delta_for_ten_of_100_000_keys_is_under_one_percent_of_state() -> None:
     assert len(delta.to_bytes()) <= len(one.to_bytes()) // 100
 
 
+@pytest.mark.long
 @given(taken=steps, loss=st.integers(0, 2**31))
 def test_replicas_converge_within_three_rounds_after_partition(taken: list[Step], loss: int) -> None:
     """A round: each replica has exchanged with each peer once; 3 in 10 messages are lost and asked for again."""

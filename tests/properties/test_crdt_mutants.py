@@ -29,6 +29,7 @@ from tests.properties.crdt_laws import (
     law_shipped,
 )
 from tests.properties.crdt_oracle import judge
+from tests.support import variants
 
 Patch = pytest.MonkeyPatch
 
@@ -393,6 +394,7 @@ MUTANTS = [
 SEEDS = 400
 
 
+@variants.quick("collected without telling", "siblings by new names")
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.what)
 def test_laws_detect_crdt_mutant(mutant: Mutant, monkeypatch: Patch) -> None:
     mutant.apply(monkeypatch)

@@ -16,6 +16,7 @@ import aegis_replication as aegis
 from aegis_replication.state_machine._instances import encoded
 from aegis_replication.state_machine._instances.table import ResidencyLimits
 from aegis_replication.state_machine.base import finish
+from tests.support import variants
 from tests.support.instance_lab import EffectLab
 
 
@@ -126,6 +127,7 @@ RESIDENCIES = {
 }
 
 
+@variants.quick("residents-262144")
 @pytest.mark.parametrize("part_bytes", [encoded.PART_BYTES, 64])
 @pytest.mark.parametrize("residency", RESIDENCIES)
 def test_effects_give_each_replica_the_state_of_the_draft(residency, part_bytes, monkeypatch):

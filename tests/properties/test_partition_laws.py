@@ -20,6 +20,7 @@ from aegis_replication.partition import (
     TimeStrategy,
 )
 from tests.properties import partition_laws as laws
+from tests.support import variants
 
 countries = st.sampled_from(["de", "fr", "us", "br", "jp"])
 whole = st.integers(-50, 50)
@@ -40,16 +41,19 @@ STRATEGIES: dict[str, tuple[Strategy, st.SearchStrategy[Any]]] = {
 CUTTABLE = sorted(set(STRATEGIES) - {"slots"})
 
 
+@pytest.mark.long
 @given(first=laws.values, second=laws.values)
 def test_key_encoding_preserves_sort_order(first: Any, second: Any) -> None:
     laws.bytes_sort_as_values_do(first, second)
 
 
+@pytest.mark.long
 @given(value=laws.values)
 def test_key_encoding_round_trips(value: Any) -> None:
     laws.bytes_read_back(value)
 
 
+@pytest.mark.long
 @given(key=st.lists(laws.scalars, min_size=1, max_size=3).map(tuple), length=st.integers(1, 3), other=laws.scalars)
 def test_prefix_range_contains_exactly_the_keys_with_that_prefix(key: tuple[Any, ...], length: int, other: Any) -> None:
     laws.a_prefix_range_is_exact(key, key[:length])
@@ -59,6 +63,7 @@ def test_prefix_range_contains_exactly_the_keys_with_that_prefix(key: tuple[Any,
         laws.a_prefix_range_is_exact((key[0] + zero, *key[1:]), key[:1])  # type: ignore[operator]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", sorted(STRATEGIES))
 @given(case=st.data())
 def test_each_key_has_one_range_even_after_split_and_reload(name: str, case: st.DataObject) -> None:
@@ -73,6 +78,7 @@ def test_each_key_has_one_range_even_after_split_and_reload(name: str, case: st.
         laws.splitting_moves_only_its_own_keys(strategy, looked_up, case.draw(keys))
 
 
+@variants.quick("list of composites")
 @pytest.mark.parametrize("name", sorted(STRATEGIES))
 @given(case=st.data())
 def test_range_scan_covers_partitions_of_all_matching_keys(name: str, case: st.DataObject) -> None:
@@ -83,6 +89,7 @@ def test_range_scan_covers_partitions_of_all_matching_keys(name: str, case: st.D
     laws.a_scan_misses_nothing(strategy, case.draw(st.lists(keys, min_size=1, max_size=8)), low, high, inclusive, cuts)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["range of composites", "list of composites", "composite", "time of composites"])
 @given(case=st.data())
 def test_prefix_scan_covers_partitions_of_all_matching_keys(name: str, case: st.DataObject) -> None:
@@ -103,6 +110,7 @@ def test_list_strategy_round_trips_with_any_values(lists: dict[str, list[Any]], 
     laws.partitionings_read_back(strategy, [value for values in lists.values() for value in values], [])
 
 
+@pytest.mark.long
 @given(bounds=st.lists(laws.values, max_size=4))
 def test_range_strategy_round_trips_with_any_bounds(bounds: list[Any]) -> None:
     try:
@@ -112,6 +120,7 @@ def test_range_strategy_round_trips_with_any_bounds(bounds: list[Any]) -> None:
     laws.partitionings_read_back(strategy, bounds, [])
 
 
+@variants.quick("list of composites")
 @pytest.mark.parametrize("name", sorted(STRATEGIES))
 @given(case=st.data(), at=st.integers(0, 300), bit=st.integers(0, 7))
 def test_corrupted_partition_map_raises_typed_error(name: str, case: st.DataObject, at: int, bit: int) -> None:
@@ -130,6 +139,7 @@ def test_split_ranges_exactly_cover_original_range(bounds: tuple[bytes, bytes | 
     laws.pieces_make_up_the_whole(part, count)
 
 
+@variants.quick("year")
 @pytest.mark.parametrize("unit", ["hour", "day", "week", "month", "year", timedelta(minutes=7)])
 @given(time=laws.times)
 def test_time_bucket_contains_its_timestamps(unit: str | timedelta, time: datetime) -> None:

@@ -8,11 +8,13 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication.state_machine._instances.patches import Patch, apply_patch, make_patch
+from tests.support import variants
 from tests.support.instance_lab import EffectLab
 
 LENGTH = 10_000
 
 
+@variants.quick("random")
 @pytest.mark.parametrize("alphabet", [b"a", b"ab", bytes(range(256))], ids=["constant", "binary", "random"])
 def test_decoded_patch_turns_the_old_value_into_the_new_one(alphabet):
     for seed in range(200):
@@ -69,6 +71,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(2))
 def test_small_change_of_a_large_attribute_logs_less_than_a_kilobyte(seed):
     lab, random = EffectLab(Large), Random(seed)

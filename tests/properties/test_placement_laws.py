@@ -30,6 +30,7 @@ def test_placement_satisfies_lookup_laws(
         laws.the_order_of_additions_does_not_matter(make, nodes, keys)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("algorithm", EVERY)
 @given(case=st.data(), keys=laws.keys)
 def test_placement_satisfies_node_addition_and_removal_laws(
@@ -48,6 +49,7 @@ def test_placement_satisfies_node_addition_and_removal_laws(
         laws.the_backup_takes_over(make, nodes, keys)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("algorithm", EVERY)
 @given(case=st.data(), n=st.integers(1, 8))
 def test_replicas_spread_over_as_many_zones_as_possible(algorithm: str, case: st.DataObject, n: int) -> None:
@@ -55,6 +57,7 @@ def test_replicas_spread_over_as_many_zones_as_possible(algorithm: str, case: st
     laws.replicas_spread_as_far_as_they_can(MAKERS[algorithm], nodes, case.draw(laws.keys), n)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("algorithm", EXACT)
 @given(case=st.data())
 def test_migration_plan_covers_every_moved_key(algorithm: str, case: st.DataObject) -> None:
@@ -67,6 +70,7 @@ def test_bounded_load_keeps_every_node_within_capacity(steps: list[tuple[str, st
     laws.no_node_is_above_its_cap(MAKERS["bounded_load"], steps)
 
 
+@pytest.mark.long
 @given(id=st.sampled_from(NAMES[2:]), factor=st.sampled_from([1.5, 2.0, 4.0]), looked_up=laws.keys)
 def test_raising_node_weight_moves_keys_only_to_that_node(id: str, factor: float, looked_up: list[str | bytes]) -> None:
     for algorithm in ("ring", "rendezvous"):

@@ -6,7 +6,7 @@ import pytest
 
 from aegis_replication.log import Entry, EntryId
 from tests.support.raft_cluster import Cluster
-from tests.support.variants import long
+from tests.support.variants import long, quick
 
 
 class Witness:
@@ -121,6 +121,7 @@ def disturb(cluster: Cluster, random: Random) -> None:
             cluster.cut(random.choice(names), random.choice(names), one_way=random.random() < 0.5)
 
 
+@quick("3")
 @pytest.mark.parametrize("seed", [*range(5), *long(*range(5, 24))])
 def test_raft_safety_properties_hold_under_random_faults(seed: int) -> None:
     random = Random(seed)

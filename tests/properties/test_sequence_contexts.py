@@ -41,6 +41,7 @@ def law_edit_as_read(name: str, before: list[Step], after: list[Step], at: int, 
     assert server.value() == then.value()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["List", "Text"])
 def test_edit_with_read_context_equals_edit_made_at_read_time(name: str) -> None:
     @given(before=steps, after=steps, at=st.integers(0, 9), is_delete=st.booleans())
@@ -50,6 +51,7 @@ def test_edit_with_read_context_equals_edit_made_at_read_time(name: str) -> None
     keeps()
 
 
+@pytest.mark.long
 def test_law_detects_edit_that_ignores_read_context(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Sequence, "_as_of_context", lambda self, context: (self._current_tree(), []))
 

@@ -39,7 +39,7 @@ from aegis_replication.state_machine.commands import encode_query
 from tests.support.instance_lab import EffectLab, EffectNode, Lab, apply_command
 from tests.support.stores import Node
 from tests.support.typed_values import PARIS, SECRET, Kind, Kinds, contents
-from tests.support.variants import long
+from tests.support.variants import long, quick
 
 VALUES_PER_TYPE = 4
 
@@ -247,6 +247,7 @@ def received(method: Any, result: Any) -> Any:
     return contents(decode_method_result(method, msgspec.msgpack.encode(result)), in_class)
 
 
+@quick("InstancesByEffects-seeds0")
 @pytest.mark.parametrize("seeds", seed_ranges(80))
 @pytest.mark.parametrize("replica_of", [Single, Instances, SingleByEffects, InstancesByEffects])
 def test_replicated_class_round_trips_value_or_rejects_call(replica_of: Any, seeds: range) -> None:
@@ -299,6 +300,7 @@ def test_value_with_non_idempotent_post_init_is_rejected() -> None:
     assert "__post_init__" in replica.call(cls.make).detail[1]
 
 
+@pytest.mark.long
 def test_attrs_class_is_rejected_with_its_name() -> None:
     @attrs.define
     class Point:

@@ -18,6 +18,7 @@ from aegis_replication.transaction import (
     TwoPhaseCommit,
     TwoPhaseMessage,
 )
+from tests.support import variants
 
 NAMES = ("a", "b", "c")
 
@@ -57,6 +58,7 @@ class Site:
         return answer
 
 
+@variants.quick("10")
 @pytest.mark.parametrize("seed", range(25))
 def test_all_participants_reach_same_outcome_under_faults(seed: int) -> None:
     random = Random(seed)

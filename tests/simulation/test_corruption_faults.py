@@ -16,6 +16,7 @@ from aegis_replication.simulation.faults.churn import MembershipChurn
 from aegis_replication.simulation.faults.wrong_data import MountFaults
 from aegis_replication.simulation.shards.cluster import ShardedCluster
 from aegis_replication.simulation.store_engine import SimulatedEngine
+from tests.support import variants
 
 
 def settled_cluster(nodes: int) -> Cluster:
@@ -27,6 +28,7 @@ def settled_cluster(nodes: int) -> Cluster:
     return cluster
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("nodes", "is_allowed"), [(2, False), (3, True)])
 def test_running_store_is_corrupted_only_if_the_other_nodes_are_a_majority(nodes: int, is_allowed: bool) -> None:
     cluster = settled_cluster(nodes)
@@ -44,6 +46,7 @@ def test_first_leader_is_corrupted_only_after_another_node_has_stored_its_entrie
     assert rot.claim_state(leader)
 
 
+@pytest.mark.long
 def test_empty_majority_waits_for_a_damaged_node_until_its_own_directories_return() -> None:
     cluster = Cluster(3, seed=1, config=CALM_CONFIG)
     for number in range(5):
@@ -65,6 +68,7 @@ def test_empty_majority_waits_for_a_damaged_node_until_its_own_directories_retur
     assert cluster.get("key 0") == b"acknowledged"
 
 
+@variants.quick("False")
 @pytest.mark.parametrize("needs_repair", [False, True])
 def test_disk_is_wiped_only_if_no_store_has_undetected_damage(needs_repair: bool) -> None:
     cluster = settled_cluster(3)
@@ -76,6 +80,7 @@ def test_disk_is_wiped_only_if_no_store_has_undetected_damage(needs_repair: bool
     assert cluster.faults["disk_wiped"] == (0 if needs_repair else 1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_sharded", [False, True])
 def test_recover_waits_for_the_repair_of_an_idle_replica(is_sharded: bool) -> None:
     cluster = ShardedCluster(3, Sharding(shard_count=1), config=CALM_CONFIG) if is_sharded else settled_cluster(3)
@@ -92,6 +97,7 @@ def test_recover_waits_for_the_repair_of_an_idle_replica(is_sharded: bool) -> No
     assert not follower.repair.lacks_state
 
 
+@pytest.mark.long
 def test_snapshot_check_excuses_only_injected_corruption() -> None:
     host = settled_cluster(3).hosts["a"]
     meta = host.storage.snapshots.newest(GROUP)

@@ -16,6 +16,7 @@ from aegis_replication.simulation.checkers.linearizability import (
     check,
     check_key,
 )
+from tests.support import variants
 
 
 def operation(
@@ -112,6 +113,7 @@ def test_linearizable_history_is_accepted(name: str) -> None:
     assert check(GOOD[name]) is None
 
 
+@variants.quick("an increment counted twice")
 @pytest.mark.parametrize("name", BAD)
 def test_non_linearizable_history_is_rejected(name: str) -> None:
     assert check(BAD[name]) is not None
@@ -205,6 +207,7 @@ def possible_slowly(history: list[Operation]) -> bool:
     return False
 
 
+@pytest.mark.long
 @given(histories())
 def test_checker_agrees_with_brute_force_search(history: list[Operation]) -> None:
     assert (check_key(history) is None) == possible_slowly(history)

@@ -24,6 +24,7 @@ def test_deterministic_machine_passes_simulation(seeds: list[int]) -> None:
     assert report.faults["crash"] > 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shards", [None, *long(2)])
 def test_machine_with_random_commands_passes_simulation(shards: int | None) -> None:
     report = run(1, machine=f"{MACHINES}:Dice", shards=shards)
@@ -32,6 +33,7 @@ def test_machine_with_random_commands_passes_simulation(shards: int | None) -> N
     assert report.operations_acknowledged > 20
 
 
+@pytest.mark.long
 def test_query_that_depends_on_more_than_the_state_is_detected() -> None:
     report = run(1, machine=f"{MACHINES}:Oracle")
 

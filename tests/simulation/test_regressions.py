@@ -36,6 +36,7 @@ def test_late_acknowledgement_during_a_snapshot_advances_the_next_index(acknowle
     assert (progress.mode, progress.match, progress.next) == (SNAPSHOT, 15, 16)
 
 
+@pytest.mark.long
 def test_node_replaced_during_digest_comparison_is_not_reported_as_diverged() -> None:
     cluster = Cluster(5, seed=5, compare_every_ms=2_000.0)
     assert cluster.administer(Transfer("a"))
@@ -100,6 +101,7 @@ def test_previously_refused_voter_campaigns_while_its_removal_is_uncommitted() -
     assert only(settle(raft), RequestVote)
 
 
+@pytest.mark.long
 def test_leader_sends_an_exported_snapshot_as_soon_as_it_is_saved() -> None:
     """If it waited for the transfer to time out, the export could expire first, again and again."""
     cluster = Cluster(3, seed=1, config=CALM_CONFIG.replace(snapshot_threshold=10, trailing_entries=0))

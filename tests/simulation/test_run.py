@@ -32,6 +32,7 @@ def test_run_many_reports_each_seed_and_sums_totals(good: Report) -> None:
     assert both.faults["crash"] == one.faults["crash"] + other.faults["crash"]
 
 
+@pytest.mark.long
 def test_json_report_has_documented_fields(good: Report) -> None:
     fields = msgspec.json.decode(msgspec.json.encode(good))
 
@@ -77,6 +78,7 @@ def test_replay_reproduces_recorded_violation(tmp_path: Path) -> None:
     assert any("RequestVote" in line for line in lines)
 
 
+@pytest.mark.long
 def test_replay_passes_once_bug_is_fixed(tmp_path: Path) -> None:
     path = tmp_path / "run.json"
     recording = save_recording(path, run(0, mutant=MUTANT))

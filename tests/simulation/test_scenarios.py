@@ -46,6 +46,7 @@ def test_mutant_selects_its_scenario(monkeypatch: pytest.MonkeyPatch) -> None:
     assert run(0, mutant=mutant.name).scenario == "backpressure"
 
 
+@pytest.mark.long
 def test_recording_replays_its_scenario(tmp_path: Path) -> None:
     report = run(0, scenario="stale-acks", mutant="reply_before_commit")
     save_recording(tmp_path / "run.json", report)
@@ -53,6 +54,7 @@ def test_recording_replays_its_scenario(tmp_path: Path) -> None:
     assert replay(load_recording(tmp_path / "run.json")) == report.failures[0]
 
 
+@pytest.mark.long
 def test_recording_without_a_scenario_name_is_replayed(tmp_path: Path) -> None:
     path = tmp_path / "run.json"
     recording = save_recording(path, run(0, shards=2, mutant="reply_before_commit"))

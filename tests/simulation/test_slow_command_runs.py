@@ -3,10 +3,12 @@
 import pytest
 
 from aegis_replication.simulation import run
+from tests.support import variants
 
 SLOW_CALLS = 3  # in each run
 
 
+@pytest.mark.long
 def test_slow_calls_commit_although_they_depose_leaders() -> None:
     reports = [run(seed, scenario="slow-commands") for seed in (0, 3)]
 
@@ -14,6 +16,7 @@ def test_slow_calls_commit_although_they_depose_leaders() -> None:
     assert all(report.faults["leader_blocked"] > SLOW_CALLS for report in reports)
 
 
+@variants.quick("no_patience_after_block-a slow call is acknowledged after a few runs")
 @pytest.mark.parametrize(
     ("mutant", "invariant"),
     [

@@ -14,6 +14,7 @@ import pytest
 from aegis_replication.simulation import Cluster, Report, run
 from aegis_replication.simulation.driver import combine
 from aegis_replication.simulation.replication import FAULT_COUNTERS
+from tests.support import variants
 from tools.find_mutants import smoke_runs
 
 SEEDS = (4, 7, 22)
@@ -30,6 +31,7 @@ sys.stdout.buffer.write(msgspec.json.encode(reports))
 played = cache(run)
 
 
+@variants.quick("4", "7")
 @pytest.mark.parametrize("seed", SEEDS)
 def test_seed_violates_no_invariant_and_recovers(seed: int) -> None:
     assert played(seed).is_good, "\n\n".join(map(str, played(seed).failures))
@@ -66,6 +68,7 @@ def test_a_seed_gives_the_same_run_in_every_process() -> None:
     assert len({report.trace_digest for report in again.values()}) == len(SEEDS)
 
 
+@pytest.mark.long
 def test_identical_scripted_runs_have_equal_trace_digests() -> None:
     def told() -> str:
         cluster = Cluster(3, seed=5)

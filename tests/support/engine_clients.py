@@ -32,7 +32,10 @@ def story(test, **settings):
                 await db.close()
             clock.cancel()
 
-    return lambda: run(main())
+    def run_story() -> None:  # pytest can't mark a lambda
+        run(main())
+
+    return run_story
 
 
 class ServedEngines(ShardedEngines):

@@ -114,4 +114,10 @@ def story(**limits):
             await test(lab, db)
             clock.cancel()
 
-    return lambda test: lambda: run(main(test))
+    def decorate(test):
+        def run_story() -> None:  # pytest can't mark a lambda
+            run(main(test))
+
+        return run_story
+
+    return decorate

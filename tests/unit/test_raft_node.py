@@ -28,6 +28,7 @@ from aegis_replication.state_machine.compat import Command, CommandResult
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.storage.base import Identity
 from aegis_replication.storage.memory import MemoryStorage
+from tests.support import variants
 from tests.support.free_ports import NOBODY, addresses
 
 
@@ -71,6 +72,7 @@ async def led(nodes: list[RaftNode]) -> tuple[RaftNode, list[RaftNode]]:
         await asyncio.sleep(0.001)
 
 
+@pytest.mark.long
 async def test_readme_example_works() -> None:
     """RaftConfig(node_id=1, peers=[2, 3], election_timeout=150..300 ms, heartbeat_interval=50 ms)"""
     nodes = [
@@ -100,6 +102,7 @@ async def test_readme_example_works() -> None:
         await node.stop()
 
 
+@pytest.mark.long
 async def test_follower_raises_not_leader_with_the_leaders_id() -> None:
     async with three("refusal") as nodes:
         leader, followers = await led(nodes)
@@ -112,6 +115,7 @@ async def test_follower_raises_not_leader_with_the_leaders_id() -> None:
                 await follower.read(Get(b"k"))
 
 
+@pytest.mark.long
 async def test_propose_calls_a_custom_machines_method_with_arguments() -> None:
     async with three("own machine", state_machine=Counter) as nodes:
         leader, _ = await led(nodes)
@@ -123,6 +127,7 @@ async def test_propose_calls_a_custom_machines_method_with_arguments() -> None:
             await leader.propose(Counter.add, -1)
 
 
+@pytest.mark.long
 async def test_thousands_of_concurrent_proposals_are_applied_once_each() -> None:
     async with three("many") as nodes:
         leader, _ = await led(nodes)
@@ -132,6 +137,7 @@ async def test_thousands_of_concurrent_proposals_are_applied_once_each() -> None
         assert sorted(totals) == [*range(1, 2001)]
 
 
+@pytest.mark.long
 async def test_another_node_leads_when_the_leader_stops() -> None:
     async with three("failover") as nodes:
         leader, followers = await led(nodes)
@@ -148,6 +154,7 @@ async def test_another_node_leads_when_the_leader_stops() -> None:
         assert leader.leader is None
 
 
+@pytest.mark.long
 async def test_node_that_was_stopped_starts_again_on_its_directory(tmp_path: Path) -> None:
     node = RaftNode(RaftConfig(node_id="solo"), tmp_path, cluster="solo")
     async with node:
@@ -171,6 +178,7 @@ async def test_raft_node_accepts_a_storage_object() -> None:
     assert node.node.storage is storage
 
 
+@pytest.mark.long
 async def test_three_nodes_reach_each_other_over_tcp(tmp_path: Path) -> None:
     peers = dict(zip((1, 2, 3), addresses(3)))
     nodes = [RaftNode(RaftConfig(each, peers), tmp_path / str(each), cluster="tcp") for each in (1, 2, 3)]
@@ -184,6 +192,7 @@ async def test_three_nodes_reach_each_other_over_tcp(tmp_path: Path) -> None:
         await node.stop()
 
 
+@pytest.mark.long
 async def test_propose_without_a_majority_raises_outcome_unknown() -> None:
     async with three("minority") as nodes:
         leader, followers = await led(nodes)
@@ -195,6 +204,7 @@ async def test_propose_without_a_majority_raises_outcome_unknown() -> None:
             await leader.propose(Put(b"k", b"w"), timeout=60)
 
 
+@pytest.mark.long
 async def test_stop_fails_pending_and_later_proposals() -> None:
     async with three("stopping") as nodes:
         leader, followers = await led(nodes)
@@ -213,6 +223,11 @@ async def test_stop_fails_pending_and_later_proposals() -> None:
             await leader.wait_leader()
 
 
+@variants.quick(
+    "arguments0-InvalidArgument-pass them to its constructor",
+    "arguments1-InvalidArgument-is not a command: .* such as Put",
+    "arguments5-InvalidCommand-not a command",
+)
 @pytest.mark.parametrize(
     ("arguments", "error", "text"),
     [
@@ -344,6 +359,7 @@ async def test_single_nodes_of_one_name_that_start_together_keep_their_own_state
         await asyncio.gather(*(node.stop() for node in nodes))
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("small_segments")
 async def test_two_tcp_clusters_with_the_same_names_in_one_process_keep_their_own_keys(tmp_path: Path) -> None:
     async with AsyncExitStack() as stack:
@@ -359,6 +375,7 @@ async def test_two_tcp_clusters_with_the_same_names_in_one_process_keep_their_ow
         assert [await each.get("key") is not None for each in databases] == [True, True, False, False]
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("small_segments")
 async def test_node_is_usable_after_joining_the_cluster_that_its_peers_already_form(tmp_path: Path) -> None:
     first, second, listen = addresses(3)

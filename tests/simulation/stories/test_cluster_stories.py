@@ -32,6 +32,7 @@ def test_acknowledged_write_survives_power_loss_on_all_nodes() -> None:
     assert cluster.get("k") == b"1"
 
 
+@pytest.mark.long
 def test_a_leader_in_a_minority_answers_no_read() -> None:
     """Raft §8: what it holds may be old."""
     cluster = Cluster(3, seed=3)
@@ -49,6 +50,7 @@ def test_a_leader_in_a_minority_answers_no_read() -> None:
     assert cluster.leader() in others
 
 
+@pytest.mark.long
 def test_resumed_leader_serves_no_stale_read() -> None:
     cluster = Cluster(3, seed=4)
     cluster.put("k", "old")
@@ -66,6 +68,7 @@ def test_resumed_leader_serves_no_stale_read() -> None:
     assert cluster.get("k") == b"new"
 
 
+@pytest.mark.long
 def test_losing_majority_stops_writes_without_losing_data() -> None:
     cluster = Cluster(3, seed=5)
     cluster.put("k", "1")
@@ -79,6 +82,7 @@ def test_losing_majority_stops_writes_without_losing_data() -> None:
     assert cluster.get("k") in (b"1", b"2")
 
 
+@pytest.mark.long
 def test_a_node_far_behind_gets_a_snapshot() -> None:
     """Raft §7."""
     cluster = Cluster(3, seed=6, config=SMALL_SNAPSHOTS)
@@ -109,6 +113,7 @@ def test_rate_limited_snapshot_finishes_within_liveness_allowance() -> None:
     assert rate_limited_transfer_ms(cluster) == 0
 
 
+@pytest.mark.long
 def test_snapshot_replaces_isolated_leaders_longer_uncommitted_log() -> None:
     """Raft §7: nothing of a log that contradicts a snapshot is kept, not even where it is longer."""
     cluster = Cluster(3, seed=7, config=SMALL_SNAPSHOTS, limits=ReplicaLimits(frame_commands=1))
@@ -133,6 +138,7 @@ def test_snapshot_replaces_isolated_leaders_longer_uncommitted_log() -> None:
     assert cluster.get("k") == b"14"
 
 
+@pytest.mark.long
 def test_failed_flush_stops_only_the_affected_node() -> None:
     cluster = Cluster(3, seed=8)
     unlucky = cluster.leader()
@@ -145,6 +151,7 @@ def test_failed_flush_stops_only_the_affected_node() -> None:
     assert cluster.get("k") == b"2"
 
 
+@pytest.mark.long
 def test_leader_with_stalled_disk_loses_leadership() -> None:
     cluster = Cluster(3, seed=9, flush_aside=True)
     slow = cluster.leader()
@@ -156,6 +163,7 @@ def test_leader_with_stalled_disk_loses_leadership() -> None:
     assert cluster.leader() != slow
 
 
+@pytest.mark.long
 def test_node_with_corrupt_disk_refuses_to_start_and_changes_nothing() -> None:
     cluster = Cluster(3, seed=10)
     for number in range(10):
@@ -176,6 +184,7 @@ def test_node_with_corrupt_disk_refuses_to_start_and_changes_nothing() -> None:
     assert cluster.get("k") == b"9"
 
 
+@pytest.mark.long
 def test_node_that_receives_no_messages_does_not_depose_leader() -> None:
     """Thesis §9.6, §4.2.3: neither the partition nor its end causes an election."""
     cluster = Cluster(3, seed=11)
@@ -194,6 +203,7 @@ def test_node_that_receives_no_messages_does_not_depose_leader() -> None:
     assert cluster.watch.elections == elections
 
 
+@pytest.mark.long
 def test_leader_stays_when_followers_cannot_reach_each_other() -> None:
     cluster = Cluster(5, seed=12)
     leader = cluster.leader()
@@ -209,6 +219,7 @@ def test_leader_stays_when_followers_cannot_reach_each_other() -> None:
     assert cluster.watch.elections == elections
 
 
+@pytest.mark.long
 def test_a_partial_partition_leaves_a_steady_leader() -> None:
     """The shape that cost Cloudflare's API six hours in 2020: 1, 2 and 3 see each other, 4 sees only 2, 5 only 3."""
     cluster = Cluster(["1", "2", "3", "4", "5"], seed=13)
@@ -227,6 +238,7 @@ def test_a_partial_partition_leaves_a_steady_leader() -> None:
     assert max(host.replica(1).raft.term for host in cluster.hosts.values()) <= terms + 2
 
 
+@pytest.mark.long
 def test_even_partition_commits_no_write() -> None:
     cluster = Cluster(4, seed=14)
     cluster.put("k", "1")
@@ -270,6 +282,7 @@ def test_custom_state_machine_survives_leader_crash() -> None:
         cluster.call(Inventory.reserve, "teapot", 4)
 
 
+@pytest.mark.long
 def test_value_larger_than_log_segment_is_rejected_immediately() -> None:
     cluster = Cluster(3, seed=5)
 

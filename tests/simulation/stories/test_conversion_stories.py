@@ -102,6 +102,7 @@ def test_power_failure_of_all_nodes_at_any_disk_call_loses_nothing(nodes: int, s
     assert call > 20
 
 
+@pytest.mark.long
 def test_overwritten_entry_leaves_cluster_without_shards() -> None:
     cluster = unsharded()
     leader, *others = roles(cluster)
@@ -118,6 +119,7 @@ def test_overwritten_entry_leaves_cluster_without_shards() -> None:
     finish(cluster)
 
 
+@pytest.mark.long
 def test_writes_in_flight_are_applied_once_or_reported_as_outdated() -> None:
     cluster = unsharded()
     leader = roles(cluster)[0]
@@ -139,6 +141,7 @@ def test_writes_in_flight_are_applied_once_or_reported_as_outdated() -> None:
     assert (read(cluster, b"logged"), read(cluster, b"waiting")) == ([b"1", 3], None)
 
 
+@pytest.mark.long
 def test_node_that_holds_the_entry_keeps_its_data_when_a_sharded_peer_proves_the_commit() -> None:
     cluster = unsharded()
     leader, holder, absent = roles(cluster)
@@ -161,6 +164,7 @@ def test_first_write_of_a_converted_group_may_lose_its_term() -> None:
     assert (state.term, state.voted_for) == (6, None)
 
 
+@pytest.mark.long
 def test_node_that_went_down_before_it_learned_the_cluster_id_converts() -> None:
     cluster = ConvertingCluster(3, Sharding(shard_count=1, auto_rebalance=False), config=CONFIG)
     absent = roles(cluster)[1]
@@ -177,6 +181,7 @@ def test_node_that_went_down_before_it_learned_the_cluster_id_converts() -> None
     finish(cluster)
 
 
+@pytest.mark.long
 def test_deposed_leader_that_lacks_the_entry_converts() -> None:
     """Without `check_quorum` only a later term deposes it, and no sharded node sends one in its group."""
     cluster = unsharded(5, config=CONFIG.replace(check_quorum=False))
@@ -192,6 +197,7 @@ def test_deposed_leader_that_lacks_the_entry_converts() -> None:
     assert cluster.faults["converted_empty"] == 2
 
 
+@pytest.mark.long
 def test_leader_steps_down_when_a_sharded_peer_proves_that_a_later_leader_committed_its_entry() -> None:
     cluster = unsharded(config=CONFIG.replace(check_quorum=False))
     leader, *others = roles(cluster)
@@ -209,6 +215,7 @@ def test_leader_steps_down_when_a_sharded_peer_proves_that_a_later_leader_commit
     assert (deposed.role, cluster.faults["converted"]) == ("follower", 3)
 
 
+@pytest.mark.long
 def test_nodes_that_convert_without_data_elect_no_leader_among_the_voters_that_they_know() -> None:
     cluster = unsharded()
     leader, *stale = roles(cluster)
@@ -230,6 +237,7 @@ def test_nodes_that_convert_without_data_elect_no_leader_among_the_voters_that_t
     finish(cluster)
 
 
+@pytest.mark.long
 def test_former_leader_serves_no_stale_read_under_its_lease() -> None:
     cluster = unsharded(lease=True)
     leader, *others = roles(cluster)

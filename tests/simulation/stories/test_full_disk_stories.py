@@ -18,6 +18,7 @@ def write_until_refused(cluster: Cluster) -> int:
     raise AssertionError("500 writes were taken on full disks")
 
 
+@pytest.mark.long
 def test_full_disks_still_serve_reads_and_recover_without_restart() -> None:
     cluster = Cluster(3, seed=11, segment_bytes=SEGMENT_BYTES)
     cluster.put("first", "1")
@@ -39,6 +40,7 @@ def test_full_disks_still_serve_reads_and_recover_without_restart() -> None:
     assert {name: host.life for name, host in cluster.hosts.items()} == lives
 
 
+@pytest.mark.long
 def test_leader_with_full_disk_transfers_leadership() -> None:
     cluster = Cluster(3, seed=12, segment_bytes=SEGMENT_BYTES)
     cluster.put("first", "1")

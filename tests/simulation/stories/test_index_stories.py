@@ -25,6 +25,7 @@ from aegis_replication.state_machine.index_commands import (
     state_of,
 )
 from aegis_replication.state_machine.index_marks import UNSEALED_MS
+from tests.support import variants
 
 CONFIG = RaftConfig(election_timeout=(150, 200), heartbeat_interval=50, snapshot_threshold=4)
 LOW, HIGH = 2, 3  # the first shard has the status keys and the lower records
@@ -121,6 +122,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("change", CHANGES)
 def test_marks_outlast_a_change(change: str) -> None:
     story = Story()
@@ -134,6 +136,7 @@ def test_marks_outlast_a_change(change: str) -> None:
     story.seal()
 
 
+@variants.quick("merge")
 @pytest.mark.parametrize("change", CHANGES)
 def test_seal_outlasts_a_change(change: str) -> None:
     story = Story()
@@ -145,6 +148,7 @@ def test_seal_outlasts_a_change(change: str) -> None:
     assert story.states == {MARKED}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("change", CHANGES)
 def test_seal_with_marks_lasts_until_a_write_bypasses_it(change: str) -> None:
     story = Story()
@@ -159,6 +163,7 @@ def test_seal_with_marks_lasts_until_a_write_bypasses_it(change: str) -> None:
     story.seal()
 
 
+@pytest.mark.long
 def test_prepared_write_has_the_status_flagged() -> None:
     story = Story()
     story.seal()
@@ -168,6 +173,7 @@ def test_prepared_write_has_the_status_flagged() -> None:
     assert story.states == {MARKED}
 
 
+@pytest.mark.long
 def test_write_during_a_repair_stays_marked() -> None:
     story = Story()
     story.bypass(HIGH_KEY)
@@ -177,6 +183,7 @@ def test_write_during_a_repair_stays_marked() -> None:
     assert story.states == {MARKED}
 
 
+@pytest.mark.long
 def test_write_waits_for_a_prepared_seal() -> None:
     story = Story()
 
@@ -188,6 +195,7 @@ def test_write_waits_for_a_prepared_seal() -> None:
     assert story.states == {MARKED}
 
 
+@pytest.mark.long
 def test_late_announcement_leaves_a_newer_seal() -> None:
     story = Story()
     story.seal()

@@ -32,6 +32,7 @@ def others(cluster: Cluster) -> list[str]:
     return [node for node in cluster.nodes if node != cluster.leader()]
 
 
+@pytest.mark.long
 def test_new_node_is_promoted_to_voter_automatically() -> None:
     cluster = Cluster(3, seed=1)
     cluster.put("k", "1")
@@ -42,6 +43,7 @@ def test_new_node_is_promoted_to_voter_automatically() -> None:
     assert configuration(cluster, "d").voters == ("a", "b", "c", "d")
 
 
+@pytest.mark.long
 def test_new_node_catches_up_by_snapshot() -> None:
     cluster = Cluster(3, seed=2, config=SMALL_SNAPSHOTS)
     for number in range(100):
@@ -55,6 +57,7 @@ def test_new_node_catches_up_by_snapshot() -> None:
     assert replica.raft.configuration.voters == ("a", "b", "c", "d")
 
 
+@pytest.mark.long
 def test_replacing_dead_voter_restores_fault_tolerance() -> None:
     cluster = Cluster(3, seed=3)
     cluster.put("k", "1")
@@ -70,6 +73,7 @@ def test_replacing_dead_voter_restores_fault_tolerance() -> None:
     assert cluster.get("k") == b"1"
 
 
+@pytest.mark.long
 def test_stopped_node_rejoins_after_all_other_voters_were_replaced() -> None:
     """It knows none of the current members, but accepts them because their configuration is newer."""
     cluster = Cluster(3, seed=4)
@@ -104,6 +108,7 @@ def test_a_removed_leader_hands_over_without_losing_a_write() -> None:
     assert removed not in configuration(cluster).members
 
 
+@pytest.mark.long
 def test_leader_removed_while_partitioned_steps_down_after_heal() -> None:
     """Without CheckQuorum it could stay leader forever, because no node sends to a removed one."""
     cluster = Cluster(4, seed=3, config=RaftConfig(check_quorum=False))
@@ -123,6 +128,7 @@ def test_leader_removed_while_partitioned_steps_down_after_heal() -> None:
     cluster.check()
 
 
+@pytest.mark.long
 def test_wiped_voter_does_not_count_towards_majority() -> None:
     """A bug of other systems: with one voter down, a wiped voter and the third must not form a majority."""
     cluster = Cluster(3, seed=6)
@@ -141,6 +147,7 @@ def test_wiped_voter_does_not_count_towards_majority() -> None:
     assert cluster.faults["wiped_refused"] > 0
 
 
+@pytest.mark.long
 def test_wiped_voter_rejoins_after_remove_and_add() -> None:
     cluster = Cluster(3, seed=7)
     cluster.put("k", "1")
@@ -158,6 +165,7 @@ def test_wiped_voter_rejoins_after_remove_and_add() -> None:
     cluster.check()
 
 
+@pytest.mark.long
 def test_restarted_learner_follows_leader_with_new_incarnation() -> None:
     """Found by seed 63: the learner knew only the voter's old directory, and refused its leader for ever."""
     cluster = Cluster(3, seed=8)
@@ -190,6 +198,7 @@ def test_transfer_makes_target_the_leader() -> None:
     assert cluster.get("k") == b"1"
 
 
+@pytest.mark.long
 def test_leadership_returns_to_the_highest_priority() -> None:
     cluster = Cluster(3, seed=10, priorities={"a": 1, "b": 9, "c": 0})
     cluster.wait_until(lambda: cluster.leader() == "b", "preferred leader", within_ms=20_000)
@@ -230,6 +239,7 @@ def test_joint_change_survives_leader_crash_at_each_step() -> None:
         cluster.check()
 
 
+@pytest.mark.long
 def test_restarted_voter_follows_new_leader_that_joined_by_snapshot() -> None:
     """The snapshot predates the new node, whose handshakes must nevertheless announce the newer configuration."""
     cluster = Cluster(3, seed=12, config=SMALL_SNAPSHOTS)
@@ -248,6 +258,7 @@ def test_restarted_voter_follows_new_leader_that_joined_by_snapshot() -> None:
     assert configuration(cluster, away).voters == ("a", "b", "c", "d")
 
 
+@pytest.mark.long
 def test_removing_caught_up_voter_is_refused_while_another_lags() -> None:
     cluster = Cluster(3, seed=13, config=SMALL_SNAPSHOTS)
     lagging, level = others(cluster)

@@ -9,7 +9,7 @@ from aegis_replication.shard.catalog import Sharding
 from aegis_replication.simulation.shards.clients import ShardWorkload
 from aegis_replication.simulation.shards.cluster import ShardedCluster, order
 from aegis_replication.simulation.store_engine import SimulatedEngine
-from tests.support.variants import long
+from tests.support.variants import long, quick
 
 SHARD = 2
 CONFIG = RaftConfig(election_timeout=(150, 200), heartbeat_interval=50)
@@ -27,6 +27,7 @@ def request_snapshot(host, replica, index: int) -> None:
     assert replica.raft.log.base.index <= (newest.index if newest else 0)
 
 
+@quick("disk-0")
 @pytest.mark.parametrize("seed", [0, *long(*range(1, 6))])
 @pytest.mark.parametrize("store", ["memory", "disk"])
 def test_requested_snapshots_lose_no_write(store: str, seed: int) -> None:

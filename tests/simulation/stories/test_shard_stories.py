@@ -35,6 +35,7 @@ def manage(cluster: ShardedCluster, request: ManagementRequest) -> None:
     assert cluster.administer(order(request))
 
 
+@pytest.mark.long
 def test_split_under_load_keeps_key_counts_exact() -> None:
     cluster = ShardedCluster(3, Sharding("range", shard_count=1, auto_rebalance=False), config=CONFIG)
     for node, host in cluster.hosts.items():
@@ -59,6 +60,7 @@ def test_split_under_load_keeps_key_counts_exact() -> None:
         assert (len(kept), len(moved)) == (0, len(list(moved.keys())))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("restarts", [1, 2])
 def test_node_with_corrupt_catalog_snapshot_ignores_older_snapshot(restarts: int) -> None:
     """The power cut brings back the snapshot before the damaged one: its removal wasn't flushed."""
@@ -114,6 +116,7 @@ def test_move_is_cancelled_when_target_is_wiped() -> None:
     assert (cluster.catalog.shards[0].voters, cluster.get("key")) == (("a",), b"value")
 
 
+@pytest.mark.long
 def test_preferred_leader_regains_leadership_from_priority_0_voter() -> None:
     cluster = ShardedCluster(3, Sharding(shard_count=1), config=CONFIG, priorities={"a": 0})
     cluster.recover()
@@ -130,6 +133,7 @@ def test_preferred_leader_regains_leadership_from_priority_0_voter() -> None:
     assert cluster.leader(SHARD) == preferred
 
 
+@pytest.mark.long
 def test_draining_high_priority_node_does_not_reclaim_catalog_leadership() -> None:
     """Each new leader restarts the timers for unreachable nodes, so a lost node would never be replaced."""
     cluster = ShardedCluster(3, Sharding(shard_count=1), config=CONFIG, priorities={"c": 2})

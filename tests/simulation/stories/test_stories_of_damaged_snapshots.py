@@ -8,6 +8,7 @@ from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication.errors import OutcomeUnknown
 from aegis_replication.simulation import Cluster
 from aegis_replication.simulation.faults.bit_rot import BitRot
+from tests.support import variants
 
 SMALL_SNAPSHOTS = RaftConfig(snapshot_threshold=10, trailing_entries=0)
 SNAPSHOTS = "disk/data/snapshots"
@@ -44,6 +45,7 @@ def lacks_state(cluster: Cluster, node: str) -> bool:
     return cluster.hosts[node].replica(1).raft.repair.lacks_state
 
 
+@variants.quick("trailer")
 @pytest.mark.parametrize("at", [0.0, 0.02, 0.5, 0.999], ids=["magic", "head", "piece", "trailer"])
 def test_node_with_damaged_snapshot_gets_state_from_leader(at: float) -> None:
     cluster = at_work(seed=1)
@@ -62,6 +64,7 @@ def test_node_with_damaged_snapshot_gets_state_from_leader(at: float) -> None:
     assert cluster.get("k3", at=node, anywhere=True) == b"3"
 
 
+@pytest.mark.long
 def test_missing_snapshot_is_repaired_like_damaged_one() -> None:
     cluster = at_work(seed=2)
     node = follower(cluster)
@@ -79,6 +82,7 @@ def test_missing_snapshot_is_repaired_like_damaged_one() -> None:
     assert not lacks_state(cluster, node)
 
 
+@pytest.mark.long
 def test_node_awaiting_snapshot_repair_still_helps_form_majority() -> None:
     """The third node is down, and the leader's own snapshot may be older than the damaged one."""
     cluster = at_work(seed=3)
@@ -103,6 +107,7 @@ def test_node_awaiting_snapshot_repair_still_helps_form_majority() -> None:
     assert cluster.get("more", at=node, anywhere=True) == b"2"
 
 
+@pytest.mark.long
 def test_leader_takes_new_snapshot_if_damaged_one_was_newer() -> None:
     cluster = at_work(seed=4)
     node = follower(cluster)
@@ -144,6 +149,7 @@ def test_single_node_with_damaged_snapshot_refuses_to_start() -> None:
     assert cluster.get("k3") == b"3"
 
 
+@pytest.mark.long
 def test_one_restored_snapshot_repairs_cluster_with_all_snapshots_damaged() -> None:
     cluster = at_work(seed=6)
     for node in cluster.nodes:
@@ -165,6 +171,7 @@ def test_one_restored_snapshot_repairs_cluster_with_all_snapshots_damaged() -> N
     assert not any(lacks_state(cluster, node) for node in cluster.nodes)
 
 
+@pytest.mark.long
 def test_leader_replaces_its_damaged_snapshot_before_sending() -> None:
     cluster = at_work(seed=7)
     leader, node = cluster.leader(), follower(cluster)
@@ -188,6 +195,7 @@ def test_leader_replaces_its_damaged_snapshot_before_sending() -> None:
     assert cluster.get("k3", at=node, anywhere=True) == b"new"
 
 
+@pytest.mark.long
 def test_damaged_entry_compacted_on_leader_is_repaired_in_idle_cluster() -> None:
     """The leader remembers that the node acknowledged it, and later ones."""
     cluster = at_work(seed=8)

@@ -11,6 +11,7 @@ from aegis_replication.simulation.cluster import GROUP
 SMALL_SNAPSHOTS = RaftConfig(snapshot_threshold=5, trailing_entries=0)
 
 
+@pytest.mark.long
 def test_single_node_flushes_before_acknowledging() -> None:
     """etcd#14370: a cluster of one acknowledged writes that its disk didn't hold yet."""
     cluster = Cluster(1, seed=1)
@@ -81,6 +82,7 @@ def test_follower_recovers_from_power_loss_during_snapshot_install() -> None:
         assert replica.machine.digest() == leading.machine.digest(), f"call {call}"
 
 
+@pytest.mark.long
 def test_replayed_old_messages_do_not_revive_removed_replica() -> None:
     """tikv#5852, #15919, cockroach/pull/1865: a late message made a removed replica anew, or spoke for it."""
     cluster = Cluster(3, seed=5)

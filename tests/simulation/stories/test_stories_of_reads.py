@@ -30,6 +30,7 @@ def has_lease(cluster: Cluster, node: str) -> bool:
 # --- every read -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("at", ["leader", "follower"])
 def test_read_after_election_waits_for_new_leaders_first_commit(at: str) -> None:
     """Until its no-op commits, a leader doesn't know the commit index. (A read index once fell behind a write.)"""
@@ -56,6 +57,7 @@ def test_read_after_leadership_transfer_sees_acknowledged_writes() -> None:
         assert cluster.get("k", at=target, anywhere=True) == str(round_).encode()
 
 
+@pytest.mark.long
 def test_leader_paused_with_pending_follower_reads_serves_no_stale_read() -> None:
     """Late replies to a resent request once confirmed a newer read."""
     cluster = Cluster(3, seed=13, config=CONFIG)
@@ -75,6 +77,7 @@ def test_leader_paused_with_pending_follower_reads_serves_no_stale_read() -> Non
     assert cluster.get("k", at=follower, anywhere=True) == b"new"
 
 
+@pytest.mark.long
 def test_partitioned_follower_serves_no_linearizable_read() -> None:
     cluster = Cluster(3, seed=14, config=CONFIG)
     cluster.put("k", "old")
@@ -101,6 +104,7 @@ def test_leader_with_lease_reads_without_contacting_followers() -> None:
     assert cluster.get("k", at=leader, within_ms=20) == b"old"
 
 
+@pytest.mark.long
 def test_lease_expires_before_new_leader_is_elected() -> None:
     cluster = leasing(22)
     leader = cluster.leader()
@@ -111,6 +115,7 @@ def test_lease_expires_before_new_leader_is_elected() -> None:
         cluster.get("k", at=leader, within_ms=2_000)
 
 
+@pytest.mark.long
 def test_wall_clock_set_back_does_not_extend_lease() -> None:
     """Leases by the wall clock once served stale reads after it was set back."""
     cluster = leasing(23)
@@ -123,6 +128,7 @@ def test_wall_clock_set_back_does_not_extend_lease() -> None:
         cluster.get("k", at=leader, within_ms=2_000)
 
 
+@pytest.mark.long
 def test_lease_reads_stay_linearizable_under_clock_drift() -> None:
     for seed in range(24, 34):
         cluster = leasing(seed)
@@ -139,6 +145,7 @@ def test_lease_reads_stay_linearizable_under_clock_drift() -> None:
             cluster.get("k", at=leader, within_ms=500)
 
 
+@pytest.mark.long
 def test_lease_expires_while_leader_is_paused() -> None:
     cluster = leasing(35)
     sleeper = cluster.leader()
@@ -153,6 +160,7 @@ def test_lease_expires_while_leader_is_paused() -> None:
         pass  # it leads no more, and says so
 
 
+@pytest.mark.long
 def test_leader_stalled_mid_request_rechecks_lease_before_replying() -> None:
     """Otherwise it would check the lease against the time at which its turn began."""
     cluster = leasing(36)
@@ -166,6 +174,7 @@ def test_leader_stalled_mid_request_rechecks_lease_before_replying() -> None:
         cluster.get("k", at=sleeper, within_ms=4_000)
 
 
+@pytest.mark.long
 def test_restarted_voter_elects_no_leader_during_old_leaders_lease() -> None:
     """The voter has forgotten its leader, and is asked for its vote immediately."""
     for seed in range(37, 47):
@@ -236,6 +245,7 @@ def test_follower_serves_stale_read_locally_within_bound() -> None:
     assert cluster.get("k", at=follower, staleness_ms=5_000, within_ms=50) == b"old"
 
 
+@pytest.mark.long
 def test_partitioned_follower_refuses_stale_read_beyond_bound() -> None:
     cluster = Cluster(3, seed=62, config=CONFIG)
     cluster.put("k", "old")
@@ -264,6 +274,7 @@ def test_lagging_follower_contacts_leader_before_serving_stale_read() -> None:
     assert cluster.get("k", at=follower, staleness_ms=300) == b"new"
 
 
+@pytest.mark.long
 def test_leader_serves_stale_read_locally_within_bound() -> None:
     cluster = Cluster(3, seed=64, config=CONFIG)
     cluster.put("k", "old")

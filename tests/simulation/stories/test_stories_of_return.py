@@ -3,6 +3,8 @@
 Each of these sequences once lost a write or stalled a cluster.
 """
 
+import pytest
+
 from aegis_replication._core.consensus.changes import AddLearner, Remove
 from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication._core.consensus.raft import Raft
@@ -37,6 +39,7 @@ def test_incarnation_is_recorded_when_removed_node_is_added_again() -> None:
     assert "doesn't have the node's earlier votes" in cluster.hosts["b"].judge_peer(cluster.hosts["c"])
 
 
+@pytest.mark.long
 def test_returning_node_follows_leader_that_was_removed_and_added_again() -> None:
     """The node once applied the removal, and then dropped all messages from the leader that would have undone it."""
     cluster = Cluster(3, seed=1, config=RaftConfig())
@@ -61,6 +64,7 @@ def test_returning_node_follows_leader_that_was_removed_and_added_again() -> Non
     assert raft(cluster, "c").leader == "a"
 
 
+@pytest.mark.long
 def test_node_restored_from_older_disk_catches_up_without_reads() -> None:
     """Round numbers distinguish a stale rejection from lost entries, and once only reads started new rounds."""
     cluster = Cluster(3, seed=3)

@@ -53,6 +53,7 @@ def open_files() -> str:
     return "\n".join(sorted(found))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("own_thread", [False, True])
 async def test_child_keeps_neither_the_directory_nor_the_ports(tmp_path: Path, own_thread: bool) -> None:
     peers, listen = addresses(2)
@@ -104,6 +105,7 @@ async def test_using_the_parents_database_in_a_child_raises(tmp_path: Path) -> N
             assert "open or connect again after the fork" in said
 
 
+@pytest.mark.long
 async def test_using_the_parents_raft_node_in_a_child_raises() -> None:
     async with aegis.RaftNode(aegis.RaftConfig(), cluster="forked") as node:
         await node.wait_leader(timeout=60)

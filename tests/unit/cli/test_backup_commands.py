@@ -9,6 +9,7 @@ import pytest
 from aegis_replication._server.local import LocalCluster
 from aegis_replication._server.offline.restoring import restore
 from aegis_replication.cli import exit_codes
+from tests.support import variants
 from tests.support.free_ports import NOBODY
 
 pytestmark = pytest.mark.usefixtures("small_segments")
@@ -27,6 +28,7 @@ def backup(tmp_path_factory: pytest.TempPathFactory):
     return file
 
 
+@variants.quick("words0")
 @pytest.mark.parametrize("words", [("backup",), ("snapshot", "save")])
 def test_backup_without_a_cluster_is_unavailable_and_leaves_no_file(aegis, tmp_path, words):
     ran = aegis(*words, str(tmp_path / "b"), "--endpoints", NOBODY, "--timeout", "0.5")  # not an hour
@@ -35,6 +37,7 @@ def test_backup_without_a_cluster_is_unavailable_and_leaves_no_file(aegis, tmp_p
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.long
 def test_inspect_reports_the_contents_of_a_backup(aegis, backup):
     ran = aegis("snapshot", "inspect", str(backup), "-o", "json")
 
@@ -87,6 +90,7 @@ def test_recover_rejects_missing_duplicate_and_single_voter_directories(aegis, b
     assert "already the only voter" in alone.err
 
 
+@pytest.mark.long
 def test_restore_follows_a_symlink_to_the_backup(aegis, backup, tmp_path):
     (tmp_path / "latest").symlink_to(backup)
 

@@ -13,6 +13,7 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from aegis_replication import ConfigError, Tls, load_config
 from aegis_replication.cli import exit_codes
 from aegis_replication.transport.tls import Certified, Credentials, parse_subject
+from tests.support import variants
 from tests.support.certificate_sets import Certificates, external
 
 
@@ -25,6 +26,7 @@ def certs(tmp_path, monkeypatch) -> Certificates:
     return made
 
 
+@pytest.mark.long
 def test_cert_commands_write_owner_only_files_and_renewal_keeps_hosts(aegis, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
@@ -37,6 +39,7 @@ def test_cert_commands_write_owner_only_files_and_renewal_keeps_hosts(aegis, tmp
     assert "db.example" in str(x509.load_pem_x509_certificate(Path(ran.json[0]["cert"]).read_bytes()).extensions)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("words", "said"),
     [
@@ -60,6 +63,7 @@ def test_refused_command_writes_nothing(aegis, certs, words, said):
     assert {path: path.read_bytes() for path in Path().rglob("*.*")} == before
 
 
+@variants.quick("<lambda>-has expired")
 @pytest.mark.parametrize(
     ("make", "said"),
     [
@@ -90,6 +94,7 @@ def test_invalid_credentials_are_reported_without_printing_the_key(certs, make, 
     assert Path("certs/n1.key").read_text().splitlines()[2] not in str(raised.value)
 
 
+@pytest.mark.long
 def test_incomplete_rotation_keeps_the_previous_certificate(certs, caplog):
     credentials = Credentials(Tls("certs/n1.crt"), "n1")
     former = credentials.current()
@@ -132,6 +137,7 @@ def test_expiry_of_the_authority_includes_intermediates(tmp_path):
     assert loaded.expiries["authority"] == datetime(2150, 1, 1, tzinfo=UTC).timestamp() < loaded.expiries["node"]
 
 
+@variants.quick("extensions0")
 @pytest.mark.parametrize("extensions", [[], [x509.SubjectKeyIdentifier(b"12345")]])
 def test_intermediate_with_any_key_identifier_issues_valid_certificates(tmp_path, extensions):
     external(tmp_path / "ca.crt", "CN=middle", external(tmp_path / "root.crt", "CN=root"), extensions=extensions)
@@ -149,6 +155,7 @@ def test_certificate_that_nodes_would_refuse_is_not_saved(tmp_path, role, allowe
     assert {path.stem for path in tmp_path.iterdir()} == {"ca"}
 
 
+@variants.quick("utf-8-sig")
 @pytest.mark.skipif(not hasattr(os, "memfd_create"), reason="this Python has no os.memfd_create")
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be", "utf-32"])
 def test_pem_files_load_despite_encoding_whitespace_and_concatenation(certs, encoding):
@@ -169,6 +176,7 @@ def test_pem_file_that_cannot_be_converted_is_refused_with_its_encoding(certs, m
         Credentials(certs.none())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("mode", "key_mode"), [(0o640, 0o640), (0o440, 0o440), (0o666, 0o600)])
 def test_renewal_keeps_owner_group_and_mode_unless_the_key_was_exposed(certs, mode, key_mode):
     files = Path("certs/n1.crt"), Path("certs/n1.key")
@@ -216,6 +224,7 @@ def test_authority_that_was_extended_with_the_same_key_issues_certificates(tmp_p
     assert Certificates(tmp_path).authority.issue("node", "n1", days=36_500).expires.year == 2100
 
 
+@variants.quick("years0")
 @pytest.mark.parametrize("years", [(2002, 2150), (2150, 2100), (2150,)])
 def test_extended_authority_is_reported_with_its_new_expiry(tmp_path, years):
     ca = external(tmp_path / "ca.crt", "CN=root", until=2002)
@@ -225,6 +234,7 @@ def test_extended_authority_is_reported_with_its_new_expiry(tmp_path, years):
     assert Credentials(Tls(chain), "n1").current().expiries["authority"] == datetime(2150, 1, 1, tzinfo=UTC).timestamp()
 
 
+@pytest.mark.long
 def test_authority_with_the_same_name_and_another_key_does_not_hide_an_expiry(tmp_path):
     ca = external(tmp_path / "ca.crt", "CN=root", until=2100, extensions=[x509.SubjectKeyIdentifier(b"old")])
     other = external(tmp_path / "other.crt", "CN=root", extensions=[x509.SubjectKeyIdentifier(b"new")])

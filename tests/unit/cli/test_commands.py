@@ -29,6 +29,7 @@ from aegis_replication.errors import (
     SessionExpired,
     Unavailable,
 )
+from tests.support import variants
 
 COMMANDS_WITH_EXAMPLES = [
     ["version"],
@@ -63,6 +64,7 @@ COMMANDS_WITH_EXAMPLES = [
 ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("words", COMMANDS_WITH_EXAMPLES, ids=" ".join)
 def test_help_of_each_command_ends_with_examples(aegis, words):
     ran = aegis(*words, "--help")
@@ -97,6 +99,7 @@ def test_help_reflows_docstrings_to_the_terminal_width():
     assert "The first line of a parameter, and its second. [default: none]" in written.getvalue()
 
 
+@pytest.mark.long
 def test_help_lists_every_command(aegis):
     listed = aegis("--help").out
 
@@ -193,6 +196,7 @@ def test_usage_error_is_a_single_line(aegis, words, said):
     assert ran.out == ""
 
 
+@variants.quick("wal dump PATH")
 @pytest.mark.parametrize(
     "words",
     [
@@ -238,6 +242,7 @@ def test_arguments_after_double_dash_are_not_options(aegis):
     assert aegis("kv", "get", "--endpoints", "bad:port", "--", "--debug").err.count("\n") == 1
 
 
+@variants.quick("NotLeader-")
 @pytest.mark.parametrize(
     ("error", "code"),
     [

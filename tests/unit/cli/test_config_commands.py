@@ -1,5 +1,7 @@
 """Tests of `aegis config init`, `check` and `show`."""
 
+import pytest
+
 from aegis_replication.cli import exit_codes
 
 
@@ -46,6 +48,7 @@ def test_config_show_reports_the_origin_of_each_value(aegis, tmp_path, monkeypat
     assert shown["node"]["loop"]["origin"] == "default"
 
 
+@pytest.mark.long
 def test_show_takes_the_file_from_the_environment(aegis, tmp_path, monkeypatch):
     file = tmp_path / "aegis.toml"
     file.write_text('[cluster]\nname = "blue"\n')

@@ -14,7 +14,7 @@ from aegis_replication import Client, sync
 from aegis_replication._base.loop_thread import LoopThread
 from aegis_replication._tools.harness.processes import free_ports
 from aegis_replication.cli import leases
-from tests.support import virtual_time
+from tests.support import variants, virtual_time
 
 
 def test_lock_runs_a_command_only_while_it_holds_the_lock(aegis: Any, served: sync.Client) -> None:
@@ -51,6 +51,7 @@ def jobs(monkeypatch):
     return commands
 
 
+@variants.quick("lock job cat -v file", "lock --insecure job --ignore-daemons du -h -- file")
 @pytest.mark.parametrize(
     "line",
     [
@@ -68,6 +69,7 @@ def test_lock_fails_if_an_option_keeps_its_program_from_running(aegis, jobs, lin
     assert "-- COMMAND" in ran.err or "put -- before COMMAND" in ran.err
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("line", ["-h", "job --wait 0 --help", "job -h df", "job -h -- df"])
 def test_lock_prints_help_for_a_flag_before_its_program(aegis, jobs, line):
     ran = aegis("lock", *line.split())
@@ -76,6 +78,7 @@ def test_lock_prints_help_for_a_flag_before_its_program(aegis, jobs, line):
     assert "Examples:" in ran.out
 
 
+@variants.quick("job make --debug --wait 0-make---debug, --wait")
 @pytest.mark.parametrize(
     ("line", "command", "taken"),
     [
@@ -107,6 +110,7 @@ def test_export_keeps_ttls_and_omits_leased_keys(aegis: Any, served: sync.Client
     assert aegis("kv", "watch", "--since", changes.cursor).code == 5
 
 
+@variants.quick("outage0-100-OutcomeUnknown", "outage2-0-DeadlineExceeded")
 @pytest.mark.parametrize("error", [sync.Unavailable, sync.OutcomeUnknown, sync.DeadlineExceeded])
 @pytest.mark.parametrize(("outage", "ends_at"), [(range(10, 50), 100), (range(10, 99), 60), (range(50), 0)])
 def test_lease_keep_retries_while_its_lease_can_be_alive(error: Any, outage: range, ends_at: int) -> None:
@@ -126,6 +130,7 @@ def test_lease_keep_retries_while_its_lease_can_be_alive(error: Any, outage: ran
     assert ends_at <= times[-1] - times[0] < ends_at + 20
 
 
+@pytest.mark.long
 def test_user_locks_and_watches_only_within_its_prefix(aegis_cluster_sync: sync.LocalCluster) -> None:
     admin = aegis_cluster_sync.client()
     admin.add_user("root", "admin")
@@ -137,6 +142,7 @@ def test_user_locks_and_watches_only_within_its_prefix(aegis_cluster_sync: sync.
         next(db.watch())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("served", [None, 2], indirect=True)
 def test_kv_list_stays_in_range_for_any_after_argument(aegis: Any, served: sync.Client) -> None:
     keys = ["a", "m/1", "m/2", "z"]
@@ -148,6 +154,7 @@ def test_kv_list_stays_in_range_for_any_after_argument(aegis: Any, served: sync.
         assert [row["key"] for row in listed] == [key for key in keys[1:3] if key > after], (bounds, after)
 
 
+@pytest.mark.long
 def test_kv_list_shows_typed_keys_and_json_keeps_their_bytes(aegis: Any, served: sync.Client) -> None:
     stock = served.collection("stock/", int, key=tuple[str, int])
     for number in (200, 300):
@@ -188,6 +195,7 @@ def test_kv_incr_and_cas_set_a_ttl(aegis: Any, served: sync.Client) -> None:
     assert [served.ttl("rate"), served.ttl("owner")] == pytest.approx([1000, 1000], rel=0.2)
 
 
+@variants.quick("words1-5")
 @pytest.mark.parametrize(("words", "timeout"), [((), None), (("--timeout", "5"), 5)])
 def test_kv_watch_has_a_timeout_only_if_one_is_given(
     aegis: Any, served: sync.Client, words: Any, timeout: Any, monkeypatch: pytest.MonkeyPatch
@@ -200,6 +208,7 @@ def test_kv_watch_has_a_timeout_only_if_one_is_given(
     assert watch.call_args.kwargs["timeout"] == timeout
 
 
+@variants.quick("words1-7")
 @pytest.mark.parametrize(("words", "seconds"), [((), 5), (("--timeout", "7"), 7)])
 def test_requests_time_out_after_five_seconds_by_default(
     aegis: Any, served: sync.Client, words: Any, seconds: int, monkeypatch: pytest.MonkeyPatch

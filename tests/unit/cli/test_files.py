@@ -9,6 +9,7 @@ import pytest
 from aegis_replication._tools.verify.history import History
 from aegis_replication.cli import exit_codes
 from aegis_replication.storage.output_file import atomic_output
+from tests.support import variants
 from tests.support.free_ports import NOBODY
 
 WRITERS = ["export", "backup", "crdt export"]
@@ -22,6 +23,7 @@ def in_empty_directory(tmp_path, monkeypatch):
     os.umask(before)
 
 
+@variants.quick("backup", "crdt export")
 @pytest.mark.parametrize("command", WRITERS)
 def test_output_follows_a_symlink_and_is_owner_only(aegis, served, command):
     served.put("k", "v")
@@ -39,6 +41,7 @@ def test_output_follows_a_symlink_and_is_owner_only(aegis, served, command):
     assert os.listdir("volume") == ["file"]
 
 
+@variants.quick("simulate --record")
 @pytest.mark.parametrize("command", ["crdt export", "verify --history", "simulate --record"])
 def test_dash_is_refused_where_the_output_must_be_a_file(aegis, served, command):
     ran = aegis(*(f"{command}=-" if "--" in command else f"{command} -- -").split())
@@ -48,6 +51,7 @@ def test_dash_is_refused_where_the_output_must_be_a_file(aegis, served, command)
     assert (ran.out, os.listdir()) == ("", [])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("command", ["export", "config init"])
 def test_dash_means_stdout_for_commands_that_default_to_it(aegis, served, command):
     served.put("k", "v")
@@ -58,6 +62,7 @@ def test_dash_means_stdout_for_commands_that_default_to_it(aegis, served, comman
     assert ran.out == aegis(*command.split()).out != ""
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("command", ["export", "crdt export", "config init"])
 def test_bare_dash_never_names_a_file(aegis, served, command):
     """Whether the parser takes a bare dash for an option depends on the version of cyclopts."""
@@ -77,6 +82,7 @@ def test_history_is_saved_through_a_dangling_symlink():
     assert Path("file").stat().st_mode & 0o777 == 0o600
 
 
+@variants.quick("backup", "snapshot inspect")
 @pytest.mark.parametrize(
     "command",
     [
@@ -136,6 +142,7 @@ def test_failed_write_leaves_only_the_old_file():
     assert [path.read_text() for path in Path().iterdir()] == ["old"]
 
 
+@variants.quick("x.jsonl.gz-| gzip >")
 @pytest.mark.parametrize(("name", "said"), [("x.TSV", "not TSV"), ("x.jsonl.gz", "| gzip >"), ("x.xlsx", "not XLSX")])
 def test_export_rejects_the_file_extension_of_another_format(aegis, name, said):
     ran = aegis("export", name, "--endpoints", NOBODY)
@@ -144,6 +151,7 @@ def test_export_rejects_the_file_extension_of_another_format(aegis, name, said):
     assert said in ran.err
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("served", [None, 2], indirect=True)
 def test_backup_reports_its_size_and_warns_of_a_misleading_extension(aegis, served):
     for _ in range(5):
@@ -157,6 +165,7 @@ def test_backup_reports_its_size_and_warns_of_a_misleading_extension(aegis, serv
     assert "not a .gz file" in ran.err
 
 
+@variants.quick("kv cas k --absent")
 @pytest.mark.parametrize("command", ["kv put k", "kv cas k --absent"])
 def test_reading_a_value_stops_at_the_limit(aegis, monkeypatch, command):
     with Path("huge").open("w+") as huge:
@@ -175,6 +184,7 @@ def test_huge_configuration_is_refused(aegis):
     assert "over the limit" in aegis("config", "check", "huge").err
 
 
+@pytest.mark.long
 def test_closed_stdin_gives_a_clear_error(aegis, monkeypatch):
     monkeypatch.setattr(sys, "stdin", None)
 

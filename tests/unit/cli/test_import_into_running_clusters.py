@@ -44,6 +44,7 @@ from aegis_replication.cli.target import Target
 from aegis_replication.log import FORMAT_INDEXES
 from aegis_replication.state_machine.index_commands import MARKED, SEALED, TOKEN_BYTES, is_status_key, state_of
 from aegis_replication.state_machine.index_commands import ROOT as INDEX_ROOT
+from tests.support import variants
 
 pytestmark = pytest.mark.usefixtures("small_segments")
 
@@ -128,6 +129,7 @@ def before_first_call(monkeypatch, owner, name, action):
 # --- the origin ---
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("db", CLUSTERS[:2], indirect=True)
 def test_import_names_the_cluster_and_time_of_a_backup(aegis, db, tmp_path):
     db.put("k", "v")
@@ -150,6 +152,7 @@ def test_cluster_is_the_same_after_it_has_enabled_shards(aegis, db, save):
     assert "another cluster" not in undo()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("name", "said"), [("staging", "target is orders"), ("orders", "recovered orders")])
 def test_backup_of_another_cluster_is_imported_with_a_warning(aegis, db, tmp_path, name, said):
     with sync.open(cluster=name, timeout=60) as other:
@@ -164,6 +167,7 @@ def test_backup_of_another_cluster_is_imported_with_a_warning(aegis, db, tmp_pat
 # --- expiry ---
 
 
+@pytest.mark.long
 @on_all_clusters
 @from_both_sources
 def test_import_undoes_a_wrong_ttl_or_lease(db, save):
@@ -184,6 +188,7 @@ def test_import_undoes_a_wrong_ttl_or_lease(db, save):
     assert {key: db.ttl(key) for key in ttls} == pytest.approx({key: ttl or inf for key, ttl in ttls.items()}, rel=0.1)
 
 
+@pytest.mark.long
 @from_both_sources
 def test_key_that_has_outlived_its_saved_expiry_is_reported_but_not_deleted(db, save, monkeypatch):
     for key in ("persisted", "renewed", "gone", "same"):
@@ -225,6 +230,7 @@ def test_key_that_has_lost_its_lease_is_reported_but_not_deleted(db, save):
     assert ("'persisted'" in told, "'timed'" in told) == (True, True)
 
 
+@pytest.mark.long
 def test_import_does_not_turn_on_tracking(db, save):
     async def tracks(client):
         return await is_tracking(await client._topology("test"))
@@ -239,6 +245,7 @@ def test_import_does_not_turn_on_tracking(db, save):
 # --- locks and internal keys ---
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("root", ["locks", "shop/mutexes"])
 @pytest.mark.parametrize("slots", [1, 3])
 @from_both_sources
@@ -254,6 +261,7 @@ def test_import_does_not_resize_a_semaphore(db, save, root, slots):
         assert list(db.scan(prefix=root)) == before
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("root", ["locks", "shop/mutexes"])
 def test_import_does_not_bring_back_the_slots_of_an_idle_semaphore(db, save, root):
     with db.semaphore("exports", 2, root=root):
@@ -276,6 +284,7 @@ def test_dumped_holder_key_neither_ends_nor_takes_a_lock(aegis, db, tmp_path):
         assert list(db.scan()) == before
 
 
+@variants.quick("backup")
 @from_both_sources
 def test_application_keys_that_resemble_those_of_locks_and_queues_are_imported(db, save):
     saved = {b"lot/{a}/slots": b"12", b"lot/{a}/holder/1": b"ada", b"lot/{a}/job/1": b"wash", b"lot/{a}/id/1": b""}
@@ -290,6 +299,7 @@ def test_application_keys_that_resemble_those_of_locks_and_queues_are_imported(d
     assert {item.key: item.value for item in db.scan()} == saved
 
 
+@pytest.mark.long
 @from_both_sources
 def test_internal_keys_are_left_out(db, save):
     db.put("k", "v")
@@ -313,6 +323,7 @@ def drain(queue):
     return sorted(values)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("root", "has_ids"), [("queues", False), ("shop/work", True)])
 @on_all_clusters
 @from_both_sources
@@ -360,6 +371,7 @@ def test_purged_jobs_come_back_whole(db, save, root, purged):
     assert mail.put("again", id="ada") == "ada"
 
 
+@pytest.mark.long
 def test_job_that_was_claimed_in_the_backup_gets_its_attempt_back(db, save):
     mail = db.queue("mail", str, visibility=600, attempts=2)
     mail.put("ada")
@@ -372,6 +384,7 @@ def test_job_that_was_claimed_in_the_backup_gets_its_attempt_back(db, save):
     assert mail.get(timeout=0).attempt == 2
 
 
+@pytest.mark.long
 def test_id_that_a_producer_uses_during_the_import_is_not_queued_twice(db, save, monkeypatch):
     async def read_then_produce(queue):
         await read(queue)
@@ -406,6 +419,7 @@ def owners(users, emails="abcd"):
     return "".join(next((entry.key for entry in users.find(email=email).items), "-") for email in emails)
 
 
+@pytest.mark.long
 @on_all_clusters
 @with_both_kinds_of_index
 def test_records_of_a_backup_come_back_with_their_index_entries(db, save, users):
@@ -425,6 +439,7 @@ def test_records_of_a_backup_come_back_with_their_index_entries(db, save, users)
         users.put("f", User("a"))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("db", CLUSTERS[:2], indirect=True)
 @with_both_kinds_of_index
 def test_records_that_have_exchanged_unique_values_are_restored(save, users):
@@ -438,6 +453,7 @@ def test_records_that_have_exchanged_unique_values_are_restored(save, users):
     assert (owners(users), bool(users.check_indexes())) == ("abcd", True)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("options", [(), ("--only-missing",)])
 @pytest.mark.parametrize("db", CLUSTERS[:2], indirect=True)
 @with_both_kinds_of_index
@@ -464,6 +480,7 @@ def test_unique_value_that_is_taken_during_the_import_is_not_duplicated(save, us
     assert (owners(users, "a"), users.get("a")) == ("new", None)
 
 
+@pytest.mark.long
 def test_import_gives_up_on_a_record_that_keeps_changing(save, users, monkeypatch):
     async def conflict(*_):
         return False
@@ -475,6 +492,7 @@ def test_import_gives_up_on_a_record_that_keeps_changing(save, users, monkeypatc
     assert "changed during 100 attempts" in undo(code=exit_codes.UNAVAILABLE)
 
 
+@pytest.mark.long
 @on_all_clusters
 @pytest.mark.parametrize("save", ["export"], indirect=True)
 @with_unregistered_indexes
@@ -520,6 +538,7 @@ def entry_ttls(db, key):
     return [db.ttl(each.key) for each in db.scan(prefix=INDEX_ROOT) if each.value[1:] == key.encode()]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("db", "ttl"), [(("memory", None), 9e4), (("memory", 2), inf)], indirect=["db"])
 def test_entries_of_an_imported_record_expire_with_it_unless_there_are_shards(db, save, users, ttl):
     users.touch("a", 9e4)
@@ -548,6 +567,7 @@ def test_entries_are_permanent_if_shards_are_enabled_during_the_import(db, save,
     assert (owners(users), entry_ttls(db, "a")) == ("abcd", [inf, inf])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("db", "ttl"), [(("memory", None), 9e4), (("memory", 2), inf)], indirect=["db"])
 @from_both_sources
 @with_both_kinds_of_index
@@ -571,6 +591,7 @@ def test_record_that_differs_only_in_expiry_keeps_its_indexes_built(db, save, us
     assert (owners(users), newer.check_indexes()) == ("abcd", IndexReport())
 
 
+@pytest.mark.long
 def test_record_that_differs_only_in_json_notation_keeps_its_indexes_built(aegis, users, tmp_path):
     (tmp_path / "in.jsonl").write_text(json.dumps({"key": "users/a", "value": {"city": "York", "email": "a"}}))
 
@@ -601,6 +622,7 @@ def test_key_without_an_entry_keeps_the_indexes_built(db, save, users, mistake):
     assert (owners(users), db.get("users/next_id").value) == ("abcd", b"5")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("taken", "code"), [("a", exit_codes.OK), ("new", exit_codes.CONFLICT)])
 @with_both_kinds_of_index
 def test_stale_entry_in_the_backup_is_not_a_duplicate(db, save, users, taken, code):
@@ -655,6 +677,7 @@ def test_index_that_is_built_again_during_the_import_is_marked_as_unbuilt_again(
     assert owners(users) == "abcd"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("save", ["export"], indirect=True)
 @with_both_kinds_of_index
 def test_export_is_copied_into_an_empty_cluster_with_its_indexes(db, save, users):
@@ -679,6 +702,7 @@ def user_line(key, **fields):
     return {"key": f"users/{key}", "value": {"email": key, "city": "York"}, **fields}
 
 
+@variants.quick("memory-changed")
 @pytest.mark.parametrize("change", ["changed", "added", "duplicate", "persisted"])
 @pytest.mark.parametrize("db", CLUSTERS[:2], indirect=True)
 def test_copied_index_stays_unbuilt_if_a_record_was_written_during_the_export(aegis, db, users, tmp_path, change):
@@ -702,6 +726,7 @@ def test_copied_index_stays_unbuilt_if_a_record_was_written_during_the_export(ae
         assert owners(users, "ae") == "-a"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("save", ["export"], indirect=True)
 def test_position_of_an_unfinished_build_is_not_copied(db, save, users):
     base = INDEX_ROOT + b"users/\0unique email:str\0"
@@ -716,6 +741,7 @@ def test_position_of_an_unfinished_build_is_not_copied(db, save, users):
     assert owners(users) == "abcd"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("save", ["export"], indirect=True)
 def test_copy_of_a_quiet_cluster_keeps_indexes_of_all_types_and_names_unchecked_records(db, save):
     values = [True, 7, 0.1, Decimal("1.50"), "a\0", UUID(int=1), datetime(2020, 1, 2, tzinfo=UTC), date.min, b"raw"]
@@ -776,6 +802,7 @@ def test_import_that_cannot_look_for_new_indexes_names_its_keys(aegis, db, tmp_p
     assert "may lack keys from 'users/a' to 'users/c'" in ran.err
 
 
+@pytest.mark.long
 def test_failed_import_names_the_keys_that_lookups_can_miss(aegis, users, tmp_path, monkeypatch):
     log_in(aegis, monkeypatch, "users/")
 
@@ -784,6 +811,7 @@ def test_failed_import_names_the_keys_that_lookups_can_miss(aegis, users, tmp_pa
     assert (ran.code == exit_codes.OK, "check_indexes(repair=True): 'users/e'" in ran.err) == (False, True)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("options", [(), ("--only-missing",)])
 @pytest.mark.parametrize("db", CLUSTERS[:2], indirect=True)
 @with_both_kinds_of_index
@@ -813,6 +841,7 @@ def test_equal_record_whose_missing_entries_are_unknown_is_named(db, save, users
     assert "check_indexes(repair=True): 'users/a', 'users/b'\n" in undo()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("deleted", "merged"), ["ab", "ba"])
 def test_dry_run_reports_no_duplicate_that_the_import_resolves(save, users, deleted, merged):
     undo = save()
@@ -825,6 +854,7 @@ def test_dry_run_reports_no_duplicate_that_the_import_resolves(save, users, dele
     assert owners(users) == "abcd"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("rename", ["camel", "kebab", "upper"])
 def test_stale_entry_of_a_renamed_field_is_not_a_duplicate(db, save, rename):
     kind = msgspec.defstruct("Row", [("top_score", float)], rename=rename)
@@ -850,6 +880,7 @@ def test_later_line_removes_the_first_ttl_of_a_cluster(aegis, db, users, tmp_pat
     assert (db.ttl("users/a"), entry_ttls(db, "a")) == (inf, [inf, inf])
 
 
+@pytest.mark.long
 @from_both_sources
 def test_dropped_index_does_not_come_back(db, save, users):
     undo = save()
@@ -868,6 +899,7 @@ def log_in(aegis, monkeypatch, *writable, readable=None):
     monkeypatch.setenv("AEGIS_TOKEN", token)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("index_role", ["", "users/a", "users/"])
 @with_both_kinds_of_index
 def test_user_without_a_role_on_the_indexes_is_warned(aegis, save, users, monkeypatch, index_role, formats):
@@ -918,6 +950,7 @@ def test_search_for_indexes_meets_a_limited_number_of_denials(aegis, db, tmp_pat
     assert scopes == [b"", b"k/0/0", b"k/1/3"]
 
 
+@pytest.mark.long
 def test_backup_from_before_a_repair_removes_no_current_entry(db, save, users):
     db.put("users/a", '{"email":"x","city":"York"}')
     undo = save()
@@ -938,6 +971,7 @@ def test_equal_record_gets_a_permanent_entry_back(db, save, users):
     assert {db.ttl(item.key) for item in db.scan(prefix=INDEX_ROOT)} == {inf}
 
 
+@pytest.mark.long
 def test_stale_entry_in_the_cluster_is_no_duplicate(db, save, users):
     undo = save()
     users.delete("a")
@@ -959,6 +993,7 @@ def states(db):
     return {state_of(item.value) for item in db.scan(prefix=INDEX_ROOT) if is_status_key(item.key)}
 
 
+@pytest.mark.long
 @with_and_without_shards
 def test_backup_with_current_entries_leaves_no_marks(db, save, users):
     undo = save()
@@ -970,6 +1005,7 @@ def test_backup_with_current_entries_leaves_no_marks(db, save, users):
     assert (states(db), owners(users), users.check_indexes()) == ({SEALED}, "abcd", IndexReport())
 
 
+@pytest.mark.long
 @with_and_without_shards
 def test_records_without_entries_are_found_and_unique_without_a_repair(aegis, db, users, tmp_path):
     file = write_lines(tmp_path / "in.jsonl", user_line("e"), user_line("f"), user_line("x") | {"key": "users/a"})
@@ -986,6 +1022,7 @@ def test_records_without_entries_are_found_and_unique_without_a_repair(aegis, db
         users.put("g", User("e"))
 
 
+@pytest.mark.long
 def test_build_ends_the_errors_that_a_large_import_announces(aegis, users, tmp_path, monkeypatch):
     monkeypatch.setattr(marked, "RECORDS_MAX", 1)
 
@@ -997,6 +1034,7 @@ def test_build_ends_the_errors_that_a_large_import_announces(aegis, users, tmp_p
     assert owners(users, "aef") == "aef"
 
 
+@pytest.mark.long
 def test_duplicate_without_entries_is_imported_and_listed(aegis, users, tmp_path):
     ran = aegis("import", write_lines(tmp_path / "in.jsonl", user_line("a") | {"key": "users/e"}))
 
@@ -1005,6 +1043,7 @@ def test_duplicate_without_entries_is_imported_and_listed(aegis, users, tmp_path
     assert [(each.key, each.other_key) for each in users.check_indexes().duplicates] == [("e", "a")]
 
 
+@pytest.mark.long
 @from_both_sources
 def test_backup_and_export_print_the_same_reminders(db, save, users):
     undo = save()
@@ -1019,6 +1058,7 @@ def test_backup_and_export_print_the_same_reminders(db, save, users):
     assert newer.count(city="York") == 4
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("codec", [None, MSGPACK], ids=["json", "msgpack"])
 def test_record_that_was_marked_in_the_backup_keeps_the_entry_from_its_repair(db, save, monkeypatch, codec):
     rows = db.collection("rows/", User, codec=codec, indexes=[Index("email")])
@@ -1034,6 +1074,7 @@ def test_record_that_was_marked_in_the_backup_keeps_the_entry_from_its_repair(db
     assert owners(rows, "a") == "a"
 
 
+@pytest.mark.long
 def test_interrupted_exchange_of_unique_values_hides_no_record(save, users, monkeypatch):
     async def write_then_fail(*given):
         await write(*given)
@@ -1049,6 +1090,7 @@ def test_interrupted_exchange_of_unique_values_hides_no_record(save, users, monk
     assert sum(users.count(email=email) for email in "ab") == 2
 
 
+@pytest.mark.long
 def test_entries_of_an_inner_collection_do_not_hide_a_record_from_the_outer_one(db, save):
     inner = db.collection("users/vip/", User, indexes=[Index("email")])
     inner.build_indexes()
@@ -1063,6 +1105,7 @@ def test_entries_of_an_inner_collection_do_not_hide_a_record_from_the_outer_one(
     assert (owners(inner, "a"), owners(outer, "a")) == ("a", "vip/a")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("moment", ["_put_key", "_send"])
 def test_index_that_is_registered_during_the_import_stays_built(aegis, db, users, tmp_path, monkeypatch, moment):
     for item in db.scan(prefix=INDEX_ROOT):
@@ -1075,6 +1118,7 @@ def test_index_that_is_registered_during_the_import_stays_built(aegis, db, users
     assert owners(users, "ae") == "ae"
 
 
+@pytest.mark.long
 def test_index_whose_first_build_is_unfinished_keeps_its_progress(aegis, db, tmp_path):
     users = db.collection("users/", User, indexes=[Index("email", unique=True)])
     db.put("users/bad", '{"email": 1}')
@@ -1111,6 +1155,7 @@ def test_copied_index_is_built_but_not_registered(aegis, db, users, exported, tm
     assert (states(db), owners(users, "ae")) == ({SEALED}, "ae")
 
 
+@pytest.mark.long
 @with_and_without_shards
 @pytest.mark.parametrize("moment", ["put", "mark_ready"])
 def test_copy_leaves_an_index_alone_that_the_target_has_registered(
@@ -1128,6 +1173,7 @@ def test_copy_leaves_an_index_alone_that_the_target_has_registered(
     assert sum(users.count(email=email) for email in [*"abcd", "new"]) == 5
 
 
+@pytest.mark.long
 def test_copy_of_a_marked_index_stays_unbuilt_if_its_entries_cannot_be_checked(aegis, db, tmp_path):
     rows = db.collection("rows/", User, codec=MSGPACK, indexes=[Index("email")])
     rows.build_indexes()
@@ -1142,6 +1188,7 @@ def test_copy_of_a_marked_index_stays_unbuilt_if_its_entries_cannot_be_checked(a
         owners(rows)
 
 
+@pytest.mark.long
 @with_and_without_shards
 def test_record_from_kv_put_is_found_and_keeps_its_unique_value(aegis, users):
     assert aegis("kv", "put", "users/e", '{"email": "e"}').code == exit_codes.OK
@@ -1166,6 +1213,7 @@ def interrupt_and_resume(aegis, db, tmp_path):
     return ran.err
 
 
+@pytest.mark.long
 def test_resumed_copy_says_that_its_indexes_need_a_build(aegis, db, users, tmp_path):
     assert "call build_indexes()" in interrupt_and_resume(aegis, db, tmp_path)
 

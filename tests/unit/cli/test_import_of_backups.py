@@ -18,6 +18,7 @@ from aegis_replication._server.offline.backup_contents import BackupKeys
 from aegis_replication._tools.harness.processes import free_ports
 from aegis_replication.cli import exit_codes
 from aegis_replication.storage.backup_file import BackupReader
+from tests.support import variants
 from tests.support.instance_lab import Account, Notes
 from tests.support.stored_shards import KEYS
 
@@ -39,6 +40,7 @@ def backup(served, tmp_path):
     return str(tmp_path / "b.backup")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("served", [None, 2, RANGES], indirect=True)
 def test_import_restores_a_prefix_and_leaves_other_keys_alone(aegis, served, backup):
     before, equal = contents(served), served.get("u/3")
@@ -53,6 +55,7 @@ def test_import_restores_a_prefix_and_leaves_other_keys_alone(aegis, served, bac
     assert "imported 0 keys" in aegis("import", backup, "--prefix", "u/").err
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_racing", [False, True])
 def test_only_missing_keeps_existing_values(aegis, served, backup, monkeypatch, is_racing):
     with monkeypatch.context() as patch:
@@ -63,6 +66,7 @@ def test_only_missing_keeps_existing_values(aegis, served, backup, monkeypatch, 
     assert [served.get(key).value for key in ("u/1", "u/2", "v/1")] == [b"old", b"new", b"old"]
 
 
+@pytest.mark.long
 def test_damaged_backup_or_a_bad_option_writes_nothing(aegis, served, backup):
     before = contents(served)
 
@@ -75,6 +79,7 @@ def test_damaged_backup_or_a_bad_option_writes_nothing(aegis, served, backup):
     assert contents(served) == before
 
 
+@variants.quick("shards-2-keys0")
 @pytest.mark.parametrize(("name", "keys"), [("shards-2", KEYS), ("objects-3", {b"order/1": b"paid"})])
 def test_golden_backups_are_imported_from_standard_input(aegis, served, monkeypatch, name, keys):
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO((GOLDEN / f"{name}.backup").read_bytes())))
@@ -83,6 +88,7 @@ def test_golden_backups_are_imported_from_standard_input(aegis, served, monkeypa
     assert contents(served) == keys
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("store", ["memory", "disk"])
 def test_expiry_is_kept_and_what_is_left_out_is_reported(aegis, served, tmp_path, monkeypatch, store):
     with sync.open(tmp_path / "data", store=store, machines=[Account], timeout=60) as db:
@@ -115,6 +121,7 @@ def test_backup_of_a_single_state_machine_is_refused(aegis, served, tmp_path):
     assert "left out 1 instance; `aegis restore`" in ran.err
 
 
+@pytest.mark.long
 def test_reading_a_backup_holds_only_a_few_pieces_in_memory(served, tmp_path):
     for number in range(100):
         served.put(str(number), bytes(100_000))
@@ -129,6 +136,7 @@ def test_reading_a_backup_holds_only_a_few_pieces_in_memory(served, tmp_path):
     assert (count, peak_bytes < 4_000_000) == (100, True)
 
 
+@pytest.mark.long
 def test_import_needs_only_the_write_role_on_the_prefix(aegis, served, backup, monkeypatch):
     root = aegis("auth", "user", "add", "root", "--role", "admin").out.strip()
     monkeypatch.setenv("AEGIS_TOKEN", root)
@@ -141,6 +149,7 @@ def test_import_needs_only_the_write_role_on_the_prefix(aegis, served, backup, m
     assert aegis("snapshot", "take").code == exit_codes.NOT_ALLOWED
 
 
+@pytest.mark.long
 def test_json_values_are_stored_as_written(aegis, served, tmp_path):
     (tmp_path / "a.jsonl").write_text('{"key": "a", "value": {"x": 1.10, "y": "é"}}\n{"key": "b", "value": 5}\n')
 
@@ -148,6 +157,7 @@ def test_json_values_are_stored_as_written(aegis, served, tmp_path):
     assert contents(served) == {b"a": '{"x": 1.10, "y": "é"}'.encode()}
 
 
+@variants.quick("2")
 @pytest.mark.parametrize("served", [None, 2], indirect=True)
 def test_kv_shows_ttls_and_counts(aegis, served):
     served.put("a/1", "v", ttl=3_600)
@@ -160,6 +170,7 @@ def test_kv_shows_ttls_and_counts(aegis, served):
     assert (aegis("kv", "count").out, aegis("kv", "count", "a/").out) == ("2\n", "1\n")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shards", [None, 2])
 def test_export_counts_what_it_leaves_out(aegis, shards):
     address = f"127.0.0.1:{free_ports(1)[0]}"
@@ -209,6 +220,7 @@ def test_class_can_be_removed_after_every_node_has_taken_a_snapshot(aegis, tmp_p
         assert not any(group["repair"] for each in nodes[0].status() for group in each.report["groups"].values())
 
 
+@pytest.mark.long
 def test_snapshot_that_times_out_names_the_lagging_node(aegis, served, monkeypatch):
     served.put("k", "v")
     (leader,) = served.status()

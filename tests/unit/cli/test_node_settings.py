@@ -10,6 +10,7 @@ from aegis_replication.cli import exit_codes
 from aegis_replication.config.loading import load_config
 from aegis_replication.config.paths import path_warnings
 from aegis_replication.config.remembered import load_node_config
+from tests.support import variants
 
 pytestmark = pytest.mark.usefixtures("small_segments")
 
@@ -23,6 +24,7 @@ def file(tmp_path, monkeypatch) -> Path:
     return Path("etc/n1.toml")
 
 
+@variants.quick('tls_cert = "certs/n1.crt"-n1.crt')
 @pytest.mark.parametrize(
     ("setting", "said"),
     [
@@ -88,6 +90,7 @@ def test_omitted_cluster_and_node_names_come_from_the_data_directory(file):
     assert (omitted.cluster.name, omitted.node_id, given.cluster.name) == ("orders", "n2", "aegis")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("served", [None, 2], indirect=True)
 async def test_joining_node_takes_the_name_of_the_cluster(served, file):
     flags = {"cluster.node_id": "n2", "cluster.join": os.environ["AEGIS_ENDPOINTS"]}

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from aegis_replication import sync
+from tests.support import variants
 
 
 def add_dead_letter(db: sync.Client, id: str, value: bytes = b"v", error: str = "refused", **options: Any) -> None:
@@ -21,6 +22,7 @@ def dead_ids(aegis: Any, *words: str) -> list[str]:
     return sorted(row["id"] for row in aegis("queue", "dead", "mail", "-o", "json", *words).json)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("served", [None, 4], indirect=True)
 def test_list_counts_the_waiting_claimed_and_dead_jobs_of_each_queue(aegis: Any, served: sync.Client) -> None:
     assert aegis("queue", "list", "-o", "json").json == []
@@ -42,6 +44,7 @@ def test_list_counts_the_waiting_claimed_and_dead_jobs_of_each_queue(aegis: Any,
     assert table.splitlines()[1].split()[:4] == ["mail", "3", "2", "1"]
 
 
+@pytest.mark.long
 def test_dead_escapes_and_shortens_in_a_table_but_not_in_json(aegis: Any, served: sync.Client) -> None:
     error = "\x1b[2J\n[bold]" + "x" * 200
     add_dead_letter(served, "a\x1b", b"\xff\x1b", error, codec=SimpleNamespace(encode=bytes, decode=bytes))
@@ -60,6 +63,7 @@ def test_dead_shows_a_string_that_is_valid_base64_as_stored(aegis: Any, served: 
     assert aegis("queue", "dead", "mail", "-o", "json").json[0]["value"] == '"mail"'
 
 
+@pytest.mark.long
 def test_retry_requeues_one_dead_letter_or_all(aegis: Any, served: sync.Client) -> None:
     for id in "abc":
         add_dead_letter(served, id)
@@ -73,6 +77,7 @@ def test_retry_requeues_one_dead_letter_or_all(aegis: Any, served: sync.Client) 
     assert served.queue("mail", bytes).stats().waiting == 2
 
 
+@pytest.mark.long
 def test_purge_deletes_only_dead_letters_and_only_after_confirmation(
     aegis: Any, served: sync.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -91,6 +96,7 @@ def test_purge_deletes_only_dead_letters_and_only_after_confirmation(
     assert (stats.waiting, stats.dead) == (1, 0)
 
 
+@variants.quick("words0")
 @pytest.mark.parametrize("words", [("retry",), ("purge", "--yes")])
 def test_unknown_or_empty_id_changes_nothing(aegis: Any, served: sync.Client, words: tuple[str, ...]) -> None:
     add_dead_letter(served, "ab")
@@ -101,6 +107,7 @@ def test_unknown_or_empty_id_changes_nothing(aegis: Any, served: sync.Client, wo
     assert "has no dead letter 'a'" in unknown.err
 
 
+@pytest.mark.long
 def test_root_selects_the_queues_under_another_prefix(aegis: Any, served: sync.Client) -> None:
     root = ("--root", "shop/queues")
     for id in "ab":
@@ -112,6 +119,7 @@ def test_root_selects_the_queues_under_another_prefix(aegis: Any, served: sync.C
     assert [(row["waiting"], row["dead"]) for row in aegis("queue", "-o", "json", *root).json] == [(1, 0)]
 
 
+@pytest.mark.long
 def test_read_role_inspects_queues_but_cannot_change_them(
     aegis: Any, served: sync.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -175,6 +183,7 @@ def test_list_marks_lower_bounds_and_counts_all_with_exact(
     assert ("add --exact" in bounded.err, exact.err) == (True, "")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("root", ["queues", "shop/work"])
 def test_import_writes_the_hint_of_each_job_and_no_id_without_a_job(
     aegis: Any, served: sync.Client, tmp_path: Any, root: str

@@ -64,6 +64,7 @@ def files_in(directory):
     return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
 
 
+@pytest.mark.long
 def test_shards_are_recovered_while_the_catalog_has_its_majority(aegis, tmp_path):
     run(store(tmp_path, nodes=5, shards=5))
 
@@ -74,6 +75,7 @@ def test_shards_are_recovered_while_the_catalog_has_its_majority(aegis, tmp_path
     assert run(read_and_write(tmp_path, "n1", "n2", "n3")) == KEYS
 
 
+@pytest.mark.long
 def test_mix_of_converted_and_unconverted_survivors_names_the_newer_one(aegis, tmp_path):
     async def enable_without_n3():
         async with LocalCluster(3, directory=tmp_path, seed=1) as cluster:
@@ -93,6 +95,7 @@ def test_mix_of_converted_and_unconverted_survivors_names_the_newer_one(aegis, t
     assert run(read_and_write(tmp_path, "n1")) == KEYS
 
 
+@pytest.mark.long
 def test_each_shard_is_recovered_from_its_own_best_survivor(aegis, tmp_path):
     async def write_past_the_deaf():
         sharding = Sharding(shard_count=2, replication_factor=4)
@@ -110,6 +113,7 @@ def test_each_shard_is_recovered_from_its_own_best_survivor(aegis, tmp_path):
     assert run(read_and_write(tmp_path, "n1", "n3")) == KEYS
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lagging", ["shard", "catalog"])
 def test_recovery_from_a_half_finished_split_keeps_all_keys(aegis, tmp_path, lagging):
     async def split():
@@ -129,6 +133,7 @@ def test_recovery_from_a_half_finished_split_keeps_all_keys(aegis, tmp_path, lag
     assert run(read_and_write(tmp_path, "n3")) == KEYS
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("knows_split", [False, True])
 def test_survivor_keeps_split_keys_whose_new_shard_was_not_yet_saved(aegis, tmp_path, knows_split):
     def save_little_on_n3(work, request, begin=SnapshotWork.begin):
@@ -153,6 +158,7 @@ def test_survivor_keeps_split_keys_whose_new_shard_was_not_yet_saved(aegis, tmp_
     assert sum(row["keys"] for row in ran.json["groups"]) == len(KEYS)
 
 
+@pytest.mark.long
 def test_survivors_keep_their_objects(aegis, tmp_path):
     async def count_one(*names, **options):
         async with started(tmp_path, *names, **options) as db:
@@ -196,6 +202,7 @@ def test_recovery_that_is_needless_or_mistaken_changes_nothing(aegis, tmp_path):
     assert files_in(tmp_path) == before
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("cluster", "is_sharded", "error", "text"),
     [
@@ -213,6 +220,7 @@ def test_directory_that_is_no_survivor_is_refused(tmp_path, cluster, is_sharded,
         recovering_shards.plan_recovery(["n1", "n2"])
 
 
+@pytest.mark.long
 def test_recovery_is_refused_if_the_cluster_never_created_its_shards(aegis, tmp_path):
     async def start_without_an_election():
         async with started(tmp_path, "n1", "n2", shards=1):
@@ -224,6 +232,7 @@ def test_recovery_is_refused_if_the_cluster_never_created_its_shards(aegis, tmp_
     assert "none of these nodes has a record of any shard" in recover(aegis, "n1").err
 
 
+@pytest.mark.long
 def test_node_does_not_start_after_an_interrupted_recovery(aegis, tmp_path):
     run(store(tmp_path, nodes=2, shards=1, factor=2))
     with patch.object(recovering_shards, "save_snapshot", side_effect=DiskFailed("the power is gone")):
@@ -233,6 +242,7 @@ def test_node_does_not_start_after_an_interrupted_recovery(aegis, tmp_path):
         run(read_and_write(tmp_path, "n1", "n2"))
 
 
+@pytest.mark.long
 def test_lone_survivor_settles_transactions_takes_new_nodes_and_refuses_old_ones(aegis, tmp_path, monkeypatch):
     async def leave_locks():
         async with LocalCluster(3, shards=2, directory=tmp_path, seed=1) as cluster:

@@ -8,6 +8,7 @@ import sys
 import pytest
 
 from aegis_replication.cli.output import shell_quote
+from tests.support import variants
 
 SCRIPT = """
 import sys
@@ -18,6 +19,7 @@ with reporting_result("the write is done"):
 """
 
 
+@variants.quick("gone-table")
 @pytest.mark.parametrize("output", ["table", "json"])
 @pytest.mark.parametrize("reader", ["gone", pytest.param("full", marks=pytest.mark.linux)])
 def test_failure_to_print_the_report_does_not_fail_the_command(output: str, reader: str) -> None:

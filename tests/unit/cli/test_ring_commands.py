@@ -5,6 +5,7 @@ import pytest
 from aegis_replication.cli import exit_codes
 from aegis_replication.cli.ring import render_bar
 from aegis_replication.hash import ALGORITHMS, HashRing
+from tests.support import variants
 
 
 def test_plan_draws_a_bar_for_each_nodes_share(aegis):
@@ -33,6 +34,7 @@ def test_plan_as_json_reports_shares_and_movement(aegis, algorithm):
     assert ran.json["node_count"] == 4
 
 
+@pytest.mark.long
 def test_diff_and_plan_agree(aegis):
     one = aegis("ring", "diff", "--before", "n1,n2,n3", "--after", "n1,n2,n3,n4", "--replicas", "2", "-o", "json")
     other = aegis("ring", "plan", "n1", "n2", "n3", "--add", "n4", "--replicas", "2", "-o", "json")
@@ -40,6 +42,7 @@ def test_diff_and_plan_agree(aegis):
     assert one.json["movement"] == other.json["movement"]
 
 
+@variants.quick("bounded_load")
 @pytest.mark.parametrize("algorithm", ["anchor", "bounded_load", "jump"])
 def test_diff_reports_minimal_movement_for_order_dependent_algorithms(aegis, algorithm):
     ran = aegis("ring", "diff", "--before", "4", "--after", "5", "--algorithm", algorithm, "-o", "json")
@@ -70,6 +73,9 @@ def test_plan_parses_node_weights_and_labels(aegis):
     assert ran.json["shares"][1]["expected_fraction"] == pytest.approx(0.75)
 
 
+@variants.quick(
+    "words0-no nodes", "words2-n7", "words4-not a number", "words5-name=value", "words9-no keys", "words10-newest"
+)
 @pytest.mark.parametrize(
     ("words", "said"),
     [
@@ -95,6 +101,7 @@ def test_invalid_arguments_give_a_one_line_error(aegis, words, said):
     assert "bug" not in ran.err
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("command", ["plan", "diff", "lookup"])
 def test_help_shows_examples(aegis, command):
     ran = aegis("ring", command, "--help")
@@ -109,6 +116,7 @@ def test_bar_marks_the_expected_share():
     assert render_bar(0.0, 0.0, width=8) == "|"
 
 
+@pytest.mark.long
 def test_node_lists_tolerate_case_spacing_and_separator_variants(aegis):
     def shares(*words: str) -> list[tuple[str, float]]:
         ran = aegis("ring", "plan", *words, "-o", "json")

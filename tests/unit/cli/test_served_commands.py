@@ -10,6 +10,7 @@ import pytest
 from aegis_replication import Client
 from aegis_replication.cli import crdt, exit_codes
 from aegis_replication.errors import OutcomeUnknown, WrongObjectType
+from tests.support import variants
 
 CONTROLS = "\x1b\x7f\x9b\u202e\r\U000e0001"
 TEXT = f"é{CONTROLS}\n\tz"
@@ -43,6 +44,7 @@ def test_control_characters_are_escaped_for_terminals_but_not_pipes(aegis, serve
     assert "\x9b" in aegis("export").out
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("served", [None, 2], indirect=True)
 def test_del_removes_a_prefix_but_never_the_empty_one(aegis, served):
     for key in ("a/1", "a/2", "a/3", "ab"):
@@ -57,6 +59,7 @@ def test_del_removes_a_prefix_but_never_the_empty_one(aegis, served):
     assert served.count() == 1
 
 
+@pytest.mark.long
 def test_version_option_after_a_command_is_a_usage_error(aegis, served):
     for command in ("kv cas k new", "kv del k", "export", "lock job true"):
         ran = aegis(*command.split(), "--version", "3")
@@ -66,6 +69,7 @@ def test_version_option_after_a_command_is_a_usage_error(aegis, served):
     assert aegis("kv", "get", "--", "--version").code == exit_codes.NOT_FOUND
 
 
+@pytest.mark.long
 def test_incr_reports_a_key_that_is_not_text(aegis, served):
     assert aegis("kv", "incr", "\udcff", "-o", "json").json == {"key_base64": "/w==", "value": 1}
 
@@ -74,6 +78,7 @@ def test_user_add_labels_the_token_id(aegis, served):
     assert "(token id " in aegis("auth", "user", "add", "root", "--role", "admin").err
 
 
+@pytest.mark.long
 def test_null_in_place_of_a_number_gets_a_warning(aegis, served):
     assert aegis("kv", "put", "null", "null", "--ttl", "60") == (exit_codes.OK, "", "")
     assert "--ttl is null" in aegis("kv", "put", "k", "v", "--ttl", "null").err
@@ -113,6 +118,7 @@ async def test_update_at_a_lagging_node_asks_the_others_for_the_type(error, lear
     assert await crdt._resolve_type(db, "v", crdt.ObjectOptions(consistency="all"), "PNCounter") == kind
 
 
+@variants.quick("flags1")
 @pytest.mark.parametrize("flags", [(), ("--dry-run",)])
 def test_import_refuses_an_expiry_beyond_the_longest_ttl(aegis, served, tmp_path, flags):
     (file := tmp_path / "far.csv").write_text("key,value,expires_ms\nk,v,99999999999999\n")

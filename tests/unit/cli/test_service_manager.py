@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from aegis_replication.cli.service_manager import ServiceManager
+from tests.support import variants
 from tests.support.virtual_time import run
 
 
@@ -55,6 +56,7 @@ def messages_by_phase(listener: socket.socket, checks: dict[str, str], is_catchi
     return run(story())
 
 
+@variants.quick("loading")
 @pytest.mark.parametrize("check", ["loading", "applied"])
 def test_start_lasts_as_long_as_the_node_loads_or_catches_up(listener, check):
     assert messages_by_phase(listener, {check: "busy"}, True) == [
@@ -68,6 +70,7 @@ def test_start_ends_as_soon_as_a_replica_is_stalled(listener):
     assert messages_by_phase(listener, {"progress": "no room"}, True)[0] == ["STATUS=not ready: no room\nREADY=1\n"]
 
 
+@variants.quick("member")
 @pytest.mark.parametrize("check", ["leader", "member", "applied"])
 def test_start_ends_if_the_node_waits_in_vain(listener, check):
     assert messages_by_phase(listener, {check: "two\nlines"}, False) == [

@@ -6,8 +6,10 @@ import pytest
 
 from aegis_replication import sync
 from aegis_replication.cli import exit_codes
+from tests.support import variants
 
 
+@variants.quick("2")
 @pytest.mark.usefixtures("small_segments")
 @pytest.mark.parametrize("served", [None, 2], indirect=True)
 def test_settings_apply_to_open_connections_and_survive_a_restore(aegis, served, tmp_path):

@@ -5,6 +5,7 @@ import pytest
 from aegis_replication import Sharding
 from aegis_replication.cli import exit_codes
 from aegis_replication.cluster import EnableShards
+from tests.support import variants
 
 
 def test_command_warns_and_changes_nothing_without_confirmation(aegis, served):
@@ -19,6 +20,7 @@ def test_command_warns_and_changes_nothing_without_confirmation(aegis, served):
     assert "aegis shard enable" in aegis("shard", "map").err
 
 
+@pytest.mark.long
 def test_command_shards_the_cluster_and_can_be_repeated(aegis, served):
     served.put("order/1", "paid")
 
@@ -31,6 +33,7 @@ def test_command_shards_the_cluster_and_can_be_repeated(aegis, served):
     assert "began with 2 hash shards" in other.err
 
 
+@pytest.mark.long
 def test_repeated_command_says_that_it_keeps_the_replication_factor(aegis, served):
     first, same, other = (aegis("shard", "enable", "1", "--yes", "--replication-factor", factor) for factor in "115")
 
@@ -38,6 +41,7 @@ def test_repeated_command_says_that_it_keeps_the_replication_factor(aegis, serve
     assert "the replication factor stays 1: change it with `aegis shard policy`" in other.err
 
 
+@pytest.mark.long
 def test_blocking_client_enables_shards(served):
     served.put("order/1", "paid")
 
@@ -46,6 +50,7 @@ def test_blocking_client_enables_shards(served):
     assert (overview.sharding.strategy, served.shard_of("order/1"), served.count()) == ("range", 2, 1)
 
 
+@variants.quick("hash")
 @pytest.mark.parametrize("strategy", ["hash", "range"])
 def test_command_defaults_to_an_automatic_number_of_shards(aegis, served, strategy):
     ran = aegis("shard", "enable", "--strategy", strategy, "--yes", "-o", "json")
@@ -54,6 +59,7 @@ def test_command_defaults_to_an_automatic_number_of_shards(aegis, served, strate
     assert len(ran.json["shards"]) == 1
 
 
+@pytest.mark.long
 def test_policy_command_opts_in_to_an_automatic_number_of_shards(aegis, served):
     served.manage(EnableShards(Sharding(shard_count=1, adaptive=False)))
 

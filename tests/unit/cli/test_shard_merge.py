@@ -8,6 +8,7 @@ from aegis_replication.cli import exit_codes
 RANGES = pytest.mark.parametrize("served", [Sharding("range", replication_factor=1)], indirect=True)
 
 
+@pytest.mark.long
 @RANGES
 def test_dry_run_names_the_receiver_and_other_shards_are_refused(aegis, served):
     aegis("shard", "split", "2", "--at", "m")
@@ -31,6 +32,7 @@ def test_cluster_keeps_its_minimum_number_of_shards(aegis, served):
     assert "keeps at least 2 shards; to allow fewer, run `aegis shard policy --auto on`" in ran.err
 
 
+@pytest.mark.long
 @RANGES
 def test_merge_keeps_all_keys_and_can_be_repeated(aegis, served):
     served.batch().put("apple", "1").put("pear", "2").commit()
@@ -44,6 +46,7 @@ def test_merge_keeps_all_keys_and_can_be_repeated(aegis, served):
     assert (served.shard_of("pear"), served.count()) == (2, 2)
 
 
+@pytest.mark.long
 @RANGES
 def test_repeating_a_merge_with_another_receiver_is_refused(aegis, served):
     aegis("shard", "split", "2", "--at", "g")

@@ -31,6 +31,7 @@ def test_turning_auto_off_prints_the_minimum_that_applies_again(aegis, served):
     assert "splitting to reach the minimum of 2" in ran.err
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("served", [Sharding(shard_count=16, replication_factor=1, split_bytes=4096)], indirect=True)
 def test_policy_prints_the_split_size_that_auto_has_raised(aegis, served):
     before, after = policy(aegis), policy(aegis, "--auto", "on")
@@ -39,6 +40,7 @@ def test_policy_prints_the_split_size_that_auto_has_raised(aegis, served):
     assert (after["split_bytes"], after["current_split_bytes"]) == (4096, 8192)
 
 
+@pytest.mark.long
 def test_policy_says_which_settings_the_cluster_cannot_apply_yet(aegis):
     (address,) = addresses(1)
     with sync.open(listen=address, shards="auto", format_highest=5, timeout=60) as db:
@@ -60,6 +62,7 @@ def test_config_show_prints_one_shard_for_range_sharding(aegis, tmp_path, monkey
     assert ran.err == ""
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("shards", "reason"), [(2, "already belongs to a sharded cluster"), (None, "belongs to a cluster without shards")]
 )
@@ -73,6 +76,7 @@ def test_config_show_says_that_an_existing_cluster_keeps_its_shard_settings(
     assert f"aegis-data {reason}, so replication_factor and [sharding] have no effect" in aegis("config", "show").err
 
 
+@pytest.mark.long
 def test_config_show_says_that_a_joining_node_takes_the_shard_settings_of_its_cluster(aegis, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "aegis.toml").write_text(f"[cluster]\nnode_id = 'n4'\njoin = ['{NOBODY}']")

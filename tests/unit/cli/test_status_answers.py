@@ -6,6 +6,7 @@ from aegis_replication._server.observability.diagnosis import diagnose
 from aegis_replication.cli import status
 from aegis_replication.cli.target import Target
 from aegis_replication.errors import Unavailable
+from tests.support import variants
 
 VOTERS = ["n1", "n2", "n3"]
 ADDRESSES = {"n1": "h:1", "n2": "h:2", "n3": "h:3"}
@@ -64,6 +65,7 @@ def test_status_discovers_all_nodes_from_one_address(aegis, nodes):
     ]
 
 
+@pytest.mark.long
 def test_status_shows_each_store_and_warns_if_they_differ(aegis, nodes):
     answer_all(nodes)
     del nodes["h:3"]
@@ -158,6 +160,7 @@ def test_voter_that_considers_itself_removed_is_reported(aegis, nodes):
     assert ran.json["nodes"][2]["role"] == "removed"
 
 
+@pytest.mark.long
 def test_status_names_the_node_that_blocks_a_format_upgrade(aegis, nodes):
     nodes["h:1"] = answer("n1", "leader", format_highest=2)
     nodes["h:2"], nodes["h:3"] = answer("n2", "follower"), answer("n3", "follower", format_highest=2)
@@ -286,6 +289,7 @@ def commands_advised(*endpoints: str) -> set[str]:
     return {remedy.command for problem in found.problems for remedy in problem.remedies}
 
 
+@variants.quick("reached2-n1 leads, but too few of its followers can be reached from here")
 @pytest.mark.parametrize(
     ("reached", "said"),
     [
@@ -347,6 +351,7 @@ def test_unreachable_leaders_of_shards_are_told_from_missing_ones(aegis, nodes):
     assert "the catalog has no leader" not in ran.err
 
 
+@pytest.mark.long
 def test_early_warnings_are_shown_without_making_the_cluster_unhealthy(aegis, nodes):
     answer_all(nodes)
     nodes["h:2"]["warnings"] = ["its certificate expires"]

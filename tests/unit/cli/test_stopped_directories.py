@@ -8,6 +8,7 @@ import pytest
 
 from aegis_replication._server.local import LocalCluster
 from aegis_replication.cli import exit_codes
+from tests.support import variants
 from tests.support.copies import compare_replicas
 
 pytestmark = pytest.mark.usefixtures("small_segments")
@@ -52,6 +53,7 @@ def directory(written: Path, tmp_path: Path) -> Path:
     return target
 
 
+@pytest.mark.long
 def test_wal_verify_accepts_an_intact_log(aegis, directory):
     ran = aegis("wal", "verify", str(directory), "-o", "json")
 
@@ -60,6 +62,7 @@ def test_wal_verify_accepts_an_intact_log(aegis, directory):
     assert ran.json["records"] > 3
 
 
+@pytest.mark.long
 def test_wal_dump_prints_records_in_order_and_supports_paging(aegis, directory):
     all_records = [json.loads(line) for line in aegis("wal", "dump", str(directory), "-o", "jsonl").out.splitlines()]
 
@@ -70,6 +73,7 @@ def test_wal_dump_prints_records_in_order_and_supports_paging(aegis, directory):
     assert "commands" in aegis("wal", "dump", str(directory)).out
 
 
+@pytest.mark.long
 def test_wal_verify_reports_damage_and_exits_with_code_1(aegis, directory):
     segment = next(path for path in (directory / "log").iterdir() if MARKER in path.read_bytes())
     segment.write_bytes(segment.read_bytes().replace(MARKER, MARKER.upper()))
@@ -96,6 +100,7 @@ def test_snapshot_dump_prints_keys_in_the_import_format(aegis, directory):
     assert "key/00" in aegis("snapshot", "dump", str(directory)).out
 
 
+@pytest.mark.long
 def test_damaged_snapshot_gives_a_one_line_error(aegis, directory):
     (listed,) = aegis("snapshot", "list", str(directory), "-o", "json").json
     file = Path(listed["path"])
@@ -110,6 +115,7 @@ def test_damaged_snapshot_gives_a_one_line_error(aegis, directory):
     assert ran.err.count("\n") == 1
 
 
+@variants.quick("words3")
 @pytest.mark.parametrize("words", [("wal", "dump"), ("wal", "verify"), ("snapshot", "list"), ("snapshot", "dump")])
 def test_path_that_is_not_a_data_directory_gives_a_one_line_error(aegis, tmp_path, words):
     ran = aegis(*words, str(tmp_path))

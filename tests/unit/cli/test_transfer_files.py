@@ -12,6 +12,7 @@ from aegis_replication.cli import exit_codes
 from aegis_replication.cli.target import Target
 from aegis_replication.cli.transfer import BadLine, read_lines
 from aegis_replication.errors import LimitExceeded
+from tests.support import variants
 
 
 def lines_of(text: bytes, form: str, from_line: int = 1, **options) -> list[tuple[int, bytes, bytes]]:
@@ -85,6 +86,12 @@ def test_reading_can_resume_from_a_line_number():
     assert lines_of(b'{"key":"a","value":"1"}\n{"key":"b","value":"2"}\n', "jsonl", 2) == [(2, b"b", b"2")]
 
 
+@variants.quick(
+    'jsonl-{"key":"a","value_base64":"*"}-data:1: value_base64 is not base64',
+    'jsonl-{"key":"\\ud83d\\ude00\\uDC00","value":""}-data:1: \\\\\\\\uDC00 is half of a surrogate pair',
+    "csv--data: empty",
+    "csv-key,value\\na,1\\nb\\n-data:3: found 1 field, but the first line has 2",
+)
 @pytest.mark.parametrize(
     ("form", "text", "said"),
     [
@@ -243,6 +250,15 @@ def test_skipped_lines_and_ignored_columns_are_reported():
     ]
 
 
+@variants.quick(
+    "csv-key,value\\na,1\\n,2\\n-data:3: the value '2' has no key",
+    "csv-Key,KEY,value\\n-data:1: 'Key' and 'KEY' both name the key",
+    "csv-a,1\\nkey,value\\n-data:1: found data above the header in line 2",
+    'csv-key,value\\na,1\\nb,"2\\nc,3\\n-data:3: not CSV',
+    'jsonl-[{"key":"a"},\\n-data:1: not JSON .*is it a JSON array',
+    'jsonl-{"key":"a","value":null}-data:1: value is missing or null',
+    'csv-{"key":"a","value":"1"}-data:1: not CSV: if this is JSON Lines, use --as jsonl',
+)
 @pytest.mark.parametrize(
     ("form", "text", "said"),
     [
@@ -282,6 +298,7 @@ def test_error_before_the_first_key_does_not_suggest_resuming(aegis, keys, tmp_p
     assert "--from-line" not in ran.err
 
 
+@pytest.mark.long
 def test_unreadable_file_is_reported_before_format_detection(aegis, tmp_path):
     assert "No such file or directory" in aegis("import", str(tmp_path / "people")).err
     assert "Is a directory" in aegis("import", str(tmp_path)).err
@@ -294,6 +311,7 @@ def test_compressed_file_is_rejected_with_the_name_of_its_compression(aegis, tmp
     assert "not CSV, but compressed with gzip: decompress it first" in aegis("import", str(file)).err
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("bad", "said"), [(",4", ":5: the value '4' has no key"), ("d," + "x" * 101, ": line 5: the value has 101")]
 )
@@ -314,6 +332,7 @@ def test_import_writes_all_lines_before_a_bad_one_and_can_resume(aegis, keys, tm
     assert keys == {b"a": b"1", b"b": b"2", b"d": b"4", b"e": b"5"}
 
 
+@pytest.mark.long
 def test_last_line_wins_for_duplicate_keys_despite_concurrent_writes(aegis, keys, monkeypatch, tmp_path):
     async def put(key: bytes, value: bytes, ttl=None) -> None:
         for _ in range(int(value)):
@@ -328,6 +347,7 @@ def test_last_line_wins_for_duplicate_keys_despite_concurrent_writes(aegis, keys
     assert keys == {b"a": b"0", b"b": b"8"}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
 def test_export_round_trips_through_windows_encodings(aegis, keys, tmp_path, encoding):
     file = tmp_path / "all.jsonl"

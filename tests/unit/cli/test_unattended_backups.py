@@ -30,6 +30,7 @@ from aegis_replication.cli.main import main
 from aegis_replication.cli.target import Target
 from aegis_replication.storage.backup_file import BackupReader, BackupWriter
 from aegis_replication.storage.files import RealFiles
+from tests.support import variants
 from tests.support.free_ports import NOBODY
 from tests.support.waiting import HUNG_SECONDS, until
 
@@ -90,6 +91,7 @@ def numbers():
 # --- pipes ---
 
 
+@variants.quick("2")
 @pytest.mark.parametrize("served", [None, 2], indirect=True)
 def test_piped_backup_is_verified_and_restored(served, piped, capfdbinary, reports):
     served.put("k", "v")
@@ -105,6 +107,7 @@ def test_piped_backup_is_verified_and_restored(served, piped, capfdbinary, repor
         assert db.get("k").value == b"v"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("words", [RESTORE, INSPECT])
 def test_bad_input_is_refused_with_its_cause(aegis, served, piped, words):
     served.put("k", "a value")
@@ -136,6 +139,7 @@ def test_stream_that_is_no_backup_is_not_read_to_its_end():
     assert list(chunks) == [b"unread"]
 
 
+@variants.quick("words0", "words2")
 @pytest.mark.parametrize("words", [("backup", "-", "--endpoints", NOBODY), RESTORE, INSPECT])
 def test_terminal_is_refused(aegis, monkeypatch, words):
     primary, secondary = os.openpty()
@@ -147,6 +151,7 @@ def test_terminal_is_refused(aegis, monkeypatch, words):
     assert "is a terminal" in ran.err
 
 
+@variants.quick("words0", "words2")
 @pytest.mark.parametrize("words", [("backup", "-"), RESTORE, INSPECT, ("import", "-")])
 def test_unusable_tmpdir_is_not_replaced_by_another_directory(served, piped, monkeypatch, words):
     served.backup("b")
@@ -158,6 +163,7 @@ def test_unusable_tmpdir_is_not_replaced_by_another_directory(served, piped, mon
     assert "TMPDIR" in ran.err or "unmounted" in ran.err
 
 
+@pytest.mark.long
 def test_failure_midway_writes_nothing_and_is_not_reported(aegis, served, monkeypatch, reports):
     def fail(*_):
         raise OSError(errno.EIO, "Input/output error")
@@ -191,6 +197,7 @@ def test_interrupted_stream_fails_and_is_not_reported(served, piped, reports, en
     assert piped(data, *INSPECT).code == exit_codes.ERROR
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("words", [("backup", "-"), ("backup", "b"), (*ROTATE, "1")], ids=" ".join)
 @pytest.mark.parametrize("served", [None, 2], indirect=True)
 @needs_unnamed_files
@@ -202,6 +209,7 @@ def test_unfinished_backup_has_no_name_that_a_kill_could_leave(served, monkeypat
     assert seen == [[]]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("words", [RESTORE, INSPECT, ("import", "-")], ids=" ".join)
 def test_spooled_input_has_no_name_that_a_kill_could_leave(served, piped, monkeypatch, words):
     served.put("k", "v")
@@ -229,6 +237,7 @@ def test_hangup_removes_a_draft_that_needs_a_name(command):
 # --- directories ---
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("served", [None, 2], indirect=True)
 def test_newest_backups_are_kept_while_the_clock_goes_back(aegis, served, monkeypatch):
     for day in (4, 3, 2, 1):
@@ -241,6 +250,7 @@ def test_newest_backups_are_kept_while_the_clock_goes_back(aegis, served, monkey
     assert ran.json["path"] == "orders-000004-19700102T000000Z.backup"
 
 
+@pytest.mark.long
 def test_rotation_deletes_only_complete_backups_of_its_cluster(aegis, served):
     served.backup("orders-by-hand.backup")
     with sync.open(cluster="orders", timeout=60) as namesake:
@@ -298,6 +308,7 @@ def test_cluster_that_was_bootstrapped_again_keeps_the_backups_of_its_predecesso
     assert numbers() == [1, 3]
 
 
+@pytest.mark.long
 def test_nothing_is_deleted_until_the_new_name_is_durable(aegis, served, monkeypatch, reports):
     def fail_after_naming(_files, _path):
         if len(numbers()) == 2:
@@ -324,6 +335,7 @@ def test_overlapping_run_is_refused_and_leftovers_of_a_killed_one_are_removed(ae
     assert not any(path.exists() for path in leftovers)
 
 
+@variants.quick("missing-1")
 @pytest.mark.parametrize(("where", "keep"), [(".", "0"), ("missing", "1"), ("-", "1")])
 def test_keep_needs_a_directory_and_a_positive_number(aegis, where, keep):
     ran = aegis("backup", where, "--keep", keep, "--endpoints", NOBODY)
@@ -335,6 +347,7 @@ def test_keep_needs_a_directory_and_a_positive_number(aegis, where, keep):
 # --- the metric ---
 
 
+@variants.quick("2")
 @pytest.mark.parametrize("shards", [None, 2])
 async def test_every_node_reports_the_time_of_a_backup(shards):
     def times():
@@ -351,6 +364,7 @@ async def test_every_node_reports_the_time_of_a_backup(shards):
         assert [each >= began for each in times()] == [True] * 3
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("served", [None, 2], indirect=True)
 def test_only_an_admin_can_back_up_and_report_a_backup(aegis, served, monkeypatch):
     def reported():
@@ -374,6 +388,7 @@ def test_only_an_admin_can_back_up_and_report_a_backup(aegis, served, monkeypatc
     assert (numbers(), reported() > 0) == ([1], True)
 
 
+@pytest.mark.long
 def test_rotation_keeps_a_backup_whose_name_was_given_a_prefix(aegis, served, tmp_path):
     assert aegis(*ROTATE, "1").code == exit_codes.OK
     [first] = tmp_path.glob("*.backup")

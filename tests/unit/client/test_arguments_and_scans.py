@@ -11,6 +11,7 @@ from aegis_replication import sync
 from aegis_replication._client.rpc.endpoints import joined_addresses
 from aegis_replication._client.spans import at_most, scan_pages, scan_query
 from aegis_replication.state_machine.commands import Range
+from tests.support import variants
 
 KEYS = [b"b/%d" % number for number in range(6)]
 
@@ -23,6 +24,7 @@ async def db(request: pytest.FixtureRequest) -> AsyncIterator[aegis.Client]:
         yield database
 
 
+@pytest.mark.long
 async def test_scans_take_a_page_size_a_bound_and_a_prefix_with_a_range(db: aegis.Client) -> None:
     async with db.snapshot() as view, db.transaction() as tx:
         for source in (db, view, tx):
@@ -55,6 +57,7 @@ async def test_a_bounded_scan_reads_only_the_items_that_it_returns() -> None:
     assert (len(items), limits) == (3, [3])
 
 
+@variants.quick("shards")
 async def test_delete_range_warns_about_an_empty_prefix(db: aegis.Client) -> None:
     assert await db.delete_range(prefix="b/", start="c") == 0
     assert await db.delete_range(prefix="b/", start="b/4") == 2
@@ -68,6 +71,7 @@ async def test_delete_range_warns_about_an_empty_prefix(db: aegis.Client) -> Non
     assert warned[0].filename == __file__
 
 
+@variants.quick("shards")
 async def test_a_watch_continues_after_get_has_timed_out(db: aegis.Client) -> None:
     async with db.watch(prefix="b/") as changes:
         assert await changes.get(timeout=0.01) is None

@@ -12,6 +12,7 @@ from typing_extensions import TypeAliasType
 from aegis_replication._client.collections.codecs import json_codec
 from aegis_replication._client.collections.field_errors import FieldError
 from aegis_replication.errors import InvalidArgument
+from tests.support import variants
 
 MAKERS: dict[str, Any] = {
     "dataclass": lambda name, fields: make_dataclass(name, fields.items()),
@@ -46,6 +47,7 @@ class UrgentStruct(msgspec.Struct, tag_field="kind", tag="urgent"):
 STORED = json_codec(Mail).encode(Mail("ada"))
 
 
+@variants.quick("attrs-False")
 @pytest.mark.parametrize("has_literals", [False, True])
 @pytest.mark.parametrize("maker", MAKERS)
 def test_union_of_untagged_classes_is_refused_with_the_types_that_work(maker: str, has_literals: bool) -> None:

@@ -32,6 +32,7 @@ async def cluster_client(cluster: LocalCluster, **items: str) -> Client:
     return db
 
 
+@pytest.mark.long
 async def test_get_returns_the_value_and_version_of_the_put(aegis_cluster: LocalCluster) -> None:
     db = aegis_cluster.client()
 
@@ -42,6 +43,7 @@ async def test_get_returns_the_value_and_version_of_the_put(aegis_cluster: Local
     assert await db.get("absent") is None
 
 
+@pytest.mark.long
 async def test_text_is_stored_as_utf_8(aegis_cluster: LocalCluster) -> None:
     db = aegis_cluster.client()
 
@@ -61,6 +63,7 @@ async def test_get_many_keeps_order_and_returns_none_for_absent_keys(aegis_clust
     assert await db.get_many([]) == []
 
 
+@pytest.mark.long
 async def test_get_many_rejects_a_single_string(aegis_cluster: LocalCluster) -> None:
     db = aegis_cluster.client()
 
@@ -69,6 +72,7 @@ async def test_get_many_rejects_a_single_string(aegis_cluster: LocalCluster) -> 
             await db.get_many(keys)
 
 
+@pytest.mark.long
 async def test_numpy_numbers_are_accepted_as_arguments(aegis_cluster: LocalCluster) -> None:
     numpy = pytest.importorskip("numpy")
     db = aegis_cluster.client()
@@ -79,6 +83,7 @@ async def test_numpy_numbers_are_accepted_as_arguments(aegis_cluster: LocalClust
     assert [item.value for item in (await db.list(limit=numpy.int64(1))).items] == [b"5"]
 
 
+@pytest.mark.long
 async def test_get_many_continues_after_a_truncated_reply(aegis_cluster: LocalCluster) -> None:
     db = aegis_cluster.client()
     keys = [f"k{number}" for number in range(6)]
@@ -90,6 +95,7 @@ async def test_get_many_continues_after_a_truncated_reply(aegis_cluster: LocalCl
     assert [item and len(item.value) for item in found] == [400_000] * 6
 
 
+@pytest.mark.long
 async def test_delete_returns_a_count_and_take_returns_the_item(aegis_cluster: LocalCluster) -> None:
     db = await cluster_client(aegis_cluster, a="1", b="2")
 
@@ -100,6 +106,7 @@ async def test_delete_returns_a_count_and_take_returns_the_item(aegis_cluster: L
     assert await db.count() == 0
 
 
+@pytest.mark.long
 async def test_compare_and_set_by_value_and_by_version(aegis_cluster: LocalCluster) -> None:
     db = await cluster_client(aegis_cluster, k="1")
 
@@ -122,6 +129,7 @@ async def test_compare_and_set_requires_an_expected_value_or_version(aegis_clust
         db.batch().require("k")
 
 
+@pytest.mark.long
 async def test_increment_adds_and_rejects_non_integers(aegis_cluster: LocalCluster) -> None:
     db = await cluster_client(aegis_cluster, word="x")
 
@@ -135,6 +143,7 @@ async def test_increment_adds_and_rejects_non_integers(aegis_cluster: LocalClust
         await db.increment("n", 2**63)
 
 
+@pytest.mark.long
 async def test_list_paginates_by_cursor(aegis_cluster: LocalCluster) -> None:
     db = await cluster_client(aegis_cluster, a1="1", a2="2", a3="3", b="4")
 
@@ -148,6 +157,7 @@ async def test_list_paginates_by_cursor(aegis_cluster: LocalCluster) -> None:
     assert len((await db.list()).items) == 4
 
 
+@pytest.mark.long
 async def test_scan_goes_through_all_pages(aegis_cluster: LocalCluster) -> None:
     db = aegis_cluster.client()
     await asyncio.gather(*(db.put(f"k{number:03}", str(number)) for number in range(100)))
@@ -158,6 +168,7 @@ async def test_scan_goes_through_all_pages(aegis_cluster: LocalCluster) -> None:
     assert [item async for item in db.scan(prefix="nothing")] == []
 
 
+@pytest.mark.long
 async def test_count_and_delete_range_take_the_same_ranges(aegis_cluster: LocalCluster) -> None:
     db = await cluster_client(aegis_cluster, a1="1", a2="2", a3="3", b="4")
 
@@ -170,6 +181,7 @@ async def test_count_and_delete_range_take_the_same_ranges(aegis_cluster: LocalC
     assert await db.delete_range(start="") == 2
 
 
+@pytest.mark.long
 async def test_batch_is_atomic(aegis_cluster: LocalCluster) -> None:
     db = await cluster_client(aegis_cluster, a="1", b="2")
 
@@ -185,6 +197,7 @@ async def test_batch_is_atomic(aegis_cluster: LocalCluster) -> None:
     assert await db.write_batch([Put(b"raw", b"1")])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("call", "error", "text"),
     [
@@ -262,6 +275,7 @@ class Inventory(StateMachine):
     def unmarked(self) -> None: ...
 
 
+@pytest.mark.long
 @pytest.mark.aegis(state_machine=Inventory)
 async def test_machine_proxy_exposes_methods_as_awaitable_calls(aegis_cluster: LocalCluster) -> None:
     shop = aegis_cluster.client().machine(Inventory)
@@ -275,6 +289,7 @@ async def test_machine_proxy_exposes_methods_as_awaitable_calls(aegis_cluster: L
     assert shop.receive.__doc__ == "Take in."
 
 
+@pytest.mark.long
 @pytest.mark.aegis(state_machine=Inventory)
 async def test_raising_command_gives_command_failed_and_changes_nothing(aegis_cluster: LocalCluster) -> None:
     db = aegis_cluster.client()
@@ -314,6 +329,7 @@ async def test_invalid_calls_to_a_custom_machine_are_rejected(aegis_cluster: Loc
 # --- trouble --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 async def test_concurrent_writes_apply_exactly_once_across_leader_restarts(aegis_cluster: LocalCluster) -> None:
     db = aegis_cluster.client(timeout=60)
     running, counts = True, dict.fromkeys(range(50), 0)
@@ -340,6 +356,7 @@ async def test_concurrent_writes_apply_exactly_once_across_leader_restarts(aegis
     assert [int(item.value) for item in found if item] == [*counts.values()]
 
 
+@pytest.mark.long
 async def test_write_fails_without_a_quorum_and_succeeds_after_healing(
     aegis_cluster: LocalCluster,
 ) -> None:
@@ -384,6 +401,7 @@ async def test_writes_survive_a_crash_of_all_nodes(tmp_path: Any) -> None:
         assert await db.put("k0", "w") == 201
 
 
+@pytest.mark.long
 @pytest.mark.aegis(1, state_machine=lambda: SessionMachine(KeyValueMachine(), sessions_max=1))
 async def test_increments_stay_exact_when_sessions_evict_each_other(aegis_cluster: LocalCluster) -> None:
     one, other = aegis_cluster.client(), aegis_cluster.client()
@@ -398,6 +416,7 @@ async def test_increments_stay_exact_when_sessions_evict_each_other(aegis_cluste
 # --- over TCP -------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 async def test_concurrent_requests_share_socket_writes() -> None:
     """A server counts its reads: 100 calls made in one loop iteration arrive in a few of them."""
     reads: list[int] = []

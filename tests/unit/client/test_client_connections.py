@@ -15,9 +15,11 @@ from aegis_replication._client import client
 from aegis_replication._client.rpc.local_ports import LocalDialer
 from aegis_replication.cluster import Cluster
 from aegis_replication.errors import Refused, Unavailable
+from tests.support import variants
 from tests.support.free_ports import addresses
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("transport", "scheme"), [("tcp", "aegis"), ("grpc", "grpc")])
 async def test_client_connected_before_bootstrap_refuses_a_new_cluster(transport: Any, scheme: str) -> None:
     if transport == "grpc":
@@ -40,6 +42,7 @@ async def test_client_connected_before_bootstrap_refuses_a_new_cluster(transport
             assert await other.count() == 0
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("small_segments")
 async def test_client_survives_a_restart_and_is_refused_after_a_restore(tmp_path: Path) -> None:
     (listen,) = addresses(1)
@@ -78,6 +81,7 @@ async def test_oversized_request_to_a_node_on_another_thread_fails_alone() -> No
         assert await db.put("k", "v") == 1
 
 
+@pytest.mark.long
 async def test_call_pinned_to_a_node_rejects_another_node_behind_a_load_balancer() -> None:
     async with aegis.LocalCluster(3) as cluster:
         balancer = Balancer(cluster._local_ports)
@@ -126,6 +130,7 @@ async def test_client_is_closed_on_its_own_loop_while_that_runs(monkeypatch: pyt
         assert loops == [asyncio.get_running_loop()]
 
 
+@variants.quick("stopped")
 @pytest.mark.filterwarnings("error")
 @pytest.mark.parametrize("first_loop", ["closed", "stopped", "running"])
 def test_another_event_loop_can_close_a_client(first_loop: str) -> None:

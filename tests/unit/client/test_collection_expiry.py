@@ -14,6 +14,7 @@ from aegis_replication import Index, sync
 from aegis_replication._client.collections import expiries
 from aegis_replication.state_machine.commands import Swap
 from aegis_replication.state_machine.coordination import Select
+from tests.support import variants
 
 HOUR = 3_600
 ABOUT_AN_HOUR = pytest.approx(HOUR, rel=0.1)
@@ -35,6 +36,7 @@ async def sessions(db: aegis.Client, request: pytest.FixtureRequest) -> Any:
     return db.collection("s/", Session, indexes=request.param)
 
 
+@pytest.mark.long
 async def test_put_and_cas_keep_the_ttl_of_an_existing_key(db: aegis.Client, sessions: Any) -> None:
     await sessions.put("forever", Session("a"))
     for key in ("forever", "new"):
@@ -53,6 +55,7 @@ async def test_put_and_cas_keep_the_ttl_of_an_existing_key(db: aegis.Client, ses
         await sessions.cas("new", Session("e"), keep_ttl=True)
 
 
+@pytest.mark.long
 async def test_a_transaction_keeps_stored_expiries_and_its_own(db: aegis.Client, sessions: Any) -> None:
     async with db.lease(ttl=60) as lease:
         await sessions.put("stored", Session("a"), ttl=HOUR)
@@ -68,6 +71,7 @@ async def test_a_transaction_keeps_stored_expiries_and_its_own(db: aegis.Client,
     assert [await db.ttl(f"s/{key}") for key in ("stored", "own", "leased")] == [ABOUT_AN_HOUR, ABOUT_AN_HOUR, None]
 
 
+@pytest.mark.long
 async def test_a_key_that_a_transaction_has_deleted_gets_the_given_ttl(db: aegis.Client, sessions: Any) -> None:
     await sessions.put("ada", Session("a"), ttl=9 * HOUR)
 
@@ -78,6 +82,7 @@ async def test_a_key_that_a_transaction_has_deleted_gets_the_given_ttl(db: aegis
     assert await db.ttl("s/ada") == ABOUT_AN_HOUR
 
 
+@variants.quick("plain-shards", "indexed-one group")
 async def test_a_cas_that_removes_its_key_refuses_an_expiry(sessions: Any) -> None:
     version = await sessions.put("ada", Session("a"))
 
@@ -95,6 +100,7 @@ async def deadline_of(db: aegis.Client, key: bytes) -> int:
     return next(item.expires_ms for page in pages.values() for _, item in page.items)
 
 
+@pytest.mark.long
 async def test_writes_keep_the_deadline_exactly(db: aegis.Client, sessions: Any, monkeypatch: Any) -> None:
     async def twice(tx: aegis.Transaction) -> None:
         await sessions.within(tx).put("ada", Session("d"), keep_ttl=True)
@@ -111,6 +117,7 @@ async def test_writes_keep_the_deadline_exactly(db: aegis.Client, sessions: Any,
     assert (await sessions.get("ada"), await deadline_of(db, b"s/ada")) == (Session("e"), before)
 
 
+@pytest.mark.long
 async def test_a_put_that_keeps_the_ttl_is_one_request(db: aegis.Client, monkeypatch: Any) -> None:
     counters = db.collection("c/", int)
     await counters.put("ada", 0, ttl=HOUR, keep_ttl=True)
@@ -120,6 +127,7 @@ async def test_a_put_that_keeps_the_ttl_is_one_request(db: aegis.Client, monkeyp
     assert await counters.put("ada", 1, keep_ttl=True)
 
 
+@pytest.mark.long
 async def test_a_ttl_that_changes_during_a_transaction_is_kept(db: aegis.Client, sessions: Any) -> None:
     async def update(tx: aegis.Transaction) -> None:
         await sessions.within(tx).put("ada", Session("b"), keep_ttl=True)
@@ -134,6 +142,7 @@ async def test_a_ttl_that_changes_during_a_transaction_is_kept(db: aegis.Client,
     assert (await sessions.get("ada"), await db.ttl("s/ada")) == (Session("b"), ABOUT_AN_HOUR)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("indexes", [[], [Index("page")]], ids=["plain", "indexed"])
 async def test_writes_keep_the_remaining_time_before_entry_format_9(tmp_path: Any, indexes: list[Index]) -> None:
     (config := tmp_path / "node.toml").write_text("[raft]\nformat_highest = 8\n")
@@ -160,6 +169,7 @@ def test_blocking_writes_keep_the_ttl() -> None:
         assert (sessions.count(page="c"), db.ttl("s/ada")) == (1, ABOUT_AN_HOUR)
 
 
+@pytest.mark.long
 async def test_an_ended_lease_that_is_only_the_fallback_is_ignored(db: aegis.Client, sessions: Any) -> None:
     async with db.lease(ttl=60) as lease:
         await sessions.put("ada", Session("a"), ttl=HOUR)

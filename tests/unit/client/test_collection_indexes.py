@@ -21,6 +21,7 @@ from aegis_replication._client.sharding.layouts import Layout
 from aegis_replication._client.transactions import attempt
 from aegis_replication.errors import OutcomeUnknown, Settled
 from aegis_replication.state_machine.commands import GetMany, Range, Swap
+from tests.support import variants
 
 ROOT = "__aegis__/index/"
 BY_EMAIL, BY_CITY = Index("email", unique=True), Index("city", "age")
@@ -107,6 +108,7 @@ def interrupt(step: aegis.IndexProgress) -> None:
 # --- writes ---
 
 
+@pytest.mark.long
 async def test_a_duplicate_is_refused_with_the_index_and_the_other_key(users: Users) -> None:
     await users.put("ada", User("a@x"))
 
@@ -117,6 +119,7 @@ async def test_a_duplicate_is_refused_with_the_index_and_the_other_key(users: Us
     assert await found(users, city="York") == ["ada"]
 
 
+@pytest.mark.long
 async def test_none_is_indexed_and_not_unique(users: Users) -> None:
     await users.put("ada", User(None, age=None))
     await users.put("bob", User(None))
@@ -125,6 +128,7 @@ async def test_none_is_indexed_and_not_unique(users: Users) -> None:
     assert await found(users, city="York", age=Interval(end=99)) == ["bob"]
 
 
+@pytest.mark.long
 async def test_every_write_returns_its_usual_result_and_leaves_no_stale_entry(db: aegis.Client, users: Users) -> None:
     keys = await fill(users, 7)
 
@@ -141,6 +145,7 @@ async def test_every_write_returns_its_usual_result_and_leaves_no_stale_entry(db
     assert await entries(db) == []
 
 
+@pytest.mark.long
 async def test_concurrent_writers_of_one_key_all_finish(db: aegis.Client, users: Users) -> None:
     versions = await asyncio.gather(*[users.put("ada", User(f"{n}@x", age=n)) for n in range(24)])
 
@@ -148,12 +153,14 @@ async def test_concurrent_writers_of_one_key_all_finish(db: aegis.Client, users:
     assert len(await entries(db)) == 2
 
 
+@pytest.mark.long
 async def test_one_of_several_concurrent_claims_of_a_unique_value_succeeds(users: Users) -> None:
     results = await asyncio.gather(*[users.put(f"{n}", User("a@x")) for n in range(8)], return_exceptions=True)
 
     assert sorted(type(each).__name__ for each in results) == ["UniqueViolation"] * 7 + ["int"]
 
 
+@pytest.mark.long
 async def test_concurrent_tasks_of_one_transaction_cannot_share_a_unique_value(db: aegis.Client, users: Users) -> None:
     async with db.transaction() as tx:
         await asyncio.gather(*[users.within(tx).put(key, User("a@x")) for key in "ab"], return_exceptions=True)
@@ -161,6 +168,7 @@ async def test_concurrent_tasks_of_one_transaction_cannot_share_a_unique_value(d
     assert await users.count() == 1
 
 
+@pytest.mark.long
 async def test_transact_retries_a_duplicate_that_came_from_an_outdated_read(db: aegis.Client, users: Users) -> None:
     async def register(key: str, tx: aegis.Transaction) -> None:
         number = await tx.increment("number")
@@ -173,6 +181,7 @@ async def test_transact_retries_a_duplicate_that_came_from_an_outdated_read(db: 
     assert await users.get_many(["bob", "ada"]) == [User("1@x"), User("2@x")]
 
 
+@pytest.mark.long
 async def test_only_one_task_of_a_transaction_takes_a_record(db: aegis.Client, users: Users) -> None:
     await users.put("ada", User("a@x"))
 
@@ -182,6 +191,7 @@ async def test_only_one_task_of_a_transaction_takes_a_record(db: aegis.Client, u
     assert [each for each in taken if each] == [User("a@x")]
 
 
+@pytest.mark.long
 @one_group
 async def test_a_range_too_large_for_a_transaction_stays_whole(db: Any, users: Users, monkeypatch: Any) -> None:
     await fill(users, 10)
@@ -238,6 +248,7 @@ async def test_a_lease_lost_between_steps_of_delete_range_is_reported(db: Any, u
     assert [error.what for error in block.errors] == ["delete_range"]
 
 
+@pytest.mark.long
 async def test_a_write_that_changes_no_indexed_field_touches_no_entry(db: aegis.Client) -> None:
     users = declare(db, BY_EMAIL, Index("city"))
     await users.put("ada", User("a@x"))
@@ -306,6 +317,7 @@ async def test_settle_gives_the_result_of_the_call(db: Any, users: Users, monkey
 # --- lookups ---
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("reverse", [False, True])
 async def test_stale_entries_change_neither_pages_nor_counts(db: aegis.Client, users: Users, reverse: bool) -> None:
     keys = await fill(users, 16)
@@ -322,6 +334,7 @@ async def test_stale_entries_change_neither_pages_nor_counts(db: aegis.Client, u
             assert (len(first.items), rest.cursor, await source.count(**query)) == (4, None, 5)
 
 
+@pytest.mark.long
 async def test_a_lookup_removes_the_stale_entries_that_it_meets(db: aegis.Client, users: Users) -> None:
     await fill(users, 3)
     await db.delete_range(prefix="users/")
@@ -332,6 +345,7 @@ async def test_a_lookup_removes_the_stale_entries_that_it_meets(db: aegis.Client
     assert [b"unique" in key for key in await entries(db)] == [True] * 3
 
 
+@pytest.mark.long
 async def test_a_record_that_moves_during_a_lookup_is_returned_once(users: Users, monkeypatch: Any) -> None:
     await fill(users, 3)
     await users.find(city="York")
@@ -340,6 +354,7 @@ async def test_a_record_that_moves_during_a_lookup_is_returned_once(users: Users
     assert await found(users, city="York") == ["002", "000", "001"]
 
 
+@pytest.mark.long
 @shards
 async def test_a_page_has_a_record_that_moves_between_shards(users: Users, monkeypatch: pytest.MonkeyPatch) -> None:
     async def move_after_each_shard(layout: Layout, queries: Any, *arguments: Any) -> dict[Any, Any]:
@@ -357,6 +372,7 @@ async def test_a_page_has_a_record_that_moves_between_shards(users: Users, monke
     assert [await found(users, city="York") for _ in range(8)] == [["ada"]] * 8
 
 
+@pytest.mark.long
 async def test_a_unique_value_that_changes_its_owner_is_always_found(db: Any, users: Users, monkeypatch: Any) -> None:
     async def hand_over(tx: aegis.Transaction) -> None:
         await users.within(tx).delete("ada")
@@ -369,6 +385,7 @@ async def test_a_unique_value_that_changes_its_owner_is_always_found(db: Any, us
     assert await found(users, email="a@x") == ["bob"]
 
 
+@pytest.mark.long
 @one_group
 async def test_a_value_that_passes_to_another_record_is_always_found(db: Any, monkeypatch: Any) -> None:
     async def hand_over(tx: aegis.Transaction) -> None:
@@ -384,6 +401,7 @@ async def test_a_value_that_passes_to_another_record_is_always_found(db: Any, mo
     assert await found(users, city="York") == ["bob"]
 
 
+@pytest.mark.long
 @one_group
 async def test_a_client_whose_cleanup_is_denied_tries_no_other(db: Any, users: Users, monkeypatch: Any) -> None:
     async def deny(*arguments: Any, **options: Any) -> None:
@@ -402,6 +420,7 @@ async def test_a_client_whose_cleanup_is_denied_tries_no_other(db: Any, users: U
     assert len(denied) == 1
 
 
+@pytest.mark.long
 async def test_a_lookup_notices_that_its_index_was_dropped_or_rebuilt(db: Any, users: Users, monkeypatch: Any) -> None:
     keys = await fill(users, 3)
     await users.find(city="York", age=1)
@@ -413,6 +432,7 @@ async def test_a_lookup_notices_that_its_index_was_dropped_or_rebuilt(db: Any, u
         await users.find(email="001@x")
 
 
+@pytest.mark.long
 async def test_a_transaction_sees_its_own_writes_and_admits_no_phantom(db: aegis.Client, users: Users) -> None:
     await fill(users, 3)
     view = users.within(tx := db.transaction())
@@ -427,6 +447,7 @@ async def test_a_transaction_sees_its_own_writes_and_admits_no_phantom(db: aegis
         await tx.commit()
 
 
+@variants.quick("query3-one or more fields-one group", "query4-city = 3 has the type int: give str-one group")
 @one_group
 @pytest.mark.parametrize(
     ("query", "message"),
@@ -476,6 +497,7 @@ async def test_an_unbuilt_index_serves_no_lookup_in_a_scope(db: aegis.Client, sc
             await users.within(opened).find(email="a@x")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("db", [{"shards": aegis.Sharding("range", replication_factor=1)}], indirect=True)
 async def test_a_miss_is_checked_against_a_status_in_another_shard(db: Any, monkeypatch: Any) -> None:
     await (users := declare(db, BY_EMAIL)).build_indexes()
@@ -496,6 +518,7 @@ async def test_a_miss_is_checked_against_a_status_in_another_shard(db: Any, monk
         await users.find_one(email="a@x")
 
 
+@pytest.mark.long
 @one_group
 async def test_collections_with_nested_prefixes_have_separate_indexes(db: aegis.Client, users: Users) -> None:
     archive = db.collection("users/archive/", User, indexes=[BY_EMAIL])
@@ -509,6 +532,7 @@ async def test_collections_with_nested_prefixes_have_separate_indexes(db: aegis.
         db.collection("", User, indexes=[BY_EMAIL])
 
 
+@variants.quick("30-one group")
 @one_group
 @pytest.mark.parametrize("size", [30, 300])
 async def test_calls_need_a_fixed_number_of_requests(users: Users, size: int, monkeypatch: Any) -> None:
@@ -537,6 +561,7 @@ async def test_calls_need_a_fixed_number_of_requests(users: Users, size: int, mo
     assert await requests(users.put("000", User("b@x"))) == ["Get", "Batch"]
 
 
+@pytest.mark.long
 @shards
 async def test_a_write_checks_the_status_in_a_shard_that_it_uses_anyway(db: Any, users: Users) -> None:
     indexes, shard_of = users._indexes, db._key_router.layout.id_of
@@ -565,6 +590,7 @@ async def test_entries_follow_the_expiry_of_their_record(db: Any, users: Users) 
     assert await entries(db) == []
 
 
+@variants.quick("build-one group")
 @one_group
 @pytest.mark.parametrize("remedy", ["build", "repair"])
 async def test_entries_stop_expiring_if_a_raw_write_has_extended_their_record(db: Any, remedy: str) -> None:
@@ -582,6 +608,7 @@ async def test_entries_stop_expiring_if_a_raw_write_has_extended_their_record(db
     assert await users.check_indexes()
 
 
+@pytest.mark.long
 @shards
 async def test_with_shards_entries_outlive_their_record_until_a_sweep(db: Any, users: Users, monkeypatch: Any) -> None:
     monkeypatch.setattr(cleanup, "WRITES_PER_STEP", 1)
@@ -596,6 +623,7 @@ async def test_with_shards_entries_outlive_their_record_until_a_sweep(db: Any, u
     assert len(await entries(db)) == 2
 
 
+@pytest.mark.long
 async def test_a_removed_record_does_not_block_its_unique_value(db: aegis.Client, users: Users) -> None:
     await users.put("ada", User("a@x"))
     await db.delete("users/ada")
@@ -608,6 +636,7 @@ async def test_a_removed_record_does_not_block_its_unique_value(db: aegis.Client
 # --- builds, checks and drops ---
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("small_steps")
 async def test_an_interrupted_build_resumes_and_serves_no_lookup_meanwhile(db: aegis.Client) -> None:
     keys, steps = await fill(declare(db), 25), []
@@ -623,6 +652,7 @@ async def test_an_interrupted_build_resumes_and_serves_no_lookup_meanwhile(db: a
     assert await found(users, city="York") == keys
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("small_steps")
 async def test_two_builders_finish_beside_writers(db: aegis.Client) -> None:
     keys, users = await fill(declare(db), 30), declare(db, BY_EMAIL, BY_CITY)
@@ -634,6 +664,7 @@ async def test_two_builders_finish_beside_writers(db: aegis.Client) -> None:
     assert await found(users, city="Bath") == keys[::3]
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("small_steps")
 async def test_a_unique_build_lists_all_duplicates_and_resumes_before_them(db: aegis.Client) -> None:
     await fill(plain := declare(db), 25)
@@ -670,6 +701,7 @@ async def test_a_build_halves_steps_that_are_too_large(db: aegis.Client, monkeyp
     assert await found(users, city="York") == keys
 
 
+@pytest.mark.long
 @one_group
 async def test_long_entries_are_deleted_and_repaired_in_smaller_steps(db: aegis.Client, users: Users) -> None:
     for number in range(100):
@@ -681,6 +713,7 @@ async def test_long_entries_are_deleted_and_repaired_in_smaller_steps(db: aegis.
     assert await entries(db) == []
 
 
+@variants.quick("entry-one group")
 @one_group
 @pytest.mark.parametrize("lost", ["record", "entry"])
 async def test_a_repair_raises_if_even_one_key_is_too_large(db: Any, users: Users, lost: str, monkeypatch: Any) -> None:
@@ -692,6 +725,7 @@ async def test_a_repair_raises_if_even_one_key_is_too_large(db: Any, users: User
         await users.check_indexes(repair=True)
 
 
+@pytest.mark.long
 async def test_an_unbuilt_index_takes_no_query_from_an_earlier_one(db: aegis.Client) -> None:
     await declare(db, Index("email")).build_indexes()
     users = declare(db, Index("email"), BY_EMAIL)
@@ -700,6 +734,7 @@ async def test_an_unbuilt_index_takes_no_query_from_an_earlier_one(db: aegis.Cli
     assert await found(users, email="a@x") == ["ada"]
 
 
+@pytest.mark.long
 async def test_a_check_finds_and_repairs_what_plain_writes_have_bypassed(db: aegis.Client, users: Users) -> None:
     await fill(users, 3)
     await db.put("users/000", msgspec.json.encode(User("001@x", "Bath")))
@@ -715,6 +750,7 @@ async def test_a_check_finds_and_repairs_what_plain_writes_have_bypassed(db: aeg
     assert (report.missing, report.stale, await found(users, city="Bath")) == (0, 0, ["000"])
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("small_steps")
 async def test_only_an_explicit_drop_removes_an_undeclared_index(db: aegis.Client, users: Users) -> None:
     keys, changed = await fill(users, 12), declare(db, Index("email"))
@@ -730,6 +766,7 @@ async def test_only_an_explicit_drop_removes_an_undeclared_index(db: aegis.Clien
     assert len(await entries(db)) == await changed.count(email=Interval()) == 12
 
 
+@pytest.mark.long
 @one_group
 @pytest.mark.usefixtures("small_steps")
 async def test_a_drop_stops_when_its_index_is_built_again(db: aegis.Client, users: Users) -> None:
@@ -744,6 +781,7 @@ async def test_a_drop_stops_when_its_index_is_built_again(db: aegis.Client, user
     assert await found(users, city="York") == keys
 
 
+@pytest.mark.long
 def test_the_blocking_api_has_the_same_calls() -> None:
     with sync.open(shards=2) as db:
         declare(db).put("ada", User("a@x"))
@@ -759,6 +797,7 @@ def test_the_blocking_api_has_the_same_calls() -> None:
         assert (counts, bool(users.check_indexes()), users.drop_undeclared_indexes()) == ([1, 1], True, [])
 
 
+@pytest.mark.long
 def test_a_denial_names_the_prefix_whose_role_suffices(aegis_cluster_sync: Any) -> None:
     admin = aegis_cluster_sync.client()
     admin = aegis_cluster_sync.client(token=admin.add_user("root", "admin"))

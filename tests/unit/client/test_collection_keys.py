@@ -17,6 +17,7 @@ from aegis_replication._client.collections.pages import encode_cursor
 from aegis_replication.cli.typed_keys import parse_key, shown_key
 from aegis_replication.partition import hash_tag
 from aegis_replication.shard.catalog import Sharding
+from tests.support import variants
 
 NOON = datetime(2026, 1, 1, 12, tzinfo=UTC)
 CITIES = ["Yor", "York", "York\0", "York/East", "Yorkshire"]
@@ -64,6 +65,7 @@ async def paged(source: Any, **query: Any) -> list[Any]:
         assert set(cursor) <= set(ascii_letters + digits + "-_")
 
 
+@pytest.mark.long
 async def test_keys_come_back_typed_and_in_their_natural_order(db: aegis.Client) -> None:
     east = timezone(timedelta(hours=5))
     for name, kind, keys in [
@@ -85,6 +87,7 @@ async def test_keys_come_back_typed_and_in_their_natural_order(db: aegis.Client)
         assert await collection.get_many(keys) == [*range(len(keys))]
 
 
+@pytest.mark.long
 async def test_a_shorter_tuple_selects_the_keys_that_begin_with_it(db: aegis.Client, visits: Visits) -> None:
     async with db.snapshot() as view, db.transaction() as tx:
         for source in (visits, visits.within(view), visits.within(tx)):
@@ -102,6 +105,7 @@ async def test_a_shorter_tuple_selects_the_keys_that_begin_with_it(db: aegis.Cli
                 assert await source.count(**query) == len(expected)
 
 
+@pytest.mark.long
 async def test_dates_and_enums_are_stored_as_their_text_and_value(db: aegis.Client) -> None:
     sales = db.collection("s/", int, key=tuple[Color, date, Size])
     for color in ("blue", "red"):
@@ -144,6 +148,7 @@ async def test_a_stored_key_that_is_no_date_or_member_is_invalid() -> None:
                 await db.collection(f"{number}/", int, key=kind).list()
 
 
+@variants.quick("shards")
 async def test_watches_and_mirrors_have_typed_keys(visits: Visits) -> None:
     async with visits.watch(prefix=("York",)) as changes, visits.mirror(("York",)) as mirror:
         assert list(mirror) == YORK
@@ -156,6 +161,7 @@ async def test_watches_and_mirrors_have_typed_keys(visits: Visits) -> None:
         assert (await changes.get()).key == ("York", 7)
 
 
+@pytest.mark.long
 async def test_keys_with_accidental_hash_tags_are_found_in_every_range(db: aegis.Client) -> None:
     numbers = db.collection("n/", int, key=tuple[int, int])
     tagged = int.from_bytes(b"{a}")
@@ -192,6 +198,7 @@ async def test_a_key_of_the_wrong_type_is_refused(db: aegis.Client) -> None:
     assert await db.count() == 0
 
 
+@pytest.mark.long
 async def test_a_foreign_key_under_the_prefix_raises_invalid_value(db: aegis.Client, visits: Visits) -> None:
     for foreign in (b"v/", b"v/text", db.collection("v/", int, key=tuple[int, int]).key((1, 1))):
         await db.put(foreign, "1")
@@ -201,6 +208,7 @@ async def test_a_foreign_key_under_the_prefix_raises_invalid_value(db: aegis.Cli
         await db.delete(foreign)
 
 
+@pytest.mark.long
 async def test_a_damaged_forged_or_foreign_cursor_is_refused(db: aegis.Client, visits: Visits) -> None:
     cursor = (await visits.list(prefix=("York",), limit=1)).cursor
     span = visits._schema.keys.span(("York",), None, None)
@@ -231,6 +239,7 @@ async def test_take_returns_the_object_and_leaves_an_invalid_one(db: aegis.Clien
     assert [await visits.count(prefix=(city,)) for city in ("Bath", "York")] == [1, 1]
 
 
+@pytest.mark.long
 async def test_an_unknown_take_settles_to_the_object(db: aegis.Client, visits: Visits, monkeypatch: Any) -> None:
     take = db.take
 
@@ -247,6 +256,7 @@ async def test_an_unknown_take_settles_to_the_object(db: aegis.Client, visits: V
     assert await raised.value.settle() == (True, 10)
 
 
+@pytest.mark.long
 async def test_a_take_that_is_unknown_twice_settles_to_the_object(
     db: aegis.Client, visits: Visits, monkeypatch: Any
 ) -> None:
@@ -266,6 +276,7 @@ async def test_a_take_that_is_unknown_twice_settles_to_the_object(
     assert await second.value.settle() == (True, 10)
 
 
+@pytest.mark.long
 async def test_invalid_value_names_a_typed_key_by_its_parts(db: aegis.Client, visits: Visits) -> None:
     await db.put(stored := visits.key(("York", 200)), "many")
 
@@ -275,6 +286,7 @@ async def test_invalid_value_names_a_typed_key_by_its_parts(db: aegis.Client, vi
     assert raised.value.key.encode(errors="surrogateescape") == stored
 
 
+@variants.quick("shards")
 async def test_increment_gives_only_a_new_key_its_ttl(db: aegis.Client, visits: Visits) -> None:
     hour, batch = timedelta(hours=1), db.batch()
 
@@ -290,6 +302,7 @@ async def test_increment_gives_only_a_new_key_its_ttl(db: aegis.Client, visits: 
         await db.collection("s/", str).increment("a")
 
 
+@variants.quick("shards")
 async def test_delete_range_stays_within_the_collection(db: aegis.Client, visits: Visits) -> None:
     for query in ({}, {"prefix": ()}, {"prefix": ("York",), "all_keys": True}):
         with pytest.raises(aegis.InvalidArgument, match="give either a range"):

@@ -20,6 +20,7 @@ from aegis_replication import Index, Interval, LookupWarning, sync
 from aegis_replication._client import indexed_ranges
 from aegis_replication._client.collections.indexes import mistakes
 from aegis_replication._client.collections.indexes.values import encode_value
+from tests.support import variants
 
 NOON = datetime(2026, 1, 1, 12, tzinfo=UTC)
 NAIVE = NOON.replace(tzinfo=None)
@@ -71,6 +72,7 @@ def model(hint: Any, **config: Any) -> Any:
 # --- scans and prefixes ---
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("options", [{}, {"shards": 3}], ids=["one group", "shards"])
 async def test_a_scan_by_field_values_yields_the_matches_of_all_pages(options: dict[str, Any]) -> None:
     async with aegis.open(**options) as db:
@@ -84,6 +86,10 @@ async def test_a_scan_by_field_values_yields_the_matches_of_all_pages(options: d
                 assert await scanned(source, city=Interval.prefix("Hu")) == [5]
 
 
+@variants.quick(
+    "arguments0-lookup by 'citty': User has no field 'citty' \\\\(city, token, tags\\\\)",
+    "arguments2-consistency=.* omit it|omit consistency=",
+)
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
@@ -139,6 +145,7 @@ class Converted:
     value: str = attrs.field(converter=str.lower)
 
 
+@variants.quick("Record2")
 @pytest.mark.parametrize(
     "kind",
     [
@@ -185,6 +192,7 @@ async def test_a_value_that_its_validator_would_change_again_is_found_as_it_is_h
     assert (await records.count(value="/home"), await records.count(value="home")) == (1, 0)
 
 
+@variants.quick("tag")
 @pytest.mark.parametrize("discriminator", [None, "tag"])
 async def test_a_field_is_normalized_in_a_models_union_of_dataclasses(
     db: aegis.Client, discriminator: str | None
@@ -206,6 +214,7 @@ async def test_a_stored_value_that_is_not_normalized_is_still_found(db: aegis.Cl
     assert await scanned(records, value="NONE") == [7]
 
 
+@variants.quick("None", "fallback", "other fields")
 @pytest.mark.parametrize(
     ("hint", "convert", "stored", "asked"),
     [
@@ -313,6 +322,7 @@ async def test_a_client_remembers_a_limited_number_of_indexes(db: Any, monkeypat
     assert len(db._indexed._statuses) <= 2
 
 
+@variants.quick("find_one-reverse-False")
 @pytest.mark.parametrize(
     ("method", "name", "value"),
     [
@@ -337,6 +347,7 @@ async def test_an_indexed_field_that_is_taken_as_an_argument_causes_a_warning(
     assert not await lookup({"city": "York", name: 8})
 
 
+@variants.quick("transaction")
 @pytest.mark.parametrize("scope", ["snapshot", "transaction"])
 async def test_a_view_warns_about_an_indexed_field_that_is_taken_as_an_argument(db: aegis.Client, scope: str) -> None:
     records = await filled(db, make_dataclass("Record", [("city", str), ("limit", int)]), [Index("city", "limit")])
@@ -391,6 +402,7 @@ def test_a_snapshot_of_a_prefix_serves_lookups_if_the_user_may_read_the_indexes(
         pass
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("ranges_max", [1, 32])
 async def test_a_snapshot_includes_the_indexes_of_whole_collections_only(
     db: aegis.Client, monkeypatch: Any, ranges_max: int

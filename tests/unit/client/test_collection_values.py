@@ -20,6 +20,7 @@ import aegis_replication as aegis
 from aegis_replication import sync
 from aegis_replication._client.collections.round_trip import RoundTrip
 from aegis_replication._client.collections.schema import Schema
+from tests.support import variants
 from tests.support.typed_values import SECRET, Light, Line, Pin, Wine
 
 T = TypeVar("T")
@@ -229,6 +230,7 @@ class Book(BaseModel):
     page: Page[int]
 
 
+@variants.quick("Exotic-value8")
 @pytest.mark.filterwarnings("error")
 @pytest.mark.parametrize(
     ("kind", "value"),

@@ -100,6 +100,7 @@ async def test_dataclass_msgspec_and_pydantic_store_the_same_json(db: aegis.Clie
         assert await payments.get_entry("1") == aegis.Entry("1", payment, version)
 
 
+@pytest.mark.long
 async def test_plain_and_nested_types_round_trip(db: aegis.Client) -> None:
     line = Line(quantity=2, unit_name="box")
     samples = [
@@ -124,6 +125,7 @@ async def test_plain_and_nested_types_round_trip(db: aegis.Client) -> None:
         assert await values.get_entry("1") == aegis.Entry("1", value, version), kind
 
 
+@pytest.mark.long
 async def test_invalid_stored_value_raises_an_error_that_names_key_and_field(db: aegis.Client) -> None:
     for kind, stored, path in [
         (Order, '{"item": "cup", "quantity": "secret"}', "quantity"),
@@ -145,6 +147,7 @@ async def test_invalid_stored_value_raises_an_error_that_names_key_and_field(db:
         assert "secret" not in str(raised.value)
 
 
+@pytest.mark.long
 async def test_value_that_readers_could_not_load_is_not_written(db: aegis.Client) -> None:
     changed = Line(quantity=1)
     changed.quantity = 0
@@ -165,6 +168,7 @@ async def test_value_that_readers_could_not_load_is_not_written(db: aegis.Client
     assert await db.count() == 0
 
 
+@pytest.mark.long
 async def test_old_values_load_and_compare_after_a_field_with_a_default_is_added(db: aegis.Client) -> None:
     old, new = db.collection("o/", Order), db.collection("o/", NewerOrder)
     await old.put("1", Order("cup"))
@@ -192,6 +196,7 @@ async def test_cas_checks_both_expected_value_and_version(db: aegis.Client) -> N
         await numbers.cas("a", 2)
 
 
+@pytest.mark.long
 async def test_ranges_stay_inside_the_prefix(db: aegis.Client) -> None:
     numbers = db.collection("n/", int)
     await db.batch().put("n", "x").put("n0", "x").put(b"n/\xff", "9").commit()
@@ -209,6 +214,7 @@ async def test_ranges_stay_inside_the_prefix(db: aegis.Client) -> None:
     assert await numbers.count() == 3
 
 
+@pytest.mark.long
 async def test_each_write_passes_ttl_and_lease_on(db: aegis.Client) -> None:
     numbers = db.collection("n/", int)
 
@@ -298,6 +304,7 @@ async def test_codec_replaces_json_and_its_errors_name_the_key(db: aegis.Client)
         await orders.get("2")
 
 
+@pytest.mark.long
 async def test_codec_that_returns_text_is_rejected(db: aegis.Client) -> None:
     with (
         patch.object(MessagePack, "encode", return_value="tea"),

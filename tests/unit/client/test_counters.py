@@ -57,15 +57,18 @@ async def check_expiries(db):
         assert left == [about(1000), inf, None, about(5000), inf, inf], increment
 
 
+@pytest.mark.long
 async def test_increment_keeps_an_existing_ttl_and_sets_it_on_a_new_key(aegis_cluster):
     await check_expiries(aegis_cluster.client())
 
 
+@pytest.mark.long
 @story
 async def test_increments_keep_and_set_expiries_across_shards(cluster, db):
     await check_expiries(db)
 
 
+@pytest.mark.long
 def test_blocking_increments_keep_and_set_expiries(aegis_cluster_sync):
     db = aegis_cluster_sync.client()
     db.add_user("root", "admin")
@@ -79,6 +82,7 @@ def test_blocking_increments_keep_and_set_expiries(aegis_cluster_sync):
     assert [(item.value, db.ttl(item.key)) for item in db.scan(prefix="rate/")] == [(b"2", about(1000))] * 3
 
 
+@pytest.mark.long
 @story
 async def test_concurrent_increments_count_once_in_each_ttl_window(cluster, db):
     for increment in WAYS:
@@ -92,6 +96,7 @@ async def test_concurrent_increments_count_once_in_each_ttl_window(cluster, db):
             assert await db.get(cluster.a) is None
 
 
+@pytest.mark.long
 @story
 async def test_increment_with_a_ttl_of_an_existing_key_is_one_command(cluster, db):
     await db.increment("k", ttl=60)
@@ -102,6 +107,7 @@ async def test_increment_with_a_ttl_of_an_existing_key_is_one_command(cluster, d
     assert len(cluster.commands) == 10
 
 
+@pytest.mark.long
 @story
 async def test_batches_and_transactions_match_a_model_of_values_and_ttls(cluster, db):
     random, keys, model = Random(1), [cluster.a, cluster.b, cluster.c], {}
@@ -128,6 +134,7 @@ async def test_batches_and_transactions_match_a_model_of_values_and_ttls(cluster
         assert found == {key: (value, about(ttl or inf)) for key, (value, ttl) in model.items()}, number
 
 
+@pytest.mark.long
 @story
 async def test_batch_of_new_counters_with_ttl_needs_only_two_attempts(cluster, db):
     batch = db.batch()
@@ -154,6 +161,7 @@ async def test_batch_without_a_client_refuses_an_increment_with_a_ttl(aegis_clus
         await batch.commit()
 
 
+@pytest.mark.long
 async def test_transaction_increments_across_the_whole_range_of_64_bits(aegis_cluster):
     db = aegis_cluster.client()
     await db.put("k", str(-(2**63)), ttl=1000)
@@ -163,6 +171,7 @@ async def test_transaction_increments_across_the_whole_range_of_64_bits(aegis_cl
     assert (int((await db.get("k")).value), await db.ttl("k")) == (2**63 - 1, about(1000))
 
 
+@pytest.mark.long
 @story
 async def test_settle_returns_the_sum_of_an_increment_with_a_ttl(cluster, db):
     await db.put("old", "1")
@@ -185,6 +194,7 @@ def test_increment_times_out_if_its_key_is_repeatedly_created_and_deleted():
         virtual_time.run(write_counters(write, None, Increment(b"k"), {0: 1}, 1.0))
 
 
+@pytest.mark.long
 @story
 async def test_failed_condition_is_not_reported_as_committed_while_a_voter_lags(cluster, db):
     await db.put(cluster.a, "1")

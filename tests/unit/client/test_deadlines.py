@@ -309,6 +309,7 @@ def long(*values: Any) -> Any:
     return pytest.param(*values, marks=pytest.mark.long)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("count", [None, 3])
 def test_calls_succeed_without_delays(tmp_path: Path, count: int | None) -> None:
     assert run(faults_of([*READS, *WRITES], tmp_path, count, "fresh", 0, None)) == []
@@ -326,6 +327,7 @@ CALL_CASES = [
 ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("count", "client", "delay", "outage_at"), [*CALL_CASES[:2], *(long(*case) for case in CALL_CASES[2:])]
 )
@@ -335,6 +337,7 @@ def test_calls_respect_their_timeout_and_report_their_outcome_correctly(
     assert run(faults_of([*READS, *WRITES], tmp_path, count, client, delay, outage_at)) == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("count", "client", "delay", "outage_at"),
     [
@@ -352,6 +355,7 @@ def test_admin_calls_respect_their_timeout_and_report_their_outcome_correctly(
     assert run(faults_of([name], tmp_path, count, client, delay, outage_at)) == []
 
 
+@pytest.mark.long
 def test_transfer_leader_raises_no_retryable_error_after_the_transfer() -> None:
     async def main() -> None:
         async with LocalCluster(3, seed=1) as cluster:

@@ -25,6 +25,7 @@ async def result_of(value: Any) -> Any:
     return await value if isawaitable(value) else value
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shards", [None, 2])
 @pytest.mark.parametrize("api", [aegis, sync], ids=["async", "blocking"])
 async def test_dropped_client_is_closed_with_its_last_handle(api: Any, shards: int | None) -> None:

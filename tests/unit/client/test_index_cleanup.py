@@ -77,6 +77,7 @@ async def seconds_to_close(db: aegis.Client) -> float:
 # --- what is removed ---
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("options", [{}, {"shards": 2}], ids=["one group", "shards"])
 @in_virtual_time
 async def test_a_lookup_keeps_the_entry_of_a_record_that_its_class_reads_differently(options: Any) -> None:
@@ -92,6 +93,7 @@ async def test_a_lookup_keeps_the_entry_of_a_record_that_its_class_reads_differe
             await users_of(db).put("eve", User("Ada@x"))
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_a_sweep_removes_only_the_entries_of_absent_records() -> None:
     async with cluster_of(shards=2) as cluster:
@@ -120,6 +122,7 @@ async def test_a_repair_removes_an_entry_that_does_not_match_its_record() -> Non
 # --- the pace of sweeps ---
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_the_steps_that_become_due_during_a_sweep_run_together_in_the_next(monkeypatch: Any) -> None:
     async def claim(client: Any, index: Any, steps: int) -> Any:
@@ -141,6 +144,7 @@ async def test_the_steps_that_become_due_during_a_sweep_run_together_in_the_next
         assert (claims, await entry_count(db)) == ([1, 7], 70 - 8 * 8 + 10)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("left_max", "steps"), [(20, 6), (2, 4)])
 @in_virtual_time
 async def test_clients_that_sweep_at_once_leave_their_steps_to_the_next(
@@ -170,6 +174,7 @@ async def test_clients_that_sweep_at_once_leave_their_steps_to_the_next(
         assert await entry_count(db) == 70 - 8 * (steps + 1) + 7
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_a_client_that_writes_once_finishes_its_sweep_before_it_closes() -> None:
     async with cluster_of(shards=2) as cluster:
@@ -184,6 +189,7 @@ async def test_a_client_that_writes_once_finishes_its_sweep_before_it_closes() -
 # --- closing ---
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_close_gives_up_on_a_sweep_that_does_not_end(monkeypatch: Any) -> None:
     monkeypatch.setattr(cleanup, "find_orphans", lambda *arguments: asyncio.Event().wait())
@@ -194,6 +200,7 @@ async def test_close_gives_up_on_a_sweep_that_does_not_end(monkeypatch: Any) -> 
         assert await seconds_to_close(db) == pytest.approx(cleanup.CLOSE_SECONDS, abs=0.1)
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_a_close_that_is_cancelled_during_a_sweep_closes_at_once(monkeypatch: Any) -> None:
     monkeypatch.setattr(cleanup, "_sweep_while_due", lambda *_: asyncio.Event().wait())
@@ -207,6 +214,7 @@ async def test_a_close_that_is_cancelled_during_a_sweep_closes_at_once(monkeypat
             await db.get("any")
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_only_a_share_of_the_writes_starts_a_sweep(monkeypatch: Any) -> None:
     monkeypatch.setattr(cleanup, "WRITES_PER_STEP", 4)
@@ -221,6 +229,7 @@ async def test_only_a_share_of_the_writes_starts_a_sweep(monkeypatch: Any) -> No
         assert 0 < sweep.call_count < 20
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_a_denied_sweep_is_not_repeated(monkeypatch: Any) -> None:
     monkeypatch.setattr(cleanup, "find_orphans", find := AsyncMock(side_effect=aegis.PermissionDenied("no role")))
@@ -253,6 +262,7 @@ async def test_a_failed_sweep_disturbs_neither_the_next_one_nor_close(monkeypatc
         assert len(attempts) == 2
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_close_does_not_wait_for_other_cleanups() -> None:
     async with cluster_of(shards=2) as cluster:

@@ -23,6 +23,7 @@ from aegis_replication._client.collections.indexes.uses import IndexUse
 from aegis_replication.state_machine import index_marks
 from aegis_replication.state_machine.index_commands import MARKED, SEALED, state_of
 from aegis_replication.state_machine.store import Cut
+from tests.support import variants
 from tests.support.indexed_users import BY_CITY, BY_EMAIL, User, _db, _old, _users, found, one_group  # noqa: F401
 
 
@@ -73,6 +74,7 @@ BYPASSES = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("bypass", BYPASSES.values(), ids=BYPASSES)
 async def test_a_bypassing_write_is_found_and_keeps_its_unique_value(db: Any, users: Any, bypass: Any) -> None:
     await users.put("bob", User("b@x"))
@@ -87,6 +89,7 @@ async def test_a_bypassing_write_is_found_and_keeps_its_unique_value(db: Any, us
     assert await users.count(city="York") == 2
 
 
+@pytest.mark.long
 async def test_writes_through_the_collection_leave_the_index_sealed(db: Any, users: Any) -> None:
     await users.put("ada", User("a@x"))
     await users.put("ada", User("b@x", "Hull"))
@@ -98,12 +101,14 @@ async def test_writes_through_the_collection_leave_the_index_sealed(db: Any, use
     assert await states(db, users) == {SEALED}
 
 
+@pytest.mark.long
 async def test_a_release_marks_only_the_indexes_that_it_lacks(db: Any, users: Any) -> None:
     await db.collection("users/", User, indexes=[BY_EMAIL]).put("ada", User("a@x"))
 
     assert ((await marks(db)).keys, (await marks(db, "city:str")).keys) == ([], [b"users/ada"])
 
 
+@pytest.mark.long
 async def test_a_lookup_starts_a_repair_that_seals_the_index_again(db: Any, users: Any, old: Any, repairs: Any) -> None:
     await old.put("ada", User("a@x"))
     assert await states(db, users) == {MARKED}
@@ -116,6 +121,7 @@ async def test_a_lookup_starts_a_repair_that_seals_the_index_again(db: Any, user
     assert await users.check_indexes() == aegis.IndexReport()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("reverse", [False, True])
 async def test_pages_hold_marked_records_and_duplicates_in_order(users: Any, old: Any, reverse: bool) -> None:
     for key, email in {"a": "1", "c": "2", "e": "4"}.items():
@@ -130,6 +136,7 @@ async def test_pages_hold_marked_records_and_duplicates_in_order(users: Any, old
         assert await users.count(email=query) == len(expected)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("deleted", ["ada", "bob"])
 async def test_either_duplicate_may_be_deleted(db: Any, users: Any, old: Any, deleted: str, caplog: Any) -> None:
     await users.put("ada", User("a@x"))
@@ -149,6 +156,7 @@ async def test_either_duplicate_may_be_deleted(db: Any, users: Any, old: Any, de
     assert await states(db, users) == {SEALED}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("writes_per_commit", [0, 1])
 async def test_transact_with_a_lookup_commits_beside_bypassing_writes(
     db: Any, users: Any, old: Any, writes_per_commit: int, monkeypatch: Any
@@ -174,6 +182,7 @@ async def test_transact_with_a_lookup_commits_beside_bypassing_writes(
     assert attempts == [[]] * (1 + writes_per_commit)
 
 
+@pytest.mark.long
 async def test_a_transaction_sees_its_writes_through_another_declaration(db: Any, users: Any) -> None:
     async with db.transaction() as tx:
         await db.collection("users/", User, indexes=[BY_CITY]).within(tx).put("ada", User("a@x"))
@@ -183,6 +192,7 @@ async def test_a_transaction_sees_its_writes_through_another_declaration(db: Any
             await users.within(tx).put("eve", User("a@x"))
 
 
+@variants.quick("options0-one group")
 @one_group
 @pytest.mark.parametrize("options", [{"omit_defaults": True}, {"rename": {"city": "town"}}, {"array_like": True}])
 async def test_an_unreadable_record_stays_marked_without_the_name_of_its_field(db: Any, options: Any) -> None:
@@ -262,6 +272,7 @@ async def test_a_value_that_a_codec_cannot_read_stays_marked(db: Any) -> None:
     assert (await marks(db)).keys == [b"users/ada"]
 
 
+@variants.quick("True-one group")
 @one_group
 @pytest.mark.parametrize("has_stale_entry", [False, True])
 async def test_a_check_finds_unindexed_duplicates_in_different_steps(
@@ -279,6 +290,7 @@ async def test_a_check_finds_unindexed_duplicates_in_different_steps(
     assert [(each.key, each.other_key) for each in report.duplicates] == [("bob", "ada")]
 
 
+@pytest.mark.long
 @one_group
 async def test_a_check_of_intact_indexes_needs_no_transaction(db: Any, users: Any) -> None:
     await users.put("ada", User("a@x"))
@@ -289,6 +301,7 @@ async def test_a_check_of_intact_indexes_needs_no_transaction(db: Any, users: An
     transact.assert_not_called()
 
 
+@pytest.mark.long
 @one_group
 async def test_a_build_reports_its_progress_through_the_marked_records(users: Any, old: Any, monkeypatch: Any) -> None:
     monkeypatch.setattr(maintenance, "STEP_RECORDS", 2)
@@ -301,6 +314,7 @@ async def test_a_build_reports_its_progress_through_the_marked_records(users: An
     assert [(each.done, each.total) for each in steps] == [(2, 3), (3, 3)] * 2
 
 
+@pytest.mark.long
 @one_group
 async def test_a_build_repeats_a_step_while_the_shards_change(db: Any, monkeypatch: Any) -> None:
     async def clear_unless_changed(*arguments: Any) -> bool:
@@ -315,6 +329,7 @@ async def test_a_build_repeats_a_step_while_the_shards_change(db: Any, monkeypat
     assert await states(db, users) == {SEALED}
 
 
+@pytest.mark.long
 async def test_too_many_marks_raise_until_the_next_build(db: Any, users: Any, old: Any, monkeypatch: Any) -> None:
     monkeypatch.setattr(index_marks, "KEYS_MAX", 4)
     monkeypatch.setattr(marked, "RECORDS_MAX", 20)
@@ -351,6 +366,7 @@ async def test_a_build_scans_again_if_too_many_marks_follow_its_last_step(db: An
     assert await found(users, city="York") == [*"abcdef"]
 
 
+@pytest.mark.long
 @one_group
 async def test_a_repair_clears_too_many_marks(db: Any, users: Any, old: Any, monkeypatch: Any) -> None:
     monkeypatch.setattr(index_marks, "KEYS_MAX", 4)
@@ -361,6 +377,7 @@ async def test_a_repair_clears_too_many_marks(db: Any, users: Any, old: Any, mon
     assert await states(db, users) == {SEALED}
 
 
+@pytest.mark.long
 async def test_a_lookup_finds_a_record_that_moves_and_is_repaired_meanwhile(
     db: Any, users: Any, old: Any, monkeypatch: Any
 ) -> None:
@@ -380,6 +397,7 @@ async def test_a_lookup_finds_a_record_that_moves_and_is_repaired_meanwhile(
     assert await found(users, email=Interval("1", "3")) == ["ada"]
 
 
+@pytest.mark.long
 async def test_a_snapshot_finds_the_records_that_were_marked_at_its_time(db: Any, users: Any, old: Any) -> None:
     await old.put("ada", User("a@x"))
 
@@ -390,6 +408,7 @@ async def test_a_snapshot_finds_the_records_that_were_marked_at_its_time(db: Any
         assert await found(users.within(view), city="York") == ["ada"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("has_marks", [False, True])
 async def test_a_bypassing_write_aborts_a_transaction_that_has_looked_up(
     db: Any, users: Any, old: Any, has_marks: bool
@@ -406,6 +425,7 @@ async def test_a_bypassing_write_aborts_a_transaction_that_has_looked_up(
         await tx.commit()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("has_marks", [False, True])
 async def test_a_commit_fails_if_its_unique_value_was_taken_meanwhile(
     db: Any, users: Any, old: Any, has_marks: bool
@@ -421,6 +441,7 @@ async def test_a_commit_fails_if_its_unique_value_was_taken_meanwhile(
         await tx.commit()
 
 
+@pytest.mark.long
 async def test_a_repair_does_not_abort_a_transaction_on_other_values(db: Any, users: Any, old: Any) -> None:
     await old.put("ada", User("a@x"))
 
@@ -432,6 +453,7 @@ async def test_a_repair_does_not_abort_a_transaction_on_other_values(db: Any, us
     assert await states(db, users) == {SEALED}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("has_marks", [False, True])
 async def test_other_bypassing_writes_do_not_abort_a_write(db: Any, users: Any, old: Any, has_marks: bool) -> None:
     if has_marks:
@@ -444,6 +466,7 @@ async def test_other_bypassing_writes_do_not_abort_a_write(db: Any, users: Any, 
     assert await found(users, email="e@x") == ["eve"]
 
 
+@pytest.mark.long
 async def test_a_transaction_sees_its_own_bypassing_writes(db: Any, users: Any, old: Any) -> None:
     async with db.transaction() as tx:
         await old.within(tx).put("ada", User("a@x"))
@@ -457,6 +480,7 @@ async def test_a_transaction_sees_its_own_bypassing_writes(db: Any, users: Any, 
     assert await found(users, email="c@x") == ["bob"]
 
 
+@pytest.mark.long
 @one_group
 async def test_the_upkeep_takes_nothing_from_the_size_of_a_transaction(db: Any) -> None:
     users = db.collection("users/", User, indexes=[BY_EMAIL])
@@ -472,6 +496,7 @@ async def test_the_upkeep_takes_nothing_from_the_size_of_a_transaction(db: Any) 
     assert await users.count() == 2_499
 
 
+@pytest.mark.long
 async def test_writes_between_a_failed_build_and_the_next_are_indexed(db: Any, old: Any, monkeypatch: Any) -> None:
     monkeypatch.setattr(maintenance, "STEP_RECORDS", 2)
     for key in "abcde":
@@ -488,6 +513,7 @@ async def test_writes_between_a_failed_build_and_the_next_are_indexed(db: Any, o
     assert await found(users, email=Interval()) == ["b", "c", "d", "z", "a"]
 
 
+@pytest.mark.long
 async def test_dropping_an_index_unregisters_it(db: Any, users: Any, old: Any) -> None:
     await db.collection("users/", User, indexes=[BY_CITY]).drop_undeclared_indexes()
 
@@ -495,6 +521,7 @@ async def test_dropping_an_index_unregisters_it(db: Any, users: Any, old: Any) -
     assert await marks(db, "city:str") is not None
 
 
+@pytest.mark.long
 async def test_a_late_repair_does_not_rebuild_a_dropped_index(db: Any, users: Any, old: Any, repairs: Any) -> None:
     await old.put("ada", User("a@x"))
     await users.find(email="a@x")
@@ -505,6 +532,7 @@ async def test_a_late_repair_does_not_rebuild_a_dropped_index(db: Any, users: An
     assert await db.count(prefix="__aegis__/index/") == 0
 
 
+@pytest.mark.long
 async def test_a_snapshot_serves_no_lookup_once_its_marks_are_dropped(db: Any, users: Any, old: Any) -> None:
     await old.put("ada", User("a@x"))
 
@@ -515,6 +543,7 @@ async def test_a_snapshot_serves_no_lookup_once_its_marks_are_dropped(db: Any, u
             await users.within(view).find(email="a@x")
 
 
+@pytest.mark.long
 async def test_dropping_an_index_aborts_a_transaction_that_has_looked_up(db: Any, users: Any, old: Any) -> None:
     tx = db.transaction()
     assert await found(users.within(tx), city="York") == []
@@ -527,6 +556,7 @@ async def test_dropping_an_index_aborts_a_transaction_that_has_looked_up(db: Any
         await tx.commit()
 
 
+@pytest.mark.long
 async def test_a_write_commits_in_a_block_if_its_marked_index_is_dropped(db: Any, users: Any, old: Any) -> None:
     await old.put("bob", User("b@x"))
     await users.within(tx := db.transaction()).put("ada", User("a@x"))
@@ -537,6 +567,7 @@ async def test_a_write_commits_in_a_block_if_its_marked_index_is_dropped(db: Any
     assert await users.get("ada") == User("a@x")
 
 
+@pytest.mark.long
 async def test_a_build_starts_over_if_the_keys_of_the_index_were_deleted(db: Any, users: Any) -> None:
     await users.put("ada", User("a@x"))
     await db.delete_range(prefix="__aegis__/index/")  # as an earlier release drops an index
@@ -546,6 +577,7 @@ async def test_a_build_starts_over_if_the_keys_of_the_index_were_deleted(db: Any
     assert await found(users, email="a@x") == ["ada"]
 
 
+@pytest.mark.long
 @one_group
 async def test_a_build_starts_over_if_its_index_is_dropped_at_the_end(db: Any, old: Any, monkeypatch: Any) -> None:
     async def drop_first(build: Build) -> bool:
@@ -562,6 +594,7 @@ async def test_a_build_starts_over_if_its_index_is_dropped_at_the_end(db: Any, o
     assert await found(users, email="a@x") == ["ada"]
 
 
+@pytest.mark.long
 @one_group
 async def test_a_build_unseals_copied_status_keys_while_marks_remain(db: Any, users: Any, old: Any) -> None:
     await users.put("ada", User("a@x"))
@@ -575,6 +608,7 @@ async def test_a_build_unseals_copied_status_keys_while_marks_remain(db: Any, us
     assert await found(users, email="a@x") == ["ada", "bob"]
 
 
+@pytest.mark.long
 @one_group
 async def test_a_build_makes_no_second_pass_over_duplicates(db: Any, old: Any) -> None:
     for key in ("ada", "bob"):
@@ -589,6 +623,7 @@ async def test_a_build_makes_no_second_pass_over_duplicates(db: Any, old: Any) -
     assert passes.call_count == 1
 
 
+@pytest.mark.long
 async def test_a_build_registers_an_index_whose_keys_were_copied(db: Any, users: Any) -> None:
     await users.put("ada", User("a@x"))
     async with aegis.open() as target:
@@ -603,6 +638,7 @@ async def test_a_build_registers_an_index_whose_keys_were_copied(db: Any, users:
         assert await states(target, copied) == {SEALED}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("store", ["memory", "disk"])
 async def test_an_index_of_entry_format_7_is_registered_after_the_upgrade(
     tmp_path: Any, store: str, monkeypatch: Any, caplog: Any
@@ -667,6 +703,7 @@ async def test_a_write_in_a_transaction_waits_for_the_registration(db: Any, unre
         await db.transact(lambda tx: unregistered.within(tx).put("eve", User("a@x")))
 
 
+@pytest.mark.long
 async def test_a_client_keeps_trying_to_register_an_index_until_the_upgrade(
     tmp_path: Any, repairs: list[Any], monkeypatch: Any
 ) -> None:
@@ -721,6 +758,7 @@ def test_a_split_leaves_a_marked_range_only_where_its_keys_can_be(at: bytes, is_
     assert [bool(side.get(b"users/", b"email").span) for side in sides] == expected
 
 
+@pytest.mark.long
 async def test_a_transaction_notices_a_marked_record_that_it_has_read_but_not_counted(db: Any, users: Any) -> None:
     attempts = []
 
@@ -736,6 +774,7 @@ async def test_a_transaction_notices_a_marked_record_that_it_has_read_but_not_co
     assert (await db.get("total")).value == b"1"
 
 
+@pytest.mark.long
 async def test_a_write_is_retried_if_its_index_is_dropped_meanwhile(
     db: Any, users: Any, old: Any, monkeypatch: Any
 ) -> None:
@@ -753,6 +792,7 @@ async def test_a_write_is_retried_if_its_index_is_dropped_meanwhile(
     assert await users.get("ada")
 
 
+@pytest.mark.long
 async def test_a_write_commits_if_its_marked_index_is_dropped_before_the_commit(db: Any, users: Any, old: Any) -> None:
     await old.put("bob", User("b@x"))
     is_first = True
@@ -782,6 +822,7 @@ async def test_a_key_with_an_unknown_enum_member_stays_marked(db: Any) -> None:
     assert await found(later, email="a@x") == [(after.US, 1)]
 
 
+@pytest.mark.long
 @one_group
 async def test_a_record_that_one_commit_makes_permanent_keeps_its_entry(db: Any, users: Any) -> None:
     async with db.lease(ttl=60) as lease:
@@ -793,6 +834,7 @@ async def test_a_record_that_one_commit_makes_permanent_keeps_its_entry(db: Any,
     assert await found(users, email="a@x") == ["ada"]
 
 
+@pytest.mark.long
 def test_the_blocking_api_finds_a_bypassing_write() -> None:
     with sync.open() as db:
         users = db.collection("users/", User, indexes=[BY_EMAIL])

@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 import aegis_replication as aegis
 from aegis_replication import Index, Interval
 from aegis_replication._client.collections.indexes.values import encode_value
+from tests.support import variants
 
 NOON = datetime(2026, 1, 1, 12, tzinfo=UTC)
 NAIVE = NOON.replace(tzinfo=None)
@@ -40,6 +41,7 @@ class Person:
     limit: float = 1
 
 
+@pytest.mark.long
 @given(st.one_of([st.tuples(kind, kind) for kind in KINDS]))
 def test_encoded_values_compare_as_the_values_do(pair: tuple[Any, Any]) -> None:
     one, two = (Decimal(each) if isinstance(each, float) else each for each in pair)
@@ -119,6 +121,9 @@ async def test_a_validated_value_is_indexed() -> None:
             await accounts.count(email="ada@x", joined=Interval(NAIVE, NOON))
 
 
+@variants.quick(
+    "<lambda>-list\\\\[str\\\\] can't be indexed", "<lambda>-names of different fields0", "<lambda>-give a list1"
+)
 @pytest.mark.parametrize(
     ("indexes", "message"),
     [

@@ -66,6 +66,7 @@ def error_of(call: Callable[[aegis.Client], Awaitable[object]], shards: int | No
     return run(story())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shards", [None, 3])
 @pytest.mark.parametrize("size", [MIB + 1, 3 * MIB], ids=["value", "whole request"])
 @pytest.mark.parametrize("write", WRITES)
@@ -95,6 +96,7 @@ def test_large_arguments_are_reported_with_the_instance_and_the_setting() -> Non
     assert re.match(r"Shelf.measure on b'top' has .*: raise the setting value_bytes to at least 1,572,", str(error))
 
 
+@pytest.mark.long
 def test_setting_that_the_error_suggests_admits_the_request() -> None:
     async def write(db: aegis.Client) -> None:
         await db.batch().put("a", bytes(MIB)).put("b", bytes(MIB)).put("c", bytes(MIB)).commit()

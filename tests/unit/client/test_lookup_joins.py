@@ -16,6 +16,7 @@ from aegis_replication._core.protocol import wire
 from aegis_replication.state_machine import _lookups, _reading
 from aegis_replication.state_machine._lookups import GetIfUnchanged, Join, RangeWithRevision
 from aegis_replication.state_machine.commands import Summary
+from tests.support import variants
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
 
@@ -182,6 +183,7 @@ def test_a_count_stays_on_the_short_path_after_one_concurrent_write(monkeypatch)
     move_between_replies(monkeypatch)
 
 
+@pytest.mark.long
 def test_a_missing_unique_entry_is_read_with_the_status_of_its_own_shard():
     async def check(db, users):
         with patch.object(db, "_get_many", wraps=db._get_many) as reads:
@@ -194,11 +196,13 @@ def test_a_missing_unique_entry_is_read_with_the_status_of_its_own_shard():
     with_users(check, shards=3)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("case", MUTANTS)
 def test_a_lookup_returns_each_match_once(case, monkeypatch):
     case(monkeypatch)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("case", MUTANTS)
 def test_a_lookup_without_one_of_its_checks_is_wrong(case, monkeypatch):
     monkeypatch.setattr(*MUTANTS[case])
@@ -207,6 +211,7 @@ def test_a_lookup_without_one_of_its_checks_is_wrong(case, monkeypatch):
         case(monkeypatch)
 
 
+@pytest.mark.long
 def test_a_page_needs_no_snapshot_while_keys_outside_it_change(monkeypatch):
     async def check(db, users):
         await users.count(city="York")  # its snapshot enables the history
@@ -219,6 +224,7 @@ def test_a_page_needs_no_snapshot_while_keys_outside_it_change(monkeypatch):
     with_users(check, shards=2)
 
 
+@pytest.mark.long
 def test_a_page_reads_the_status_in_the_shard_of_its_entries(monkeypatch):
     async def check(db, users):
         async def note(layout, queries, *arguments):
@@ -262,6 +268,7 @@ def test_an_index_remembers_a_limited_number_of_counts(monkeypatch):
     with_users(check)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shards", [None, 2])
 def test_lookups_work_with_a_node_that_refuses_their_queries(shards, monkeypatch):
     def refuse(query, limits):
@@ -290,6 +297,7 @@ def test_a_node_without_the_queries_is_not_asked_them(monkeypatch):
     with_users(check)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shards", [None, 2])
 def test_only_the_lookup_of_a_forbidden_record_is_logged_as_denied(shards, caplog):
     async def main():
@@ -311,6 +319,7 @@ def test_only_the_lookup_of_a_forbidden_record_is_logged_as_denied(shards, caplo
     run(main())
 
 
+@variants.quick("100-1")
 @pytest.mark.parametrize(("mismatches", "city_bytes"), [(100, 1), (101, 1), (102, 1), (90, 60_000)])
 def test_repeated_counts_skip_any_number_of_mismatched_entries(mismatches, city_bytes):
     async def check(db, users):
@@ -348,6 +357,7 @@ def test_a_page_notices_a_move_beyond_the_examined_history(monkeypatch):
     evading_record(monkeypatch)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shards", [None, 2])
 def test_pages_that_end_at_the_size_limit_miss_no_record(shards, monkeypatch):
     async def check(db, users):
@@ -361,6 +371,7 @@ def test_pages_that_end_at_the_size_limit_miss_no_record(shards, monkeypatch):
     with_users(check, shards)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("step", [RangeWithRevision, GetIfUnchanged])
 @pytest.mark.parametrize("merges", [False, True])
 def test_a_page_is_complete_if_its_shards_change_during_the_call(step, merges, monkeypatch):
@@ -379,6 +390,7 @@ def test_a_page_is_complete_if_its_shards_change_during_the_call(step, merges, m
     with_users(check, shards=2)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shards", [None, 2])
 def test_repeated_counts_follow_the_expiry_of_updated_records(shards):
     async def check(db, users):
@@ -395,6 +407,7 @@ def test_repeated_counts_follow_the_expiry_of_updated_records(shards):
     with_users(check, shards)
 
 
+@pytest.mark.long
 def test_a_repeated_count_is_right_after_the_collection_was_recreated():
     async def check(db, users):
         await users.count(city="York")
@@ -409,6 +422,7 @@ def test_a_repeated_count_is_right_after_the_collection_was_recreated():
     with_users(check)
 
 
+@pytest.mark.long
 def test_lookups_continue_after_shards_were_enabled():
     async def check(db, users):
         await users.count(city="York")

@@ -18,6 +18,7 @@ from aegis_replication._client.collections.indexes.values import encode_value
 from aegis_replication._client.transactions.attempt import Attempt
 from aegis_replication.state_machine import _lookups, _reading
 from aegis_replication.state_machine.commands import GetMany
+from tests.support import variants
 
 REPLY_BYTES = 50_000  # instead of 1 MiB
 LARGE = "x" * 20_000  # three of these fill a reply
@@ -94,6 +95,7 @@ def before_read(monkeypatch: pytest.MonkeyPatch, number: int, change: Callable[[
 # --- large records ---
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("scope", [None, "snapshot", "transaction"])
 async def test_pages_of_large_records_end_at_a_size(db: Any, notes: Any, fetched: list[int], scope: str | None) -> None:
     keys = await fill(notes, LARGE)
@@ -110,6 +112,7 @@ async def test_pages_of_large_records_end_at_a_size(db: Any, notes: Any, fetched
         assert await source.count(owner="ada") == COUNT
 
 
+@pytest.mark.long
 @one_group
 async def test_a_count_holds_one_reply_of_records_at_a_time(notes: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     async def measured(live: Any, keys: Any) -> Any:
@@ -137,6 +140,7 @@ async def test_a_count_of_several_pages_reads_each_record_once(notes: Any, monke
     assert sum(len(call.args[1]) for call in add.call_args_list) == COUNT
 
 
+@variants.quick("shards")
 async def test_a_transaction_validates_the_large_records_that_it_does_not_keep(db: Any, notes: Any) -> None:
     await fill(notes, LARGE)
     view = notes.within(tx := db.transaction())
@@ -150,6 +154,7 @@ async def test_a_transaction_validates_the_large_records_that_it_does_not_keep(d
         await tx.commit()
 
 
+@pytest.mark.long
 @one_group
 async def test_a_transaction_skips_a_stale_entry_among_many_records(db: Any, notes: Any) -> None:
     await fill(notes)
@@ -185,6 +190,7 @@ async def test_stale_entries_and_counts_in_steps_need_no_write(db: Any, notes: A
     assert await notes.count(owner="ada") == COUNT - 12
 
 
+@pytest.mark.long
 @shards
 async def test_a_lookup_that_needs_a_write_says_so_on_a_full_disk(db: Any, notes: Any, monkeypatch: Any) -> None:
     await fill(notes)
@@ -197,6 +203,7 @@ async def test_a_lookup_that_needs_a_write_says_so_on_a_full_disk(db: Any, notes
         await notes.find(owner="ada")
 
 
+@pytest.mark.long
 @one_group
 async def test_a_record_that_moves_behind_stale_entries_is_found(db: Any, notes: Any, monkeypatch: Any) -> None:
     await fill(notes)

@@ -18,6 +18,7 @@ from aegis_replication._client.collections.indexes.marked import MarkedRecords
 from aegis_replication._client.collections.indexes.registry import Registry
 from aegis_replication.state_machine import index_marks
 from aegis_replication.state_machine.index_commands import MARKED, SEALED, has_seal, state_of
+from tests.support import variants
 from tests.support.indexed_users import BY_CITY, BY_EMAIL, User, _db, _old, _users, found, one_group  # noqa: F401
 
 ADA = '{"email": "a@x"}'
@@ -78,6 +79,7 @@ async def status_of(db: Any, users: Any) -> bytes:
 # --- a unique value that moves ---
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("no_repairs")
 @pytest.mark.parametrize("moves", [1, 2, 3])
 async def test_write_cannot_take_a_unique_value_that_moves(db: Any, users: Any, monkeypatch: Any, moves: int) -> None:
@@ -90,6 +92,7 @@ async def test_write_cannot_take_a_unique_value_that_moves(db: Any, users: Any, 
     assert await users.get("eve") is None
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("no_repairs")
 @pytest.mark.parametrize("moves", [1, 2, 3, 2 * (marked.RENEWALS_MAX + 1)])
 async def test_lookup_finds_one_owner_of_a_value_that_moves(db: Any, users: Any, monkeypatch: Any, moves: int) -> None:
@@ -99,6 +102,7 @@ async def test_lookup_finds_one_owner_of_a_value_that_moves(db: Any, users: Any,
     assert await users.count(email="a@x") == 1
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("no_repairs")
 @pytest.mark.parametrize("is_marked_first", [False, True])
 async def test_lookup_finds_one_owner_of_a_value_that_passes_between_marks_and_entries(
@@ -118,6 +122,7 @@ async def test_lookup_finds_one_owner_of_a_value_that_passes_between_marks_and_e
 # --- transactions ---
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("no_repairs")
 @pytest.mark.parametrize("reverse", [False, True])
 async def test_bypassing_insert_conflicts_only_within_the_page(db: Any, users: Any, old: Any, reverse: bool) -> None:
@@ -136,6 +141,7 @@ async def test_bypassing_insert_conflicts_only_within_the_page(db: Any, users: A
         await first_beside(within)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("no_repairs")
 async def test_conflict_with_a_marked_record_reserves_the_collection(db: Any, users: Any, old: Any) -> None:
     async def work(tx: Any) -> None:
@@ -151,6 +157,7 @@ async def test_conflict_with_a_marked_record_reserves_the_collection(db: Any, us
     assert (b"users/", b"users0") in tickets[1].keys.scanned
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("no_repairs")
 async def test_blocks_take_unique_values_beside_a_writer_that_never_pauses(db: Any, users: Any, old: Any) -> None:
     async def bypass() -> None:
@@ -184,6 +191,7 @@ async def write_then_lookup(users: Any) -> None:
     assert await found(users, city="York") == ["ada"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("work", [lookup_then_write, write_then_lookup])
 @pytest.mark.parametrize("is_repairing", [False, True])
 async def test_clients_own_repair_does_not_abort_a_block(db: Any, users: Any, work: Any, is_repairing: bool) -> None:
@@ -202,6 +210,7 @@ async def test_clients_own_repair_does_not_abort_a_block(db: Any, users: Any, wo
 # --- records that can't be indexed ---
 
 
+@pytest.mark.long
 async def test_invalid_record_costs_only_the_first_lookup(db: Any, users: Any, monkeypatch: Any) -> None:
     await users.put("bob", User("b@x"))
     await db.put("users/ada", INVALID)
@@ -214,6 +223,7 @@ async def test_invalid_record_costs_only_the_first_lookup(db: Any, users: Any, m
     assert await db.transact(lambda tx: found(users.within(tx), email="e@x")) == ["eve"]
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("no_repairs")
 async def test_seal_with_marks_hides_no_record_from_a_class_that_reads_it(db: Any, users: Any) -> None:
     await db.put("users/ada", INVALID)
@@ -227,6 +237,7 @@ async def test_seal_with_marks_hides_no_record_from_a_class_that_reads_it(db: An
         await newer.put("eve", NewUser("a@x", None))
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("no_repairs")
 async def test_bypassing_write_ends_a_seal_with_marks(db: Any, users: Any) -> None:
     await db.put("users/ada", INVALID)
@@ -242,6 +253,7 @@ async def test_bypassing_write_ends_a_seal_with_marks(db: Any, users: Any) -> No
     assert state_of(await status_of(db, users)) == SEALED
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("no_repairs")
 async def test_snapshot_finds_a_sealed_duplicate_that_was_deleted_since(db: Any, users: Any, old: Any) -> None:
     await users.put("ada", User("a@x"))
@@ -270,6 +282,7 @@ async def test_seal_changes_when_a_scan_marks_another_record(db: Any, users: Any
     assert after != before
 
 
+@pytest.mark.long
 async def test_invalid_record_stays_unsealed_before_entry_format_9(tmp_path: Any) -> None:
     (config := tmp_path / "node.toml").write_text("[raft]\nformat_highest = 8\n")
     async with aegis.open(tmp_path / "data", config=config) as database:
@@ -292,6 +305,7 @@ def with_fallback() -> list[Any]:
     return [before, after, after.PRO]
 
 
+@variants.quick("with_unknown_value-one group")
 @one_group
 @pytest.mark.usefixtures("no_repairs")
 @pytest.mark.parametrize("releases", [with_unknown_value, with_fallback])

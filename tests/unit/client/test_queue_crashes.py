@@ -60,6 +60,7 @@ async def run_process(cluster, done, *, attempts, crash_seconds, queue_count, cl
     return crashed.is_set()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("attempts", "crash_seconds", "queue_count", "client_count", "broken"),
     [
@@ -94,6 +95,7 @@ def test_only_the_broken_jobs_become_dead_letters(attempts, crash_seconds, queue
     run(main())
 
 
+@pytest.mark.long
 @story(layouts=LAYOUTS)
 async def test_jobs_of_a_killed_worker_run_together_until_their_last_attempt(cluster, db):
     queue = db.queue("q", int, visibility=10, attempts=3)
@@ -114,6 +116,7 @@ async def test_jobs_of_a_killed_worker_run_together_until_their_last_attempt(clu
         await fresh.ack()
 
 
+@pytest.mark.long
 @story()
 async def test_task_does_not_wait_for_a_suspect_whose_block_it_has_entered(cluster, db):
     queue = await queue_of_suspects(db)
@@ -126,6 +129,7 @@ async def test_task_does_not_wait_for_a_suspect_whose_block_it_has_entered(clust
     assert [job.attempt for job in (outer, inner, before_commit)] == [2] * 3
 
 
+@pytest.mark.long
 @story()
 async def test_thread_does_not_wait_for_a_suspect_whose_block_it_has_entered(cluster, db):
     def work():
@@ -138,6 +142,7 @@ async def test_thread_does_not_wait_for_a_suspect_whose_block_it_has_entered(clu
         assert (await threads.run(work)).attempt == 2
 
 
+@pytest.mark.long
 @story()
 async def test_suspects_that_one_task_hands_to_others_run_one_at_a_time(cluster, db):
     queue, running, counts = await queue_of_suspects(db), set(), []
@@ -191,6 +196,7 @@ async def test_last_attempt_counts_only_if_a_worker_has_begun_it(cluster, db):
     assert [each.attempts async for each in queue.dead_letters()] == [2]
 
 
+@pytest.mark.long
 @story()
 async def test_job_at_the_size_limit_runs_only_as_often_as_its_attempts_allow(cluster, db):
     queue = db.queue("q", str, visibility=1, attempts=2)

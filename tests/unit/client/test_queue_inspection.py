@@ -13,6 +13,7 @@ from aegis_replication._client.rpc import groups
 from aegis_replication._client.rpc.writer import Writer
 from aegis_replication._client.sharding.layouts import Layout
 from aegis_replication.state_machine.commands import Count, Range
+from tests.support import variants
 from tests.support.queue_stories import (  # noqa: F401
     LAYOUTS,
     RANGES,
@@ -79,6 +80,7 @@ async def fill(db, count=5):
     return queue
 
 
+@pytest.mark.long
 @story(layouts=LAYOUTS)
 async def test_find_follows_a_job_through_each_state(cluster, db):
     queue = db.queue("q", str, attempts=2, backoff=10, visibility=3)
@@ -102,6 +104,7 @@ async def test_find_follows_a_job_through_each_state(cluster, db):
         assert (await queue.purge_dead(id), await queue.find(id)) == (1, None)
 
 
+@pytest.mark.long
 @story()
 async def test_find_and_duplicate_put_read_no_other_jobs(cluster, db):
     queue = await fill(db)
@@ -186,6 +189,7 @@ async def test_job_that_ends_during_the_search_for_its_id_causes_no_scan(cluster
     assert pages(queries) == 0
 
 
+@variants.quick("range")
 @story(layouts=LAYOUTS | RANGES)
 async def test_outdated_hint_admits_no_duplicate_and_is_repaired(cluster, db):
     queue = await fill(db)
@@ -201,6 +205,7 @@ async def test_outdated_hint_admits_no_duplicate_and_is_repaired(cluster, db):
     assert (pages(queries), (await queue.stats()).waiting) == (0, 5)
 
 
+@pytest.mark.long
 @story(layouts=LAYOUTS | RANGES)
 async def test_id_without_a_job_is_taken_by_exactly_one_caller(cluster, db):
     queue = await fill(db)
@@ -240,6 +245,7 @@ async def test_job_that_moves_behind_the_search_is_not_missed(cluster, db):
     assert (results[0].value, results[1:], (await queue.stats()).waiting) == (4, [None, True], 4)
 
 
+@pytest.mark.long
 @story()
 async def test_job_that_evades_each_page_gets_no_duplicate(cluster, db):
     queue = await fill(db, 7)
@@ -257,6 +263,7 @@ async def test_job_that_evades_each_page_gets_no_duplicate(cluster, db):
     assert (pages_read > 4, (await queue.stats()).waiting) == (True, 7)
 
 
+@pytest.mark.long
 @story(layouts=LAYOUTS)
 async def test_cancel_frees_the_id_and_ends_a_claim(cluster, db):
     queue = db.queue("q", int)
@@ -286,6 +293,7 @@ async def test_cancel_follows_a_job_that_is_retried_before_the_removal(cluster, 
     assert (claimed, await db.count()) == ([], 0)
 
 
+@pytest.mark.long
 @story(layouts=LAYOUTS | RANGES)
 async def test_clear_removes_jobs_and_ids_but_no_dead_letters_or_other_queues(cluster, db):
     queue = await fill(db, 7)
@@ -313,6 +321,7 @@ async def test_page_of_one_state_is_filled_despite_jobs_in_other_states(cluster,
         assert ([each.value for each in page], page.cursor) == (values, None)
 
 
+@variants.quick("range")
 @story(layouts=LAYOUTS | RANGES)
 async def test_jobs_are_listed_by_state_and_in_pages(cluster, db):
     queue = await fill(db)
@@ -337,6 +346,7 @@ async def test_jobs_are_listed_by_state_and_in_pages(cluster, db):
             await call
 
 
+@pytest.mark.long
 @story(layouts=LAYOUTS)
 async def test_stats_stops_at_its_bound_and_says_so(cluster, db):
     queue = db.queue("q", int)
@@ -354,6 +364,7 @@ async def test_stats_stops_at_its_bound_and_says_so(cluster, db):
             await db.delete_range(prefix=prefix)
 
 
+@pytest.mark.long
 @story(layouts=LAYOUTS)
 async def test_reader_inspects_by_the_cluster_clock_without_a_write_or_denial(cluster, db):
     queue = await fill(db)

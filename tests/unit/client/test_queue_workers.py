@@ -84,6 +84,7 @@ async def test_block_renews_a_lapsed_claim_that_nobody_has_taken(cluster, db):
     assert (taken, await db.count()) == (None, 0)
 
 
+@pytest.mark.long
 @story(3)
 async def test_block_does_not_start_if_an_old_claim_cannot_be_renewed(cluster, db):
     queue = db.queue("q", int, visibility=1)
@@ -101,6 +102,7 @@ async def test_block_does_not_start_if_an_old_claim_cannot_be_renewed(cluster, d
     assert await db.count() == 0
 
 
+@pytest.mark.long
 @story()
 async def test_get_skips_a_job_that_was_taken_over_while_its_reply_waited(cluster, db):
     queue = db.queue("q", int, visibility=1)
@@ -131,6 +133,7 @@ async def test_block_learns_that_its_claim_is_lost(cluster, db):
     assert (job.lost.is_set(), logged("continues without a claim"), logged("with block")) == (True, 1, 0)
 
 
+@pytest.mark.long
 @story(layouts=LAYOUTS)
 async def test_extend_keeps_a_claim_without_a_block(cluster, db):
     queue = db.queue("q", int, visibility=1)
@@ -214,6 +217,7 @@ async def test_get_ends_at_its_timeout_among_undecodable_jobs(cluster, db):
     assert len(await letters(queue)) == 3
 
 
+@pytest.mark.long
 @story(layouts={"small values": {"value_bytes": 1024}})
 async def test_job_at_the_size_limit_is_extended_returned_and_retried(cluster, db):
     queue = db.queue("q", str, visibility=1, backoff=0)
@@ -357,6 +361,7 @@ async def test_stray_cancelled_error_fails_the_attempt_and_not_the_worker(cluste
     assert await letters(queue) == [DeadLetter("a", 1, 2, "CancelledError")]
 
 
+@pytest.mark.long
 @story(layouts=LAYOUTS)
 async def test_cancelled_workers_use_no_attempt_however_often(cluster, db):
     queue = db.queue("q", int, attempts=1)
@@ -433,6 +438,7 @@ async def test_postponed_job_keeps_its_attempt_and_id(cluster, db):
     assert LOG == []
 
 
+@pytest.mark.long
 @story(layouts=LAYOUTS)
 async def test_buried_job_is_a_dead_letter_at_once_and_is_logged_when_that_commits(cluster, db):
     queue = db.queue("q", int)
@@ -538,6 +544,7 @@ async def test_worker_that_was_started_in_a_finished_transaction_acknowledges_it
     assert await db.count() == 0
 
 
+@pytest.mark.long
 @story()
 async def test_worker_waits_for_a_cluster_that_it_has_never_reached_and_logs_each_outage_once(cluster, db):
     queue = cluster.client(timeout=2).queue("q", int)
@@ -611,6 +618,7 @@ async def test_error_in_the_cleanup_of_a_cancelled_job_stops_the_worker_and_uses
     assert (await queue.get(timeout=0)).attempt == 1
 
 
+@pytest.mark.long
 @story()
 async def test_timeout_in_a_task_group_fails_the_attempt_and_not_the_worker(cluster, db):
     queue = db.queue("q", int, attempts=3, backoff=0)
@@ -627,6 +635,7 @@ async def test_timeout_in_a_task_group_fails_the_attempt_and_not_the_worker(clus
     assert [(each.attempts, each.error) for each in await letters(queue)] == [(3, "TimeoutError")]
 
 
+@pytest.mark.long
 @story()
 async def test_extension_that_is_cancelled_at_any_moment_keeps_the_receipt(cluster, db):
     queue = db.queue("q", int)
@@ -728,6 +737,7 @@ async def test_job_that_works_through_another_queue_does_not_fail_with_its_jobs(
     assert (len(await letters(children)), await db.count()) == (1, 1)
 
 
+@pytest.mark.long
 @story(3)
 async def test_jobs_that_end_during_an_outage_are_concluded_after_it(cluster, db):
     queue = db.queue("q", int, visibility=2, attempts=1)

@@ -16,6 +16,7 @@ from aegis_replication._client.queues.layout import Body
 from aegis_replication._client.rpc.leadership import Leadership
 from aegis_replication._client.rpc.writer import Writer
 from aegis_replication.state_machine.queues import Claim
+from tests.support import variants
 from tests.support.queue_stories import LAYOUTS, RANGES, _nodes_in_virtual_time, _virtual_wall_clock, now, story  # noqa: F401
 
 
@@ -53,6 +54,7 @@ async def drain(queue):
     return values
 
 
+@pytest.mark.long
 @story(layouts=LAYOUTS)
 async def test_job_is_delivered_and_its_acknowledgement_leaves_no_key(cluster, db):
     mail = db.queue("mail", Mail)
@@ -69,6 +71,7 @@ async def test_job_is_delivered_and_its_acknowledgement_leaves_no_key(cluster, d
         await job.ack()
 
 
+@pytest.mark.long
 @story(layouts=LAYOUTS)
 async def test_jobs_of_one_producer_keep_their_order(cluster, db):
     await asyncio.gather(*[db.queue("q", int).put(number) for number in range(20)])
@@ -79,6 +82,7 @@ async def test_jobs_of_one_producer_keep_their_order(cluster, db):
     assert await drain(db.queue("q", int)) == [*range(30)]
 
 
+@pytest.mark.long
 @story()
 async def test_delayed_job_is_delivered_when_it_is_due(cluster, db):
     queue, began = db.queue("q", str), now()
@@ -90,6 +94,7 @@ async def test_delayed_job_is_delivered_when_it_is_due(cluster, db):
     assert 19.999 <= now() - began < 21
 
 
+@variants.quick("hash")
 @story(layouts=LAYOUTS)
 async def test_transaction_commits_its_writes_jobs_and_acknowledgements_together(cluster, db):
     queue = db.queue("q", str)
@@ -108,6 +113,7 @@ async def test_transaction_commits_its_writes_jobs_and_acknowledgements_together
     assert await db.count() == 1
 
 
+@pytest.mark.long
 @story()
 async def test_failing_job_is_retried_with_backoff_and_becomes_a_dead_letter(cluster, db):
     queue, times = db.queue("q", str, attempts=3, backoff=2), []
@@ -135,6 +141,7 @@ async def test_delayed_job_is_not_early_if_the_clients_clock_is_slow(cluster, db
     assert await drain(queue) == ["now"]
 
 
+@variants.quick("hash")
 @story(layouts=LAYOUTS)
 async def test_put_ignores_an_id_while_its_job_is_waiting_claimed_or_retried(cluster, db):
     queue = db.queue("q", int, backoff=0)
@@ -148,6 +155,7 @@ async def test_put_ignores_an_id_while_its_job_is_waiting_claimed_or_retried(clu
     assert await queue.put(5, id="a") == "a"
 
 
+@variants.quick("hash")
 @story(layouts=LAYOUTS)
 async def test_transactions_that_only_enqueue_do_not_conflict(cluster, db):
     queue = db.queue("q", int)
@@ -160,6 +168,7 @@ async def test_transactions_that_only_enqueue_do_not_conflict(cluster, db):
     assert await drain(queue) == [1, 2]
 
 
+@variants.quick("hash")
 @story(layouts=LAYOUTS)
 async def test_worker_whose_claim_was_taken_over_commits_nothing(cluster, db):
     queue, runs = db.queue("q", int, visibility=1), []
@@ -177,6 +186,7 @@ async def test_worker_whose_claim_was_taken_over_commits_nothing(cluster, db):
     await current.ack()
 
 
+@pytest.mark.long
 @story(layouts=LAYOUTS)
 async def test_claim_is_extended_through_a_long_transaction_and_its_retry(cluster, db):
     queue, runs = db.queue("q", int, visibility=1), []
@@ -241,6 +251,7 @@ async def test_job_is_acknowledged_after_an_extension_of_unknown_outcome(cluster
     assert await db.count() == 0
 
 
+@pytest.mark.long
 @story()
 async def test_abandoned_and_undecodable_jobs_become_dead_letters_and_block_no_other(cluster, db):
     queue = db.queue("q", int, visibility=1, attempts=2, backoff=0)
@@ -303,6 +314,7 @@ async def test_retry_dead_limits_its_concurrent_writes(cluster, db):
     assert max(len(call.args[0]) for call in revive.call_args_list) == 2
 
 
+@pytest.mark.long
 @story(layouts=LAYOUTS)
 async def test_dead_letters_are_counted_retried_and_purged_without_their_type(cluster, db):
     queue, untyped = db.queue("q", Mail, attempts=1), db.queue("q", object)
@@ -318,6 +330,7 @@ async def test_dead_letters_are_counted_retried_and_purged_without_their_type(cl
     assert len(await drain(queue)) == 71
 
 
+@pytest.mark.long
 @story(layouts=LAYOUTS)
 async def test_stats_and_names_describe_each_queue_also_to_a_reader(cluster, db):
     for name in ("a", "a/b", "ab", "a", "a"):
@@ -347,6 +360,7 @@ async def test_concurrent_gets_share_one_claim_and_take_no_more_than_they_need(c
     assert ([each.count for each in claims], [job.value for job in jobs]) == ([32], [*range(32)])
 
 
+@pytest.mark.long
 @story(3)
 async def test_idle_workers_send_one_waiting_claim_and_do_not_look_for_another_leader(cluster, db):
     queue = db.queue("q", int)
@@ -357,6 +371,7 @@ async def test_idle_workers_send_one_waiting_claim_and_do_not_look_for_another_l
     assert search.call_count == 0
 
 
+@pytest.mark.long
 @story()
 async def test_waiting_claim_does_not_fill_the_window_of_other_writes(cluster, db):
     waiting = asyncio.create_task(db.queue("q", int).get())
@@ -369,6 +384,7 @@ async def test_waiting_claim_does_not_fill_the_window_of_other_writes(cluster, d
     assert (await waiting).value == 1
 
 
+@pytest.mark.long
 @story()
 async def test_cancelled_get_uses_up_no_attempt_at_any_moment(cluster, db):
     queue = db.queue("q", int)
@@ -407,6 +423,7 @@ async def test_cancelled_get_withdraws_its_waiting_claim(cluster, db):
     assert [each.version for each in await db.list(prefix="queues/")] == [version + 1]
 
 
+@pytest.mark.long
 @story(3)
 async def test_close_waits_only_a_second_for_an_unanswered_claim(cluster, db):
     await (queue := db.queue("q", int)).put(1)
@@ -444,6 +461,7 @@ async def test_cancelled_block_returns_its_job_to_the_front_and_close_ends_the_i
         await queue.get()
 
 
+@pytest.mark.long
 @story(3, LAYOUTS)
 async def test_worker_outlasts_an_outage(cluster, db):
     queue = cluster.client(timeout=2).queue("q", int)
@@ -476,6 +494,7 @@ async def test_put_of_unknown_outcome_settles_to_its_result(cluster, db):
     assert (settled.result, await drain(queue)) == (("a", [0, 1]) if settled else (None, [0]))
 
 
+@pytest.mark.long
 @story(layouts=RANGES)
 async def test_queue_keeps_its_order_ids_and_waiting_workers_through_splits(cluster, db):
     queue, other = db.queue("q", int), cluster.client().queue("q", int)
@@ -507,6 +526,7 @@ async def test_client_keeps_the_state_of_a_limited_number_of_queues(cluster, db)
         assert (await drain(db.queue("a", str)), len(db._queue_clocks)) == (["a", "a"], 2)
 
 
+@pytest.mark.long
 @story()
 async def test_client_forgets_idle_queues(cluster, db):
     for name in "abc":
@@ -542,6 +562,7 @@ async def test_invalid_arguments_are_named_and_write_nothing(cluster, db):
     assert await db.count() == 0
 
 
+@pytest.mark.long
 @story()
 async def test_worker_pauses_between_claims_that_the_leader_does_not_hold(cluster, db):
     replica = cluster.nodes[await cluster.wait_leader()].replica()
@@ -556,6 +577,7 @@ async def test_worker_pauses_between_claims_that_the_leader_does_not_hold(cluste
     assert await waiting is None
 
 
+@pytest.mark.long
 @story(layouts=RANGES)
 async def test_job_stays_due_in_a_shard_that_splits_off_after_the_clock_was_set_back(cluster, db):
     queue = db.queue("q", int)
@@ -567,6 +589,7 @@ async def test_job_stays_due_in_a_shard_that_splits_off_after_the_clock_was_set_
         assert await queue.get(timeout=5)
 
 
+@pytest.mark.long
 @story(layouts=RANGES)
 async def test_worker_waits_in_each_shard_although_a_withdrawn_claim_is_unanswered(cluster, db):
     queue = db.queue("q", int)
@@ -612,6 +635,7 @@ async def test_job_with_the_generated_id_of_a_dead_letter_is_found_and_gets_no_t
     assert ((await queue.find(id)).value, await queue.retry_dead()) == ("right", 0)
 
 
+@pytest.mark.long
 @story()
 async def test_retry_dead_queues_the_letter_that_find_returns(cluster, db):
     queue = db.queue("q", str)
@@ -646,6 +670,7 @@ async def test_job_is_acknowledged_although_its_extension_can_no_longer_be_settl
         assert await db.count() == 0
 
 
+@pytest.mark.long
 @story(3, layouts={"all": {"consistency_level": "all"}})
 async def test_worker_goes_on_at_the_level_all_while_a_node_is_down(cluster, db):
     await db.queue("q", str).put("another type")

@@ -83,11 +83,13 @@ async def check_async_reads(db, seed):
         assert sorted(keys) == inside(KEYS, prefix, listing), (prefix, listing)
 
 
+@pytest.mark.long
 @story
 async def test_async_reads_stay_in_their_range_on_hash_shards(cluster, db):
     await check_async_reads(db, seed=1)
 
 
+@pytest.mark.long
 @partial(story, strategy="range")
 async def test_async_reads_stay_in_their_range_on_range_shards(cluster, db):
     cluster.split(b"a\0")
@@ -95,6 +97,7 @@ async def test_async_reads_stay_in_their_range_on_range_shards(cluster, db):
     await check_async_reads(db, seed=2)
 
 
+@pytest.mark.long
 async def test_async_reads_stay_in_their_range_without_shards(aegis_cluster):
     await check_async_reads(aegis_cluster.client(), seed=3)
 
@@ -106,6 +109,7 @@ def db(request, tmp_path):
         yield db
 
 
+@pytest.mark.long
 def test_blocking_pages_stay_in_their_range(db):
     random = Random(4)
     filled(db.batch()).commit()
@@ -121,6 +125,7 @@ def test_blocking_pages_stay_in_their_range(db):
                 check_page(view.list(**arguments), arguments, remaining)
 
 
+@pytest.mark.long
 def test_collections_instances_and_objects_stay_in_their_range(db):
     random, names = Random(5), sorted(Random(5).sample(TEXTS[1:], 20))
     numbers, printable = db.collection("m", int), [name for name in names if name.isprintable()]
@@ -142,6 +147,7 @@ def test_collections_instances_and_objects_stay_in_their_range(db):
             assert [name for name, _ in db.crdts(prefix)] == inside(printable, prefix)
 
 
+@pytest.mark.long
 def test_watch_rejects_or_clamps_a_cursor_from_another_range(db):
     filled(db.batch()).commit()
     numbers = db.collection("m", int)

@@ -7,6 +7,7 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication.transport.memory import MemoryPeerTransport
+from tests.support import variants
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
 
@@ -62,6 +63,7 @@ def calls_of(db, users, queue):
     }
 
 
+@variants.quick("4")
 @pytest.mark.parametrize("shards", [None, 4])
 def test_common_calls_take_the_documented_number_of_round_trips(shards, monkeypatch):
     send = MemoryPeerTransport.send

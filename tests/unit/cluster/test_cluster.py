@@ -15,6 +15,7 @@ from tests.support.free_ports import NOBODY
 QUICK = ClusterConfig(heartbeat_interval=0.05, failure_timeout=0.5, request_timeout=0.3)
 
 
+@pytest.mark.long
 async def test_healthy_cluster_reports_no_problems(aegis_cluster: LocalCluster) -> None:
     cluster = Cluster(aegis_cluster.client(), QUICK)
     await cluster.client.put("k", "v", consistency="all")
@@ -57,6 +58,7 @@ async def test_state_is_no_quorum_without_a_majority(aegis_cluster: LocalCluster
     assert {node.status for node in await cluster.nodes()} == {NodeStatus.SUSPECT, NodeStatus.DOWN}
 
 
+@pytest.mark.long
 async def test_drain_moves_leadership_to_another_node(aegis_cluster: LocalCluster) -> None:
     cluster = Cluster(aegis_cluster.client())
     await cluster.client.put("k", "v", consistency="all")

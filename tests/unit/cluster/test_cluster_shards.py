@@ -25,7 +25,10 @@ def story(test: Callable[[LocalCluster, Cluster], Awaitable[None]]) -> Callable[
             async with asyncio.timeout(60.0):
                 await test(local, cluster)
 
-    return lambda: run(main())
+    def run_story() -> None:  # pytest can't mark a lambda
+        run(main())
+
+    return run_story
 
 
 @asynccontextmanager
@@ -44,6 +47,7 @@ async def watching(cluster: Cluster) -> AsyncIterator[list[ClusterChange | Shard
     task.cancel()
 
 
+@pytest.mark.long
 @story
 async def test_keys_of_a_moved_shard_are_freed_incrementally(local: LocalCluster, cluster: Cluster) -> None:
     shards, batch = await cluster.client.shard_map(), cluster.client.batch()
@@ -62,6 +66,7 @@ async def test_keys_of_a_moved_shard_are_freed_incrementally(local: LocalCluster
     assert await cluster.client.count() == len(keys)
 
 
+@pytest.mark.long
 @story
 async def test_move_and_rebalance_support_dry_run_progress_and_events(local: LocalCluster, cluster: Cluster) -> None:
     tried = await cluster.move(2, "n1", "n4", dry_run=True)
@@ -102,6 +107,7 @@ async def test_node_is_drained_resumed_and_decommissioned(local: LocalCluster, c
         await cluster.decommission(left.nodes[0].node)
 
 
+@pytest.mark.long
 @story
 async def test_changes_reports_a_lost_node_and_the_repair_of_its_shards(local: LocalCluster, cluster: Cluster) -> None:
     async with watching(cluster) as told:

@@ -5,11 +5,13 @@ import pytest
 import aegis_replication as aegis
 from aegis_replication.cluster import Cluster
 from aegis_replication.errors import ChangeRefused, ConfigError, DeadlineExceeded
+from tests.support import variants
 from tests.support.stored_shards import KEYS, contents, fill, unnoted_splits
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
 
 
+@pytest.mark.long
 def test_call_returns_when_the_shards_exist_and_are_balanced():
     async def check():
         async with aegis.LocalCluster(4, seed=1) as local:
@@ -25,6 +27,7 @@ def test_call_returns_when_the_shards_exist_and_are_balanced():
     run(check())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("factor", [None, 5])
 def test_dry_run_lists_the_consequences_and_changes_nothing(factor):
     async def check():
@@ -41,6 +44,7 @@ def test_dry_run_lists_the_consequences_and_changes_nothing(factor):
     run(check())
 
 
+@pytest.mark.long
 def test_dry_run_says_that_a_learner_will_vote():
     async def check():
         async with aegis.LocalCluster(3, seed=1) as local:
@@ -54,6 +58,7 @@ def test_dry_run_says_that_a_learner_will_vote():
     run(check())
 
 
+@pytest.mark.long
 def test_repeated_call_continues_to_wait():
     async def check():
         async with aegis.LocalCluster(1, seed=1) as local:
@@ -66,6 +71,7 @@ def test_repeated_call_continues_to_wait():
     run(check())
 
 
+@variants.quick("options1-ChangeRefused-already sharded")
 @pytest.mark.parametrize(
     ("options", "error", "text"),
     [

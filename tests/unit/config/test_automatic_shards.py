@@ -7,6 +7,7 @@ from aegis_replication._tools.harness.processes import LocalProcesses, local_sha
 from aegis_replication.cluster import Cluster
 from aegis_replication.config.sharding import ShardSettings, sharding_fields
 from aegis_replication.errors import ConfigError
+from tests.support import variants
 
 AUTO = aegis.Sharding(shard_count=1, auto=True)
 
@@ -35,6 +36,7 @@ def test_auto_cannot_be_combined_with_adaptive_off():
         aegis.open(shards=aegis.Sharding(auto=True, adaptive=False))
 
 
+@variants.quick("auto")
 @pytest.mark.parametrize("shards", ["auto", aegis.Sharding("range", replication_factor=1, auto=True, busy_requests=7)])
 async def test_cluster_starts_with_one_shard_and_warns_of_no_setting(shards):
     async with aegis.open(shards=shards, timeout=60) as db:

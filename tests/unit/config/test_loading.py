@@ -9,6 +9,7 @@ from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication.config import NodeConfig, Peer, load_config
 from aegis_replication.errors import ConfigError
 from aegis_replication.shard.catalog import Sharding
+from tests.support import variants
 
 README = """
 [replication]
@@ -55,6 +56,7 @@ def test_readme_example_configuration_loads(tmp_path: Path) -> None:
     assert config.sharding.shard_count == 16
 
 
+@variants.quick("\\r-utf-16-le")
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "utf-32"])
 @pytest.mark.parametrize("line_end", ["\r\n", "\r"])
 def test_file_may_use_windows_encodings_and_line_endings(tmp_path: Path, encoding: str, line_end: str) -> None:
@@ -213,6 +215,18 @@ def test_packet_limits_grow_with_the_value_limit() -> None:
     assert large.value_bytes < large.request_bytes < large.frame_bytes < large.packet_bytes
 
 
+@variants.quick(
+    "flags3-= 40: must be well above heartbeat_interval \\\\(50 ms\\\\); try 150",
+    "flags4-= 100: must exceed election_timeout_min \\\\(150 ms\\\\).*; try 300",
+    "flags6-bogus: unknown; ",
+    "flags11-has 'n1', but cluster.node_id is 'N1': .* the same way",
+    "flags13-lists 'b' twice",
+    "flags15-cluster.peers = 5: .* try \\\\[\\\\{id = 'n2'",
+    "flags19-cluster.peers = '10.0.0.1:1'",
+    "flags21-cluster.node_id is required with cluster.join",
+    "flags22-cluster.join can't be combined with cluster.peers: .* remove one of them",
+    "flags30-node.insecure = 'perhaps': must be true or false",
+)
 @pytest.mark.parametrize(
     ("flags", "said"),
     [

@@ -39,6 +39,7 @@ from aegis_replication.errors import (
 )
 from aegis_replication.vector_clock import VersionVector
 from aegis_replication.vector_clock.codec import pack
+from tests.support import variants
 
 
 @pytest.mark.parametrize(
@@ -92,6 +93,7 @@ def test_api_misuse_raises_invalid_argument(misuse: Callable[[], object]) -> Non
         misuse()
 
 
+@variants.quick("<lambda>4-value3-value['a']['b']")
 @pytest.mark.parametrize(
     ("value", "path"),
     [
@@ -258,6 +260,7 @@ def test_bytes_from_a_newer_version_are_refused() -> None:
             decode(newer)
 
 
+@variants.quick("body6", "body7", "body11", "body12", "body13")
 @pytest.mark.parametrize(
     "body",
     [
@@ -291,6 +294,7 @@ def test_from_bytes_rejects_map_with_unsupported_value_type() -> None:
             ORMap.from_bytes(pack("ORMap", [None, [], [], [[name, "k", []]], []]))
 
 
+@variants.quick("Text")
 @pytest.mark.parametrize("name", KINDS)
 def test_corrupt_bytes_raise_only_aegis_errors(name: str) -> None:
     """Truncated or randomly changed bytes either decode to a state or raise AegisError."""

@@ -7,9 +7,12 @@ from xml.etree import ElementTree
 
 import pytest
 
+from tests.support import variants
+
 ROOT = Path(__file__).parents[3]
 
 
+@variants.quick("crdt_shopping_cart.py-phone and laptop agree: True")
 @pytest.mark.parametrize(
     ("example", "said"),
     [

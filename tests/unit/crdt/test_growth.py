@@ -55,6 +55,7 @@ EDITS = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", EDITS)
 def test_cost_of_concurrent_edits_does_not_grow(name):
     kind, edit = EDITS[name]
@@ -68,6 +69,7 @@ def test_cost_of_concurrent_edits_does_not_grow(name):
     assert growth(step) < 1.5
 
 
+@pytest.mark.long
 def test_cost_of_edit_does_not_grow_with_missing_deltas():
     here, there = Text("here"), Text("there")
 
@@ -79,6 +81,7 @@ def test_cost_of_edit_does_not_grow_with_missing_deltas():
     assert growth(step) < 1.5
 
 
+@pytest.mark.long
 def test_cost_of_edit_with_recent_read_context_does_not_grow():
     text = Text("a")
 
@@ -91,6 +94,7 @@ def test_cost_of_edit_with_recent_read_context_does_not_grow():
     assert growth(step) < 1.5
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("kind", "path"), [("Text", ()), ("ORMap", (("key", "Text"),))])
 def test_cost_of_editing_object_through_two_nodes_does_not_grow(kind, path):
     stores = [ObjectStore(actor, ObjectLimits()) for actor in "ab"]
@@ -139,6 +143,7 @@ def test_cost_of_version_vector_does_not_grow_with_its_gaps():
     assert growth(step) < 1.5
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("kind", "step"),
     [

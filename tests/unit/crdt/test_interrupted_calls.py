@@ -8,6 +8,7 @@ from itertools import count
 import pytest
 
 from aegis_replication.crdt import ORMap, Text
+from tests.support import variants
 
 
 class Interrupt(BaseException):
@@ -36,6 +37,7 @@ def run_with(action, line, call):
     return next(lines) > line
 
 
+@variants.quick("collect")
 @pytest.mark.parametrize("name", ["insert", "insert with context", "merge", "remove", "collect"])
 def test_text_equals_its_copy_after_an_interrupted_call(name):
     for line in count():
@@ -64,6 +66,7 @@ def test_text_equals_its_copy_after_an_interrupted_call(name):
     assert line > 10
 
 
+@pytest.mark.long
 def test_text_is_read_whole_while_another_thread_is_in_the_middle_of_a_read():
     def read(text):
         assert text.value() == "ab", line

@@ -259,6 +259,7 @@ def test_concurrent_values_of_different_types_under_one_key_merge() -> None:
     assert [kind.NAME for kind in a.kinds("k")] == ["ORSet", "ResettableCounter"]
 
 
+@pytest.mark.long
 def test_or_set_matches_observed_remove_model_in_all_orders() -> None:
     """riak_dt pull 78, #113: against the set of (add, seen by a remove) pairs."""
     for order in itertools.permutations(range(6)):

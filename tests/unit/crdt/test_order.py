@@ -65,6 +65,7 @@ def run_history(seed):
     return deltas
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(6))
 def test_text_equals_traversal_of_its_tree_however_old_its_read_contexts_are(seed, monkeypatch):
     rewound = run_history(seed)

@@ -28,6 +28,7 @@ from aegis_replication.errors import (
     UndecodableBytes,
 )
 from aegis_replication.vector_clock import VersionVector
+from tests.support import variants
 
 
 @pytest.mark.long
@@ -186,6 +187,12 @@ def test_actor_id_reserved_for_retired_actors_is_rejected() -> None:
             use()
 
 
+@variants.quick(
+    "retired0-inconsistent with the stable cut",
+    "retired2-not contiguous",
+    "retired3-retired twice",
+    "retired4-still have dots of their own",
+)
 @pytest.mark.parametrize(
     ("retired", "reason"),
     [

@@ -11,6 +11,7 @@ from aegis_replication._gateway.json_codec import parse_request, split_objects
 from aegis_replication._gateway.requests import MESSAGE_BYTES_MAX, decompress
 from aegis_replication._gateway.schema import pb
 from aegis_replication._gateway.statuses import EtcdError
+from tests.support import variants
 
 NEWER_THAN_THE_CLIENT = {"storageVersion", "dbSizeQuota", "downgradeInfo"}
 # tests/interop checks these messages against etcd.
@@ -62,12 +63,14 @@ async def test_json_objects_are_split_correctly_at_any_chunk_boundary():
         assert await split(body[:cut], body[cut:]) == objects
 
 
+@variants.quick("bytes")
 @pytest.mark.parametrize("body", [b"[" * 100_001, b'{"key": "' + b"A" * 2**22], ids=["parts", "bytes"])
 async def test_oversized_object_is_refused_before_it_ends(body):
     with pytest.raises(EtcdError, match="too large"):
         await split(body)
 
 
+@variants.quick("\\/")
 @pytest.mark.parametrize("slash", [rb"\/", rb"\u002f"])
 async def test_string_escapes_do_not_count_towards_the_json_complexity_limit(slash):
     body = b'{"value": "%b"}' % (slash * 400_000)

@@ -148,6 +148,7 @@ async def test_unread_watch_stream_has_bounded_memory_and_loses_no_events(call, 
     assert not any(watch.inbox.held_bytes for watch, _ in offers)
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_large_change_for_many_watches_of_a_stream_is_read_once(call, monkeypatch):
     watcher = await call.watch(*[ALL] * 20)
@@ -159,6 +160,7 @@ async def test_large_change_for_many_watches_of_a_stream_is_read_once(call, monk
     assert not reads
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_watches_of_one_key_share_one_poll_which_ends_with_the_last_of_them(call, monkeypatch):
     polls = record_calls(monkeypatch, backend.Backend, "poll")
@@ -173,6 +175,7 @@ async def test_watches_of_one_key_share_one_poll_which_ends_with_the_last_of_the
     assert len(polls) == 2
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_idle_watches_share_polls_and_progress_reads(call, monkeypatch):
     polls, reads = (record_calls(monkeypatch, backend.Backend, name) for name in ("poll", "read"))
@@ -248,6 +251,7 @@ async def test_shared_watch_feeds_enforce_each_users_permissions(call, monkeypat
     assert len(events_of(await everything.drain())) == 6
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [*range(4), *long(*range(4, 30))])
 def test_each_watch_gets_complete_revisions_in_order_before_progress_reports(seed, monkeypatch):
     random, keys = Random(seed), [bytes(each) for length in (1, 2, 3) for each in product(b"ab", repeat=length)]
@@ -408,6 +412,7 @@ async def queued(call):
     return [each.key for each in (await call("Range", **ALL, sort_target="CREATE", sort_order="ASCEND")).kvs]
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_locks_are_granted_in_order_with_the_go_clients_key_names(call, monkeypatch):
     monkeypatch.setattr(txn_plan, "QUERY_ROWS_MAX", 2)  # the queue is read in pages
@@ -443,6 +448,7 @@ async def test_waiter_with_an_expired_lease_fails_and_later_waiters_keep_waiting
         await call("LeaseRevoke", ID=3)
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_cancelled_lock_call_leaves_the_queue_but_keeps_an_already_held_lock(call, monkeypatch):
     await queue_up(call, "Lock", 1)
@@ -459,6 +465,7 @@ async def test_cancelled_lock_call_leaves_the_queue_but_keeps_an_already_held_lo
         assert await queued(call) == [b"job/1"], (name, lease, turns)
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_lock_waiters_survive_an_outage_and_cancelled_ones_leave_the_queue(call, monkeypatch):
     _, cancelled, waiter = await queue_up(call, "Lock", 1, 2, 3)
@@ -479,6 +486,7 @@ async def test_lock_waiters_survive_an_outage_and_cancelled_ones_leave_the_queue
     assert (await waiter).key == b"job/3"
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_late_cleanup_of_a_cancelled_call_does_not_release_the_lock_of_its_retry(call, monkeypatch):
     other_gateway, connected = Gateway(call.cluster), asyncio.Event()
@@ -506,6 +514,7 @@ async def test_late_cleanup_of_a_cancelled_call_does_not_release_the_lock_of_its
         await call("Unlock", key=b"job/2")
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_lock_waiter_and_observer_continue_after_compaction(call, monkeypatch):
     poll, compacted = backend.Backend.poll, asyncio.Event()
@@ -571,6 +580,7 @@ async def test_observer_sees_each_value_of_each_leader_also_after_an_outage(call
     assert await call("Proclaim") == await call("Resign") == statuses.NO_LEADER_KEY
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_lock_needs_write_access_to_its_name(call, monkeypatch):
     root, db = await call.db.add_user("root", "admin"), call.db
@@ -601,6 +611,7 @@ async def test_only_idle_clients_are_evicted_for_a_new_token(call, monkeypatch):
     assert await call("Put", "a" * 40, key=b"k") == statuses.TOO_MANY_REQUESTS
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_range_returns_exactly_the_keys_within_any_bounds(etcd, monkeypatch):
     random, keys = Random(1), [b"\0", b"a", b"a\0", b"b", b"m", b"\xff", b"\xff\xff"]
@@ -618,6 +629,7 @@ async def test_range_returns_exactly_the_keys_within_any_bounds(etcd, monkeypatc
         assert [each.key for each in found.kvs] == sorted(expected, reverse=order == "DESCEND"), (start, end)
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_calls_and_watches_report_that_the_cluster_has_gained_shards(call, monkeypatch):
     await call("Put", key=b"k", value=b"before")
@@ -666,6 +678,7 @@ async def until_sealed(call, users):
         await asyncio.sleep(1)
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_records_from_put_and_txn_are_found_and_keep_their_unique_values(call, monkeypatch):
     users, lease = await indexed_users(call), (await call("LeaseGrant", TTL=600)).ID
@@ -686,6 +699,7 @@ async def test_records_from_put_and_txn_are_found_and_keep_their_unique_values(c
         assert (await users.find_one(email=email)).key == email
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_put_that_flags_the_status_keys_takes_one_revision(call, monkeypatch):
     await indexed_users(call)
@@ -704,6 +718,7 @@ async def test_put_that_flags_the_status_keys_takes_one_revision(call, monkeypat
     assert {(id, revision) for id, key, revision in events if is_status_key(key)} == {(1, before + 1)}
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_revision_without_a_change_can_be_read_watched_and_compacted(call, monkeypatch):
     users = await indexed_users(call)
@@ -724,6 +739,7 @@ async def test_revision_without_a_change_can_be_read_watched_and_compacted(call,
     assert (0, b"users/b", last) in events_of(await watcher.drain())
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_progress_is_reported_when_the_last_revision_has_no_change(call, monkeypatch):
     users = await indexed_users(call)
@@ -737,6 +753,7 @@ async def test_progress_is_reported_when_the_last_revision_has_no_change(call, m
     assert (await watcher.ask(progress_request={})).header.revision == now
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_access_to_leases_follows_a_promotion_and_a_demotion(call, monkeypatch):
     root, shop = await call.db.add_user("root", "admin"), await call.db.add_user("shop", "write", prefix="s/")

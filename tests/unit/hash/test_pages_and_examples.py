@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import variants
+
 ROOT = Path(__file__).parents[3]
 CONSOLE = re.compile(r"^```console\n\$ (?P<command>[^\n]*)\n(?P<shown>.*?)^```$", flags=re.MULTILINE | re.DOTALL)
 
@@ -37,6 +39,7 @@ def test_documented_commands_print_the_documented_output(command: str, shown: st
     assert printed == shown
 
 
+@variants.quick("hash_ring.py-another process agrees: True")
 @pytest.mark.parametrize(
     ("example", "last"),
     [("hash_ring.py", "another process agrees: True"), ("partitioning.py", "orders of one day: [1]")],

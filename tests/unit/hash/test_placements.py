@@ -39,7 +39,7 @@ from aegis_replication.hash import (
     VirtualNode,
 )
 from aegis_replication.hash.maglev import TABLE_SIZE_MAX
-from tests.support.variants import long
+from tests.support.variants import long, quick
 
 EVERY = sorted(ALGORITHMS)
 KEYS = [f"user:{index}" for index in range(2_000)]
@@ -53,6 +53,7 @@ def placement(algorithm: str, *nodes: Any) -> Any:
 # --- what callers pass ----------------------------------------------------------------------------------------------
 
 
+@quick("rendezvous", "bounded_load")
 @pytest.mark.parametrize("algorithm", ["ring", "ketama", "rendezvous", "maglev", "bounded_load"])
 def test_nodes_can_be_given_as_name_to_weight_mapping(algorithm: str) -> None:
     made: Any = ALGORITHMS[algorithm]
@@ -75,6 +76,7 @@ def test_unweighted_algorithm_rejects_mapping_with_weights(algorithm: str) -> No
         made(nodes={"a": 1, "b": 9})
 
 
+@quick("bounded_load")
 @pytest.mark.parametrize("algorithm", EVERY)
 def test_string_is_rejected_as_list_of_nodes_or_keys(algorithm: str) -> None:
     made: Any = ALGORITHMS[algorithm]
@@ -90,6 +92,7 @@ def test_string_is_rejected_as_list_of_nodes_or_keys(algorithm: str) -> None:
         made(nodes=3)
 
 
+@quick("bounded_load")
 @pytest.mark.parametrize("algorithm", EVERY)
 def test_nodes_given_as_set_have_deterministic_order(algorithm: str) -> None:
     names = [f"n{number}" for number in range(9)]
@@ -119,6 +122,7 @@ def test_numpy_numbers_are_accepted() -> None:
 # --- the cost of a change -------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("algorithm", sorted({*EVERY} - {"ketama"}))  # whose hash function is its own
 def test_membership_change_does_not_rehash_existing_nodes(algorithm: str) -> None:
     hashed: list[bytes] = []
@@ -181,6 +185,7 @@ def test_anchor_hash_state_is_independent_of_capacity() -> None:
 # --- membership -----------------------------------------------------------------------------------------------------
 
 
+@quick("bounded_load")
 @pytest.mark.parametrize("algorithm", EVERY)
 def test_every_algorithm_implements_placement_protocol(algorithm: str) -> None:
     made: Placement = placement(algorithm)
@@ -191,6 +196,7 @@ def test_every_algorithm_implements_placement_protocol(algorithm: str) -> None:
     assert made.get_node(b"user:1") == made.get_node("user:1")
 
 
+@quick("bounded_load")
 @pytest.mark.parametrize("algorithm", EVERY)
 def test_lookup_without_nodes_raises_empty_placement(algorithm: str) -> None:
     empty = ALGORITHMS[algorithm]()  # type: ignore[call-arg]
@@ -244,6 +250,7 @@ def test_add_and_remove_are_idempotent(algorithm: str) -> None:
     assert "n4" not in made
 
 
+@quick("-1-bounded_load")
 @pytest.mark.parametrize("algorithm", EVERY)
 @pytest.mark.parametrize("weight", [0, 0.0, -1, float("nan"), float("inf"), "2", None, True])
 def test_invalid_weights_are_rejected(algorithm: str, weight: Any) -> None:
@@ -284,6 +291,7 @@ def test_invalid_node_names_and_labels_are_rejected(id: Any) -> None:
         HashRing().add_node("n1", labels={"zone": id})
 
 
+@quick("bounded_load-None")
 @pytest.mark.parametrize("key", [None, 7, 1.5, ("a",), ["a"]])
 @pytest.mark.parametrize("algorithm", EVERY)
 def test_keys_must_be_text_or_bytes(algorithm: str, key: Any) -> None:
@@ -306,6 +314,7 @@ def test_bytes_like_keys_are_accepted_and_surrogates_rejected() -> None:
             use("\ud800")
 
 
+@quick("<lambda>9", "<lambda>18", "<lambda>21", "<lambda>22", "<lambda>26")
 @pytest.mark.parametrize(
     "make",
     [
@@ -461,6 +470,7 @@ print(",".join(made.get_many([f"user:{index}" for index in range(2_000)])))
 """
 
 
+@quick("bounded_load")
 @pytest.mark.parametrize("algorithm", [*EVERY[:2], *long(*EVERY[2:])])
 def test_placement_is_independent_of_python_hash_seed(algorithm: str) -> None:
     made = placement(algorithm, "n1", "n2", "n3", "n4")

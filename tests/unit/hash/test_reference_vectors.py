@@ -19,6 +19,7 @@ from aegis_replication.hash import (
     RendezvousHash,
     placement_from_bytes,
 )
+from tests.support import variants
 
 KEY_COUNT = 100_000
 KEYS = [f"key-{index}" for index in range(KEY_COUNT)]
@@ -42,6 +43,7 @@ def test_jump_gives_the_published_buckets(key: int, n: int, bucket: int) -> None
     assert JumpHash(n).bucket_u64(key) == bucket
 
 
+@pytest.mark.long
 def test_ketama_places_as_libketama_does() -> None:
     ring = KetamaRing(nodes=[f"server{index}" for index in range(10)])
 
@@ -75,6 +77,7 @@ def peak(counts: Counter[str], node_count: int) -> float:
     return max(counts.values()) / (counts.total() / node_count)
 
 
+@variants.quick("3-1.25")
 @pytest.mark.parametrize(("node_count", "limit"), [(3, 1.25), (5, 1.25), (10, 1.25), (20, 1.25), (100, 1.30)])
 def test_ring_with_150_vnodes_has_bounded_peak_load(node_count: int, limit: float) -> None:
     """The original's ring, with an unfinished hash, had 1.30 to 1.49 with 3 to 20 nodes, and 2.09 with 100."""
@@ -84,6 +87,7 @@ def test_ring_with_150_vnodes_has_bounded_peak_load(node_count: int, limit: floa
     assert ring.stats().max_over_mean <= limit
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("node_count", "limit"), [(3, 1.08), (5, 1.08), (10, 1.08), (20, 1.08)])
 def test_rendezvous_distributes_keys_evenly(node_count: int, limit: float) -> None:
     """The original's had 4.99 with 10 nodes and 5.58 with 20, and left others with 0.04 of their share."""
@@ -106,6 +110,7 @@ def test_other_algorithms_have_bounded_peak_load(make, limit) -> None:
     assert peak(Counter(make().get_many(KEYS)), 10) <= limit
 
 
+@pytest.mark.long
 def test_maglev_shares_are_equal_within_one_percent() -> None:
     stats = MaglevHash(nodes=[f"n{index}" for index in range(100)]).stats()
 
@@ -146,6 +151,7 @@ def test_raising_rendezvous_weight_moves_keys_only_to_that_node() -> None:
     assert all(now in (was, "n0") for was, now in zip(before, after))
 
 
+@pytest.mark.long
 def test_anchor_hash_restores_placement_when_nodes_are_re_added() -> None:
     anchor = AnchorHash(64, nodes=[f"n{index}" for index in range(20)])
     before = anchor.get_many(KEYS)

@@ -19,6 +19,7 @@ from aegis_replication.hash import (
     Node,
     RendezvousHash,
 )
+from tests.support import variants
 from tests.support.executed_lines import executed_lines
 
 EVERY = sorted(ALGORITHMS)
@@ -54,6 +55,7 @@ def test_replicas_are_spread_over_all_zones() -> None:
         assert str(five.unmet[0]).startswith("wanted 5 distinct values of 'zone', found 3")
 
 
+@variants.quick("2")
 @pytest.mark.parametrize("seed", range(3))
 def test_each_replica_is_the_first_node_that_shares_the_fewest_labels(seed: int) -> None:
     random, ring, labels, spread = Random(seed), HashRing(4), {}, ("zone", "rack")

@@ -17,6 +17,7 @@ from aegis_replication.partition import (
     KeyExtractor,
     PartitionKey,
 )
+from tests.support import variants
 
 
 def utc(*parts: int) -> datetime:
@@ -26,6 +27,7 @@ def utc(*parts: int) -> datetime:
 # --- keys -----------------------------------------------------------------------------------------------------------
 
 
+@variants.quick("value11-05 02 61 00 15 01 00")
 @pytest.mark.parametrize(
     ("value", "encoded"),
     [
@@ -55,6 +57,7 @@ def test_key_encoding_matches_foundationdb_tuple_layer(value: Any, encoded: str 
     assert PartitionKey.from_bytes(bytes.fromhex(encoded)).value == value
 
 
+@variants.quick("value8", "\\ud800")
 @pytest.mark.parametrize(
     "value",
     [1.5, float("nan"), True, None, datetime(2026, 1, 1), date(2026, 1, 1), (), ["a"], ("a", None), {"a": 1}, "\ud800",
@@ -76,6 +79,7 @@ def test_deep_nesting_is_rejected_in_encoding_and_decoding() -> None:
         PartitionKey.from_bytes(b"\x05" * 1000)
 
 
+@variants.quick("05 00", "1d 01 05")
 @pytest.mark.parametrize(
     "encoded",
     ["", "02", "02 61", "15", "16 00 01", "15 00", "30 01", "40 00", "ff", "14 14", "05", "05 00", "05 02 61 00",

@@ -31,6 +31,7 @@ from aegis_replication.partition import (
     hash_tag,
     slot_of,
 )
+from tests.support import variants
 
 
 def utc(*parts: int) -> datetime:
@@ -40,6 +41,7 @@ def utc(*parts: int) -> datetime:
 # --- strategies -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_hash_strategy_is_even_stable_and_in_range() -> None:
     strategy = HashStrategy("id", 16)
 
@@ -148,6 +150,7 @@ def test_round_robin_cycles_through_partitions() -> None:
     assert parts.partitions_for_scan("a", "a", high_inclusive=True) == [0, 1, 2, 3]
 
 
+@variants.quick("year-time8-start8-end8")
 @pytest.mark.parametrize(
     ("unit", "time", "start", "end"),
     [
@@ -217,6 +220,7 @@ def test_time_partitions_align_with_bucket_boundaries() -> None:
         strategy.token("2026-01-01")
 
 
+@variants.quick("foo{bar}{zap}-5061")
 @pytest.mark.parametrize(
     ("key", "slot"),
     [
@@ -289,6 +293,7 @@ def test_split_range_covers_each_token_exactly_once() -> None:
     assert PartitionRange(b"a", b"b").split(1) == (PartitionRange(b"a", b"b"),)
 
 
+@variants.quick("<lambda>4", "<lambda>5", "<lambda>8", "<lambda>9", "<lambda>13", "<lambda>14")
 @pytest.mark.parametrize(
     "wrong",
     [
@@ -476,6 +481,7 @@ def test_key_that_converts_to_bytes_has_their_slot(key: Any) -> None:
     assert slot_of(key) == slot_of(b"abc")
 
 
+@variants.quick("-5-day", "9-year")
 @pytest.mark.parametrize("unit", ["hour", "day", "week", "month", "year"])
 @pytest.mark.parametrize("hours", [-5, 9])
 def test_scan_over_all_time_works_in_every_zone(unit: Any, hours: int) -> None:

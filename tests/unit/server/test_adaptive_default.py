@@ -8,6 +8,7 @@ import pytest
 import aegis_replication as aegis
 from aegis_replication._server.offline.recovering_shards import recover_shards
 from aegis_replication.cluster import Cluster
+from tests.support import variants
 from tests.support.sharded_engines import ShardedEngines
 from tests.support.stored_shards import _quick_disks  # noqa: F401
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
@@ -26,6 +27,7 @@ async def merges_emptied_shards(db):
     return len((await cluster.shards()).shards) == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("adaptive", [None, False])
 @pytest.mark.parametrize("way", ["bootstrap", "enable", "restore"])
 def test_new_cluster_merges_empty_shards_unless_adaptive_is_off(tmp_path, way, adaptive):
@@ -44,6 +46,7 @@ def test_new_cluster_merges_empty_shards_unless_adaptive_is_off(tmp_path, way, a
     assert run(main()) == (adaptive is None)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("way", ["restart", "recovery", "restore"])
 def test_cluster_of_an_earlier_release_does_not_become_adaptive(tmp_path, monkeypatch, way):
     sharding, data = aegis.Sharding("range", replication_factor=1, split_bytes=4096), tmp_path / "n1"
@@ -68,6 +71,7 @@ def test_cluster_of_an_earlier_release_does_not_become_adaptive(tmp_path, monkey
     assert not run(main())
 
 
+@variants.quick("5-None")
 @pytest.mark.parametrize(("format_highest", "adaptive"), [(5, None), (6, True)])
 def test_first_catalog_is_adaptive_only_if_the_initial_voters_can_store_that(format_highest, adaptive):
     assert ShardedEngines(format_highest=format_highest).catalog.sharding.adaptive is adaptive

@@ -35,6 +35,7 @@ async def test_port_in_use_leaves_no_new_directory(argument, tmp_path):
     assert not (tmp_path / "new").exists()
 
 
+@pytest.mark.long
 async def test_join_returns_as_a_voter_with_ports_that_the_system_chose(monkeypatch):
     monkeypatch.setattr(joining, "PROMOTION_TIMEOUT_SECONDS", 60)
     listen, peer = addresses(2)
@@ -47,6 +48,7 @@ async def test_join_returns_as_a_voter_with_ports_that_the_system_chose(monkeypa
         assert configuration.addresses["n2"] == joined.node.peer_transport.address
 
 
+@pytest.mark.long
 async def test_join_waits_for_the_promotion(monkeypatch, caplog):
     caplog.set_level("INFO")
     listen, peer = addresses(2)
@@ -77,6 +79,7 @@ async def test_join_returns_as_a_usable_learner_if_the_promotion_is_late(monkeyp
         assert "node=n2: still a learner" in caplog.text
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("path", ["./memory", Path("memory")], ids=["str", "Path"])
 async def test_directory_named_memory_keeps_its_data_and_cluster_name(path, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -165,6 +168,7 @@ def test_tls_without_a_certificate_is_refused():
         aegis.open(tls=aegis.Tls(ca="ca.crt"))
 
 
+@pytest.mark.long
 async def test_sharding_argument_replaces_the_shard_settings_of_the_file():
     config = aegis.load_config(flags={"sharding.shard_count": 5, "sharding.split_bytes": 4096}, environment={})
 

@@ -39,6 +39,7 @@ async def enable_shards(cluster, count):
     assert await contents(db) == KEYS
 
 
+@pytest.mark.long
 def test_leader_exports_no_snapshot_for_a_follower_that_is_writing_its_own(tmp_path, monkeypatch):
     requests = delay_first_snapshots(monkeypatch, {"n3"})
 
@@ -72,6 +73,7 @@ def test_rows_are_copied_only_after_the_last_split(tmp_path, monkeypatch):
     assert shard_counts == {4}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("store", "expected"), [("memory", {4}), ("disk", set())])
 def test_shards_are_measured_after_the_last_split_and_only_in_memory(tmp_path, monkeypatch, store, expected):
     delay_first_snapshots(monkeypatch, {"n1"})
@@ -92,6 +94,7 @@ def test_shards_are_measured_after_the_last_split_and_only_in_memory(tmp_path, m
     assert shard_counts == expected
 
 
+@pytest.mark.long
 def test_client_asks_often_for_the_leader_of_a_shard_that_is_starting(tmp_path, monkeypatch):
     find, searches = Leadership.find, []
 
@@ -115,6 +118,7 @@ def test_client_asks_often_for_the_leader_of_a_shard_that_is_starting(tmp_path, 
     assert 18 <= searches.count(3) < 60
 
 
+@pytest.mark.long
 def test_replicas_are_compared_only_after_the_rows_of_a_split_are_copied(tmp_path, monkeypatch):
     delay_first_snapshots(monkeypatch, {"n1", "n2"})
     snapshot, had_layers = DiskStore.snapshot, set()

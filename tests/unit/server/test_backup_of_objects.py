@@ -40,6 +40,7 @@ async def check_restore(file, directory):
             await db.crdt("visits", "PNCounter").increment()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("options", [{}, {"shards": 2}])
 def test_backup_holds_the_objects_of_all_reachable_members(tmp_path, options):
     head = run(take_backup(tmp_path / "backup", **options))
@@ -66,6 +67,7 @@ def test_new_cluster_backup_counts_users_but_not_deleted_objects(tmp_path):
     assert (contents.objects, contents.users) == (0, 1)
 
 
+@pytest.mark.long
 def test_offline_learner_blocks_tombstone_collection_until_removed():
     async def main():
         async with aegis.LocalCluster(1, seed=1) as cluster:

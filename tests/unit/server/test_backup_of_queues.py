@@ -3,11 +3,13 @@
 import pytest
 
 import aegis_replication as aegis
+from tests.support import variants
 from tests.support.stored_shards import _quick_disks, restore, started  # noqa: F401
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
 
 
+@variants.quick("4")
 @pytest.mark.parametrize("shards", [None, 4])
 def test_waiting_claimed_and_dead_jobs_survive_backup_and_restore(tmp_path, shards):
     async def main():

@@ -24,6 +24,7 @@ from aegis_replication.errors import (
 from aegis_replication.shard.backups import PAUSE_MS, Chunk, Read, Resume
 from aegis_replication.storage import backup_file
 from aegis_replication.storage.files import RealFiles
+from tests.support import variants
 from tests.support.stored_shards import (  # noqa: F401
     KEYS,
     _quick_disks,
@@ -50,6 +51,7 @@ def importable(file):
         return sorted(row[:2] for rows in BackupKeys(backup) for row in rows)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("strategy", ["hash", "range"])
 def test_backups_during_a_split_and_a_merge_hold_each_key_once(tmp_path, strategy):
     async def main():
@@ -67,6 +69,7 @@ def test_backups_during_a_split_and_a_merge_hold_each_key_once(tmp_path, strateg
     run(main())
 
 
+@pytest.mark.long
 def test_cluster_restored_to_one_node_can_add_new_nodes(tmp_path):
     async def main():
         await take_backup(tmp_path / "b")
@@ -86,6 +89,7 @@ def test_cluster_restored_to_one_node_can_add_new_nodes(tmp_path):
     run(main())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("count", "held"), [(2, 6), (6, 3)])
 def test_restore_to_several_nodes_distributes_the_shards(tmp_path, count, held):
     async def main():
@@ -102,6 +106,7 @@ def test_restore_to_several_nodes_distributes_the_shards(tmp_path, count, held):
     run(main())
 
 
+@pytest.mark.long
 def test_nodes_restored_from_different_backups_elect_no_leader(tmp_path):
     async def main():
         for shards, name in enumerate(("r1", "r2"), 1):
@@ -117,6 +122,7 @@ def test_nodes_restored_from_different_backups_elect_no_leader(tmp_path):
     run(main())
 
 
+@pytest.mark.long
 def test_backup_copies_all_16_shards_from_one_node(tmp_path):
     """One node leads all 16 shards, and retains their snapshots until the last one is copied."""
     head = run(take_backup(tmp_path / "b", nodes=1, shards=16))
@@ -125,6 +131,7 @@ def test_backup_copies_all_16_shards_from_one_node(tmp_path):
     assert sum(map(len, machines_in(tmp_path / "b"))) == len(KEYS)
 
 
+@pytest.mark.long
 def test_backup_during_transfers_restores_the_total_balance_without_locks(tmp_path):
     async def transfer(db, random, done):
         while not done.is_set():
@@ -156,6 +163,7 @@ def test_backup_during_transfers_restores_the_total_balance_without_locks(tmp_pa
     run(main())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("strategy", ["hash", "range"])
 def test_backup_waits_for_a_split_not_yet_in_the_catalog(tmp_path, strategy):
     async def main():
@@ -179,6 +187,7 @@ def test_backup_waits_for_a_split_not_yet_in_the_catalog(tmp_path, strategy):
     run(main())
 
 
+@pytest.mark.long
 def test_backup_restarts_after_a_copy_that_outlasted_the_clients_timeout(tmp_path, monkeypatch):
     async def fail_late(*arguments):
         monkeypatch.setattr(FrozenCopy, "copy", copy)
@@ -198,6 +207,7 @@ def test_backup_restarts_after_a_copy_that_outlasted_the_clients_timeout(tmp_pat
     assert sum(map(len, machines_in(tmp_path / "b"))) == len(KEYS)
 
 
+@pytest.mark.long
 def test_backup_restarts_when_a_node_dies_during_the_copy(tmp_path):
     async def main():
         async with aegis.LocalCluster(3, shards=4, seed=1, timeout=30.0) as cluster:
@@ -227,6 +237,7 @@ def delay_requests(monkeypatch, kind, seconds):
     monkeypatch.setattr(FrozenCopy, "ask", ask_late)
 
 
+@pytest.mark.long
 def test_backup_over_a_slow_link_asks_for_a_longer_pause(tmp_path, monkeypatch):
     async def main():
         async with aegis.LocalCluster(1, shards=1, seed=1) as cluster:
@@ -244,6 +255,7 @@ def test_backup_over_a_slow_link_asks_for_a_longer_pause(tmp_path, monkeypatch):
     assert importable(tmp_path / "b") == [(b"k", b"v")]
 
 
+@pytest.mark.long
 def test_nodes_keep_their_parts_while_a_slow_backup_copies_those_of_others(tmp_path, monkeypatch):
     async def main():
         async with aegis.LocalCluster(2, shards=aegis.Sharding(shard_count=2, replication_factor=1), seed=1) as cluster:
@@ -259,6 +271,7 @@ def test_nodes_keep_their_parts_while_a_slow_backup_copies_those_of_others(tmp_p
     assert dict(importable(tmp_path / "b")) == KEYS
 
 
+@variants.quick("changed")
 @pytest.mark.parametrize("damage", [[Chunk(b"x", 0)], [Chunk(b"x", None), Chunk(b"", None)]], ids=["changed", "cut"])
 def test_backup_restarts_as_soon_as_a_piece_is_damaged(tmp_path, monkeypatch, damage):
     async def ask_with_damage(backup, address, request, result, ask=FrozenCopy.ask):
@@ -277,6 +290,7 @@ def test_backup_restarts_as_soon_as_a_piece_is_damaged(tmp_path, monkeypatch, da
     assert dict(importable(tmp_path / "b")) == KEYS
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shards", [None, 1])
 def test_backup_whose_time_ends_between_two_chunks_leaves_no_file(tmp_path, shards):
     def stall(done, total):
@@ -294,6 +308,7 @@ def test_backup_whose_time_ends_between_two_chunks_leaves_no_file(tmp_path, shar
     assert not [*tmp_path.iterdir()]
 
 
+@pytest.mark.long
 def test_backup_fails_and_names_the_unavailable_shard(tmp_path):
     async def main():
         async with aegis.LocalCluster(3, shards=aegis.Sharding(shard_count=3, replication_factor=1)) as cluster:
@@ -308,6 +323,7 @@ def test_backup_fails_and_names_the_unavailable_shard(tmp_path):
     assert not [*tmp_path.iterdir()]
 
 
+@pytest.mark.long
 def test_users_survive_a_restore_and_a_recovery(tmp_path, caplog):
     async def main():
         async with aegis.LocalCluster(2, shards=1, directory=tmp_path, seed=1) as cluster:
@@ -331,6 +347,7 @@ def test_users_survive_a_restore_and_a_recovery(tmp_path, caplog):
     assert "state=done: begin a backup" in caplog.text
 
 
+@pytest.mark.long
 def test_backup_that_lacks_a_shard_of_its_catalog_restores_nothing(tmp_path, monkeypatch):
     run(take_backup(tmp_path / "b", nodes=1, shards=2))
     monkeypatch.setattr(backup_file.BackupReader, "shards", [2])
@@ -353,6 +370,7 @@ def test_golden_backup_is_restored(tmp_path):
     run(main())
 
 
+@pytest.mark.long
 def test_damaged_backup_or_a_wrong_list_of_nodes_restores_nothing(tmp_path, monkeypatch):
     async def main():
         async with aegis.open(shards=2) as db:
@@ -375,6 +393,7 @@ def test_damaged_backup_or_a_wrong_list_of_nodes_restores_nothing(tmp_path, monk
     assert not (tmp_path / "r1").exists()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shards", [None, 1])
 def test_backup_on_full_disks_succeeds(tmp_path, monkeypatch, shards):
     def refuse(*_):

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 import aegis_replication as aegis
+from tests.support import variants
 from tests.support.leaks import cancel_at, nothing_left
 
 pytestmark = pytest.mark.usefixtures("small_segments")
@@ -25,6 +26,7 @@ def close(opened: Any) -> Any:
     return opened.__aexit__(None, None, None)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("repeats", [False, True])
 @pytest.mark.parametrize("kind", KINDS)
 async def test_cancelled_start_leaks_nothing_and_can_be_retried(kind: str, repeats: bool, tmp_path: Path) -> None:
@@ -40,6 +42,7 @@ async def test_cancelled_start_leaks_nothing_and_can_be_retried(kind: str, repea
     assert position > 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
 async def test_cancelled_close_still_releases_the_directory(kind: str, tmp_path: Path) -> None:
     async with nothing_left():
@@ -54,6 +57,7 @@ async def test_cancelled_close_still_releases_the_directory(kind: str, tmp_path:
     assert position > 0
 
 
+@variants.quick("shards")
 @pytest.mark.parametrize("kind", KINDS)
 async def test_closing_during_the_start_stops_the_node(kind: str, tmp_path: Path) -> None:
     opened = KINDS[kind](tmp_path)
@@ -62,6 +66,7 @@ async def test_closing_during_the_start_stops_the_node(kind: str, tmp_path: Path
         await asyncio.gather(opened.__aenter__(), cancel_at(0, close(opened)), close(opened))
 
 
+@variants.quick("True")
 @pytest.mark.parametrize("own_thread", [False, True])
 async def test_second_start_is_refused_and_leaves_the_node_running(own_thread: bool) -> None:
     db = aegis.open(own_thread=own_thread)
@@ -73,6 +78,7 @@ async def test_second_start_is_refused_and_leaves_the_node_running(own_thread: b
     await db.close()
 
 
+@pytest.mark.long
 async def test_start_waits_for_a_concurrent_stop(tmp_path: Path) -> None:
     async with nothing_left(), aegis.LocalCluster(1, directory=tmp_path) as cluster:
         await asyncio.gather(cluster.stop("n1"), cluster.start("n1"))

@@ -11,7 +11,7 @@ from aegis_replication.errors import CommandFailed, InvalidCommand
 from aegis_replication.state_machine._instances.messages import Effect, EffectPart, Replace, SoleEffect, SoleEffectPart
 from tests.support.class_deploys import NODES, effects_in_parts_of, replicating
 from tests.support.stored_shards import _quick_disks  # noqa: F401
-from tests.support.variants import long
+from tests.support.variants import long, quick
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
 
@@ -54,6 +54,7 @@ async def states(cluster):
     return found
 
 
+@pytest.mark.long
 @in_each_way
 def test_command_runs_once_and_all_replicas_have_its_random_result(way):
     async def main():
@@ -64,6 +65,7 @@ def test_command_runs_once_and_all_replicas_have_its_random_result(way):
     run(main())
 
 
+@pytest.mark.long
 def test_leader_proposes_the_first_effects_of_a_burst_before_it_runs_the_rest():
     async def main():
         async with aegis.LocalCluster(3, machines=[Notes]) as cluster:
@@ -78,6 +80,7 @@ def test_leader_proposes_the_first_effects_of_a_burst_before_it_runs_the_rest():
     run(main())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("way", ["machines", *long("state_machine")])
 def test_effect_may_be_larger_than_an_entry(way):
     async def main():
@@ -88,6 +91,7 @@ def test_effect_may_be_larger_than_an_entry(way):
     run(main())
 
 
+@pytest.mark.long
 @in_each_way
 def test_large_effect_applies_once_if_the_leader_changes_between_its_parts(way):
     async def main():
@@ -108,6 +112,7 @@ def test_large_effect_applies_once_if_the_leader_changes_between_its_parts(way):
         run(main())
 
 
+@pytest.mark.long
 @in_each_way
 @pytest.mark.parametrize("repeats", [1, 1_000], ids=["one entry", "parts"])
 def test_resent_call_runs_once(way, repeats, monkeypatch):
@@ -132,6 +137,7 @@ def test_resent_call_runs_once(way, repeats, monkeypatch):
         run(main())
 
 
+@quick("True-shards")
 @pytest.mark.parametrize("way", ["machines", "state_machine", "shards"])
 @pytest.mark.parametrize("has_users", [False, True])
 def test_effect_from_a_client_is_refused(way, has_users):
@@ -151,6 +157,7 @@ def test_effect_from_a_client_is_refused(way, has_users):
     run(main())
 
 
+@pytest.mark.long
 def test_object_that_is_passed_as_state_machine_shows_the_state_on_every_node():
     objects = {name: Notes() for name in NODES}
 
@@ -179,6 +186,7 @@ def test_first_proposal_of_a_new_raft_node_is_not_run_again_at_the_next_start(tm
     run(main())
 
 
+@quick("SystemExit-machines")
 @in_each_way
 @pytest.mark.parametrize("kind", ["MemoryError", "SystemExit"])
 def test_memory_error_or_system_exit_in_a_command_fails_only_that_call(way, kind):

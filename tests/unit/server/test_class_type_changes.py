@@ -44,6 +44,7 @@ def deploy(directory, cls, method="go", **options):
     return run(main())
 
 
+@pytest.mark.long
 def test_older_class_cannot_give_an_object_the_newer_field_of_another(tmp_path):
     attribute = "dict[str, Item] = {}"
     new = version(attribute, "self.x = {'a': Item(1, 'ada'), 'b': Item(2, 'bob')}", item("n: int", "owner: str = ''"))
@@ -54,6 +55,7 @@ def test_older_class_cannot_give_an_object_the_newer_field_of_another(tmp_path):
     assert deploy(tmp_path, new, "show") == stored
 
 
+@pytest.mark.long
 def test_default_of_a_new_field_is_stored_by_a_command_that_uses_the_object(tmp_path):
     attribute = "dict[str, Item] = {}"
     deploy(tmp_path, version(attribute, "self.x['a'] = Item(5)", item("n: int")))
@@ -82,6 +84,7 @@ MISREADINGS = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("change", MISREADINGS)
 def test_class_that_would_misread_the_data_is_refused_and_can_be_rolled_back(tmp_path, change):
     old, new = (version(*each) for each in MISREADINGS[change])
@@ -92,6 +95,7 @@ def test_class_that_would_misread_the_data_is_refused_and_can_be_rolled_back(tmp
     assert deploy(tmp_path, old, "show") == stored
 
 
+@pytest.mark.long
 def test_value_that_a_new_post_init_makes_unencodable_fails_only_the_call(tmp_path):
     attribute = "dict[uuid.UUID, Item] = {}"
     deploy(tmp_path, version(attribute, "self.x[uuid.UUID(int=1)] = Item('a')", item("path: str")))
@@ -101,6 +105,7 @@ def test_value_that_a_new_post_init_makes_unencodable_fails_only_the_call(tmp_pa
         deploy(tmp_path, version(attribute, "self.x[uuid.UUID(int=1)]", converting))
 
 
+@pytest.mark.long
 def test_enum_member_that_was_renamed_with_an_alias_can_be_rolled_back(tmp_path):
     old = version("Plan = Plan.BASIC", top="class Plan(enum.Enum): BASIC = 1")
     deploy(tmp_path, old)
@@ -109,6 +114,7 @@ def test_enum_member_that_was_renamed_with_an_alias_can_be_rolled_back(tmp_path)
     assert deploy(tmp_path, old) == "<Plan.BASIC: 1>"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("options", [{}, LOGGED_CALLS], ids=["effects", "logged calls"])
 def test_attribute_that_is_set_through_vars_is_stored_or_rolled_back(tmp_path, options):
     cls = version("int = 0", "vars(self).update(x=self.x + 5); assert self.x < 10")
@@ -126,6 +132,7 @@ def test_cancellation_that_a_command_raises_once_fails_the_call(tmp_path):
         deploy(tmp_path, cls)
 
 
+@pytest.mark.long
 def test_own_object_raises_if_its_class_cannot_read_the_state(tmp_path):
     old, new = version("str = ''", "self.x = 'text'"), version("int = 0")
 
@@ -141,6 +148,7 @@ def test_own_object_raises_if_its_class_cannot_read_the_state(tmp_path):
     run(main())
 
 
+@pytest.mark.long
 def test_failed_command_stores_no_default_of_the_wrong_type(tmp_path):
     old = version("Item = Item(1)", top=item("n: int", options="frozen=True"))
     stored = deploy(tmp_path, old)
@@ -152,6 +160,7 @@ def test_failed_command_stores_no_default_of_the_wrong_type(tmp_path):
     assert deploy(tmp_path, version("Item = Item(1)", top=corrected), "show") == stored.replace(")", ", note='')")
 
 
+@pytest.mark.long
 def test_list_that_is_set_through_vars_and_then_read_is_stored(tmp_path):
     cls = version("list[int] = []", "vars(self).update(x=[1])")
 

@@ -18,7 +18,7 @@ from aegis_replication.cluster import Cluster
 from aegis_replication.errors import CommandFailed, InvalidCommand, UnreadableResult
 from aegis_replication.state_machine._user.instance_classes import classes_of
 from tests.support.stored_shards import _quick_disks, at_rest  # noqa: F401
-from tests.support.variants import long
+from tests.support.variants import long, quick
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
 
@@ -94,6 +94,7 @@ async def differing(db):
     return {name for group in groups for name in NODES if name in group["states_differ"]}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mode", ["single", "instances", "shards", *long("disk")])
 @pytest.mark.parametrize("source", ["log", "backup"])
 def test_class_rollback_keeps_a_field_that_the_older_class_lacks(tmp_path, mode, source):
@@ -118,6 +119,7 @@ def test_class_rollback_keeps_a_field_that_the_older_class_lacks(tmp_path, mode,
     run(main())
 
 
+@quick("shards")
 @in_each_mode
 def test_older_node_accepts_a_new_field_only_with_its_default(mode):
     old, new = user(), user(is_new=True, color="blue")
@@ -136,6 +138,7 @@ def test_older_node_accepts_a_new_field_only_with_its_default(mode):
     run(main())
 
 
+@pytest.mark.long
 @in_each_mode
 def test_unreadable_result_tells_an_older_client_that_the_command_was_applied(mode):
     old, new = user(), user(is_new=True)
@@ -157,6 +160,7 @@ def test_unreadable_result_tells_an_older_client_that_the_command_was_applied(mo
     run(main())
 
 
+@pytest.mark.long
 @in_each_mode
 def test_node_with_another_initial_value_has_the_same_state(tmp_path, mode):
     classes = [user(), user(token="longer"), user()]
@@ -171,6 +175,7 @@ def test_node_with_another_initial_value_has_the_same_state(tmp_path, mode):
     run(main())
 
 
+@pytest.mark.long
 @in_each_mode
 def test_new_attribute_is_not_reported_as_a_difference(tmp_path, mode):
     old = user()
@@ -185,6 +190,7 @@ def test_new_attribute_is_not_reported_as_a_difference(tmp_path, mode):
     run(main())
 
 
+@pytest.mark.long
 def test_shards_merge_while_only_some_nodes_have_a_new_attribute(tmp_path):
     old = user()
     new = type("User", (old,), {"__annotations__": {"limit": int}, "limit": 10})
@@ -239,6 +245,7 @@ def test_instances_stay_available_if_a_deploy_begins_during_a_merge(tmp_path):
     run(main())
 
 
+@pytest.mark.long
 def test_digests_without_initial_values_are_still_compared(tmp_path, monkeypatch):
     """Releases before 0.2.0 send and read only the first three fields of a digest."""
     released = msgspec.defstruct("Released", [("index", int), ("format", int), ("digest", bytes)], array_like=True)

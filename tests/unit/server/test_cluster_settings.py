@@ -29,6 +29,7 @@ def virtual(test):
     return wraps(test)(lambda **arguments: run(test(**arguments)))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shards", [None, 1])
 @virtual
 async def test_joining_node_inherits_the_cluster_settings(shards):
@@ -45,6 +46,7 @@ async def test_joining_node_inherits_the_cluster_settings(shards):
             await cluster.client().put("k", bytes(2001))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shards", [None, 1])
 @virtual
 async def test_settings_change_reaches_connected_clients_and_offline_nodes(shards):
@@ -66,6 +68,7 @@ async def test_settings_change_reaches_connected_clients_and_offline_nodes(shard
         assert len((await db.get("k")).value) == 8 * MIB
 
 
+@pytest.mark.long
 @virtual
 async def test_lagging_node_does_not_weaken_a_clients_consistency_level():
     async with aegis.LocalCluster(3, seed=1) as cluster:
@@ -122,6 +125,7 @@ async def test_settings_change_requires_valid_values_admin_role_and_new_format()
         assert not [*setting_differences([cluster.nodes["n1"].status_report()], "n1")]
 
 
+@pytest.mark.long
 @virtual
 async def test_settings_change_asks_to_upgrade_an_older_leader(monkeypatch):
     older = decoder_of(admin.Members | admin.Transfer, "not a request about members", InvalidArgument)

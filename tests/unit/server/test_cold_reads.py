@@ -71,6 +71,7 @@ def write_through(change):
     return lambda store, *arguments: (change(store, *arguments), store.write_buffer())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("options", [{}, {"shards": 2}], ids=["unsharded", "sharded"])
 async def test_get_that_waits_for_the_disk_delays_neither_cached_gets_nor_writes(tmp_path, monkeypatch, options):
     async with waiting_get(tmp_path, monkeypatch, **options) as (db, get):
@@ -81,6 +82,7 @@ async def test_get_that_waits_for_the_disk_delays_neither_cached_gets_nor_writes
     assert get.result().value == b"1"
 
 
+@pytest.mark.long
 async def test_get_that_has_waited_for_the_disk_sees_a_deletion_in_between(tmp_path, monkeypatch):
     async with waiting_get(tmp_path, monkeypatch) as (db, get):
         await db.delete("cold")

@@ -22,7 +22,7 @@ from aegis_replication.shard.catalog import Sharding
 from aegis_replication.storage._disk_store.disk_store import DiskStore
 from aegis_replication.storage.files import RealFiles
 from tests.support.stored_shards import _quick_disks, contents, fill  # noqa: F401
-from tests.support.variants import long
+from tests.support.variants import long, quick
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
 
@@ -76,6 +76,7 @@ def _info_log(caplog):
     caplog.set_level(logging.INFO, "aegis")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("size", "store"), [(1, "memory"), (3, "disk"), *long((1, "disk"), (3, "memory"))])
 def test_nodes_convert_their_own_data_and_restart_with_their_old_arguments(tmp_path, caplog, size, store):
     def start():
@@ -101,6 +102,7 @@ def test_nodes_convert_their_own_data_and_restart_with_their_old_arguments(tmp_p
     assert [record.getMessage() for record in caplog.records if record.levelno > logging.INFO] == []
 
 
+@pytest.mark.long
 def test_event_stream_reports_the_end_of_the_old_groups_leadership():
     async def main():
         async with aegis.LocalCluster(1, seed=1) as cluster:
@@ -112,6 +114,7 @@ def test_event_stream_reports_the_end_of_the_old_groups_leadership():
     assert run(main()) == [(LeadershipLost, 1), (LeadershipGained, 0)]
 
 
+@pytest.mark.long
 def test_disk_store_hands_over_its_table_without_reading_a_row(tmp_path, monkeypatch):
     async def main():
         async with aegis.LocalCluster(1, directory=tmp_path, store="disk", seed=1) as cluster:
@@ -161,6 +164,7 @@ def test_sole_voter_killed_after_any_file_operation_keeps_its_keys(tmp_path, mon
     assert len(copies) > 15
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("store", ["memory", *long("disk")])
 def test_node_that_was_down_throughout_copies_the_data(tmp_path, caplog, store):
     async def main():
@@ -179,6 +183,7 @@ def test_node_that_was_down_throughout_copies_the_data(tmp_path, caplog, store):
     run(main())
 
 
+@pytest.mark.long
 def test_node_that_holds_the_last_entry_learns_of_its_commit_from_a_sharded_peer(caplog, monkeypatch):
     async def main():
         async with aegis.LocalCluster(3, seed=1) as cluster:
@@ -206,6 +211,7 @@ def test_node_that_holds_the_last_entry_learns_of_its_commit_from_a_sharded_peer
     assert not installed_snapshots(caplog)
 
 
+@pytest.mark.long
 def test_leader_waits_for_a_follower_that_is_slightly_behind(caplog):
     async def main():
         async with aegis.LocalCluster(3, seed=1) as cluster:
@@ -223,6 +229,7 @@ def test_leader_waits_for_a_follower_that_is_slightly_behind(caplog):
     assert not installed_snapshots(caplog)
 
 
+@pytest.mark.long
 def test_uncommitted_change_is_undone_by_the_next_leader():
     async def main():
         async with aegis.LocalCluster(3, seed=1) as cluster:
@@ -245,6 +252,7 @@ def test_uncommitted_change_is_undone_by_the_next_leader():
     run(main())
 
 
+@pytest.mark.long
 def test_node_without_data_keeps_enforcing_the_access_rules():
     async def main():
         async with aegis.LocalCluster(3, seed=1) as cluster:
@@ -270,6 +278,7 @@ def test_node_without_data_keeps_enforcing_the_access_rules():
     run(main())
 
 
+@pytest.mark.long
 def test_node_created_without_shards_can_be_added_after_the_change():
     async def main():
         async with aegis.LocalCluster(1, seed=1) as cluster:
@@ -283,6 +292,7 @@ def test_node_created_without_shards_can_be_added_after_the_change():
     run(main())
 
 
+@pytest.mark.long
 def test_node_converts_only_after_it_has_loaded_its_state(monkeypatch):
     async def main():
         async with aegis.LocalCluster(3, seed=1) as cluster:
@@ -298,6 +308,7 @@ def test_node_converts_only_after_it_has_loaded_its_state(monkeypatch):
     run(main())
 
 
+@pytest.mark.long
 def test_conversion_waits_quietly_while_the_disk_store_takes_no_writes(tmp_path, monkeypatch, caplog):
     async def main():
         async with aegis.LocalCluster(1, directory=tmp_path, store="disk", seed=1) as cluster:
@@ -314,6 +325,7 @@ def test_conversion_waits_quietly_while_the_disk_store_takes_no_writes(tmp_path,
     assert [record.getMessage() for record in caplog.records if record.levelno > logging.INFO] == []
 
 
+@pytest.mark.long
 def test_node_that_fails_as_its_conversion_ends_opens_its_shards_only_at_the_next_start():
     async def main():
         async with aegis.LocalCluster(3, seed=1) as cluster:
@@ -359,6 +371,7 @@ def test_conversion_is_repeated_when_the_disk_has_space_again(tmp_path, monkeypa
     run(main())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("has_catalog", [True, False])
 def test_recovery_asks_for_a_start_that_finishes_or_undoes_an_interrupted_conversion(tmp_path, has_catalog):
     survivor = tmp_path / "n1"
@@ -387,6 +400,11 @@ def test_recovery_asks_for_a_start_that_finishes_or_undoes_an_interrupted_conver
     run(main())
 
 
+@quick(
+    "options0-sharding0-ChangeRefused-entry format 6 on all members: upgrade n1",
+    "options1-sharding1-ChangeRefused-n1 .* single state_machine=",
+    "options3-sharding3-InvalidArgument-replication_factor = 26: give 1 to 25",
+)
 @pytest.mark.parametrize(
     ("options", "sharding", "error", "text"),
     [
@@ -405,6 +423,7 @@ def test_impossible_change_is_refused_with_the_reason(options, sharding, error, 
     run(main())
 
 
+@quick("0-ChangeRefused-n2 isn't connected")
 @pytest.mark.parametrize(
     ("incarnation", "error", "text"), [(0, ChangeRefused, "n2 isn't connected"), (7, ChangePending, "still joining")]
 )

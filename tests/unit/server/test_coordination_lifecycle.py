@@ -25,6 +25,7 @@ with sync.open(listen=sys.argv[1]), sync.connect(sys.argv[1], timeout=60) as db,
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shards", [None, 2])
 async def test_open_deletes_keys_that_expired_while_closed(
     shards: int | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -54,6 +54,7 @@ async def visit(path, action=ended, **options):
         return await action(db)
 
 
+@pytest.mark.long
 @LAYOUTS
 def test_short_runs_find_a_lease_and_a_claim_ended_exactly_after_their_ttl(tmp_path, options):
     async def main():
@@ -71,6 +72,7 @@ def test_short_runs_find_a_lease_and_a_claim_ended_exactly_after_their_ttl(tmp_p
     run(main())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("step", [-HOUR, HOUR])
 def test_downtime_does_not_depend_on_the_wall_clock(tmp_path, machine, step):
     async def main():
@@ -86,6 +88,7 @@ def test_downtime_does_not_depend_on_the_wall_clock(tmp_path, machine, step):
     run(main())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("seconds", "has_ended"), [(-HOUR, False), (TTL / 2, False), (TTL + 1, True)])
 def test_wall_clock_tells_the_downtime_across_a_reboot(tmp_path, machine, seconds, has_ended):
     async def main():
@@ -111,6 +114,7 @@ def test_node_with_remote_clients_does_not_trust_the_wall_clock_after_a_reboot(m
     run(main())
 
 
+@pytest.mark.long
 def test_start_that_fails_does_not_lose_the_downtime(tmp_path):
     class Counter(aegis.StateMachine):
         count: int = 0
@@ -134,6 +138,7 @@ def test_start_that_fails_does_not_lose_the_downtime(tmp_path):
     run(main())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("contents", ["outdated", b"", b"\xff{", b'{"boot":"first","groups":{"1":[]}}'])
 def test_unusable_clock_file_ends_no_lease(tmp_path, contents):
     async def main():
@@ -148,6 +153,7 @@ def test_unusable_clock_file_ends_no_lease(tmp_path, contents):
     run(main())
 
 
+@pytest.mark.long
 @LAYOUTS
 def test_first_read_after_a_restart_finds_no_key_of_an_ended_lease(options):
     async def main():
@@ -164,6 +170,7 @@ def test_first_read_after_a_restart_finds_no_key_of_an_ended_lease(options):
     run(main())
 
 
+@pytest.mark.long
 @LAYOUTS
 @pytest.mark.parametrize("step", [0, HOUR])
 def test_live_holder_keeps_its_lock_through_restarts(machine, options, step):
@@ -182,6 +189,7 @@ def test_live_holder_keeps_its_lock_through_restarts(machine, options, step):
     run(main())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("visibility", [None, 60])
 def test_remote_worker_keeps_its_job_through_a_long_downtime(visibility):
     async def main():
@@ -202,6 +210,7 @@ def test_remote_worker_keeps_its_job_through_a_long_downtime(visibility):
     run(main())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("size", [1, 3])
 def test_worker_keeps_its_job_when_the_wall_clock_is_set_forward(machine, size):
     async def main():
@@ -218,6 +227,7 @@ def test_worker_keeps_its_job_when_the_wall_clock_is_set_forward(machine, size):
     run(main())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("options", [{}, {"shards": aegis.Sharding(shard_count=2, replication_factor=1)}])
 def test_node_that_has_gained_a_member_counts_no_downtime(tmp_path, options):
     async def main():

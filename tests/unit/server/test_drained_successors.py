@@ -26,6 +26,7 @@ def test_transfer_leader_without_target_skips_a_drained_node():
     run(main())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("size", [2, 3])
 def test_stopping_node_hands_shards_to_a_drained_node_only_if_no_other_exists(size):
     async def main():

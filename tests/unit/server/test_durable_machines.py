@@ -59,6 +59,7 @@ async def until(holds: Callable[[], bool]) -> None:
             await asyncio.sleep(0.01)
 
 
+@pytest.mark.long
 async def test_restart_replays_only_entries_the_machine_has_not_stored(tmp_path: Path, applied: list[int]) -> None:
     async with node_in(tmp_path) as node:
         assert await deposit(node, 10) == 10
@@ -88,6 +89,7 @@ async def test_start_rejects_a_state_ahead_of_the_log_and_leaves_it_unchanged(tm
         assert db.execute("select amount from accounts").fetchall() == [(3,)]
 
 
+@pytest.mark.long
 async def test_lost_state_is_rebuilt_from_snapshot_and_log(tmp_path: Path) -> None:
     async with node_in(tmp_path, snapshot_threshold=20, trailing_entries=0) as node:
         await deposit(node, 50)
@@ -98,6 +100,7 @@ async def test_lost_state_is_rebuilt_from_snapshot_and_log(tmp_path: Path) -> No
         assert await deposit(node, 1) == 51
 
 
+@pytest.mark.long
 async def test_lagging_node_receives_and_stores_a_database_snapshot(tmp_path: Path) -> None:
     nodes = [node_in(tmp_path, each, (1, 2, 3), snapshot_threshold=20, trailing_entries=0) for each in (1, 2, 3)]
     for node in nodes:

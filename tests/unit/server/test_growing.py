@@ -38,6 +38,7 @@ def nodes(tmp_path):
     return first, second | {"timeout": 60}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shards", [None, 2])
 async def test_peer_listen_lets_a_second_node_join_and_both_restart(nodes, shards):
     first, second = nodes
@@ -51,6 +52,7 @@ async def test_peer_listen_lets_a_second_node_join_and_both_restart(nodes, shard
             assert [row.node for row in (await db.members()).members] == ["n1", "n2"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shards", [None, 2])
 async def test_node_without_a_peer_port_refuses_remote_members(nodes, shards):
     first, second = nodes
@@ -89,6 +91,7 @@ async def test_node_with_a_state_machine_cannot_join_a_sharded_cluster(nodes):
     assert not second["path"].exists()
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("small_segments")
 async def test_directory_of_a_separate_cluster_cannot_join(nodes):
     _, second = nodes
@@ -127,6 +130,7 @@ def three(tmp_path):
     ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shards", [None, pytest.param(2, marks=pytest.mark.long)])
 async def test_new_nodes_join_a_single_node_that_is_among_their_peers(three, shards, caplog):
     first, second, third = (each | {"shards": shards} for each in three)
@@ -145,6 +149,7 @@ async def test_new_nodes_join_a_single_node_that_is_among_their_peers(three, sha
     assert "stop it" not in caplog.text
 
 
+@pytest.mark.long
 async def test_node_that_was_started_with_peers_can_join_instead(three, caplog):
     caplog.set_level("INFO", "aegis.node")
     first, second, _ = three
@@ -160,6 +165,7 @@ async def test_node_that_was_started_with_peers_can_join_instead(three, caplog):
         assert any("node=n2" in line and "waiting to be added" in line for line in caplog.messages)
 
 
+@pytest.mark.long
 async def test_node_that_gave_up_its_bootstrap_to_join_does_not_vote_in_that_of_its_peers(three):
     _, second, _ = three
     async with aegis.open(**second):
@@ -174,6 +180,7 @@ async def test_node_that_gave_up_its_bootstrap_to_join_does_not_vote_in_that_of_
     assert not may_vote
 
 
+@pytest.mark.long
 async def test_node_fails_with_the_reason_if_it_cannot_join_its_peers(three):
     first, second, _ = three
     async with aegis.open(first["path"], machines=[Tally]) as db:
@@ -187,6 +194,7 @@ async def test_node_fails_with_the_reason_if_it_cannot_join_its_peers(three):
         assert await roles(db) == {"n1": "voter"}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("first_changes", "second_changes", "error", "text"),
     [
@@ -217,6 +225,7 @@ async def test_failed_join_says_why_and_leaves_the_members_unchanged(
         assert await roles(db) == {"n1": "voter"}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shards", [None, pytest.param(2, marks=pytest.mark.long)])
 async def test_directory_opens_without_ports_after_an_unfinished_join(nodes, shards):
     first, second = nodes
@@ -232,6 +241,7 @@ async def test_directory_opens_without_ports_after_an_unfinished_join(nodes, sha
         assert await roles(db) == {"n1": "voter"}
 
 
+@pytest.mark.long
 async def test_node_joins_a_cluster_with_users_with_the_token_of_open(nodes):
     first, second = nodes
     async with aegis.open(first["path"]) as db:

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from aegis_replication import LocalCluster, PermissionDenied, Unauthenticated
+from tests.support import variants
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
 from tests.support.virtual_wall_clock import _wall_clock_in_virtual_time  # noqa: F401
@@ -12,6 +13,7 @@ from tests.support.virtual_wall_clock import _wall_clock_in_virtual_time  # noqa
 PREFIX = "queues/{mail}/"
 
 
+@variants.quick("remove-shards", "rotate-one group")
 @pytest.mark.parametrize("shards", [{}, {"shards": 2}], ids=["one group", "shards"])
 @pytest.mark.parametrize("change", ["remove", "revoke", "rotate", "enable", "unrelated"])
 def test_a_waiting_claim_must_pass_new_access_rules(change, shards):
@@ -49,6 +51,7 @@ def test_a_waiting_claim_must_pass_new_access_rules(change, shards):
     run(main())
 
 
+@pytest.mark.long
 def test_a_job_that_runs_through_a_restart_is_not_taken_over():
     async def main():
         async with LocalCluster(1, seed=1) as cluster:
@@ -67,6 +70,7 @@ def test_a_job_that_runs_through_a_restart_is_not_taken_over():
     run(main())
 
 
+@pytest.mark.long
 def test_repeated_restarts_do_not_withhold_the_job_of_a_dead_worker():
     async def main():
         async with LocalCluster(1, seed=1) as cluster:

@@ -38,6 +38,7 @@ async def listed(db, cls=Account, **options):
     return [key async for key in db.instances(cls, **options)]
 
 
+@pytest.mark.long
 @with_and_without_shards
 def test_instances_are_independent_of_keys_and_of_other_classes(shards):
     async def main():
@@ -64,6 +65,7 @@ def test_instances_are_independent_of_keys_and_of_other_classes(shards):
     run(main())
 
 
+@pytest.mark.long
 @with_and_without_shards
 def test_calls_without_a_key_use_the_instance_with_the_empty_key(shards):
     async def main():
@@ -117,6 +119,7 @@ def test_open_rejects_an_invalid_machines_list(options, message):
         aegis.open(**options)
 
 
+@pytest.mark.long
 @with_and_without_shards
 def test_roles_apply_to_the_key_of_an_instance(shards):
     async def main():
@@ -142,6 +145,7 @@ def test_roles_apply_to_the_key_of_an_instance(shards):
     run(main())
 
 
+@pytest.mark.long
 @with_and_without_shards
 def test_calls_are_logged_once_a_rolling_update_has_brought_their_class_to_all_members(tmp_path, shards):
     names = ["n1", "n2", "n3"]
@@ -186,6 +190,7 @@ def test_instances_survive_a_split_a_move_and_a_killed_node():
     run(main())
 
 
+@pytest.mark.long
 @with_and_without_shards
 def test_restore_does_not_need_the_replicated_classes(tmp_path, shards):
     async def main():
@@ -206,6 +211,7 @@ def test_restore_does_not_need_the_replicated_classes(tmp_path, shards):
     run(main())
 
 
+@pytest.mark.long
 @with_and_without_shards
 def test_node_fails_without_a_class_whose_calls_are_in_its_log(tmp_path, shards):
     async def main():
@@ -222,6 +228,7 @@ def test_node_fails_without_a_class_whose_calls_are_in_its_log(tmp_path, shards)
     run(main())
 
 
+@pytest.mark.long
 @with_and_without_shards
 @pytest.mark.parametrize("log", [{}, LOGGED_CALLS], ids=["effects", "calls"])
 def test_recovery_does_not_need_the_replicated_classes(tmp_path, shards, log):

@@ -16,7 +16,7 @@ from aegis_replication.crdt import PNCounter
 from tests.support.class_deploys import LOGGED_CALLS
 from tests.support.interrupts import Interrupter
 from tests.support.stored_shards import _quick_disks  # noqa: F401
-from tests.support.variants import long
+from tests.support.variants import long, quick
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
 
@@ -137,6 +137,7 @@ def interrupt(path, name, interrupter, monkeypatch):
     assert seen.get("state", replayed) == replayed, interrupter.where
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["class", "instance", "keys", *long("object", "shards", "disk")])
 def test_exception_in_a_turn_reaches_the_program_and_leaves_no_partial_write(tmp_path, monkeypatch, name):
     counter = Interrupter()
@@ -148,6 +149,7 @@ def test_exception_in_a_turn_reaches_the_program_and_leaves_no_partial_write(tmp
     assert counter.lines > 100
 
 
+@quick("calls-SystemExit-instance")
 @pytest.mark.parametrize("name", ["class", "instance"])
 @pytest.mark.parametrize("kind", [SystemExit, KeyboardInterrupt, TimeoutError])
 @pytest.mark.parametrize("logs_calls", [False, True], ids=["effects", "calls"])
@@ -181,6 +183,7 @@ def test_interrupted_command_is_applied_at_the_next_start_only_if_its_call_was_l
     assert run(restart()) == ((1, 1) if logs_calls else (0, 0))
 
 
+@quick("instance")
 @pytest.mark.parametrize("name", ["class", "instance"])
 def test_command_that_itself_raises_system_exit_or_timeout_error_just_fails(name):
     async def main():
@@ -193,6 +196,7 @@ def test_command_that_itself_raises_system_exit_or_timeout_error_just_fails(name
     run(main())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", [SystemExit, TimeoutError])
 def test_exception_while_a_snapshot_is_saved_reaches_the_program(tmp_path, monkeypatch, kind):
     pending, reached, save = [error := kind("signal")], [], SnapshotWork.save

@@ -13,6 +13,7 @@ from aegis_replication import sync
 from aegis_replication.errors import DiskFailed
 from aegis_replication.events import Drained
 from aegis_replication.state_machine.commands import Put
+from tests.support import variants
 from tests.support.leaks import cancel_at, nothing_left
 
 pytestmark = pytest.mark.usefixtures("small_segments")
@@ -69,6 +70,7 @@ async def databases(cluster, names=NAMES, **options):
             yield sorted(opened, key=lambda db: db.node is not leader)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("options", [{}, {"own_thread": True}, {"shards": 3}], ids=str)
 async def test_close_transfers_leadership(options):
     async with databases(f"close-{[*options]}", **options) as (leader, *followers):
@@ -79,6 +81,7 @@ async def test_close_transfers_leadership(options):
         assert await followers[0].increment("n") == 1
 
 
+@pytest.mark.long
 def test_blocking_close_transfers_leadership():
     with contextlib.ExitStack() as stack:
         opened = [stack.enter_context(sync.open(node_id=name, peers=NAMES, cluster="blocking")) for name in NAMES]
@@ -90,6 +93,7 @@ def test_blocking_close_transfers_leadership():
         assert led_groups(node) == []
 
 
+@pytest.mark.long
 async def test_raft_node_stop_transfers_leadership_and_ends_pending_proposals():
     async with contextlib.AsyncExitStack() as stack, asyncio.timeout(HUNG_SECONDS):
         nodes = {
@@ -107,6 +111,7 @@ async def test_raft_node_stop_transfers_leadership_and_ends_pending_proposals():
         await until(lambda: any(each.is_leader for each in nodes.values()))
 
 
+@variants.quick("stop-results0")
 @pytest.mark.parametrize(("how", "results"), [("stop", [True]), ("kill", []), ("close", [])])
 async def test_local_cluster_transfers_leadership_only_in_stop(how, results):
     async with aegis.LocalCluster(3) as cluster:
@@ -119,6 +124,7 @@ async def test_local_cluster_transfers_leadership_only_in_stop(how, results):
         assert led_groups(leader) == ([] if how == "stop" else [1])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shards", [None, 2])
 async def test_concurrent_writes_are_applied_once(shards):
     async with aegis.LocalCluster(3, shards=shards, timeout=HUNG_SECONDS) as cluster:
@@ -142,6 +148,7 @@ async def test_single_node_closes_without_a_transfer():
     assert [event async for event in events] == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shards", [None, 2])
 @pytest.mark.parametrize("order", ["at once", "leader first", "leader last"])
 async def test_closing_all_nodes_waits_for_no_timeout(order, shards):
@@ -154,6 +161,7 @@ async def test_closing_all_nodes_waits_for_no_timeout(order, shards):
         assert not any(db.node.peer_transport.connected() for db in opened)
 
 
+@pytest.mark.long
 async def test_transfer_skips_a_follower_that_has_just_closed():
     async with databases("skips", [*NAMES, "n4", "n5"]) as (leader, *followers):
         await followers.pop().close()  # of equally current followers, the last name is chosen
@@ -164,6 +172,7 @@ async def test_transfer_skips_a_follower_that_has_just_closed():
         assert led_groups(leader.node) == []
 
 
+@pytest.mark.long
 async def test_close_gives_up_if_the_successor_does_not_respond():
     async with aegis.LocalCluster(3) as cluster:
         leader = cluster.nodes[await cluster.wait_leader()]
@@ -176,6 +185,7 @@ async def test_close_gives_up_if_the_successor_does_not_respond():
         assert [event async for event in events if isinstance(event, Drained)] != []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("when", ["before", "during"])
 async def test_failed_node_closes_without_waiting(when):
     async with aegis.LocalCluster(3) as cluster, asyncio.timeout(HUNG_SECONDS):
@@ -191,6 +201,7 @@ async def test_failed_node_closes_without_waiting(when):
         assert led_groups(leader) == [1]
 
 
+@pytest.mark.long
 async def test_kill_interrupts_a_transfer():
     async with aegis.LocalCluster(3) as cluster, asyncio.timeout(HUNG_SECONDS):
         leader = await stable_leader([*cluster.nodes.values()])
@@ -204,6 +215,7 @@ async def test_kill_interrupts_a_transfer():
         assert led_groups(leader) == [1]
 
 
+@pytest.mark.long
 async def test_cancelled_close_still_transfers_leadership():
     async with nothing_left():
         for position in itertools.count():
@@ -215,6 +227,7 @@ async def test_cancelled_close_still_transfers_leadership():
                 break
 
 
+@pytest.mark.long
 def test_ending_event_loop_interrupts_the_transfer_and_stops_the_node():
     """`asyncio.run` cancels all tasks when it ends, as after a second Ctrl-C."""
 
@@ -261,6 +274,7 @@ with contextlib.suppress(KeyboardInterrupt):
 """
 
 
+@variants.quick("Ctrl-C")
 @pytest.mark.process
 @pytest.mark.parametrize("ending", ["atexit.register(leader.close)", INTERRUPTED], ids=["at exit", "Ctrl-C"])
 def test_blocking_close_transfers_leadership_while_the_program_ends(ending, tmp_path):

@@ -244,6 +244,7 @@ class World:
         await self.start("n1")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shards", [None, 3])
 @pytest.mark.parametrize("seed", [1, *long(*range(2, 9))])
 async def test_any_lifecycle_matches_the_model_and_leaks_nothing(seed: int, shards: int | None, tmp_path: Path) -> None:

@@ -13,6 +13,7 @@ from aegis_replication.errors import ConfigError, WrongIdentity
 pytestmark = pytest.mark.usefixtures("small_segments")
 
 
+@pytest.mark.long
 async def test_cluster_has_a_leader_on_entry_and_no_nodes_after_exit() -> None:
     async with LocalCluster(3) as cluster:
         assert cluster.leader in ("n1", "n2", "n3")
@@ -38,6 +39,7 @@ async def test_in_memory_node_keeps_its_data_across_kill_and_start() -> None:
         assert await db.count() == 1
 
 
+@pytest.mark.long
 async def test_stopped_node_catches_up() -> None:
     async with LocalCluster(3) as cluster:
         db = cluster.client(timeout=60)
@@ -54,6 +56,7 @@ async def test_stopped_node_catches_up() -> None:
         assert await db.count() == 21
 
 
+@pytest.mark.long
 async def test_majority_side_of_a_partition_stays_available() -> None:
     async with LocalCluster(5) as cluster:
         db = cluster.client(timeout=60)
@@ -93,6 +96,7 @@ async def test_partition_without_a_majority_has_no_leader() -> None:
             await cluster.wait_leader(timeout=0.1)
 
 
+@pytest.mark.long
 async def test_each_node_persists_in_its_own_subdirectory(tmp_path: Path) -> None:
     async with LocalCluster(2, directory=tmp_path) as cluster:
         await cluster.client(timeout=60).put("k", "v")
@@ -123,6 +127,7 @@ async def test_stop_rejects_unknown_node_and_start_rejects_running_node() -> Non
         await cluster.stop("n1")
 
 
+@pytest.mark.long
 @pytest.mark.aegis(5)
 async def test_pytest_fixture_accepts_local_cluster_options(aegis_cluster: LocalCluster) -> None:
     assert len(aegis_cluster.nodes) == 5
@@ -156,6 +161,7 @@ async def test_wait_leader_explains_why_wiped_nodes_elect_no_leader(tmp_path: Pa
     await cluster.close()
 
 
+@pytest.mark.long
 async def test_raft_node_without_peers_refuses_to_start_if_others_list_it(tmp_path: Path) -> None:
     nodes = [RaftNode(RaftConfig(name, ["a", "b", "c"]), cluster="known") for name in "abc"]
     for node in nodes[1:]:

@@ -31,6 +31,7 @@ from aegis_replication.simulation.checkers.linearizability import Operation, che
 from aegis_replication.state_machine.commands import Batch, Put
 from aegis_replication.state_machine.footprints import locks_of
 from aegis_replication.state_machine.key_value import key_value_of
+from tests.support import variants
 from tests.support.interruptions import DROPS_COROUTINES, Interrupted, interrupted_at
 
 pytestmark = DROPS_COROUTINES
@@ -146,6 +147,7 @@ def frequent_switches() -> Iterator[None]:
         sys.setswitchinterval(interval)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shards", [None, 2, Sharding("range", replication_factor=1)], ids=["none", "hash", "range"])
 async def test_sole_voter_answers_gets_and_queries_without_a_request(requests: list[int], shards: Any) -> None:
     async with aegis.open(shards=shards, machines=[Pair], **FAST) as db:
@@ -174,6 +176,7 @@ async def test_query_of_a_state_machine_needs_no_request(requests: list[int]) ->
             await db.get("k")
 
 
+@pytest.mark.long
 async def test_disk_store_answers_only_cached_keys_locally(
     tmp_path: Path, requests: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -186,6 +189,7 @@ async def test_disk_store_answers_only_cached_keys_locally(
         assert not await is_local(db, requests)
 
 
+@pytest.mark.long
 async def test_member_reads_locally_only_what_needs_no_other_node(
     three: list[aegis.Database], requests: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -205,6 +209,7 @@ async def test_member_reads_locally_only_what_needs_no_other_node(
         assert not await is_local(leader, requests)
 
 
+@pytest.mark.long
 async def test_busy_member_stops_checking_for_local_reads_that_need_other_nodes(three: list[aegis.Database]) -> None:
     leader = three[0]
 
@@ -231,6 +236,7 @@ async def test_get_waits_for_a_prepared_lock(requests: list[int]) -> None:
         assert await reading
 
 
+@variants.quick("False")
 @pytest.mark.parametrize("is_mutant", [False, True])
 async def test_get_never_shows_a_part_of_a_long_batch(monkeypatch: pytest.MonkeyPatch, is_mutant: bool) -> None:
     if is_mutant:
@@ -270,6 +276,7 @@ def test_thread_discards_a_read_that_a_turn_has_overlapped(monkeypatch: pytest.M
         assert (first.value != second.value) == is_mutant
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("options", [{}, {"own_thread": True}, {"shards": 2}], ids=str)
 def test_gets_of_threads_are_linearizable(options: dict[str, Any]) -> None:
     history: list[Operation] = []
@@ -289,6 +296,7 @@ def test_gets_of_threads_are_linearizable(options: dict[str, Any]) -> None:
     assert check(history) is None
 
 
+@pytest.mark.long
 async def test_gets_find_their_keys_while_shards_are_enabled_split_and_merged(requests: list[int]) -> None:
     async with aegis.open(**FAST) as db:
         await db.put("z", "0")
@@ -322,6 +330,7 @@ async def test_shard_counts_and_samples_local_reads(requests: list[int], monkeyp
         assert (meter.count, meter._keys) == (3, [[b"k"]])
 
 
+@pytest.mark.long
 async def test_local_reads_obey_roles_and_tokens(tmp_path: Path, requests: list[int]) -> None:
     async with aegis.open(tmp_path, **FAST) as db:
         await db.batch().put("k", "v").put("secret", "v").commit()
@@ -353,6 +362,7 @@ async def test_failed_or_closed_node_answers_no_read() -> None:
         blocking.get("k")
 
 
+@variants.quick("True")
 @pytest.mark.parametrize("own_thread", [False, True])
 async def test_loop_of_gets_lets_other_tasks_run_and_can_time_out(own_thread: bool) -> None:
     async with aegis.open(own_thread=own_thread, **FAST) as db:
@@ -370,6 +380,7 @@ async def test_loop_of_gets_lets_other_tasks_run_and_can_time_out(own_thread: bo
             await asyncio.wait_for(read_forever(), 0.01)
 
 
+@pytest.mark.long
 def test_interrupted_read_raises_and_leaves_the_database_usable() -> None:
     with sync.open(machines=[Pair], shards=1, **FAST) as db:
         db.put("k", "0")
@@ -388,6 +399,7 @@ def test_interrupted_read_raises_and_leaves_the_database_usable() -> None:
             assert point > 20
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_mutant", [False, True])
 def test_turn_waits_for_a_query_on_another_thread(pair: Any, monkeypatch: pytest.MonkeyPatch, is_mutant: bool) -> None:
     monkeypatch.setattr("aegis_replication._server.node.node._QUERY_WAIT_SECONDS", 0 if is_mutant else 60)
@@ -420,6 +432,7 @@ def test_query_does_not_begin_on_a_thread_that_a_turn_has_overtaken(pair: Any, m
     assert (result, begun) == ((1, 1), [])
 
 
+@pytest.mark.long
 def test_signal_handler_can_write_and_query_during_a_query(pair: Any) -> None:
     inner = []
     assert query_with_hook(pair, lambda _: (pair.set(7), inner.append(pair.both()))) == (7, 7)
@@ -437,6 +450,7 @@ def test_failing_query_of_a_signal_handler_during_a_query_does_not_stop_the_node
     assert failed
 
 
+@variants.quick("machines-TimeoutError", "machines-ValueError")
 @pytest.mark.parametrize("kind", [TimeoutError, SystemExit, ValueError])
 def test_exception_of_a_signal_handler_is_not_taken_for_that_of_the_query(pair: Any, kind: type[BaseException]) -> None:
     def handle(*_: object) -> None:
@@ -458,6 +472,7 @@ def test_blocking_query_that_writes_fails_and_changes_nothing(pair: Any) -> None
     assert pair.both() == (0, 0)
 
 
+@pytest.mark.long
 def test_slow_query_cannot_write_while_a_command_runs(pair: Any) -> None:
     in_command, has_tried = threading.Event(), threading.Event()
 

@@ -151,6 +151,7 @@ async def test_mixed_cluster_logs_old_calls_and_rejects_new_ones(start: Start) -
     assert not any(node.node.liveness()["failed"] for node in nodes.values())
 
 
+@pytest.mark.long
 async def test_node_with_a_different_class_cannot_become_leader(start: Start, caplog: pytest.LogCaptureFixture) -> None:
     """As leader, it would reject all commands of the other nodes."""
     nodes = {node: await start(node, Old) for node in NODES}
@@ -166,6 +167,7 @@ async def test_node_with_a_different_class_cannot_become_leader(start: Start, ca
     assert await nodes["n2"].machine(Old.Shop).receive("tea", 1) == 2
 
 
+@pytest.mark.long
 async def test_unreadable_logged_call_pauses_applying_until_the_node_is_upgraded(
     start: Start,
 ) -> None:
@@ -190,6 +192,7 @@ async def test_unreadable_logged_call_pauses_applying_until_the_node_is_upgraded
     assert await again.machine(New.Shop).receive("tea", 0) == total
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("newer", "earlier", "price"), [(Later, New, 100), (Retyped, Later, 12.5)])
 async def test_node_keeps_an_attribute_of_a_received_snapshot_that_its_class_cannot_read(
     start: Start, newer: Any, earlier: Any, price: float

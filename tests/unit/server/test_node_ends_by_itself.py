@@ -15,6 +15,7 @@ HUNG_SECONDS = 60.0
 REASON = "node n?1 stopped after a failure: DiskFailed: "
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("own_thread", [False, True])
 async def test_calls_and_context_exit_raise_node_failed_with_the_cause(tmp_path: Path, own_thread: bool) -> None:
     async def program() -> None:
@@ -51,6 +52,7 @@ async def test_pending_calls_raise_node_failed(tmp_path: Path) -> None:
     await db.close()
 
 
+@pytest.mark.long
 async def test_logged_write_raises_outcome_unknown_when_the_node_fails(tmp_path: Path) -> None:
     both = {
         name: aegis.open(tmp_path / name, node_id=name, peers=["n1", "n2"], cluster="unknown", timeout=HUNG_SECONDS)
@@ -76,6 +78,7 @@ async def test_logged_write_raises_outcome_unknown_when_the_node_fails(tmp_path:
     await leader.close()
 
 
+@pytest.mark.long
 async def test_wait_failed_lets_a_service_shut_down_with_its_node(tmp_path: Path) -> None:
     async def program() -> None:
         async with aegis.open(tmp_path / "data") as db:
@@ -89,6 +92,7 @@ async def test_wait_failed_lets_a_service_shut_down_with_its_node(tmp_path: Path
         await program()
 
 
+@pytest.mark.long
 async def test_exception_in_the_block_takes_precedence_over_node_failed(tmp_path: Path) -> None:
     async def program() -> None:
         async with aegis.open(tmp_path / "data") as db:
@@ -100,6 +104,7 @@ async def test_exception_in_the_block_takes_precedence_over_node_failed(tmp_path
         await program()
 
 
+@pytest.mark.long
 async def test_wait_failed_returns_none_on_close(tmp_path: Path) -> None:
     async with aegis.open(tmp_path) as db:
         waiting = asyncio.create_task(db.wait_failed())
@@ -108,6 +113,7 @@ async def test_wait_failed_returns_none_on_close(tmp_path: Path) -> None:
     assert await waiting is None
 
 
+@pytest.mark.long
 def test_blocking_api_raises_node_failed(tmp_path: Path) -> None:
     def program() -> None:
         with sync.open(tmp_path / "data", timeout=HUNG_SECONDS) as db:
@@ -122,6 +128,7 @@ def test_blocking_api_raises_node_failed(tmp_path: Path) -> None:
         program()
 
 
+@pytest.mark.long
 async def test_raft_node_raises_node_failed(tmp_path: Path) -> None:
     node = aegis.RaftNode(aegis.RaftConfig(), tmp_path / "data")
 
@@ -141,6 +148,7 @@ async def test_raft_node_raises_node_failed(tmp_path: Path) -> None:
         await program()
 
 
+@pytest.mark.long
 async def test_database_that_failed_can_be_started_again(tmp_path: Path) -> None:
     db = aegis.open(tmp_path / "data", timeout=HUNG_SECONDS)
     await db.start()

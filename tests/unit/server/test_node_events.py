@@ -4,6 +4,8 @@ import asyncio
 import contextlib
 import threading
 
+import pytest
+
 from aegis_replication import LocalCluster, RaftConfig, RaftNode, open, sync
 from aegis_replication._core.replica.events import DiskSpaceChanged
 from aegis_replication._server.node.event_streams import EventStream
@@ -30,6 +32,7 @@ async def until(stream: EventStream, kind: type[NodeEvent]) -> NodeEvent:
     raise AssertionError(f"the stream ended without {kind.__name__}")
 
 
+@pytest.mark.long
 async def test_failover_emits_leadership_gained_and_leader_changed() -> None:
     async with LocalCluster(3) as cluster:
         old = await cluster.wait_leader()
@@ -55,6 +58,7 @@ async def stream_until_leader(stream: EventStream, leader: str):  # type: ignore
                 return
 
 
+@pytest.mark.long
 async def test_draining_leader_emits_leadership_lost_and_drained() -> None:
     async with LocalCluster(3) as cluster:
         leader = cluster.nodes[await cluster.wait_leader()]
@@ -69,6 +73,7 @@ async def test_draining_leader_emits_leadership_lost_and_drained() -> None:
         assert drained == Drained(True)
 
 
+@pytest.mark.long
 async def test_membership_change_emits_an_event_on_every_node() -> None:
     async with LocalCluster(3) as cluster:
         db = cluster.client(timeout=60)
@@ -84,6 +89,7 @@ async def test_membership_change_emits_an_event_on_every_node() -> None:
             assert (event.learners, event.leaving) == ((), ())
 
 
+@pytest.mark.long
 async def test_snapshots_emit_made_and_installed_events() -> None:
     async with LocalCluster(3, snapshot_threshold=20, trailing_entries=0) as cluster:
         db = cluster.client(timeout=60)
@@ -147,6 +153,7 @@ async def test_restarted_raft_node_provides_new_event_streams() -> None:
     assert isinstance(gained, LeadershipGained)
 
 
+@pytest.mark.long
 def test_blocking_api_iterates_over_events() -> None:
     got: list[NodeEvent] = []
     with contextlib.closing(sync.open(snapshot_threshold=5).start()) as db:

@@ -26,7 +26,7 @@ from aegis_replication.errors import (
 )
 from aegis_replication.storage.directory import DirectoryStorage
 from aegis_replication.storage.segments import SEGMENT_BYTES, SegmentFiles
-from tests.support import steady_time
+from tests.support import steady_time, variants
 from tests.support.class_deploys import LOGGED_CALLS
 from tests.support.free_ports import addresses
 
@@ -79,6 +79,7 @@ async def test_embedded_node_serves_http_probes_and_metrics() -> None:
         await asyncio.to_thread(ask, "/livez")
 
 
+@pytest.mark.long
 async def test_http_address_in_use_fails_start_and_releases_the_directory(tmp_path: Path) -> None:
     pytest.importorskip("h11", reason="the extra http is not installed")
     async with aegis.open(http="127.0.0.1:0") as other:
@@ -97,6 +98,7 @@ async def test_two_in_memory_databases_are_independent(caplog: pytest.LogCapture
         assert "replaced another node" not in caplog.text
 
 
+@pytest.mark.long
 async def test_custom_state_machine_persists_across_reopen(tmp_path: Path) -> None:
     async with aegis.open(tmp_path, state_machine=Counter) as db:
         assert await db.call(Counter.add, 2) == 2
@@ -154,6 +156,7 @@ async def test_another_nodes_directory_is_refused(tmp_path: Path) -> None:
         await aegis.open(tmp_path, cluster="other").start()
 
 
+@pytest.mark.long
 async def test_failed_start_releases_the_directory(tmp_path: Path) -> None:
     async with aegis.open(tmp_path) as db:
         await db.put("k", "v")
@@ -165,6 +168,7 @@ async def test_failed_start_releases_the_directory(tmp_path: Path) -> None:
         assert await db.count() == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_closed_later", [False, True])
 def test_directory_and_ports_left_open_by_a_closed_loop_can_be_reopened(tmp_path: Path, is_closed_later: bool) -> None:
     peer_address, listen = addresses(2)
@@ -236,6 +240,7 @@ async def test_own_thread_handles_requests_on_the_nodes_thread() -> None:
         assert threads == {"aegis-n1"}
 
 
+@pytest.mark.long
 async def test_own_thread_serves_thousands_of_concurrent_calls(tmp_path: Path) -> None:
     async with aegis.open(tmp_path, own_thread=True) as db:
         totals = await asyncio.gather(*(db.increment("n") for _ in range(3000)))
@@ -251,6 +256,7 @@ async def test_close_ends_the_nodes_thread(tmp_path: Path) -> None:
     assert "aegis-n1" not in {thread.name for thread in threading.enumerate()}
 
 
+@pytest.mark.long
 async def test_call_is_refused_only_if_its_entry_would_not_fit_a_log_segment(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -296,6 +302,7 @@ async def test_conversion_to_memory_lasts_if_the_store_is_a_link(tmp_path: Path)
         assert (db.node.storage.stats().store, await db.increment("n")) == ("memory", 3)
 
 
+@variants.quick("3")
 @pytest.mark.parametrize("turns", [1, 3, 10, 100])
 async def test_cancelled_start_releases_the_directory(tmp_path: Path, turns: int) -> None:
     """This holds at any point, even if the node has just started on its thread when the caller stops waiting."""
@@ -311,6 +318,7 @@ async def test_cancelled_start_releases_the_directory(tmp_path: Path, turns: int
         assert await again.increment("n") == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("own_thread", [False, True])
 def test_database_can_be_closed_after_its_event_loop_has_ended(tmp_path: Path, own_thread: bool) -> None:
     db = aegis.open(tmp_path, own_thread=own_thread)
@@ -359,6 +367,7 @@ async def test_single_node_counts_event_loop_stalls_without_an_election_warning(
         assert "an election may follow" not in caplog.text
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("stalls_count")
 async def test_event_loop_stall_is_logged_once(
     caplog: pytest.LogCaptureFixture,
@@ -391,6 +400,7 @@ async def closed(databases: list[Database]) -> None:
         await database.close()
 
 
+@pytest.mark.long
 async def test_nodes_in_one_process_connect_by_cluster_name() -> None:
     databases = await opened([aegis.open(node_id=each, peers=[1, 2, 3], cluster="by name") for each in (1, 2, 3)])
 
@@ -400,6 +410,7 @@ async def test_nodes_in_one_process_connect_by_cluster_name() -> None:
     await closed(databases)
 
 
+@pytest.mark.long
 async def test_nodes_on_their_own_threads_connect_by_cluster_name() -> None:
     databases = await opened(
         [aegis.open(node_id=each, peers=[1, 2, 3], cluster="threads", own_thread=True) for each in (1, 2, 3)]
@@ -411,6 +422,7 @@ async def test_nodes_on_their_own_threads_connect_by_cluster_name() -> None:
     await closed(databases)
 
 
+@pytest.mark.long
 async def test_networked_voters_serve_embedded_and_remote_clients(tmp_path: Path) -> None:
     *peers, one, two, three = addresses(6)
     databases = await opened(
@@ -434,6 +446,15 @@ async def test_timeout_error_reports_that_the_node_knows_no_leader() -> None:
             await db.get("k", timeout=1)
 
 
+@variants.quick(
+    "options0-ConfigError-listen is required",
+    "options1-ConfigError-no address for n1",
+    "options3-ConfigError-http = '0.0.0.0:7490'.*insecure=True",
+    "options5-ConfigError-text5",
+    "options6-ConfigError-text6",
+    "options9-ConfigError-must exceed heartbeat_interval",
+    "options10-InvalidArgument-is not a state machine",
+)
 @pytest.mark.parametrize(
     ("options", "error", "text"),
     [
@@ -476,6 +497,7 @@ async def test_invalid_options_raise_a_descriptive_error(
         await aegis.open(**options).start()
 
 
+@pytest.mark.long
 async def test_members_report_their_advertised_addresses(tmp_path: Path) -> None:
     """All nodes listen on one host, and two advertise another name for it, as nodes in containers do."""
     first, second, third, *clients = addresses(6)
@@ -502,6 +524,7 @@ async def test_members_report_their_advertised_addresses(tmp_path: Path) -> None
     await closed(databases)
 
 
+@pytest.mark.long
 async def test_insecure_public_address_logs_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     async with aegis.open(listen="0.0.0.0:0", insecure=True):
         pass

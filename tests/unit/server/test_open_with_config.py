@@ -16,6 +16,7 @@ def config_of(data, flags):
     return aegis.load_config(flags={"node.data": str(data), **flags}, environment={})
 
 
+@pytest.mark.long
 async def test_config_file_supplies_omitted_arguments(tmp_path):
     file = tmp_path / "aegis.toml"
     file.write_text(
@@ -32,6 +33,7 @@ async def test_config_file_supplies_omitted_arguments(tmp_path):
     assert (tmp_path / "data").is_dir()
 
 
+@pytest.mark.long
 async def test_joining_node_inherits_cluster_name_and_shards_and_can_restart(tmp_path):
     one, one_peer, two, two_peer = addresses(4)
     flags = {"cluster.name": "shop", "cluster.node_id": "a", "cluster.peers": f"a={one_peer}", "node.listen": one}

@@ -50,6 +50,7 @@ async def test_bad_settings_are_refused_and_leave_no_directory(
     assert not (tmp_path / "data").exists()
 
 
+@pytest.mark.long
 async def test_reopening_with_other_shard_settings_keeps_the_stored_ones(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -66,6 +67,7 @@ async def test_reopening_with_other_shard_settings_keeps_the_stored_ones(
     assert "change it with `aegis shard policy`" in policy
 
 
+@pytest.mark.long
 async def test_unsharded_directory_ignores_sharding_settings(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async with aegis.open(tmp_path, timeout=60) as db:
         await db.put("k", "v")
@@ -79,6 +81,7 @@ async def test_unsharded_directory_ignores_sharding_settings(tmp_path: Path, cap
     assert caplog.text.count("bootstrapped without shards, so the sharding settings have no effect") == 1
 
 
+@pytest.mark.long
 async def test_release_without_sharding_rejects_a_sharded_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -19,6 +19,7 @@ async def backed_up(tmp_path: Path) -> Path:
     return tmp_path / "orders.backup"
 
 
+@pytest.mark.long
 async def test_restore_creates_the_data_directory_of_a_new_cluster(tmp_path: Path) -> None:
     backup = await backed_up(tmp_path)
 
@@ -31,6 +32,7 @@ async def test_restore_creates_the_data_directory_of_a_new_cluster(tmp_path: Pat
     assert found.value == b"paid"
 
 
+@pytest.mark.long
 async def test_restore_rejects_existing_data_old_cluster_name_and_damaged_backup(tmp_path: Path) -> None:
     backup = await backed_up(tmp_path)
 
@@ -56,6 +58,7 @@ async def test_restore_rejects_a_directory_as_backup_file(tmp_path: Path) -> Non
         await aegis.restore(backup.parent, tmp_path / "restored", cluster="orders-2")
 
 
+@pytest.mark.long
 def test_blocking_api_restores_a_backup(tmp_path: Path) -> None:
     backup = asyncio.run(backed_up(tmp_path))
 

@@ -11,6 +11,7 @@ import aegis_replication as aegis
 from aegis_replication.cli.main import main
 from aegis_replication.cluster import Cluster
 from aegis_replication.errors import ConfigError, InvalidArgument
+from tests.support import variants
 from tests.support.stored_shards import KEYS, _quick_disks, at_rest, contents, fill, started  # noqa: F401
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
@@ -69,6 +70,7 @@ async def back_up_everything(file):
             return await versions_of(db), token
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("options", "store", "count"),
     [
@@ -101,6 +103,7 @@ def test_restored_shards_hold_every_kind_of_data(tmp_path, options, store, count
     run(check())
 
 
+@pytest.mark.long
 def test_sessions_are_restored_into_the_first_shard(tmp_path):
     async def restore():
         await back_up_keys(tmp_path / "backup")
@@ -112,6 +115,7 @@ def test_sessions_are_restored_into_the_first_shard(tmp_path):
     assert run(restore()) == 1
 
 
+@pytest.mark.long
 def test_backup_of_a_cluster_that_enabled_shards_keeps_them(tmp_path):
     async def check():
         async with aegis.open() as db:
@@ -127,6 +131,7 @@ def test_backup_of_a_cluster_that_enabled_shards_keeps_them(tmp_path):
     run(check())
 
 
+@pytest.mark.long
 def test_initial_voters_share_the_restored_shards(tmp_path):
     async def check():
         await back_up_keys(tmp_path / "backup")
@@ -143,6 +148,7 @@ def test_initial_voters_share_the_restored_shards(tmp_path):
     run(check())
 
 
+@pytest.mark.long
 def test_voters_restored_with_different_counts_get_different_cluster_ids(tmp_path):
     async def cluster_id(name, shards):
         await aegis.restore(
@@ -168,6 +174,12 @@ def test_command_shards_the_golden_backup(tmp_path, capsys):
     assert run(read()) == (2, 1, 6)
 
 
+@variants.quick(
+    "source0-options0-InvalidArgument-already sharded. Restore it without --shards",
+    "source1-options1-InvalidArgument-single state machine, Tally",
+    "source3-options3-ConfigError-give 'hash' or 'range'",
+    "source5-options5-ConfigError-omit the number of shards.*shard split 2 --at KEY",
+)
 @pytest.mark.parametrize(
     ("source", "options", "error", "text"),
     [

@@ -10,6 +10,7 @@ from aegis_replication import LocalCluster
 from aegis_replication._server.node.room_watch import RoomWatch
 from aegis_replication.crdt import ORSet
 from aegis_replication.errors import DiskFull
+from tests.support import variants
 from tests.support.queue_stories import _nodes_in_virtual_time, _virtual_wall_clock  # noqa: F401
 from tests.support.virtual_time import run
 
@@ -71,6 +72,7 @@ def in_cluster(test):
     return run_test
 
 
+@pytest.mark.long
 @in_cluster
 async def test_writes_are_refused_with_the_missing_amount_until_there_is_room(room):
     await room.set(-1)
@@ -82,6 +84,7 @@ async def test_writes_are_refused_with_the_missing_amount_until_there_is_room(ro
     await room.db.put("key", "taken")
 
 
+@pytest.mark.long
 @in_cluster
 async def test_status_shows_the_room_and_what_is_missing(room):
     await room.set(-5)
@@ -91,6 +94,7 @@ async def test_status_shows_the_room_and_what_is_missing(room):
     assert {(report.room_bytes, report.why_full) for report in reports} == {(-5, "7 MiB are missing")}
 
 
+@pytest.mark.long
 @in_cluster
 async def test_transaction_that_reads_and_deletes_needs_no_room(room):
     keys = [f"key/{number}" for number in range(8)]
@@ -106,6 +110,7 @@ async def test_transaction_that_reads_and_deletes_needs_no_room(room):
     assert await room.db.count(prefix="key/") == 0
 
 
+@pytest.mark.long
 @in_cluster
 async def test_indexed_records_are_found_and_deleted_without_room(room):
     users = room.db.collection(
@@ -122,6 +127,7 @@ async def test_indexed_records_are_found_and_deleted_without_room(room):
     assert await users.count(city="York") == 0
 
 
+@variants.quick("2")
 @in_cluster
 async def test_queue_is_drained_without_room(room):
     queue = room.db.queue("mail", str)
@@ -136,6 +142,7 @@ async def test_queue_is_drained_without_room(room):
     await (await queue.get()).ack()
 
 
+@pytest.mark.long
 @in_cluster
 async def test_job_that_stores_data_waits_for_room_without_using_its_attempts(room):
     queue = room.db.queue("mail", str, attempts=1)
@@ -151,6 +158,7 @@ async def test_job_that_stores_data_waits_for_room_without_using_its_attempts(ro
     assert (await queue.get(timeout=5)).attempt == 1
 
 
+@pytest.mark.long
 @in_cluster
 async def test_job_that_encloses_a_refused_job_or_takes_a_lock_keeps_its_attempt(room):
     outer, inner = room.db.queue("outer", str, attempts=1), room.db.queue("inner", str)
@@ -171,6 +179,7 @@ async def test_job_that_encloses_a_refused_job_or_takes_a_lock_keeps_its_attempt
     assert (await outer.get(timeout=5)).attempt == 1
 
 
+@pytest.mark.long
 @in_cluster
 async def test_lock_that_times_out_names_the_missing_room(room):
     await room.set(-1)
@@ -181,6 +190,7 @@ async def test_lock_that_times_out_names_the_missing_room(room):
                 pass
 
 
+@pytest.mark.long
 @in_cluster
 async def test_lock_blames_its_holder_once_room_has_returned(room):
     async def wait_for_lock():
@@ -197,6 +207,7 @@ async def test_lock_blames_its_holder_once_room_has_returned(room):
             await waiter
 
 
+@pytest.mark.long
 @in_cluster
 async def test_deletes_pass_the_writes_of_their_client_that_wait_for_room(room):
     await room.set(-1)
@@ -209,6 +220,7 @@ async def test_deletes_pass_the_writes_of_their_client_that_wait_for_room(room):
     assert sorted(await asyncio.gather(*waiting)) == list(range(1, 1101))
 
 
+@pytest.mark.long
 @in_cluster
 async def test_acknowledgement_cannot_add_more_jobs_than_it_removes_without_room(room):
     queue = room.db.queue("pages", str)
@@ -223,6 +235,7 @@ async def test_acknowledgement_cannot_add_more_jobs_than_it_removes_without_room
         await tx.commit()
 
 
+@pytest.mark.long
 @in_cluster
 async def test_lock_is_renewed_and_released_and_a_key_expires_without_room(room):
     await room.db.put("brief", "value", ttl=4)
@@ -236,6 +249,7 @@ async def test_lock_is_renewed_and_released_and_a_key_expires_without_room(room)
         pass
 
 
+@pytest.mark.long
 @in_cluster
 async def test_call_of_a_class_is_refused_only_if_it_grows_the_instance(room):
     seats = room.cluster.client(timeout=REFUSED_SECONDS).machine(Seats)
@@ -250,6 +264,7 @@ async def test_call_of_a_class_is_refused_only_if_it_grows_the_instance(room):
     assert await seats.booked() == ["1B"]
 
 
+@pytest.mark.long
 @in_cluster
 async def test_crdt_takes_only_removals_without_room_and_saves_a_snapshot_after_them(room):
     cart = room.cluster.client(timeout=REFUSED_SECONDS).crdt("cart", ORSet)
@@ -264,6 +279,7 @@ async def test_crdt_takes_only_removals_without_room_and_saves_a_snapshot_after_
     assert all(node.engine.objects.log.next_bytes < 1_000 for node in room.cluster.nodes.values())
 
 
+@pytest.mark.long
 @in_cluster
 async def test_history_releases_deleted_values_without_room(room):
     await room.db.put("tracked", "value", ttl=3600)
@@ -277,6 +293,7 @@ async def test_history_releases_deleted_values_without_room(room):
     assert max(replica.snapshots.file_bytes for replica in replicas) < 50_000
 
 
+@pytest.mark.long
 @in_cluster
 async def test_members_change_without_room(room):
     await room.set(-1)
@@ -286,6 +303,7 @@ async def test_members_change_without_room(room):
     assert added in room.cluster.nodes
 
 
+@variants.quick("-1-True")
 @pytest.mark.parametrize("shared", [False, True])
 @pytest.mark.parametrize("memory_bytes", [-1, "2G", 1.5, True])
 def test_open_rejects_invalid_memory_bytes(tmp_path, memory_bytes, shared):

@@ -89,6 +89,7 @@ async def move_before_report(db, source, target, shard=SHARD):
     await asyncio.sleep(3)
 
 
+@pytest.mark.long
 def test_shard_moves_to_a_node_that_is_not_upgraded_yet(tmp_path):
     async def main():
         async with all_new_but_last(tmp_path, **OLD_RELEASE) as nodes:
@@ -99,6 +100,7 @@ def test_shard_moves_to_a_node_that_is_not_upgraded_yet(tmp_path):
     run(main())
 
 
+@pytest.mark.long
 def test_waiting_move_fails_if_it_is_redirected(tmp_path):
     async def main():
         async with all_new_but_last(tmp_path) as nodes:
@@ -134,6 +136,7 @@ def test_shard_moves_to_a_node_that_lacks_only_commands_of_a_newer_format(tmp_pa
     run(main())
 
 
+@pytest.mark.long
 def test_nodes_of_a_shard_can_be_downgraded_while_another_node_runs_the_old_release(tmp_path):
     async def main():
         async with all_new_but_last(tmp_path, **OLD_RELEASE) as nodes:
@@ -144,6 +147,7 @@ def test_nodes_of_a_shard_can_be_downgraded_while_another_node_runs_the_old_rele
     run(main())
 
 
+@pytest.mark.long
 def test_shard_refuses_a_new_feature_until_the_last_node_is_upgraded(tmp_path):
     async def main():
         async with all_new_but_last(tmp_path, **OLD_RELEASE) as nodes:
@@ -161,6 +165,7 @@ def test_shard_refuses_a_new_feature_until_the_last_node_is_upgraded(tmp_path):
     run(main())
 
 
+@pytest.mark.long
 def test_node_that_never_started_does_not_disable_features_of_other_shards(tmp_path):
     async def main():
         nodes = Nodes(tmp_path)
@@ -173,6 +178,7 @@ def test_node_that_never_started_does_not_disable_features_of_other_shards(tmp_p
     run(main())
 
 
+@pytest.mark.long
 def test_move_of_a_shard_with_a_newer_format_waits_for_the_upgrade_of_its_target(tmp_path):
     async def main():
         async with all_new_but_last(tmp_path, **OLD_RELEASE) as nodes:
@@ -186,6 +192,7 @@ def test_move_of_a_shard_with_a_newer_format_waits_for_the_upgrade_of_its_target
         run(main())
 
 
+@pytest.mark.long
 def test_move_of_a_shard_with_a_newer_format_does_not_stop_an_older_target_that_was_down(tmp_path):
     async def main():
         async with all_new_but_last(tmp_path, **OLD_RELEASE) as nodes:
@@ -200,6 +207,7 @@ def test_move_of_a_shard_with_a_newer_format_does_not_stop_an_older_target_that_
         run(main())
 
 
+@pytest.mark.long
 def test_catalog_gets_no_adaptive_fields_until_the_last_node_is_upgraded(tmp_path):
     async def split_and_turn_off_adaptive(cluster, shard):
         with patch.object(manager, "revision_command", wraps=manager.revision_command) as revise:
@@ -221,6 +229,7 @@ def test_catalog_gets_no_adaptive_fields_until_the_last_node_is_upgraded(tmp_pat
     run(main())
 
 
+@pytest.mark.long
 def test_new_cluster_can_turn_off_adaptive_before_its_last_node_has_started(tmp_path):
     async def main():
         nodes = Nodes(tmp_path)
@@ -233,6 +242,7 @@ def test_new_cluster_can_turn_off_adaptive_before_its_last_node_has_started(tmp_
     run(main())
 
 
+@pytest.mark.long
 def test_shard_does_not_merge_into_one_with_an_older_format(tmp_path):
     async def main():
         async with all_new_but_last(tmp_path, format_highest=6) as nodes:
@@ -251,6 +261,7 @@ def test_shard_does_not_merge_into_one_with_an_older_format(tmp_path):
         run(main())
 
 
+@pytest.mark.long
 def test_instances_move_to_a_node_without_their_class_and_back(tmp_path):
     async def main():
         async with all_new_but_last(tmp_path, machines=[]) as nodes:
@@ -268,6 +279,7 @@ def test_instances_move_to_a_node_without_their_class_and_back(tmp_path):
 # --- while the log holds calls, which need the class on every replica -------------------------------------------------
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("machines", "missing"),
     [
@@ -293,6 +305,7 @@ def test_move_of_instances_waits_for_the_update_of_its_target(tmp_path, machines
     run(main())
 
 
+@pytest.mark.long
 def test_shard_without_instances_moves_to_an_outdated_node_and_back_with_instances(tmp_path):
     async def main():
         async with all_new_but_last(tmp_path, LOGGED_CALLS, machines=[Old]) as nodes:
@@ -305,6 +318,7 @@ def test_shard_without_instances_moves_to_an_outdated_node_and_back_with_instanc
     run(main())
 
 
+@pytest.mark.long
 def test_move_to_a_node_that_is_known_to_be_outdated_is_refused(tmp_path):
     async def main():
         async with all_new_but_last(tmp_path, LOGGED_CALLS, machines=[]) as nodes:
@@ -317,6 +331,7 @@ def test_move_to_a_node_that_is_known_to_be_outdated_is_refused(tmp_path):
     run(main())
 
 
+@pytest.mark.long
 def test_merge_into_a_shard_on_an_outdated_node_is_refused(tmp_path):
     async def main():
         async with all_new_but_last(tmp_path, LOGGED_CALLS, machines=[Old]) as nodes:
@@ -357,6 +372,7 @@ async def voters(db):
     return set(shard.voters)
 
 
+@pytest.mark.long
 def test_shard_with_an_outdated_voter_moves_to_another_outdated_node(tmp_path):
     async def main():
         async with running(tmp_path, New, New, Old, Old) as nodes:
@@ -367,6 +383,7 @@ def test_shard_with_an_outdated_voter_moves_to_another_outdated_node(tmp_path):
     run(main())
 
 
+@pytest.mark.long
 def test_decommission_waits_for_the_update_of_the_only_spare_node(tmp_path):
     async def main():
         async with running(tmp_path, New, New, New, Old) as nodes:
@@ -382,6 +399,7 @@ def test_decommission_waits_for_the_update_of_the_only_spare_node(tmp_path):
     run(main())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("versions", "spare"),
     [((New, New, Old, Old), "n4"), ((New, New, New, Old, New), "n5")],
@@ -397,6 +415,7 @@ def test_repair_uses_a_spare_node_that_can_read_the_log(tmp_path, versions, spar
     run(main())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("target", ["n3", "n4"], ids=["back", "elsewhere"])
 def test_waiting_move_can_be_redirected(tmp_path, target):
     async def main():
@@ -408,6 +427,7 @@ def test_waiting_move_can_be_redirected(tmp_path, target):
     run(main())
 
 
+@pytest.mark.long
 def test_waiting_moves_do_not_block_the_repair_of_other_shards(tmp_path):
     async def main():
         async with running(tmp_path, New, New, New, New, Old, shard_count=5) as nodes:

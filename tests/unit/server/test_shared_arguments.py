@@ -9,6 +9,7 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication.errors import ConfigError, InvalidArgument
+from tests.support import variants
 
 
 class Cart(aegis.StateMachine):
@@ -38,6 +39,7 @@ def test_open_refuses_a_class_of_the_main_script(name: str, tmp_path: Path, monk
         aegis.open(tmp_path, shared=True, machines=[Cart])
 
 
+@variants.quick("peer_advertise-127.0.0.1:7480", "config-aegis.toml")
 @pytest.mark.parametrize(
     ("name", "value"),
     [

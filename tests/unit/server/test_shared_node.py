@@ -13,6 +13,7 @@ from aegis_replication._client.sharing.succession import Order
 from aegis_replication._client.sharing.wishes import ClassPlace, Code, Wishes, wishes_of
 from aegis_replication._server import shared_node, shared_process
 from aegis_replication._server.shared_node import SharedNode
+from tests.support import variants
 from tests.support.class_deploys import LOGGED_CALLS
 from tests.support.stored_shards import _quick_disks  # noqa: F401
 
@@ -83,6 +84,7 @@ def test_class_from_another_folder_than_the_ordered_one_is_refused(tmp_path):
         shared_process.import_classes(Order(str(tmp_path), wishes, required=("Tally",)))
 
 
+@pytest.mark.long
 async def test_directory_of_a_cluster_is_not_shared(tmp_path):
     async with aegis.LocalCluster(2, directory=tmp_path) as cluster:
         await cluster.client().put("key", "value")
@@ -92,6 +94,7 @@ async def test_directory_of_a_cluster_is_not_shared(tmp_path):
         await SharedNode(Order(str(tmp_path / "n1"), Wishes()), {}).run()
 
 
+@variants.quick("first")
 @pytest.mark.parametrize("running", [None, Answer(is_stopping=True)], ids=["first", "takeover"])
 async def test_node_that_cannot_replay_its_log_never_serves_but_reports_a_takeover(running, tmp_path, monkeypatch):
     async with aegis.open(tmp_path, machines=[Tally], timeout=60, **LOGGED_CALLS) as db:
@@ -107,6 +110,7 @@ async def test_node_that_cannot_replay_its_log_never_serves_but_reports_a_takeov
     assert report_takeover.called == (running is not None)
 
 
+@variants.quick("256-4096-4096")
 @pytest.mark.parametrize(
     ("soft", "hard", "raised"),
     [(256, resource.RLIM_INFINITY, 10_240), (256, 4096, 4096), (20_000, 30_000, 20_000), (resource.RLIM_INFINITY,) * 3],

@@ -18,6 +18,7 @@ from aegis_replication._client.sharing.launch import REPORT_DESCRIPTOR
 from aegis_replication._client.sharing.wishes import ClassPlace, Code, Wishes
 from aegis_replication._server.shared_node import SharedNode
 from aegis_replication.errors import ConfigError, DirectoryInUse, NodeFailed, StorageError, Unavailable
+from tests.support import variants
 
 
 def process(opened, *classes):
@@ -173,6 +174,11 @@ async def test_callers_get_no_sockets_of_their_own_under_gevent(tmp_path, monkey
         assert await SharedDialer(tmp_path, process(1)).open_channel(Mock(), Mock(), 1) is None
 
 
+@variants.quick(
+    '+["Config-Unavailable-has ended while it started',
+    '+["ConfigError", "why"]\\n-ConfigError-^why$',
+    '["KeyError", "why"]\\n-NodeFailed-^why$',
+)
 @pytest.mark.parametrize(
     ("report", "error", "text"),
     [

@@ -131,6 +131,7 @@ def test_no_path_is_taken_from_an_answer():
     assert order.wishes.code == process(3, "Cart", release="/v3").code
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("has_record", [True, False])
 def test_processes_never_take_turns(has_record):
     """Whatever two releases differ in, and whoever starts the node, one replacement by each is the most."""
@@ -220,6 +221,7 @@ def sources_below(folder, began_ns=2**63, *, is_deployed=True):
     return {name: each for name, each in found.items() if str(folder) in each[0]}
 
 
+@pytest.mark.long
 def test_sources_change_only_with_the_content_of_a_file(tmp_path, import_from):
     (module := tmp_path / "sources_shop.py").write_text("PRICE = 1")
     import_from(tmp_path)
@@ -233,6 +235,7 @@ def test_sources_change_only_with_the_content_of_a_file(tmp_path, import_from):
     assert not are_unchanged(sources)
 
 
+@pytest.mark.long
 def test_sources_are_not_those_of_a_process_that_imports_a_module_from_another_folder(tmp_path, import_from):
     (tmp_path / "sources_shop.py").write_text("PRICE = 1")
     import_from(tmp_path)
@@ -244,6 +247,7 @@ def test_sources_are_not_those_of_a_process_that_imports_a_module_from_another_f
     assert (are_unchanged(sources), are_own(sources)) == (True, False)
 
 
+@pytest.mark.long
 def test_sources_include_the_archive_of_a_zipped_module(tmp_path, import_from):
     with zipfile.ZipFile(tmp_path / "shop.pyz", "w") as archive:
         archive.writestr("sources_shop.py", "PRICE = 1")
@@ -252,6 +256,7 @@ def test_sources_include_the_archive_of_a_zipped_module(tmp_path, import_from):
     assert sources_below(tmp_path)["sources_shop"][0] == str(tmp_path / "shop.pyz")
 
 
+@pytest.mark.long
 def test_file_that_was_written_during_the_start_matches_nothing_unless_it_is_generated(
     tmp_path, import_from, monkeypatch
 ):

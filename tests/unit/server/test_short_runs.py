@@ -116,6 +116,7 @@ def test_start_of_a_sole_node_reads_a_bounded_number_of_records(tmp_path, monkey
     assert max(run(main())) < 60
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("size", "value_bytes"), [(3, 1), (1, 200 * KIB)], ids=["with peers", "with much data"])
 def test_stop_keeps_a_log_that_peers_may_need_or_that_is_cheap_to_read(tmp_path, monkeypatch, size, value_bytes):
     monkeypatch.setattr(overdue_work, "RECORDS_MIN", 1)
@@ -131,6 +132,7 @@ def test_stop_keeps_a_log_that_peers_may_need_or_that_is_cheap_to_read(tmp_path,
     assert run(main()) == {1}
 
 
+@pytest.mark.long
 def test_close_does_not_wait_for_a_later_snapshot_of_the_same_run(tmp_path):
     async def main():
         db = await aegis.open(tmp_path, **SHORT_LOG).start()
@@ -145,6 +147,7 @@ def test_close_does_not_wait_for_a_later_snapshot_of_the_same_run(tmp_path):
     run(main())
 
 
+@pytest.mark.long
 def test_close_does_not_wait_for_a_snapshot_that_is_larger_than_the_log(tmp_path):
     options = {"snapshot_threshold": 3, "trailing_entries": 0}
 
@@ -175,6 +178,7 @@ def test_kill_interrupts_a_stop_that_waits_for_a_snapshot(tmp_path):
     run(main())
 
 
+@variants.quick("FileSnapshots-create-error0")
 @pytest.mark.parametrize(
     ("owner", "method", "error"),
     [(FileSnapshots, "create", DiskFull("full")), (DirectoryStorage, "maintain", DiskFailed("broken"))],
@@ -193,6 +197,7 @@ def test_close_returns_and_loses_nothing_if_the_overdue_work_fails(tmp_path, mon
     run(main())
 
 
+@pytest.mark.long
 def test_close_gives_up_on_recycling_that_does_not_end(tmp_path, monkeypatch):
     async def main():
         async with aegis.open(tmp_path) as db:

@@ -17,6 +17,7 @@ def _no_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(module, "backoff_seconds", lambda *_: 3600.0)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("small_segments")
 @pytest.mark.parametrize("arguments", [{}, {"store": "disk"}, {"shards": 4}, {"own_thread": True}], ids=str)
 async def test_new_and_existing_directory_accept_writes_at_once(tmp_path: Path, arguments: dict[str, Any]) -> None:

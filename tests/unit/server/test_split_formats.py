@@ -6,8 +6,10 @@ import aegis_replication as aegis
 from aegis_replication._core.sharding.shard_machine import CountedSplit, Split
 from aegis_replication._core.sharding.splitter import Splitter
 from aegis_replication.cluster import Cluster
+from tests.support import variants
 
 
+@variants.quick("3-Split")
 @pytest.mark.parametrize(("format", "command"), [(3, Split), (4, CountedSplit)])
 async def test_split_command_includes_totals_from_entry_format_4(format, command, monkeypatch, tmp_path):
     proposed, propose = [], Splitter._propose

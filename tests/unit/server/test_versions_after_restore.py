@@ -45,6 +45,7 @@ async def versions(db):
     return [(await db.get(key)).version for key in SOME_KEYS]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("shards", "names"), [(None, ["r1"]), (2, ["r1"]), (2, ["r1", "r2", "r3"])])
 def test_restores_keep_backed_up_versions_and_never_reuse_later_ones(tmp_path, shards, names):
     async def main():
@@ -67,6 +68,7 @@ def test_restores_keep_backed_up_versions_and_never_reuse_later_ones(tmp_path, s
     run(main())
 
 
+@pytest.mark.long
 def test_versions_jump_forward_after_restoring_an_older_backup_and_splitting(tmp_path):
     async def main():
         await restore(Path(__file__).parents[2] / "golden" / "shards-2.backup", tmp_path, "r1")
@@ -101,6 +103,7 @@ def test_transaction_that_is_prepared_in_the_backup_keeps_its_versions(tmp_path)
     run(main())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shards", [None, 2])
 def test_recovered_node_reuses_no_version_of_the_writes_that_it_missed(tmp_path, shards):
     async def main():
@@ -121,6 +124,7 @@ def test_recovered_node_reuses_no_version_of_the_writes_that_it_missed(tmp_path,
     run(main())
 
 
+@pytest.mark.long
 def test_recovery_reuses_no_version_when_the_catalog_missed_a_split(tmp_path):
     async def main():
         async with aegis.LocalCluster(3, shards=1, directory=tmp_path, seed=1, timeout=30.0) as cluster:
@@ -142,6 +146,7 @@ def test_recovery_reuses_no_version_when_the_catalog_missed_a_split(tmp_path):
     run(main())
 
 
+@pytest.mark.long
 def test_restore_with_a_slow_clock_warns_and_never_lowers_versions(tmp_path, wall_clock, caplog):
     async def main():
         async with aegis.open() as db:

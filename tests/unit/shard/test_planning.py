@@ -8,6 +8,7 @@ import pytest
 
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.shard import Shard, ShardMap, Site, place, plan
+from tests.support import variants
 
 THREE = {"n1": "up", "n2": "up", "n3": "up"}
 
@@ -73,6 +74,7 @@ def test_plan_rejects_fewer_nodes_than_replication_factor() -> None:
         plan(shards, {**THREE, "n3": "leaving"})
 
 
+@variants.quick("13", "38")
 @pytest.mark.parametrize("seed", range(40))
 def test_planning_converges_to_balanced_placement(seed: int) -> None:
     """Nodes come, leave, drain and are lost, and the factor changes; plans are sometimes cut off."""
@@ -116,6 +118,7 @@ def test_invalid_node_names_and_states_are_rejected(misuse, said) -> None:
         misuse()
 
 
+@pytest.mark.long
 def test_plans_preserve_majorities_and_spread_over_failure_domains() -> None:
     """Nodes are lost, leave and come at once, on shared hosts and in zones."""
     for seed in range(150):

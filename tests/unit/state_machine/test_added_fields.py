@@ -8,6 +8,7 @@ import pytest
 
 from aegis_replication.state_machine._instances.messages import SOLE_KEY, CallInstance
 from aegis_replication.state_machine._user.api import StateMachine, command, method_of
+from tests.support import variants
 from tests.support.instance_lab import EffectNode
 
 
@@ -37,6 +38,7 @@ class Frozen:
     tags: list[str]
 
 
+@variants.quick("None-argument", "make_dataclass-snapshot")
 @pytest.mark.parametrize("source", ["snapshot", "argument", "result"])
 @pytest.mark.parametrize("make", [None, make_dataclass, msgspec.defstruct])
 def test_each_value_gets_its_own_copy_of_a_mutable_default(source: str, make: Any) -> None:

@@ -17,6 +17,7 @@ from aegis_replication.state_machine._instances.table import ResidencyLimits
 from aegis_replication.state_machine._user.api import call
 from aegis_replication.state_machine.base import FAILED, INVALID
 from aegis_replication.state_machine.commands import encode_query
+from tests.support import variants
 from tests.support.instance_lab import EffectLab, Lab
 
 
@@ -98,6 +99,7 @@ PLACES = {
 }
 
 
+@variants.quick("effects-struct without defaults-nested")
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize("record", RECORDS)
 def test_older_class_keeps_the_unknown_field_of_an_object_that_it_rewrites(record, place, new_lab):
@@ -126,6 +128,7 @@ def changed_by_older_class(value, change):
     return result, Deploy(new, type(value)(), older).show()
 
 
+@variants.quick("value7-<lambda>-expected7")
 @pytest.mark.parametrize(
     ("value", "change", "expected"),
     [
@@ -145,6 +148,7 @@ def test_unknown_fields_stay_with_their_objects(value, change, expected):
     assert changed_by_older_class(value, change)[1] == repr(expected)
 
 
+@variants.quick("one of two equal removed", "other key")
 @pytest.mark.parametrize(
     ("value", "change"),
     [
@@ -162,6 +166,7 @@ def test_command_fails_if_it_could_lose_an_unknown_field(value, change):
     assert "without their field `Box.held[*].plan`" in msgspec.msgpack.decode(result.detail)[1]
 
 
+@variants.quick("dataclass-text")
 @pytest.mark.parametrize("names", ["plan", ["plan", "count", "other"]], ids=["text", "list"])
 @pytest.mark.parametrize("record", ["dataclass", "struct without defaults", "typed dict"])
 def test_command_may_discard_a_field_that_is_named_as_removed(record, names):
@@ -191,6 +196,7 @@ def named_tuple(*names):
 Plan, Point = enum.Enum("Plan", ["free", "paid"]), named_tuple("x", "y")
 
 
+@variants.quick("Plan.free-Plan-free = 1, which this class makes 2")
 @pytest.mark.parametrize(
     ("value", "changed", "why"),
     [
@@ -225,6 +231,7 @@ def test_enum_member_with_a_text_value_may_be_renamed():
 # --- factories ---
 
 
+@variants.quick("nested", "named tuple")
 @pytest.mark.parametrize("place", PLACES)
 def test_default_of_a_factory_is_stored_by_the_first_command(place):
     numbered = make_dataclass("Line", [*OLD, ("id", int, field(default_factory=count().__next__))])
@@ -251,6 +258,7 @@ if sys.version_info >= (3, 12):
 SPELLINGS = {**ALIASES, "optional": Stock | None}
 
 
+@variants.quick("logged calls-optional-False-EffectLab")
 @pytest.mark.parametrize("writer", [EffectLab, Lab])
 @pytest.mark.parametrize("is_added", [True, False])
 @pytest.mark.parametrize("spelling", SPELLINGS)
@@ -273,6 +281,7 @@ def test_effect_on_an_aliased_dict_holds_only_the_changed_item(alias):
     assert effect.changes == [EditItems("held", [], [(b"\xa1a", b"\3")])]
 
 
+@pytest.mark.long
 def test_logged_calls_handle_an_aliased_dict_as_a_whole_as_earlier_releases_do():
     weights = stored(NewType("Weights", dict[float, int]), {2.0: 0, 3.0: 0}, Lab)
     tags = stored(NewType("Tags", dict[str, set[int]]), {"b": {1}}, Lab)

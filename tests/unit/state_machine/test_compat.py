@@ -8,6 +8,7 @@ from aegis_replication.errors import InvalidCommand, NotAnInteger
 from aegis_replication.state_machine.commands import encode_query
 from aegis_replication.state_machine.compat import Command, CommandResult, CommandType
 from aegis_replication.state_machine.key_value import KeyValueMachine
+from tests.support import variants
 
 
 def do(machine: KeyValueMachine, command: Command) -> CommandResult:
@@ -67,12 +68,14 @@ def test_from_bytes_rejects_malformed_data(data: bytes) -> None:
         Command.from_bytes(data)
 
 
+@variants.quick("CommandType.GRAPH_CREATE_NODE")
 @pytest.mark.parametrize("command_type", list(CommandType)[5:])
 def test_unsupported_command_types_raise_invalid_command(command_type: CommandType) -> None:
     with pytest.raises(InvalidCommand, match=f"{command_type.value} is not supported: "):
         Command(command_type, "a", b"")
 
 
+@variants.quick("_refuse4")
 @pytest.mark.parametrize(
     "maker",
     [

@@ -12,6 +12,7 @@ from aegis_replication.state_machine.base import finish
 from aegis_replication.state_machine.commands import Put, Store
 from aegis_replication.state_machine.coordination import Track
 from aegis_replication.state_machine.memory_store import MemoryStore
+from tests.support import variants
 
 SPLITS = [Split("range", b"0500"), Split("hash", b"\x80")]
 
@@ -28,6 +29,7 @@ def change(random, stores):
             store.delete_first(key, key[:3] + b"9", 1)
 
 
+@variants.quick("split1-3")
 @pytest.mark.parametrize("steps", [0, 3, 100])
 @pytest.mark.parametrize("split", SPLITS)
 def test_writes_during_division_change_no_piece_and_no_row(split, steps, monkeypatch):

@@ -27,7 +27,7 @@ from aegis_replication.state_machine.durable_sessions import DurableSessionMachi
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
 from aegis_replication.testing import check_durable_machine
-from tests.support.variants import long
+from tests.support.variants import long, quick
 
 INCREMENTS = [commands.Increment(b"n%d" % (number % 3), number) for number in range(1, 40)]
 
@@ -63,6 +63,7 @@ def test_simulated_machine_passes_contract_check() -> None:
     check_durable_machine(Disks().make, INCREMENTS)
 
 
+@pytest.mark.long
 def test_sqlite_example_passes_contract_check(tmp_path: Path) -> None:
     accounts = example()
     commands: list[Any] = []
@@ -187,6 +188,7 @@ class SyncsElsewhere(KeyValueOnDisk):
         self.disk.sync()
 
 
+@quick("SyncsElsewhere-`sync` must persist its position")
 @pytest.mark.parametrize(
     ("careless", "sentence"),
     [
@@ -224,6 +226,7 @@ def increment(name: bytes, sequence: int) -> bytes:
     return commands.encode_command(name * 16, sequence, 1, commands.Increment(b"n"))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [2, *long(0, 1, 3)])
 def test_sessions_match_in_memory_machine_after_restarts_and_power_cuts(seed: int) -> None:
     """This includes the eviction order, which depends on when each session was last used."""
@@ -286,6 +289,7 @@ def test_open_raises_storage_error_for_corrupt_session_row() -> None:
         DurableSessionMachine(disks.make("d")).open()
 
 
+@pytest.mark.long
 def test_durable_machine_is_recognized_by_its_methods() -> None:
     assert isinstance(machine_for(KeyValueOnDisk()), DurableMachine)
     assert not isinstance(machine_for(), DurableMachine)

@@ -12,6 +12,7 @@ from aegis_replication.state_machine._coordination.state import EXPIRING
 from aegis_replication.state_machine.base import LEASE_NOT_FOUND
 from aegis_replication.state_machine.coordination import EXPIRY, Grant, Revoke, Tick
 from aegis_replication.state_machine.index_commands import CheckMarks, RegisterIndex
+from tests.support import variants
 from tests.support.machine_lab import FIRST, SECOND, STORES, MachineLab
 
 IS_FIVE = kv.Condition(b"k", b"5")
@@ -58,6 +59,7 @@ def work_of(lab, command):
     return sum(lab.machine.apply_in_steps(lab.entry(command)))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("store", STORES)
 def test_command_has_the_same_effect_on_an_ended_key_as_after_its_tick(store):
     for command in COMMANDS:
@@ -93,6 +95,7 @@ def test_key_with_an_earlier_end_than_all_others_is_noticed():
     assert lab.do(kv.Increment(b"k")) == 1
 
 
+@variants.quick("command2")
 @pytest.mark.parametrize(
     "command",
     [
@@ -112,6 +115,7 @@ def test_work_of_a_command_is_independent_of_other_ended_keys(command):
     assert len(lab.items()) > 500
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("store", STORES)
 def test_range_with_many_ended_keys_is_expired_in_steps(store):
     lab = MachineLab(store)
@@ -166,6 +170,7 @@ def test_prepared_write_of_an_ended_key_gets_the_version_of_its_vote():
     assert lab.items()[b"k"] == (b"1", version)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("store", STORES)
 def test_replica_that_loads_snapshots_expires_the_same_keys(store):
     random, steady, restarted = Random(1), MachineLab(), MachineLab(store)
@@ -183,6 +188,7 @@ def test_replica_that_loads_snapshots_expires_the_same_keys(store):
 # --- Rewrite ---
 
 
+@variants.quick("True-given2-kept2-disk")
 @pytest.mark.parametrize("store", STORES)
 @pytest.mark.parametrize(("given", "kept"), [((0, 0), ()), ((0, 100), (0, 10_100)), ((1, 0), (1, 0))])
 @pytest.mark.parametrize("is_prepared", [False, True])
@@ -197,6 +203,7 @@ def test_rewrite_keeps_the_expiry_of_an_existing_key(store, given, kept, is_prep
     assert (item[0], item[4:]) == (b"new", kept or (0, 0))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("store", STORES)
 def test_rewrite_gives_its_own_expiry_only_to_a_new_key(store):
     lab = MachineLab(store)

@@ -15,6 +15,7 @@ from aegis_replication.log import FORMAT_EFFECTS, Kind, make_entry
 from aegis_replication.state_machine._user.api import StateMachine, call, command, query
 from aegis_replication.state_machine.base import FAILED, Failure
 from aegis_replication.state_machine.commands import NO_SESSION, encode_command
+from tests.support import variants
 from tests.support.instance_lab import EffectNode, apply_command, as_received
 from tests.support.stores import Node
 
@@ -195,6 +196,7 @@ def again(node: Node) -> Node:
     return other
 
 
+@pytest.mark.long
 def test_string_assigned_to_enum_field_becomes_enum_member(node: Node) -> None:
     """The second command leaves the bytes unchanged, but stores a string where a snapshot restores an enum member."""
     node(Queue.end, "a", "done")
@@ -216,11 +218,13 @@ def test_dict_key_that_would_change_type_on_restore_is_rejected(node: Node) -> N
     assert result == Failure(FAILED, ["TypeError", "Queue.cells[(1, 2)]: this key would come back as (1.0, 2.0)"])
 
 
+@variants.quick("effects-True")
 @pytest.mark.parametrize("replaces_dict", [False, True])
 def test_nan_key_fails_the_command(node: Node, replaces_dict: bool) -> None:
     assert "a NaN isn't" in node(Queue.mark_nowhere, replaces_dict).detail[1]
 
 
+@variants.quick("effects")
 def test_key_order_after_rolled_back_removal_survives_restart(node: Node) -> None:
     node(Queue.claim, 1)
     after_failure = node.ask(Queue.waiting)
@@ -238,6 +242,7 @@ def test_rollback_restores_items_removed_from_the_end(node: Node) -> None:
     assert node.ask(Queue.waiting) == ["a", "b", "c"]
 
 
+@variants.quick("effects-cancelled")
 @pytest.mark.parametrize("how", _FAILURES)
 def test_exception_fails_the_command_without_stopping_the_node(node: Node, how: str) -> None:
     result: Any = node(Queue.fail, how)
@@ -285,6 +290,7 @@ def test_cached_result_that_needs_typed_decoding_survives_snapshot(node: Node) -
     assert msgspec.msgpack.encode(first) == msgspec.msgpack.encode(second)
 
 
+@variants.quick("effects-5000")
 @pytest.mark.parametrize("nested", [300, 600, 900, 980, 5000])
 def test_deeply_nested_argument_is_either_rejected_or_applied(node: Node, nested: int) -> None:
     """Both `check` and `apply` skip unknown fields recursively, but they start from different stack depths."""
@@ -305,6 +311,7 @@ def below(depth: int, run: Callable[[], Any]) -> Any:
     return run() if not depth else below(depth - 1, run)
 
 
+@variants.quick("effects")
 def test_check_rejects_argument_that_fails_its_own_validation(node: Node) -> None:
     body = encode_command(NO_SESSION, 0, 0, call(Queue.pay, Price(5)))
     wrong = body.replace(msgspec.msgpack.encode({"cents": 5}), msgspec.msgpack.encode({"cents": -5}))

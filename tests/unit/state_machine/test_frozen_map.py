@@ -7,6 +7,7 @@ import pytest
 from aegis_replication.state_machine import key_value
 from aegis_replication.state_machine.commands import Batch, Delete, DeleteRange, Put, Take
 from aegis_replication.state_machine.key_value import KeyValueMachine
+from tests.support import variants
 
 
 def a_command(random: Random) -> object:
@@ -23,6 +24,7 @@ def a_command(random: Random) -> object:
     return Put(key, b"%d" % random.randrange(1000))
 
 
+@variants.quick("21")
 @pytest.mark.parametrize("seed", range(30))
 def test_snapshot_bytes_are_unaffected_by_concurrent_writes(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(key_value, "PIECE_BYTES", 150)

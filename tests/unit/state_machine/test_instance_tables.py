@@ -22,6 +22,7 @@ from aegis_replication.state_machine._user.replaying import ReplayingRunner
 from aegis_replication.state_machine.base import finish
 from aegis_replication.storage._disk_store.disk_store import DiskStore
 from aegis_replication.storage._disk_store.table_space import TableSpace
+from tests.support import variants
 from tests.support.instance_lab import Account, Lab, Notes, message
 
 KEYS = [bytes([byte]) for byte in range(0, 256, 32)]
@@ -45,6 +46,7 @@ def worked(new_lab=Lab, **options):
     return lab
 
 
+@pytest.mark.long
 def test_residency_affects_neither_results_nor_digests(new_lab):
     rows, residents, mixed = (
         new_lab(Wallet, residency=ResidencyLimits()),
@@ -58,6 +60,7 @@ def test_residency_affects_neither_results_nor_digests(new_lab):
     assert 0 < len(table.oversized) < len(table.rows) - len(table.active)
 
 
+@pytest.mark.long
 def test_point_in_time_snapshot_restores_an_equal_replica(new_lab):
     lab = worked(new_lab)
 
@@ -97,6 +100,7 @@ def test_snapshot_without_instances_keeps_the_earlier_format(new_lab):
     assert lab.freeze() == new_lab().freeze()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("strategy", ["hash", "range"])
 def test_a_split_moves_instances_with_their_keys(new_lab, strategy):
     whole, low = worked(new_lab), worked(new_lab)
@@ -110,6 +114,7 @@ def test_a_split_moves_instances_with_their_keys(new_lab, strategy):
         assert other.query(key, Wallet.contents) == []
 
 
+@pytest.mark.long
 def test_commands_replayed_without_the_class_run_at_next_restore():
     live = worked()
     offline = Lab(pieces=live.freeze())
@@ -129,6 +134,7 @@ def test_commands_replayed_without_the_class_run_at_next_restore():
     ]
 
 
+@variants.quick("effects-dict-initial1-False")
 @pytest.mark.parametrize("is_donor_older", [False, True])
 @pytest.mark.parametrize(("hint", "initial"), [(int, 10), (dict[str, int], {"daily": 10})])
 def test_added_attribute_has_its_initial_value_after_a_merge_without_the_class(new_lab, hint, initial, is_donor_older):
@@ -167,6 +173,7 @@ def test_restore_rejects_more_instances_than_the_snapshot_declares(new_lab):
         new_lab(Account, pieces=pieces)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("strategy", ["hash", "range"])
 @pytest.mark.parametrize("absorbs", [False, True])
 def test_disk_rows_revert_to_checkpoint_after_split_and_crash(new_lab, strategy, absorbs):
@@ -268,12 +275,14 @@ def test_leader_fills_defaults_and_rejects_calls_unknown_to_a_member():
 DEEP = b"\x92\xa3add" + b"\x91" * 100_000 + b"\1"
 
 
+@variants.quick("\\xc0", "\\x92\\xa3add\\xa1x")
 @pytest.mark.parametrize("call", [b"", b"\xc0", b"\x92\xa3add\xa1x", b"\x91\xa3add\1", pytest.param(DEEP, id="deep")])
 def test_a_malformed_call_is_not_logged(call):
     with pytest.raises(InvalidCommand):
         logged(version(1), version(1), CallInstance("Cart", b"k", call))
 
 
+@pytest.mark.long
 def test_handshake_fits_the_maximum_number_of_classes():
     classes = [type(f"Account{number:011}", (Account,), {}) for number in range(64)]
 

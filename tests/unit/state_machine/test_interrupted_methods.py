@@ -96,6 +96,7 @@ def is_caused_by(error, cause):
     return error is not None and (error is cause or is_caused_by(error.__cause__ or error.__context__, cause))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", [SystemExit, ValueError])
 @pytest.mark.parametrize("call", [("finish", Job(2)), ("reject", ["a", "b"])], ids=["succeeds", "fails"])
 def test_exception_at_any_line_of_a_logged_call_reaches_the_program_and_is_never_a_result(call, kind):
@@ -126,6 +127,7 @@ def test_exception_at_any_line_of_a_logged_call_reaches_the_program_and_is_never
     assert counter.lines > 50
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", [SystemExit, ValueError])
 @pytest.mark.parametrize("call", [(Jobs.finish, Job(2)), (Jobs.reject, ["a", "b"])], ids=["succeeds", "fails"])
 def test_exception_at_any_line_of_a_command_reaches_the_program_or_fails_the_command_alone(call, kind):
@@ -246,6 +248,7 @@ def test_exception_while_a_command_is_checked_does_not_make_it_invalid():
             run(on_loop(Interrupter(TimeoutError(), line).call, machine.check, command))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 def test_repeating_failed_commands_changes_no_result_and_no_order_of_keys(seed):
     """The reference runs outside an event loop, where each command runs once, as in earlier releases."""

@@ -45,6 +45,7 @@ from aegis_replication.state_machine.commands import (
 )
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.limits import KeyValueLimits
+from tests.support import variants
 
 
 @pytest.fixture
@@ -109,6 +110,7 @@ def test_take_removes_key_and_returns_its_item(machine: KeyValueMachine) -> None
     assert (len(machine), machine.revision) == (0, 2)
 
 
+@variants.quick("command6-result6-None")
 @pytest.mark.parametrize(
     ("command", "result", "after"),
     [
@@ -169,6 +171,7 @@ def test_increment_accepts_decimal_integer_values(machine: KeyValueMachine, text
     assert do(machine, Increment(b"n")) == [int(text) + 1]
 
 
+@variants.quick("x")
 @pytest.mark.parametrize(
     "text", [b"", b"x", b"1_0", b" 7", b"7\n", b"0x1", b"1.0", b"--1", "٣".encode(), b"1" * 20, b"9223372036854775807"]
 )

@@ -11,6 +11,7 @@ from aegis_replication.state_machine import _large_dict
 from aegis_replication.state_machine._large_dict import LargeDict
 from aegis_replication.state_machine.base import finish
 from aegis_replication.state_machine.memory_store import MemoryStore
+from tests.support import variants
 
 KEYS = 30_000
 
@@ -34,6 +35,7 @@ def references_visited(*roots):
     return visited
 
 
+@variants.quick("0")
 @pytest.mark.parametrize("seed", range(3))
 def test_large_dict_matches_dict_before_and_after_segmentation(seed, monkeypatch):
     monkeypatch.setattr(_large_dict, "_UNSEGMENTED_KEYS_MAX", 50)
@@ -63,6 +65,7 @@ def test_slots_of_deleted_keys_are_reused():
     assert len(large._values) == 11
 
 
+@pytest.mark.long
 def test_garbage_collector_does_not_traverse_stored_keys():
     settings, frozen = (gc.isenabled(), gc.get_threshold(), list(gc.callbacks)), gc.get_freeze_count()
     store, restored = fill(MemoryStore(), KEYS), MemoryStore()
@@ -80,6 +83,7 @@ def test_garbage_collector_does_not_traverse_stored_keys():
     assert sum(map(len, snapshot)) == len(restored) == KEYS
 
 
+@pytest.mark.long
 def test_no_write_rehashes_the_whole_store():
     store, random, largest = fill(MemoryStore(), KEYS // 3), Random(1), 0
 
@@ -95,6 +99,7 @@ def test_no_write_rehashes_the_whole_store():
     assert largest < 10 * len(store)  # the list of values takes 8 bytes for each key, and a dict over 30
 
 
+@pytest.mark.long
 def test_dropped_store_is_freed_without_garbage_collection():
     value = bytes(100)
     store, references = fill(MemoryStore(), KEYS // 3), sys.getrefcount(value)  # noqa: TID251

@@ -27,6 +27,7 @@ from aegis_replication.state_machine.commands import (
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.storage._disk_store.disk_store import DiskStore
 from aegis_replication.storage._disk_store.table_space import TableSpace
+from tests.support import variants
 from tests.support.disk_extra import import_or_skip
 from tests.support.instance_lab import Account, Lab
 
@@ -79,6 +80,7 @@ def test_concurrent_summaries_share_a_turn_on_the_memory_store(machine):
     assert replies_in_one_turn(machine, None, Summarize()) == 5
 
 
+@variants.quick("1-5-summary")
 @pytest.mark.parametrize("query", [Summarize(), Keys()], ids=["summary", "keys"])
 @pytest.mark.parametrize(("value_bytes", "replies"), [(1, 5), (2**18, 4)])
 def test_concurrent_reads_of_the_disk_store_share_a_turn_up_to_16_mebibytes(tmp_path, query, value_bytes, replies):

@@ -24,6 +24,7 @@ from aegis_replication.state_machine.coordination import DELETE
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
 from aegis_replication.state_machine.sorted_keys import SortedKeys
+from tests.support import variants
 
 
 def a_key(random: Random) -> bytes:
@@ -40,6 +41,7 @@ def a_command(random: Random) -> Any:
     return Put(a_key(random), random.choice((b"1", b"word")))
 
 
+@variants.quick("5")
 @pytest.mark.parametrize("seed", range(20))
 def test_stepwise_apply_matches_apply_in_one_step(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     random = Random(seed)
@@ -70,6 +72,7 @@ def test_stepwise_apply_matches_apply_in_one_step(seed: int, monkeypatch: pytest
     assert paused > 50, f"seed {seed}: nothing took several steps"
 
 
+@variants.quick("session-1000")
 @pytest.mark.parametrize("size", [10, 999, 1000, 1999, 2000])
 @pytest.mark.parametrize("session", [NO_SESSION, b"s" * 16], ids=["no session", "session"])
 def test_batch_steps_report_most_operations_as_work(size: int, session: bytes) -> None:
@@ -127,6 +130,7 @@ def test_mass_session_expiry_is_split_into_steps() -> None:
     assert [machine.session_count for _ in steps] == [2000, 1000, 0]
 
 
+@variants.quick("0")
 @pytest.mark.parametrize("seed", range(5))
 def test_sorted_keys_match_sorted_set_under_random_operations(seed: int) -> None:
     random = Random(seed)

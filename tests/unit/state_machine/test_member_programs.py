@@ -15,6 +15,7 @@ from aegis_replication.state_machine._user.api import StateMachine, call, comman
 from aegis_replication.state_machine._user.machine import machine_for
 from aegis_replication.state_machine._user.member_programs import MemberPrograms, describe_commands, state_format
 from aegis_replication.state_machine.commands import NO_SESSION, Put, encode_command
+from tests.support import variants
 from tests.support.instance_lab import EffectNode
 
 
@@ -117,6 +118,13 @@ def renamed(self, what: str, count: int) -> None: ...
 def numbers(self, sku: int, count: int) -> None: ...
 
 
+@variants.quick(
+    "swapped-numbers-arguments1-Shop.receive has `sku` in the place of `count`",
+    "receive-receive-arguments4-can't take this value as `what`",
+    "receive-receive-arguments7-",
+    "receive-receive-arguments9-",
+    "receive-receive-arguments11-",
+)
 @pytest.mark.parametrize(
     ("newer", "older", "arguments", "why"),
     [
@@ -265,6 +273,7 @@ def defaulting(hint: Any, default: Any) -> type[StateMachine]:
     return shop(receive)
 
 
+@variants.quick("inf")
 @pytest.mark.parametrize("default", [None, float("inf"), object(), msgspec.UNSET, 2**64, "\ud800"])
 def test_default_that_no_replica_could_read_is_not_logged(default: Any) -> None:
     cls = defaulting(int, default)
@@ -331,6 +340,7 @@ def holding(hint: Any, value: Any) -> Any:
     return node.machine
 
 
+@variants.quick("False")
 @pytest.mark.parametrize("is_dict", [False, True])
 def test_comparison_rebuilds_no_objects(is_dict: bool) -> None:
     """Rebuilding those of a long list would block the node for longer than an election timeout."""

@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 import aegis_replication as aegis
+from tests.support import variants
 
 
 class Seats(aegis.StateMachine):
@@ -32,6 +33,10 @@ class Stock(aegis.StateMachine):
         return self.count
 
 
+@variants.quick(
+    "Seats-<lambda>-replicates Seats, which has no 'receive': .*the class that",
+    "None-<lambda>-holds keys and values, and no class that has 'book'",
+)
 @pytest.mark.parametrize(
     ("replicated", "ask", "told"),
     [

@@ -64,6 +64,7 @@ def test_each_operation_writes_only_within_its_footprint():
     assert checked == set(get_args(kv.Operation)) - {Indexed, *get_args(kv.Guard)}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 def test_observed_writes_reproduce_the_state(seed):
     random, machine, unobserved, copy = Random(seed), shard_machine().inner, shard_machine().inner, {}

@@ -8,6 +8,7 @@ from aegis_replication.state_machine import commands as kv
 from aegis_replication.state_machine import index_commands as ix
 from aegis_replication.state_machine.base import REFUSED
 from aegis_replication.state_machine.index_marks import UNSEALED_MS
+from tests.support import variants
 from tests.support.machine_lab import FIRST, SECOND, STORES, MachineLab
 
 INDEX = b"a/", b"name"
@@ -60,6 +61,7 @@ def test_seal_fails_for_an_index_that_is_not_registered():
     assert MachineLab().do(kv.batch([ix.SealWithMarks(*GUARD, 9)])).failed == 0
 
 
+@variants.quick("write2-disk")
 @pytest.mark.parametrize("store", STORES)
 @pytest.mark.parametrize("write", BYPASSES)
 def test_shard_refuses_a_bypassing_write_until_it_is_unsealed(store, write):
@@ -76,6 +78,7 @@ def test_shard_refuses_a_bypassing_write_until_it_is_unsealed(store, write):
     assert statuses(lab) == {FLAGGED}
 
 
+@variants.quick("write2-disk")
 @pytest.mark.parametrize("store", STORES)
 @pytest.mark.parametrize("write", BYPASSES)
 def test_bypassing_write_removes_the_seal_without_shards(store, write):

@@ -200,6 +200,7 @@ def test_command_with_floor_above_its_sequence_is_rejected(log: Log) -> None:
     assert log.one(ANNE, 3, 4, Increment(b"n")).status == REFUSED
 
 
+@pytest.mark.long
 def test_cached_results_are_limited_to_window_size(log: Log) -> None:
     for sequence in range(1, 3 * WINDOW):
         log.one(ANNE, sequence, max(1, sequence - WINDOW + 1), Increment(b"n"))

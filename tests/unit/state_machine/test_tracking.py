@@ -22,6 +22,7 @@ from aegis_replication.state_machine._coordination.state import NOT_TRACKED
 from aegis_replication.state_machine._coordination.txn_plan import answer_txn
 from aegis_replication.state_machine.base import BEHIND, COMPACTED, INVALID, LEASE_NOT_FOUND, REFUSED, Failure
 from aegis_replication.state_machine.txn import Read, Txn
+from tests.support import variants
 
 FIRST, SECOND = (transaction_id(3, bytes(16), sequence) for sequence in (1, 2))
 encode = msgspec.msgpack.encode
@@ -67,6 +68,7 @@ def random_command(random, step):
     return random.choice([operation(), operation(), batch, *leases, *two_phase])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 def test_history_indexes_and_snapshots_stay_consistent_with_items(seed):
     random, group, restarted, mirror, states, revision = Random(seed), Group(), Group(), {}, {}, 1
@@ -95,6 +97,7 @@ def test_history_indexes_and_snapshots_stay_consistent_with_items(seed):
         assert [(key, (item.value, item.version)) for key, item in pairs] == sorted(state.items())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 def test_historical_reads_match_model_while_history_is_trimmed(seed):
     random, group, keys = Random(seed), Group(), [b"%d" % number for number in range(8)]
@@ -141,6 +144,7 @@ def lines_run(work):
     return next(events)
 
 
+@variants.quick("txn")
 @pytest.mark.parametrize(
     "query",
     [
@@ -162,6 +166,7 @@ def test_historical_read_cost_is_independent_of_unrelated_writes(query):
     assert work[1] <= work[0]
 
 
+@pytest.mark.long
 def test_historical_read_does_not_scan_previously_deleted_keys():
     group = Group()
     group.do(kv.batch(kv.Put(b"%04d" % each, b"") for each in range(2000)), kv.DeleteRange(b"", b"1990"))
@@ -283,6 +288,7 @@ def test_prepared_transaction_delays_expiry_of_its_fencing_key():
 SHARED_LOCKS = [kv.batch([], [kv.Condition(b"b", expect=b"up")]), kv.batch([kv.MarkRevision(2, 1, b"", None)])]
 
 
+@variants.quick("Select(start=b'', end=None, at=0, limit=1000, history_id=0)-expired-key")
 @pytest.mark.parametrize("locking", SHARED_LOCKS, ids=["key", "range"])
 @pytest.mark.parametrize("ending", [co.Revoke(5), co.Tick(1, 1000)], ids=["revoked", "expired"])
 @pytest.mark.parametrize("read", [kv.Get(b"b"), kv.GetMany((b"a", b"b")), kv.Range(b"a", b"c"), co.Select()], ids=repr)
@@ -438,6 +444,7 @@ def test_an_invalid_command_is_refused_before_it_is_logged(command):
         shard_machine().check(encode((b"", 0, 0, command)))
 
 
+@variants.quick("limit0")
 @pytest.mark.parametrize("limit", [co.LimitHistory(rows_max=1), co.LimitHistory(rows_max=5), co.LimitHistory(0, 500)])
 def test_put_fast_path_matches_batch_path(limit):
     fast, slow, random = Group(), Group(), Random(1)
@@ -464,6 +471,7 @@ def rows_scanned_by(group, query):
     return group.machine.inner.tracked.scanned_rows
 
 
+@pytest.mark.long
 def test_select_lock_returns_the_neighbors_of_a_waiter_after_any_change():
     random, group = Random(1), Group()
     group.do(co.LimitHistory(6), *queued(40))
@@ -546,6 +554,7 @@ def test_write_wakes_exactly_the_polls_whose_range_has_one_of_its_keys():
         assert woken == [span for span in spans if polls.has_key_in(sorted(written), *span)]
 
 
+@pytest.mark.long
 def test_select_lock_forgets_the_waiters_that_a_restore_has_lost():
     group = Group()
     group.do(*queued(10))

@@ -11,6 +11,7 @@ from aegis_replication.state_machine import commands as kv
 from aegis_replication.state_machine import coordination as co
 from aegis_replication.state_machine._coordination import trimmed
 from aegis_replication.state_machine.base import COMPACTED, Failure
+from tests.support import variants
 
 encode = msgspec.msgpack.encode
 
@@ -52,6 +53,7 @@ FLOODS = {
 }
 
 
+@variants.quick("large values")
 @pytest.mark.parametrize("flood", FLOODS)
 def test_heavy_writes_to_other_keys_preserve_history_of_a_range(flood):
     shard = Shard()
@@ -75,6 +77,7 @@ def test_no_row_is_kept_of_a_revision_that_is_too_large_to_keep():
     assert [row[2] for row in shard.history.trimmed.rows] == [b"a"]
 
 
+@pytest.mark.long
 def test_watch_on_unchanged_key_survives_trimming_of_adjacent_keys():
     shard, spans = Shard(), [(b"user/%d/name" % number, b"user/%d/name\0" % number) for number in range(0, 6_000, 500)]
     for span in spans:
@@ -106,6 +109,7 @@ def test_changes_before_restore_or_revision_lift_are_compacted():
     assert restored.changes(b"x", b"y", 2) == shard.changes(b"x", b"y", 3) == COMPACTED
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
 def test_range_query_returns_all_changes_or_compacted_error(seed, monkeypatch):
     limits = {"UNSUMMARIZED_KEYS_MAX": 20, "SUMMARY_RANGES_MAX": 32, "WATCHED_RANGES_MAX": 6, "_EXAMINED_KEYS_MAX": 4}

@@ -25,6 +25,7 @@ from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.memory_store import MemoryStore
 from aegis_replication.state_machine.sessions import SessionMachine
 from aegis_replication.state_machine.txn import Compare, If, Outcome, Read, Remove, Txn, Write
+from tests.support import variants
 
 encode = msgspec.msgpack.encode
 LEASE, EVERYTHING = 7, Read(0, b"", None)
@@ -146,6 +147,7 @@ def compare_with_model(seed):
             group.machine.restore(list(group.machine.freeze()))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 def test_random_transactions_agree_with_the_model(seed, monkeypatch):
     if seed % 2:
@@ -173,6 +175,7 @@ MISTAKES = {
 }
 
 
+@variants.quick("an absent value compares")
 @pytest.mark.parametrize("mistake", MISTAKES)
 def test_model_comparison_detects_injected_bugs(mistake, monkeypatch):
     owner, name, correct, wrong = MISTAKES[mistake]

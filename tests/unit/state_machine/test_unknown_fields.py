@@ -21,6 +21,7 @@ from aegis_replication.state_machine._user.member_programs import MemberPrograms
 from aegis_replication.state_machine._user.type_forms import form_of
 from aegis_replication.state_machine.base import INVALID
 from aegis_replication.state_machine.commands import NO_SESSION, encode_command, encode_query, join_commands
+from tests.support import variants
 from tests.support.instance_lab import EffectLab, Lab
 
 OLD, NEW = [("name", str)], [("name", str), ("plan", str, "free")]
@@ -107,6 +108,7 @@ def applied(cls, command):
     return machine
 
 
+@variants.quick("dataclass-dict", "array-like struct-alone")
 @each_shape
 def test_an_older_class_keeps_an_unknown_field_or_refuses_the_state(record, place):
     old, new, value = versions(record, place)
@@ -125,6 +127,7 @@ def test_an_older_class_keeps_an_unknown_field_or_refuses_the_state(record, plac
         assert Lab(new, pieces=older.freeze()).query(b"k", new.holds, value) is True
 
 
+@variants.quick("typed dict-dict")
 @each_shape
 def test_a_newer_class_reads_state_and_commands_that_lack_a_field(record, place):
     (old, value), (new, expected) = version(record, place, OLD), version(record, place, NEW)
@@ -136,6 +139,7 @@ def test_a_newer_class_reads_state_and_commands_that_lack_a_field(record, place)
         assert machine.query(encode_query(call(new.holds, expected))) is True
 
 
+@variants.quick("dataclass-dict")
 @each_shape
 def test_older_class_rejects_argument_with_unknown_field(record, place):
     old, new, value = versions(record, place)
@@ -229,6 +233,7 @@ def test_subclass_fields_are_omitted_from_call_arguments():
     assert machine.query(encode_query(call(cls.holds, [derived("ada", "y")]))) is True
 
 
+@pytest.mark.long
 def test_a_leader_refuses_an_unknown_field_whose_name_is_not_text():
     cls = version("dataclass", "alone", OLD)[0]
 

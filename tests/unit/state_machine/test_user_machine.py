@@ -16,6 +16,7 @@ from aegis_replication.state_machine._instances.messages import SOLE_KEY
 from aegis_replication.state_machine._user.api import StateMachine, call, command
 from aegis_replication.state_machine.base import FAILED, Failure
 from aegis_replication.state_machine.commands import NO_SESSION, encode_command
+from tests.support import variants
 from tests.support.instance_lab import EffectNode
 from tests.support.stores import CHANGING, WAYS, Name, Node, Order, Place, Store
 
@@ -104,6 +105,7 @@ def test_clock_ms_comes_from_the_log_entry(node: Node) -> None:
     assert node.restarted().user.clock_ms == 123_456
 
 
+@variants.quick("effects-index")
 @pytest.mark.parametrize("name", ["clock_ms", "index"])
 def test_command_cannot_set_the_clock_or_the_index(node: Node, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(WAYS, "set", lambda store: setattr(store, name, 99))
@@ -150,6 +152,7 @@ def test_instances_do_not_share_mutable_defaults() -> None:
 # --- all or nothing ---
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("way", sorted(WAYS))
 def test_command_that_raises_is_rolled_back(node: Node, way: str) -> None:
     before = {name: copy.deepcopy(node.user.__dict__[name]) for name in Store._aegis_attributes}
@@ -162,6 +165,7 @@ def test_command_that_raises_is_rolled_back(node: Node, way: str) -> None:
     assert node(Store.add, "a", 1) == 8
 
 
+@variants.quick("effects-value by popitem")
 @pytest.mark.parametrize("way", CHANGING)
 def test_command_effects_survive_restart(node: Node, way: str) -> None:
     before = stored(node)
@@ -176,6 +180,7 @@ def test_command_effects_survive_restart(node: Node, way: str) -> None:
     }
 
 
+@variants.quick("effects-value by values", "effects-value by |", "logged calls-value by copy")
 @pytest.mark.parametrize("way", CHANGING)
 def test_query_that_mutates_state_fails_as_read_only(node: Node, way: str) -> None:
     before = node.pieces()
@@ -210,6 +215,7 @@ def test_in_place_mutation_of_nested_object_is_rolled_back(node: Node) -> None:
     assert node(Store.note, 1, "third") == Order("a", 3, ["first", "third"])
 
 
+@variants.quick("effects")
 def test_aliased_objects_become_independent_after_command(node: Node) -> None:
     node(Store.run, "same object in two places")
     node(Store.note, 1, "for the order alone")
@@ -266,6 +272,7 @@ WRONG: dict[str, Callable[[Store], Any]] = {
 }
 
 
+@variants.quick("effects-equal key")
 @pytest.mark.parametrize("way", sorted(WRONG))
 def test_storing_unserializable_value_fails_and_rolls_back(
     node: Node, way: str, monkeypatch: pytest.MonkeyPatch
@@ -363,6 +370,7 @@ def deep(calls: int, run: Any) -> Any:
     return deep(calls - 1, run) if calls else run()
 
 
+@pytest.mark.long
 def test_command_outcome_is_independent_of_callers_stack_depth() -> None:
     """Nodes apply commands from different event loops, threads and call paths, but must get the same result."""
     shallow, buried = Node(Chain), Node(Chain)
@@ -380,6 +388,7 @@ def test_command_outcome_is_independent_of_callers_stack_depth() -> None:
     assert sys.getrecursionlimit() == limit
 
 
+@variants.quick("effects")
 def test_oversized_result_fails_and_rolls_back(new_node: type[Node]) -> None:
     class Store(StateMachine):
         parts: list[bytes]

@@ -15,6 +15,7 @@ from aegis_replication.state_machine._user.api import StateMachine, command
 from aegis_replication.state_machine.base import INVALID
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
+from tests.support import variants
 from tests.support.instance_lab import EffectNode
 from tests.support.stores import CHANGING, Colour, Node, Order, Store
 
@@ -41,6 +42,7 @@ def test_set_encoding_is_independent_of_insertion_order(new_node: type[Node]) ->
     assert one.pieces() == other.pieces()
 
 
+@variants.quick("effects")
 def test_a_dict_attribute_keeps_its_order_over_a_restart(node: Node) -> None:
     node(Store.run, "delete item")
     node(Store.add, "c", 1)
@@ -49,6 +51,7 @@ def test_a_dict_attribute_keeps_its_order_over_a_restart(node: Node) -> None:
     assert list(node.restarted().user.stock) == list(node.user.stock) == ["a", "b", "c", "Z"]
 
 
+@pytest.mark.long
 def test_large_snapshot_has_bounded_pieces_and_ignores_later_commands(new_node: type[Node]) -> None:
     class Large(StateMachine):
         items: dict[int, str] = {}
@@ -120,6 +123,7 @@ print(machine.digest(), msgspec.msgpack.encode(results).hex())
     assert len(outputs) == 1
 
 
+@variants.quick("effects-value by popitem")
 @pytest.mark.parametrize("way", CHANGING)
 def test_snapshot_ignores_later_in_place_mutations(node: Node, way: str) -> None:
     before = node.pieces()
@@ -184,6 +188,9 @@ def test_new_attribute_gets_its_default_when_restoring_old_snapshot(new_node: ty
     assert before.pieces() == after.pieces()
 
 
+@variants.quick(
+    "effects-<lambda>-ProtocolError2", "effects-<lambda>-IncompatibleVersion", "logged calls-<lambda>-ProtocolError2"
+)
 @pytest.mark.parametrize(
     ("change", "error"),
     [
@@ -216,6 +223,7 @@ def test_unreadable_attribute_is_restored_and_fails_each_query(node: Node) -> No
     assert (answer.status, "can't read the stored Store.history" in answer.detail) == (INVALID, True)
 
 
+@pytest.mark.long
 def test_restore_checks_the_class_name_in_the_state_as_well_as_in_the_sessions(node: Node) -> None:
     sessions, head, *rest = node.machine.freeze()
 

@@ -23,6 +23,7 @@ from aegis_replication.state_machine.memory_store import MemoryStore
 from aegis_replication.state_machine.sessions import SessionMachine
 from aegis_replication.storage._disk_store.disk_store import DiskStore
 from aegis_replication.storage._disk_store.table_space import TableSpace
+from tests.support import variants
 
 ID = transaction_id(3, bytes(16), 1)
 KEYS = [b"", b"1\0", status_keys_of(b"9", b"i")[0], *(b"%d" % number for number in range(14))]
@@ -148,6 +149,7 @@ def copied(item):
     return item and (bytes(memoryview(item[0])), *item[1:])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("way", [*DELETIONS, "single keys"])
 def test_deletion_does_not_hold_all_deleted_values(way):
     machine = new_machine(way == "prepared")
@@ -166,6 +168,7 @@ def test_deletion_does_not_hold_all_deleted_values(way):
     assert peak_bytes < 10 * 1024 * 1024  # of 25 MiB
 
 
+@variants.quick("prepared")
 @pytest.mark.parametrize("way", DELETIONS)
 def test_crash_at_any_batch_of_a_deletion_returns_to_the_checkpoint(monkeypatch, way):
     monkeypatch.setattr(key_value, "HELD_BYTES_MAX", 600)

@@ -11,6 +11,7 @@ from aegis_replication.log import EntryId
 from aegis_replication.simulation.disk import Losing, PowerCut
 from aegis_replication.storage.files import Files
 from aegis_replication.storage.memory import MemoryFiles
+from tests.support import variants
 from tests.support.snapshot_chunks import keep_received, resume_receiving
 from tests.support.storage_lab import Lab
 
@@ -44,6 +45,7 @@ def pieces_of(lab: Lab) -> list[bytes]:
     return list(lab.storage.snapshots.pieces(1, EntryId(1, 9)))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("losing", ["nothing", "some", "unsynced"])
 def test_snapshot_transfer_completes_after_power_cut_at_any_point(losing: Losing) -> None:
     data = sent()
@@ -119,6 +121,7 @@ class _Full:
         return refuse
 
 
+@variants.quick("5-DiskFailed-sync")
 @pytest.mark.parametrize("call", ["open", "pwritev", "sync", "rename"])
 @pytest.mark.parametrize(
     ("number", "raised"), [(errno.ENOSPC, DiskFull), (errno.EDQUOT, DiskFull), (errno.EIO, DiskFailed)]

@@ -15,7 +15,7 @@ from aegis_replication.storage.recycling import Recycler
 from aegis_replication.storage.segments import SegmentFiles
 from aegis_replication.storage.wal import Wal
 from tests.support.storage_lab import Lab
-from tests.support.variants import long
+from tests.support.variants import long, quick
 
 State = dict[GroupId, RecoveredGroup]
 
@@ -303,6 +303,7 @@ def live_and_die(life: Life, steps: int, cut_at: int, losing: Losing) -> None:
     life.check(life.lab.start())
 
 
+@quick("1")
 @pytest.mark.parametrize("seed", [*range(2), *long(*range(2, 12))])
 def test_power_cut_at_any_point_loses_no_acknowledged_write(seed: int) -> None:
     violations = list(cut_everywhere(range(seed, seed + 1)))
@@ -352,6 +353,7 @@ def test_relying_on_o_dsync_for_earlier_writes_is_detected(monkeypatch: pytest.M
     violations_of("durable handle")
 
 
+@pytest.mark.long
 def test_overstated_flush_position_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     """If a record claims more than was flushed, an unfinished write looks like damage, and the node doesn't start."""
     append_record = Wal.append_record

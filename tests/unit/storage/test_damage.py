@@ -9,6 +9,7 @@ from aegis_replication.log import RecoveredGroup
 from aegis_replication.storage import recovery
 from aegis_replication.storage.inspection import DAMAGE, Inspection
 from aegis_replication.storage.memory import MemoryFiles
+from tests.support import variants
 from tests.support.storage_lab import Lab, copy_of, forgotten
 
 
@@ -55,6 +56,7 @@ def assert_true_except_for_damage(found: RecoveredGroup, truth: RecoveredGroup) 
         assert entry == right or (entry.index in found.damaged and entry.frame[:44] == right.frame[:44])
 
 
+@variants.quick("512")
 @pytest.mark.parametrize("size", [512, 4096])
 def test_zeroed_block_inside_log_raises_corrupt_record(size: int) -> None:
     lab, places = lived_in()
@@ -123,6 +125,7 @@ def test_segment_file_with_wrong_number_is_rejected() -> None:
         lab.start()
 
 
+@variants.quick("20")
 @pytest.mark.parametrize("at", [0, 9, 13, 20, 36, 41, 511])
 def test_corrupt_segment_header_is_rebuilt_if_first_record_is_valid(at: int) -> None:
     lab, _ = lived_in()

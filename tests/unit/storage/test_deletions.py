@@ -17,7 +17,7 @@ from aegis_replication.storage._disk_store.disk_store import DiskStore
 from aegis_replication.storage._disk_store.engine import AFTER_ALL_KEYS
 from aegis_replication.storage._disk_store.node_state import DiskState
 from tests.support.disk_extra import import_or_skip
-from tests.support.variants import long
+from tests.support.variants import long, quick
 from tests.support.waiting import until
 
 reclaiming = import_or_skip("reclaiming")
@@ -84,6 +84,7 @@ def first_key(store, prefix, *, reverse=False):
     return next(iter(list(islice(store.keys(prefix, prefix + b"\xff", reverse=reverse), 2))), None)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
 def test_scans_equal_those_of_a_dict_across_deletions_puts_and_flushes(tmp_path, monkeypatch, seed):
     monkeypatch.setattr(rocks_scans, "_STEPS_MAX", 2)
@@ -113,6 +114,7 @@ def test_scans_equal_those_of_a_dict_across_deletions_puts_and_flushes(tmp_path,
                 assert list(rows) == expected, f"seed {seed}, step {step}"
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("eager_gaps")
 @pytest.mark.parametrize("strategy", ["range", "hash"])
 @pytest.mark.parametrize("seed", [0, *long(*range(1, 4))])
@@ -168,6 +170,7 @@ def test_a_store_equals_a_dict_across_deletions_splits_snapshots_and_crashes(tmp
                 assert list(node.store.tracked_tables().by_expiry.irange((0, b""))) == expiring, where
 
 
+@quick("range")
 @pytest.mark.parametrize("order", ["ascending", "descending", "random", "range"])
 def test_first_reads_after_mass_deletion_do_not_scan_tombstones(node, monkeypatch, order):
     monkeypatch.setattr(rocks_scans, "_SURVEY_BYTES", 8 * KIB)
@@ -205,6 +208,7 @@ def test_read_does_not_scan_old_tombstones_of_adjacent_range(tmp_path, monkeypat
         assert store.count(b"news/", b"news0") == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("backlog", [0, 10])
 def test_queue_head_reads_scan_few_tombstones_under_steady_load(node, monkeypatch, backlog):
     forbid_long_walks(monkeypatch, 200)
@@ -220,6 +224,7 @@ def test_queue_head_reads_scan_few_tombstones_under_steady_load(node, monkeypatc
                 assert (first_key(node.store, prefix, reverse=not reverse) is None) == (backlog == 0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("way", ["ascending", "random", "range", "overwritten"])
 def test_idle_node_reclaims_space_of_deleted_rows(node, way):
     node.put(keys := JOBS[:200], 10 * KIB)
@@ -238,6 +243,7 @@ def test_idle_node_reclaims_space_of_deleted_rows(node, way):
     assert node.file_bytes < before / 20
 
 
+@pytest.mark.long
 def test_idle_node_reclaims_space_of_dropped_group(node):
     node.put(JOBS[:200], 10 * KIB)
     node.checkpoint()
@@ -249,6 +255,7 @@ def test_idle_node_reclaims_space_of_dropped_group(node):
     assert node.file_bytes < before / 20
 
 
+@pytest.mark.long
 def test_idle_node_reclaims_space_after_all_instances_are_deleted(node):
     instances = node.store.open_sibling()
     instances.put_all((key, (os.urandom(10 * KIB), 1)) for key in JOBS[:200])
@@ -263,6 +270,7 @@ def test_idle_node_reclaims_space_after_all_instances_are_deleted(node):
     assert node.file_bytes < before / 20
 
 
+@pytest.mark.long
 def test_space_reclamation_resumes_after_restart(node):
     node.put(JOBS[:200], 10 * KIB)
     node.checkpoint()
@@ -279,6 +287,7 @@ def test_space_reclamation_resumes_after_restart(node):
         assert node.file_bytes < before / 20
 
 
+@pytest.mark.long
 def test_short_run_reclaims_the_space_that_an_earlier_run_has_left(node):
     node.put(JOBS[:200], 10 * KIB)
     node.checkpoint()
@@ -293,6 +302,7 @@ def test_short_run_reclaims_the_space_that_an_earlier_run_has_left(node):
         assert node.file_bytes < before / 20
 
 
+@pytest.mark.long
 def test_corrupt_garbage_statistics_file_is_ignored(node):
     node.close()
     Path(node.engine.path, "garbage").write_bytes(b"\x93\xc4")
@@ -304,6 +314,7 @@ def test_corrupt_garbage_statistics_file_is_ignored(node):
         assert list(node.store.keys()) == JOBS[:1]
 
 
+@pytest.mark.long
 def test_puts_and_overwrites_cause_no_checkpoint_and_no_compaction(node):
     for _ in range(3):
         node.put(JOBS[:200], 10 * KIB)
@@ -316,6 +327,7 @@ def test_puts_and_overwrites_cause_no_checkpoint_and_no_compaction(node):
     assert node.engine._reclaimer._thread is None
 
 
+@pytest.mark.long
 def test_continuous_deletions_trigger_a_checkpoint(node):
     node.put(JOBS[:300], 10 * KIB)
     node.checkpoint()
@@ -329,6 +341,7 @@ def test_continuous_deletions_trigger_a_checkpoint(node):
     assert 2 * MIB <= node.store.deleted_bytes < 2 * MIB + 11 * KIB  # 128 batches
 
 
+@quick("80-True")
 @pytest.mark.parametrize(("overwritten", "is_dropped"), [(80, True), (10, False)])
 def test_overwritten_rows_are_dropped_on_request_if_they_are_many(node, overwritten, is_dropped):
     node.put(JOBS[:400], 10 * KIB)
@@ -347,6 +360,7 @@ def test_overwritten_rows_are_dropped_on_request_if_they_are_many(node, overwrit
     assert (node.file_bytes < live_bytes + 50 * KIB) == is_dropped
 
 
+@pytest.mark.long
 def test_large_deletion_stalls_until_space_reclamation_starts(node, monkeypatch):
     monkeypatch.setattr(working_space, "DELETED_BYTES_MAX", MIB)
     node.engine._tune_options()

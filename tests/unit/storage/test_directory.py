@@ -23,6 +23,7 @@ from aegis_replication.storage.directory import DirectoryStorage, create_from_sn
 from aegis_replication.storage.files import RealFiles
 from aegis_replication.storage.inspection import Inspection
 from aegis_replication.storage.segments import pack_segment_header
+from tests.support import variants
 
 IDENTITY = Identity("prod", "n1", 0xFEDC_BA98_7654_3210)
 SEGMENT = 128 * 1024
@@ -155,6 +156,7 @@ def test_corrupt_format_version_is_reported_as_corruption(tmp_path: Path) -> Non
         DirectoryStorage.open(tmp_path / "data")
 
 
+@pytest.mark.long
 def test_corrupt_identity_file_is_detected(tmp_path: Path) -> None:
     make(tmp_path / "data")
     path = tmp_path / "data" / "identity"
@@ -298,6 +300,7 @@ def test_real_files_implement_the_files_protocol(tmp_path: Path) -> None:
         files.unlink(path + "2")
 
 
+@variants.quick("deep/er/data")
 @pytest.mark.parametrize("path", ["data", "data/", "deep/er/data", "./data"])
 def test_parents_of_new_directory_are_synced_also_for_relative_path(
     path: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -20,6 +20,7 @@ from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
 from aegis_replication.storage._disk_store.disk_store import DiskStore
 from aegis_replication.storage._disk_store.table_space import TableSpace
+from tests.support import variants
 
 KEYS = [bytes([byte]) for byte in range(0, 256, 5)]
 
@@ -66,6 +67,7 @@ def assert_holds(store, model):
             assert list(index.irange(minimum)) == [pair for pair in pairs if pair >= minimum]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("strategy", ["range", "hash"])
 @pytest.mark.parametrize("seed", range(3))
 def test_crash_at_any_batch_reverts_rows_and_indexes_to_checkpoint(strategy, seed):
@@ -393,6 +395,7 @@ def test_queue_head_read_skips_tombstones_during_split(reverse, monkeypatch):
     assert list(store.keys(b"", b"\xff\xff", reverse=reverse)) == [keys[3]]
 
 
+@variants.quick("command1")
 @pytest.mark.parametrize("command", [DeleteRange(b"", None), Batch(tuple(map(Delete, KEYS)))])
 def test_deleting_large_values_takes_many_steps(command):
     machine = KeyValueMachine()

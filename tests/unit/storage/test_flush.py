@@ -28,6 +28,7 @@ from aegis_replication.storage.flush import (
     find_python,
 )
 from aegis_replication.storage.flush_policy import FlushPolicy
+from tests.support import variants
 
 aside_only = pytest.mark.skipif(not can_flush_in_background(), reason="descriptors can't be passed here")
 
@@ -105,6 +106,7 @@ def test_flushes_stay_inline_when_mode_is_fixed() -> None:
     assert policy.mode == "inline"
 
 
+@pytest.mark.long
 @given(st.lists(st.floats(0.0, 20.0), min_size=1, max_size=1500))
 def test_percentiles_and_slow_counts_agree_with_a_sorted_list(elapsed: list[float]) -> None:
     policy = FlushPolicy(can_change=False)
@@ -166,6 +168,7 @@ def test_helper_reports_flush_errors(helper: HelperProcess) -> None:
         os.close(descriptor)
 
 
+@pytest.mark.long
 @pytest.mark.skipif(sys.platform != "linux", reason="limits of another process can't be set here")
 def test_helper_reports_emfile_when_it_cannot_receive_descriptor(helper: HelperProcess, tmp_path: Path) -> None:
     """The kernel drops the descriptor and sets a flag. Ignoring the flag would report a flush that never happened."""
@@ -239,6 +242,7 @@ def test_helper_ignores_sigint_and_sigterm(helper: HelperProcess, tmp_path: Path
         assert helper.read_finished_flushes() == [(number, 0)]
 
 
+@pytest.mark.long
 @aside_only
 def test_helper_exits_when_its_socket_closes(helper: HelperProcess) -> None:
     helper.close()
@@ -323,6 +327,7 @@ def program(path: Path, script: str) -> str:
     return str(path)
 
 
+@pytest.mark.long
 @aside_only
 async def test_background_flush_makes_earlier_writes_durable(disk: SlowDisk) -> None:
     disk.stall()
@@ -345,6 +350,7 @@ async def test_background_flush_makes_earlier_writes_durable(disk: SlowDisk) -> 
     assert storage.stats().flush_mode == "aside"
 
 
+@pytest.mark.long
 @aside_only
 async def test_flush_of_too_many_files_for_helper_runs_inline(disk: SlowDisk, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("aegis_replication.storage.flush_helper.DESCRIPTORS_MAX", 1)
@@ -357,6 +363,7 @@ async def test_flush_of_too_many_files_for_helper_runs_inline(disk: SlowDisk, mo
     assert disk.is_flushed
 
 
+@pytest.mark.long
 @aside_only
 async def test_flushes_stay_inline_until_the_helper_has_answered(disk: SlowDisk) -> None:
     disk.stall()
@@ -383,6 +390,7 @@ async def test_failed_background_flush_fails_the_storage(disk: SlowDisk, monkeyp
         os.close(descriptor)
 
 
+@variants.quick("exit 3-has exited", "script1-sent an unexpected reply", "None-can't be started")
 @aside_only
 @pytest.mark.parametrize(
     ("script", "trouble"),
@@ -456,6 +464,7 @@ async def test_disk_error_is_not_lost_when_helper_dies(disk: SlowDisk, monkeypat
     assert isinstance(await ended, DiskFailed)
 
 
+@pytest.mark.long
 @aside_only
 async def test_a_helper_that_died_idle_is_replaced_after_a_pause(
     disk: SlowDisk, monkeypatch: pytest.MonkeyPatch

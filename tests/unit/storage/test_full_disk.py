@@ -192,6 +192,7 @@ def test_snapshot_received_on_full_disk_leaves_no_partial_file(lab: Lab) -> None
     assert lab.disk.list(f"{lab.path}/snapshots") == []
 
 
+@pytest.mark.long
 def test_full_copy_on_write_disk_does_not_fail_storage(lab: Lab) -> None:
     """Copy-on-write file systems need space even to write the reserve. A space check must not write each time."""
     lab.start()

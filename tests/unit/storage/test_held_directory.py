@@ -19,7 +19,7 @@ from aegis_replication.storage.base import Identity
 from aegis_replication.storage.directory import DirectoryStorage, create_from_snapshots
 from aegis_replication.storage.files import RealFiles
 from aegis_replication.storage.inspection import Inspection
-from tests.support import virtual_time
+from tests.support import variants, virtual_time
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("small_segments")
@@ -81,6 +81,7 @@ def data(tmp_path: Path) -> Path:
     return tmp_path / "link" / "data"
 
 
+@variants.quick("deleted")
 @pytest.mark.parametrize("change", CHANGES)
 def test_storage_changes_nothing_once_its_directory_is_displaced(data: Path, tmp_path: Path, change: str) -> None:
     files = RealFiles()
@@ -117,6 +118,7 @@ def test_close_writes_no_mark_into_a_displaced_directory(data: Path, tmp_path: P
     assert contents(tmp_path) == before
 
 
+@variants.quick("snapshots")
 @pytest.mark.parametrize("swapped", ["", "snapshots"])
 def test_change_that_overlaps_a_swap_stays_in_the_old_directory(data: Path, monkeypatch, swapped: str) -> None:
     files = RealFiles()
@@ -132,6 +134,7 @@ def test_change_that_overlaps_a_swap_stays_in_the_old_directory(data: Path, monk
         assert contents(data / swapped) == before
 
 
+@variants.quick("store")
 @pytest.mark.skipif(not os.path.isdir(held_directory.OWN_DESCRIPTORS), reason="RocksDB needs a pinned path")
 @pytest.mark.parametrize("swapped", ["", "store"])
 def test_disk_store_never_writes_into_a_new_directory(data: Path, swapped: str) -> None:
@@ -170,6 +173,7 @@ def test_harmless_changes_do_not_stop_the_storage(data: Path, monkeypatch: pytes
         assert storage.recover()[1].hard_state == HardState(3, "n2")
 
 
+@variants.quick("emptied")
 @pytest.mark.parametrize("change", ["lock deleted", "emptied"])
 def test_directory_stays_locked_without_its_lock_file(data: Path, change: str) -> None:
     with closing(opened(data)):
@@ -263,6 +267,7 @@ def test_error_names_the_whole_path(data: Path) -> None:
         storage.recover()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_idle", [False, True])
 def test_database_fails_when_its_directory_is_swapped(data: Path, is_idle: bool) -> None:
     async def run() -> None:
@@ -282,6 +287,7 @@ def test_database_fails_when_its_directory_is_swapped(data: Path, is_idle: bool)
     assert f"{data} was removed, moved or replaced" in str(failures[0])
 
 
+@pytest.mark.long
 def test_relative_path_is_resolved_when_the_database_is_created(data: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def run() -> None:
         monkeypatch.chdir(data.parent)

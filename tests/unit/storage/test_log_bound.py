@@ -9,6 +9,7 @@ from aegis_replication.storage.flush_policy import FlushMode
 from aegis_replication.storage.memory import MemoryFiles
 from aegis_replication.storage.records import offset_of, segment_of
 from aegis_replication.storage.segments import FILL_STEP_BYTES
+from tests.support import variants
 from tests.support.storage_lab import Lab, forgotten
 
 IDLE = 5
@@ -47,6 +48,7 @@ class Load:
             self.turn(1)
 
 
+@variants.quick("1-3-2147483648-aside")
 @pytest.mark.parametrize("mode", ["inline", "aside"])
 @pytest.mark.parametrize(("entries", "idle_entries", "group"), [(20, 3, 1), (1, 3, OWN_GROUP), (5, 200, 1)])
 def test_segment_recycling_keeps_log_bounded_under_load(
@@ -64,6 +66,7 @@ def test_segment_recycling_keeps_log_bounded_under_load(
     assert lab.restart()[IDLE].entries == list(load.idle.entries)
 
 
+@pytest.mark.long
 def test_segment_preallocation_does_not_starve_recycling() -> None:
     lab = Lab(segment_bytes=8 * FILL_STEP_BYTES, memory=MemoryFiles())
     load = Load(lab, "inline", idle_entries=0)
@@ -74,6 +77,7 @@ def test_segment_preallocation_does_not_starve_recycling() -> None:
         assert len(lab.files.list(lab.log)) <= 4
 
 
+@variants.quick("4")
 @pytest.mark.parametrize("seed", range(6))
 def test_a_power_cut_after_a_segment_was_freed_under_load_loses_nothing(seed: int) -> None:
     lab = Lab(seed)

@@ -12,6 +12,7 @@ import pytest
 import aegis_replication as aegis
 from aegis_replication.errors import CorruptRecord
 from aegis_replication.storage.inspection import Inspection
+from tests.support import variants
 from tests.support.disk_extra import import_or_skip
 from tests.support.stored_shards import KEYS, _quick_disks, contents, fill  # noqa: F401
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
@@ -53,6 +54,7 @@ def assert_damaged_and_kept(store, **options):
     assert data_files(store) == before
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("read_only", [False, True])
 def test_store_with_a_truncated_manifest_is_damaged_and_keeps_its_files(tmp_path, read_only):
     sizes = flush_each(tmp_path, ROWS)
@@ -66,6 +68,7 @@ def test_store_with_a_truncated_manifest_is_damaged_and_keeps_its_files(tmp_path
     assert rows_in(tmp_path) == ROWS
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("restored", [("CURRENT",), ("CURRENT", "MANIFEST")])
 def test_store_with_a_stale_file_current_is_damaged_and_keeps_its_files(tmp_path, restored):
     flush_each(tmp_path, ROWS[:1])
@@ -79,6 +82,7 @@ def test_store_with_a_stale_file_current_is_damaged_and_keeps_its_files(tmp_path
     assert_damaged_and_kept(tmp_path)
 
 
+@pytest.mark.long
 def test_crash_during_a_flush_is_no_damage(tmp_path):
     flush_each(tmp_path, ROWS[:1])
     with closing(RocksEngine(str(tmp_path))) as engine:
@@ -90,6 +94,7 @@ def test_crash_during_a_flush_is_no_damage(tmp_path):
     assert rows_in(tmp_path) == ROWS[:1]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("deletion", [([(b"a", None), (b"absent", None)], []), ([], [(b"a", b"z"), (b"x", b"y")])])
 def test_store_whose_rows_were_all_compacted_away_is_not_damaged(tmp_path, deletion):
     with closing(RocksEngine(str(tmp_path))) as engine:
@@ -101,6 +106,7 @@ def test_store_whose_rows_were_all_compacted_away_is_not_damaged(tmp_path, delet
     assert [rows_in(tmp_path), rows_in(tmp_path)] == [[], []]
 
 
+@variants.quick("garbled")
 @pytest.mark.parametrize("spoil", [Path.unlink, lambda file: file.write_bytes(b"\xff" * 40)], ids=["absent", "garbled"])
 def test_store_without_a_valid_flush_mark_opens_and_is_protected_from_then_on(tmp_path, spoil):
     flush_each(tmp_path, ROWS)
@@ -124,6 +130,7 @@ def test_flush_without_space_for_its_mark_leaves_earlier_flushes_protected(tmp_p
     assert_damaged_and_kept(tmp_path)
 
 
+@variants.quick("memory")
 @pytest.mark.parametrize("store", ["disk", "memory"])
 def test_only_node_with_a_truncated_manifest_stops_and_loses_no_data(tmp_path, store):
     async def main():
@@ -148,6 +155,7 @@ def test_only_node_with_a_truncated_manifest_stops_and_loses_no_data(tmp_path, s
     run(main())
 
 
+@pytest.mark.long
 def test_node_with_a_truncated_manifest_moves_its_files_aside_and_is_repaired(tmp_path):
     async def main():
         async with aegis.LocalCluster(3, directory=tmp_path, store="disk", seed=1) as cluster:

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from aegis_replication.storage._disk_store import page_cache
+from tests.support import variants
 from tests.support.disk_extra import import_or_skip
 
 rocks = import_or_skip("rocks")
@@ -31,6 +32,7 @@ def engine(tmp_path, system):
         yield engine
 
 
+@variants.quick("0")
 @pytest.mark.parametrize("blocks", [0, 8])
 def test_slow_get_on_the_event_loop_enables_threads_only_if_it_has_read_the_disk(engine, system, blocks):
     system.seconds += 0.001
@@ -39,6 +41,7 @@ def test_slow_get_on_the_event_loop_enables_threads_only_if_it_has_read_the_disk
     assert engine.may_read_disk() == bool(blocks)
 
 
+@variants.quick("8")
 @pytest.mark.parametrize("blocks", [0, 8])
 def test_load_in_a_thread_keeps_threads_enabled_only_if_it_has_read_the_disk(engine, monkeypatch, blocks):
     monkeypatch.setattr(rocks, "blocks_read", iter([0, blocks]).__next__)

@@ -132,6 +132,7 @@ def test_garbage_segment_header_raises_only_aegis_errors(data: bytes) -> None:
         read_segment_header("path", data)
 
 
+@pytest.mark.long
 @given(st.data())
 def test_reading_corrupt_segment_terminates_with_whole_records(data: st.DataObject) -> None:
     """Reading any bytes as a segment ends without an error, and returns whole records only."""

@@ -46,6 +46,7 @@ def test_mutant_that_skips_relocating_the_vote_loses_it(lab: Lab, monkeypatch: p
     assert lab.restart()[5].hard_state == HardState(), "the mutant shows no difference"
 
 
+@pytest.mark.long
 def test_relocated_entries_are_recovered_in_index_order(lab: Lab) -> None:
     """Relocation puts entries 1 to 3 after entries 4 to 9 in the log. Recovery restores their order."""
     lab.start()
@@ -66,6 +67,7 @@ def test_relocated_entries_are_recovered_in_index_order(lab: Lab) -> None:
     assert lab.restart()[5].entries == expected
 
 
+@pytest.mark.long
 def test_relocated_log_start_record_does_not_discard_later_entries(lab: Lab) -> None:
     lab.start()
     lab.write(lab.vote(6, group=5), lab.append(1, 9, term=2, group=5))
@@ -116,6 +118,7 @@ def test_log_stays_small_with_many_idle_groups() -> None:
         assert found[group].entries == list(lab.entries(1, 3, 2, group, size=600))
 
 
+@pytest.mark.long
 def test_segments_are_preallocated_and_reused(lab: Lab) -> None:
     lab.start()
     lab.maintain()

@@ -166,6 +166,7 @@ def test_header_checksum_detects_all_four_bit_errors() -> None:
     assert cancelling_bits(FIELDS_BYTES + COVERED_BYTES) == []
 
 
+@pytest.mark.long
 def test_repairs_are_persisted_to_disk() -> None:
     lab, truth, end = small_log()
     random = Random(8)
@@ -184,6 +185,7 @@ def test_repairs_are_persisted_to_disk() -> None:
         assert is_true(found, truth)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("size", [16, *long(2, 40, 512)])
 def test_corrupt_block_is_never_accepted_as_valid(size: int) -> None:
     lab, truth, end = small_log()
@@ -280,6 +282,7 @@ def test_mutant_that_trusts_unconfirmed_repair_recovers_wrong_data(monkeypatch: 
     assert not is_true(found, truth), "the mutant shows no difference"
 
 
+@pytest.mark.long
 def test_corrupt_log_is_rejected_when_repair_is_disabled(monkeypatch: pytest.MonkeyPatch) -> None:
     lab, _, end = small_log()
     with instead(Chain, "_reconstruct_record", lambda *arguments: None).applied():

@@ -13,6 +13,7 @@ from aegis_replication._base import descriptors
 from aegis_replication.errors import CorruptRecord, DiskFailed, StorageError
 from aegis_replication.storage._disk_store.disk_store import DiskStore
 from aegis_replication.storage._disk_store.table_space import TableSpace
+from tests.support import variants
 from tests.support.disk_extra import import_or_skip
 from tests.support.waiting import until
 
@@ -38,6 +39,7 @@ def saved_options(path):
     return max(Path(path).glob("OPTIONS-*")).read_text()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("limit", "reserved"), [(1024, 256), (65_536, 512)])
 def test_engine_reserves_descriptors_from_connection_budget(path, monkeypatch, limit, reserved):
     monkeypatch.setattr(pytest.importorskip("resource"), "getrlimit", lambda kind: (limit, limit))
@@ -51,6 +53,7 @@ def test_engine_reserves_descriptors_from_connection_budget(path, monkeypatch, l
     assert descriptors.descriptors_max() == limit
 
 
+@pytest.mark.long
 def test_reads_do_not_reopen_files_below_the_limit_of_open_files(tmp_path, monkeypatch):
     monkeypatch.setattr(rocks, "_DESCRIPTORS", 128)
     with closing(RocksEngine(str(tmp_path / "store"))) as engine:
@@ -67,6 +70,7 @@ def test_reads_do_not_reopen_files_below_the_limit_of_open_files(tmp_path, monke
         assert [engine.get(key) for key, _ in ROWS[:30]] == [value for _, value in ROWS[:30]]
 
 
+@pytest.mark.long
 def test_the_blocks_of_compacted_files_leave_the_cache(path, monkeypatch):
     options = rocks_options.opening_options()
     options.set_avoid_unnecessary_blocking_io(False)  # so that the compaction itself releases its files
@@ -82,6 +86,7 @@ def test_the_blocks_of_compacted_files_leave_the_cache(path, monkeypatch):
         assert engine._db.property_int_value("rocksdb.block-cache-usage") < after_scan - 500 * len(ROWS)
 
 
+@pytest.mark.long
 def test_filters_are_partitioned_once_they_outgrow_the_cache(tmp_path, monkeypatch):
     monkeypatch.setattr(rocks, "_BYTES_PER_TUNING", 25_000)
     monkeypatch.setattr(rocks_options, "_WHOLE_FILTER_KEYS", 150)
@@ -96,6 +101,7 @@ def test_filters_are_partitioned_once_they_outgrow_the_cache(tmp_path, monkeypat
         assert " partition_filters=true\n" in saved_options(engine.path)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("step_bytes", "files"), [(200_000, 4), (80_000, 8), (1_000, 16)])
 def test_level_0_grows_with_the_data_up_to_a_limit(path, monkeypatch, step_bytes, files):
     monkeypatch.setattr(rocks_options, "_SCALE_STEP_BYTES", step_bytes)
@@ -139,6 +145,7 @@ def test_a_snapshot_does_not_fill_the_cache(tmp_path):
         assert engine._db.property_int_value("rocksdb.block-cache-usage") > after_snapshot + 500 * len(ROWS)
 
 
+@variants.quick("False")
 @pytest.mark.parametrize("reverse", [False, True])
 def test_a_scan_keeps_its_bounds_and_does_not_see_later_writes(path, reverse):
     with closing(RocksEngine(path)) as engine:
@@ -149,6 +156,7 @@ def test_a_scan_keeps_its_bounds_and_does_not_see_later_writes(path, reverse):
         assert list(rows) == sorted(ROWS[10:20], reverse=reverse)
 
 
+@variants.quick("True")
 @pytest.mark.parametrize("reverse", [False, True])
 def test_a_flipped_bit_fails_scans_and_reads_until_the_engine_is_reset(path, reverse):
     [file] = Path(path).glob("*.sst")
@@ -185,6 +193,7 @@ def test_reset_keeps_a_linked_store_on_its_volume(path, tmp_path):
     assert Path(path, "foreign").exists()
 
 
+@pytest.mark.long
 def test_closing_releases_the_directory_and_fails_open_scans(path):
     with closing(RocksEngine(path)) as engine:
         rows = engine.scan(b"", b"9")
@@ -195,6 +204,7 @@ def test_closing_releases_the_directory_and_fails_open_scans(path):
         list(rows)
 
 
+@pytest.mark.long
 def test_reopened_engine_keeps_cache_size_and_disables_wal_and_pickle(path):
     with closing(RocksEngine(path)) as engine:
         engine.write(ROWS)
@@ -265,6 +275,7 @@ def test_starts_without_the_file_current_lose_no_rows(path, tmp_path):
         assert list(engine.scan(b"", b"9")) == ROWS
 
 
+@pytest.mark.long
 def test_get_cached_returns_a_value_only_after_it_was_read(path):
     key, value = ROWS[100]
     with closing(RocksEngine(path)) as engine:

@@ -12,6 +12,7 @@ from aegis_replication.simulation.checkers.process import LogSizeChecker
 from aegis_replication.storage import segment_jobs
 from aegis_replication.storage.memory import MemoryFiles
 from aegis_replication.storage.segment_jobs import SegmentJobs
+from tests.support import variants
 from tests.support.storage_lab import Lab, forgotten
 
 IDLE = 5
@@ -104,6 +105,7 @@ class SlowNode:
             self.turn(compacts=False)
 
 
+@pytest.mark.long
 def test_segments_are_created_and_freed_without_blocking_the_loop(monkeypatch):
     node = SlowNode(monkeypatch, memory=MemoryFiles())
 
@@ -131,6 +133,7 @@ def test_idle_node_flushes_to_free_old_segments(monkeypatch):
     assert node.files.in_loop.keys() <= {"pread"}
 
 
+@variants.quick("1")
 @pytest.mark.parametrize("entries", [1, 5, 40])
 def test_background_jobs_keep_log_bounded_under_load(monkeypatch, entries):
     node = SlowNode(monkeypatch, memory=MemoryFiles())
@@ -154,6 +157,7 @@ def test_a_write_that_needs_the_next_segment_waits_for_its_job(monkeypatch):
     assert (node.wal.current.id, node.job, node.files.in_loop) == (current + 1, None, {})
 
 
+@variants.quick("1")
 @pytest.mark.parametrize("seed", range(6))
 def test_a_power_cut_before_or_after_a_job_loses_nothing(monkeypatch, seed):
     node = SlowNode(monkeypatch, seed)

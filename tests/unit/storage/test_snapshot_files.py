@@ -11,6 +11,7 @@ from aegis_replication.storage import snapshot_format, snapshot_writing
 from aegis_replication.storage.inspection import Inspection
 from aegis_replication.storage.memory import MemoryFiles
 from aegis_replication.storage.snapshot_format import CHECKSUM, HEAD, seal
+from tests.support import variants
 from tests.support.snapshot_chunks import keep_received
 from tests.support.storage_lab import Lab, copy_of, forgotten
 
@@ -29,6 +30,7 @@ def path_of(lab: Lab, name: str = "1-1-9.snap") -> str:
     return f"{lab.path}/snapshots/{name}"
 
 
+@pytest.mark.long
 def test_any_corrupt_byte_in_snapshot_is_detected() -> None:
     lab = with_snapshot()
     path, size = path_of(lab), len(lab.files._files[path_of(lab)])
@@ -67,6 +69,7 @@ def test_newer_snapshot_format_is_rejected() -> None:
     assert receiver.storage.snapshots.receiver.receive(1, lab.meta(9), 0, len(data), data) == 0
 
 
+@pytest.mark.long
 def test_truncated_snapshot_is_detected_and_not_deleted() -> None:
     lab = with_snapshot()
     path, whole = path_of(lab), bytes(lab.files._files[path_of(lab)])
@@ -207,6 +210,7 @@ def test_corrupt_snapshot_is_kept_until_replaced(index: int) -> None:
     assert list(lab.storage.snapshots.pieces(1, EntryId(1, index))) == PIECES[::-1]
 
 
+@variants.quick("10000")
 @pytest.mark.parametrize("chunk_bytes", [7, 100, 10_000])
 def test_corruption_is_detected_while_sending_snapshot(chunk_bytes: int) -> None:
     lab = with_snapshot()
@@ -325,6 +329,7 @@ def test_renaming_snapshot_before_flush_is_detected(monkeypatch: pytest.MonkeyPa
         test_power_cut_leaves_either_old_or_new_snapshot()
 
 
+@pytest.mark.long
 def test_large_snapshot_is_flushed_incrementally(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     """Intermediate flushes keep the final one short."""
     lab.start()

@@ -9,6 +9,7 @@ from aegis_replication.log import NOTHING, HardState, RecoveredGroup
 from aegis_replication.storage import records, recovery, wal_opening
 from aegis_replication.storage.memory import MemoryFiles
 from aegis_replication.storage.segments import SegmentFiles
+from tests.support import variants
 from tests.support.storage_lab import Lab, copy_of, forgotten
 
 
@@ -35,6 +36,7 @@ def earlier_life_behind(lab: Lab) -> None:
     assert left_over.count(b"9:1:") > 100, "the segment wasn't used before"
 
 
+@variants.quick("earlier_life_behind")
 @pytest.mark.parametrize("behind", [nothing_behind, garbage_behind, earlier_life_behind])
 def test_torn_write_keeps_its_complete_records(behind: Callable[[Lab], None]) -> None:
     lab = Lab(memory=MemoryFiles())
@@ -155,6 +157,7 @@ def test_mutant_that_skips_truncation_resurrects_old_records(lab: Lab, monkeypat
     assert cut_and_write_the_same_again(lab) == HardState(7, "n3"), "the mutant shows no difference"
 
 
+@pytest.mark.long
 def test_torn_write_across_segment_boundary_is_truncated() -> None:
     for seed in range(30):
         lab = Lab(seed)

@@ -4,8 +4,10 @@ import pytest
 
 from aegis_replication import Sharding, sync
 from aegis_replication.cluster import EnableShards
+from tests.support import variants
 
 
+@variants.quick("hash")
 @pytest.mark.parametrize("strategy", ["hash", "range"])
 def test_blocking_database_keeps_its_lock_watch_and_scan(strategy: str) -> None:
     with sync.open(timeout=60) as db, db.lock("report", ttl=60) as held, db.watch(prefix="key/") as changes:

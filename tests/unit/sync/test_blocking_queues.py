@@ -11,6 +11,7 @@ import pytest
 from aegis_replication import sync
 
 
+@pytest.mark.long
 def test_blocking_worker_retries_buries_and_acknowledges_jobs(aegis_cluster_sync):
     db = aegis_cluster_sync.client()
     queue = db.queue("q", int, attempts=2, backoff=0)
@@ -28,6 +29,7 @@ def test_blocking_worker_retries_buries_and_acknowledges_jobs(aegis_cluster_sync
     assert (queue.retry_dead(), queue.purge_dead()) == (1, 0)
 
 
+@pytest.mark.long
 def test_claim_is_extended_while_the_thread_blocks_and_returned_at_ctrl_c(aegis_cluster_sync):
     db = aegis_cluster_sync.client()
     db.queue("q", int).put(1)
@@ -53,6 +55,7 @@ def test_close_ends_the_iteration_of_a_blocking_worker(aegis_cluster_sync):
         assert values.result(30) == [1]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_transact", [False, True])
 @pytest.mark.parametrize("is_on_loop", [False, True])
 def test_failed_job_rolls_back_the_transaction_around_it(aegis_cluster_sync, is_transact, is_on_loop):
@@ -85,6 +88,7 @@ class GeventTimeout(BaseException):
     """Stands for gevent.Timeout."""
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("error", "is_main", "stops"),
     [
@@ -134,6 +138,7 @@ def test_blocking_job_is_extended_postponed_buried_and_lost(aegis_cluster_sync):
     assert job.lost.is_set()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("handled", "is_before", "stops"),
     [

@@ -25,6 +25,7 @@ def db(request: pytest.FixtureRequest) -> Iterator[sync.Database]:
         yield db
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("db", [None, 2], indirect=True)
 def test_writes_of_several_threads_are_linearizable(db: Any) -> None:
     clock = count()
@@ -48,6 +49,7 @@ def test_writes_of_several_threads_are_linearizable(db: Any) -> None:
     assert check(each for history in histories for each in history) is None
 
 
+@pytest.mark.long
 def test_transaction_interrupted_at_any_point_writes_all_or_nothing(db: Any) -> None:
     for point in count():
         with suppress(Interrupted):
@@ -107,10 +109,12 @@ def races_with_commit(db: Any) -> Iterator[tuple[bool, bool]]:
         yield has_returned, db.get(f"key/{point}") is not None
 
 
+@pytest.mark.long
 def test_put_that_races_with_a_commit_is_applied_or_raises(db: Any) -> None:
     assert set(races_with_commit(db)) == {(True, True), (False, False)}
 
 
+@pytest.mark.long
 def test_mutant_that_never_confines_writes_to_the_loop_loses_a_put(db: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Attempt, "_is_confined", property(lambda _: False, lambda *_: None), raising=False)
 

@@ -13,6 +13,7 @@ import pytest
 
 from aegis_replication import sync
 from aegis_replication._base.loop_thread import _Job
+from tests.support import variants
 from tests.support.interruptions import DROPS_COROUTINES, Interrupted, interrupted_at
 
 # An interruption may drop a coroutine before it has been handed to the event loop.
@@ -48,6 +49,7 @@ def interrupt_everywhere(statement: Callable[[], None]) -> Iterator[Interrupted]
             return
 
 
+@variants.quick("False")
 @pytest.mark.parametrize("is_shared", [False, True])
 def test_interrupted_lock_is_released(db: sync.Client, is_shared: bool) -> None:
     shared = db.lock("job", ttl=600)
@@ -62,6 +64,7 @@ def test_interrupted_lock_is_released(db: sync.Client, is_shared: bool) -> None:
     assert db.count() == 0
 
 
+@pytest.mark.long
 def test_interrupted_lease_is_not_renewed(db: sync.Client) -> None:
     def statement() -> None:
         with db.lease(600) as lease:
@@ -147,6 +150,7 @@ def test_thread_may_leave_and_enter_a_lock_within_its_with_statement(db: sync.Cl
     assert not second.is_valid
 
 
+@pytest.mark.long
 def test_collected_generator_keeps_its_lock_during_its_cleanup(db: sync.Client) -> None:
     was_held = []
 
@@ -226,6 +230,7 @@ def test_dropping_a_used_exit_method_does_not_release_a_later_entry(db: sync.Cli
     assert held.is_valid
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["lock", "lease", "mirror", "job"])
 def test_exception_in_an_entry_or_exit_reaches_the_program(db: sync.Client, kind: str) -> None:
     """An Exception, unlike Interrupted, is what `except Exception` and the block of a job could suppress."""
@@ -254,6 +259,7 @@ def test_exception_in_an_entry_or_exit_reaches_the_program(db: sync.Client, kind
     assert len(raised) > 20
 
 
+@pytest.mark.long
 def test_job_returns_to_the_queue_if_its_entry_is_interrupted(db: sync.Client) -> None:
     queue = db.queue("mail", str, visibility=600)
     queue.put("hello")

@@ -3,6 +3,7 @@
 import pytest
 
 from aegis_replication import sync
+from tests.support import variants
 
 
 @pytest.fixture(params=[None, 3], ids=["one group", "shards"])
@@ -15,6 +16,7 @@ def db(request):
         yield db
 
 
+@variants.quick("shards-False")
 @pytest.mark.parametrize("reverse", [False, True])
 def test_transaction_depends_only_on_the_pages_that_it_has_reached(db, reverse):
     jobs = db.collection("jobs/", int)
@@ -27,6 +29,7 @@ def test_transaction_depends_only_on_the_pages_that_it_has_reached(db, reverse):
     assert (first.value, jobs.get(first.key)) == (599 if reverse else 0, None)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("limit", [1, 7, 100])
 def test_scan_sees_a_write_to_a_later_page(db, limit):
     jobs = db.collection("jobs/", int)
@@ -38,6 +41,7 @@ def test_scan_sees_a_write_to_a_later_page(db, limit):
     assert [entry.value for entry in scan] == [*range(1, 250), -1, *range(251, 600)]
 
 
+@pytest.mark.long
 def test_scan_yields_the_entries_before_one_that_cannot_be_decoded(db):
     db.put("jobs/003", "not a number")
     scan = db.collection("jobs/", int).scan()

@@ -16,7 +16,7 @@ from aegis_replication._client.collections.keys import KeyCodec
 from aegis_replication._server.node import event_streams
 from aegis_replication.events import Drained
 from tests.support.interruptions import DROPS_COROUTINES, swallowed
-from tests.support.variants import long
+from tests.support.variants import long, quick
 
 pytestmark = DROPS_COROUTINES
 
@@ -121,6 +121,7 @@ def db():
         yield db
 
 
+@quick("get-TimeoutError", "failing query-TimeoutError", "flat record-TimeoutError")
 @pytest.mark.parametrize("kind", [TimeoutError, *long(SystemExit, ValueError, RuntimeError, TimeLimitExceeded)])
 @pytest.mark.parametrize("name", CALLS)
 def test_exception_of_a_signal_handler_reaches_the_caller_from_any_point(db, name, kind, monkeypatch):
@@ -255,6 +256,7 @@ def test_observe_continues_after_an_interruption_without_repeating_a_leader(db, 
     assert list(leaders) == []
 
 
+@quick("db")
 @pytest.mark.parametrize("make", [sync.open, lambda path: sync.LocalCluster(1, directory=path)], ids=["db", "cluster"])
 @pytest.mark.usefixtures("small_segments")
 def test_interrupted_entry_releases_the_directory(tmp_path, make):

@@ -14,6 +14,7 @@ import pytest
 import aegis_replication as aegis
 from aegis_replication import StateMachine, command, sync
 from aegis_replication.errors import ConfigError, DirectoryInUse, InvalidArgument, NodeFailed, Unavailable
+from tests.support import variants
 
 pytestmark = pytest.mark.usefixtures("small_segments")
 
@@ -43,6 +44,7 @@ FIRST_CALLS: dict[str, Callable[[sync.Database], object]] = {
 }
 
 
+@variants.quick("lock")
 @pytest.mark.parametrize("kind", FIRST_CALLS)
 def test_first_call_starts_the_database(kind: str) -> None:
     with closing(sync.open(machines=[Tally])) as db:
@@ -70,6 +72,7 @@ def test_start_may_follow_the_first_call_once() -> None:
             db.start()
 
 
+@pytest.mark.long
 def test_first_call_raises_the_error_of_the_start_and_the_next_tries_again(tmp_path: Path) -> None:
     with closing(sync.open(tmp_path)) as db:
         with sync.open(tmp_path), pytest.raises(DirectoryInUse):

@@ -47,6 +47,7 @@ def test_blocking_calls_return_the_same_results_as_async_ones() -> None:
         assert db.node.is_leader
 
 
+@pytest.mark.long
 def test_scan_is_an_iterator_that_may_be_left_early() -> None:
     with sync.open() as db:
         for number in range(600):
@@ -58,6 +59,7 @@ def test_scan_is_an_iterator_that_may_be_left_early() -> None:
             break
 
 
+@pytest.mark.long
 def test_many_threads_share_a_client_while_a_leader_is_killed() -> None:
     with sync.LocalCluster(3) as cluster:
         db = cluster.client(timeout=60)
@@ -95,6 +97,7 @@ def test_machine_proxy_exposes_methods_as_blocking_calls() -> None:
         assert cluster.client().call(Counter.add, 1) == 4
 
 
+@pytest.mark.long
 def test_connect_reaches_a_node_by_its_address(tmp_path: Path) -> None:
     with sync.open(tmp_path, listen="127.0.0.1:0") as node:
         address = node.node.client_ports[1].address  # type: ignore[attr-defined]

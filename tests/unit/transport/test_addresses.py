@@ -4,6 +4,7 @@ import pytest
 
 from aegis_replication.errors import ConfigError
 from aegis_replication.transport.addresses import Address, is_loopback, parse_address
+from tests.support import variants
 
 
 @pytest.mark.parametrize(
@@ -22,6 +23,7 @@ def test_address_round_trips_through_parse_and_str(text: str, host: str, port: i
     assert str(address) == text
 
 
+@variants.quick("[]:7")
 @pytest.mark.parametrize(
     "text",
     [
@@ -55,6 +57,7 @@ def test_port_0_is_accepted_for_listening() -> None:
     assert parse_address("127.0.0.1:0", what="listen", any_port=True) == ("127.0.0.1", 0)
 
 
+@variants.quick("example.org-False")
 @pytest.mark.parametrize(
     ("host", "expected"),
     [("127.0.0.1", True), ("127.9.9.9", True), ("::1", True), ("localhost", True), ("LOCALHOST", True),

@@ -22,6 +22,7 @@ from aegis_replication._core.protocol.wire import (
 from aegis_replication.errors import ProtocolError, Refused, Unavailable
 from aegis_replication.transport.accepted_client import PortLimits
 from aegis_replication.transport.client_connection import SILENCE_MAX, TcpClientConnection, connect_tcp
+from tests.support import variants
 from tests.support.free_ports import NOBODY
 
 NODE = Hello("client", 1, 1, cluster="c", node="n1", limits=Limits())
@@ -129,6 +130,7 @@ async def test_close_after_handshake_is_reported_once(sandbox: Any, until: Any) 
     assert address in ear.lost[0]
 
 
+@variants.quick("asyncio-4294967295")
 @pytest.mark.parametrize("length", [0, 2**31 - 1, 2**32 - 1])
 async def test_invalid_reply_length_closes_connection_before_body_arrives(
     sandbox: Any, until: Any, length: int
@@ -173,6 +175,7 @@ async def test_buffered_requests_are_sent_in_order_before_close(sandbox: Any, un
     assert bytes(received) == b"".join(packets)
 
 
+@variants.quick("asyncio-17-100-first_parts0-later_parts0")
 @pytest.mark.parametrize(
     ("kind", "count", "first_parts", "later_parts"),
     [

@@ -12,6 +12,7 @@ from aegis_replication.transport.accepted_peer import AcceptedPeer
 from aegis_replication.transport.bursts import BURST_BYTES, BurstDetector
 from aegis_replication.transport.keepalive import CONGESTED_PACKET, CONGESTION_SECONDS
 from aegis_replication.transport.tls import load_credentials
+from tests.support import variants
 from tests.support.certificate_sets import Certificates
 from tests.support.free_ports import NOBODY
 from tests.support.virtual_time import run
@@ -62,6 +63,7 @@ def test_idle_link_is_not_reported_although_its_packets_come_in_two_reads():
     assert not port.on_congested.called
 
 
+@variants.quick("asyncio-grpc-False")
 @pytest.mark.parametrize("is_encrypted", [False, True])
 @pytest.mark.parametrize("transport_kind", ["tcp", "grpc"])
 async def test_report_passes_through_tls_and_grpc(sandbox, until, tmp_path, monkeypatch, transport_kind, is_encrypted):
@@ -96,6 +98,7 @@ async def test_report_passes_through_tls_and_grpc(sandbox, until, tmp_path, monk
     await until(lambda: {*sandbox.heard.congested} == {"n1", "n2"})
 
 
+@variants.quick("uvloop-large")
 @pytest.mark.parametrize("sizes", [[PIECE_BYTES + 1], [BURST_BYTES], [1000] * 20], ids=["large", "batch", "many"])
 async def test_burst_is_announced_to_the_other_peers_too(sandbox, until, sizes):
     async def start(node, peers):

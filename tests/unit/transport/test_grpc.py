@@ -28,6 +28,7 @@ from aegis_replication.transport.grpc.messages import CHUNK_BYTES, decode_field,
 from aegis_replication.transport.keepalive import PEER_SILENCE_MAX
 from aegis_replication.transport.kinds import is_grpc
 from aegis_replication.transport.tls import Certified, Credentials, Tls
+from tests.support import variants
 
 pytestmark = pytest.mark.linux
 
@@ -64,6 +65,7 @@ def stubs(tmp_path_factory: pytest.TempPathFactory) -> tuple[Any, Any]:
         return importlib.import_module("node_pb2").Chunk, importlib.import_module("node_pb2_grpc").NodeStub
 
 
+@variants.quick("uvloop")
 async def test_stubs_generated_from_documented_proto_can_call_a_node(stubs: Any) -> None:
     chunk, stub = stubs
     address = f"127.0.0.1:{free_ports(1)[0]}"
@@ -100,6 +102,7 @@ def test_chunk_encoding_matches_protobuf(stubs: Any) -> None:
             decode_field(random.randbytes(random.randrange(12)))
 
 
+@variants.quick("uvloop")
 async def test_health_service_supports_check_and_limited_watches(sandbox: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(health, "WATCH_SECONDS", 0.001)
     monkeypatch.setattr(health, "CALLS_MAX", 2)
@@ -127,6 +130,7 @@ async def test_frequent_http2_pings_are_allowed(sandbox: Any) -> None:
         await caller.reader.readuntil(bytes.fromhex("000008 06 01 00000000") + number.to_bytes(8))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("message", "code"),
     [
@@ -150,6 +154,7 @@ async def test_a_bad_message_ends_only_its_call(sandbox: Any, until: Any, messag
 # --- the wrong kind ---
 
 
+@variants.quick("asyncio-grpc-tcp-grpc://", "uvloop-tcp-grpc-aegis://")
 @pytest.mark.parametrize(("transport_kind", "used", "cure"), [("grpc", "tcp", "grpc://"), ("tcp", "grpc", "aegis://")])
 async def test_transport_mismatch_error_names_the_transport_to_use(sandbox: Any, used: str, cure: str) -> None:
     port = await sandbox.clients_port()
@@ -158,6 +163,7 @@ async def test_transport_mismatch_error_names_the_transport_to_use(sandbox: Any,
         await connect(port.address, used)
 
 
+@variants.quick("uvloop-both")
 @pytest.mark.parametrize("transport_kind", ["both"])
 async def test_dual_port_serves_tcp_and_grpc_clients(sandbox: Any) -> None:
     port = await sandbox.clients_port()
@@ -168,6 +174,7 @@ async def test_dual_port_serves_tcp_and_grpc_clients(sandbox: Any) -> None:
     assert [is_grpc(each.transport) for each in port.connections.values()] == [False, True]
 
 
+@variants.quick("asyncio-tcp-grpc", "uvloop-grpc-grpc")
 @pytest.mark.parametrize(("called", "caller"), [("tcp", "grpc"), ("grpc", "tcp"), ("grpc", "grpc")])
 async def test_peers_use_grpc_only_if_both_support_it(sandbox: Any, until: Any, called: str, caller: str) -> None:
     sandbox.kind = called
@@ -227,6 +234,7 @@ async def proxy_to(address: str, cut: asyncio.Event, service: str = "aegis.v1.No
             await proxy.stop(None)
 
 
+@variants.quick("uvloop")
 async def test_stream_cut_by_proxy_is_reported_as_proxy_timeout(
     sandbox: Any, until: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -266,6 +274,7 @@ async def test_proxy_environment_variables_are_ignored(sandbox: Any, monkeypatch
     await sandbox.client(port.address)
 
 
+@variants.quick("asyncio")
 async def test_hung_peer_is_disconnected_and_redialed(sandbox: Any, until: Any) -> None:
     first = await sandbox.peers_port({})
     second = await sandbox.peers_port({"n1": first.address}, own=sandbox.own("n2"))
@@ -282,6 +291,7 @@ async def test_hung_peer_is_disconnected_and_redialed(sandbox: Any, until: Any) 
 # --- limits ---
 
 
+@variants.quick("asyncio")
 async def test_streams_count_towards_per_address_connection_limit(sandbox: Any) -> None:
     port = await sandbox.clients_port(limits=PortLimits(connections_per_address=1))
     port._timer.cancel()
@@ -293,6 +303,7 @@ async def test_streams_count_towards_per_address_connection_limit(sandbox: Any) 
     assert [each.remote for each in port.connections.values()] == ["127.0.0.1"]
 
 
+@variants.quick("uvloop")
 async def test_connections_without_streams_do_not_block_peers(sandbox: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "UNUSED_MAX", 3)
     port = await sandbox.peers_port({})
@@ -330,6 +341,7 @@ def credentials(authority: Authority, role: Any, name: str, **settings: Any) -> 
     return Credentials(Tls(authority.issue(role, name).cert, **settings), name if role == "node" else "")
 
 
+@pytest.mark.long
 async def test_a_stream_has_the_certificate_of_its_connection(sandbox: Any, authority: Authority) -> None:
     port = await sandbox.clients_port(credentials=credentials(authority, "node", "n1"))
     bob = authority.issue("client", "bob")
@@ -346,6 +358,7 @@ async def test_a_stream_has_the_certificate_of_its_connection(sandbox: Any, auth
     assert certified == [Certified("alice", "client"), Certified("bob", "client")]
 
 
+@pytest.mark.long
 async def test_required_tls_rejects_untrusted_clients_but_answers_health_checks(
     sandbox: Any, authority: Authority, tmp_path: Path
 ) -> None:
@@ -366,6 +379,7 @@ async def test_required_tls_rejects_untrusted_clients_but_answers_health_checks(
     assert port.statistics().accepted == 0
 
 
+@variants.quick("asyncio-clients")
 @pytest.mark.parametrize("door", ["clients", "peers"])
 async def test_unauthenticated_caller_cannot_buffer_large_partial_messages(
     sandbox: Any, authority: Authority, door: str
@@ -383,6 +397,7 @@ async def test_unauthenticated_caller_cannot_buffer_large_partial_messages(
     assert port.counts["refused"] == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("role", "name", "why"), [("client", "n2", "which is not a node"), ("node", "n3", "not to 'n2'")]
 )
@@ -399,6 +414,7 @@ async def test_a_peer_needs_its_own_certificate(
     assert not first.accepted
 
 
+@pytest.mark.long
 async def test_node_preferring_tls_connects_to_plaintext_peer(sandbox: Any, until: Any, authority: Authority) -> None:
     first = await sandbox.peers_port({}, credentials=credentials(authority, "node", "n1", mode="prefer"))
     second = await sandbox.peers_port({"n1": first.address}, own=sandbox.own("n2"))
@@ -410,6 +426,7 @@ async def test_node_preferring_tls_connects_to_plaintext_peer(sandbox: Any, unti
     assert is_grpc(second.accepted["n1"].transport)
 
 
+@pytest.mark.long
 async def test_certificate_rotation_keeps_existing_streams(sandbox: Any, authority: Authority, tmp_path: Path) -> None:
     port = await sandbox.clients_port(credentials=credentials(authority, "node", "n1"))
     before = await connect(port.address, credentials=credentials(authority, "client", "alice"))

@@ -28,6 +28,7 @@ from aegis_replication._core.protocol.wire import (
     split_packets,
 )
 from aegis_replication.transport.accepted_client import PortLimits
+from tests.support import variants
 
 REQUEST_BYTES = 100_000  # limits.request_bytes of the node under attack
 
@@ -48,6 +49,7 @@ async def is_served(sandbox: Any, until: Any, address: str) -> None:
 # --- before the handshake -------------------------------------------------------------------------------------------
 
 
+@variants.quick("asyncio-tcp-http")
 @pytest.mark.parametrize(
     "first",
     [
@@ -136,6 +138,7 @@ async def test_connection_over_limit_is_refused_with_reason(sandbox: Any, until:
     assert port.surplus_now == 0
 
 
+@variants.quick("uvloop")
 @pytest.mark.tcp_only
 async def test_silent_connections_over_limit_are_closed_within_a_second(sandbox: Any, until: Any) -> None:
     port = await sandbox.clients_port(limits=PortLimits(connections=2))
@@ -155,6 +158,7 @@ async def test_silent_connections_over_limit_are_closed_within_a_second(sandbox:
 # --- requests -------------------------------------------------------------------------------------------------------
 
 
+@variants.quick("uvloop-tcp-2147483647")
 @pytest.mark.parametrize("length", [0, 1, 12, REQUEST_BYTES + 1, 2**31 - 1, 2**32 - 1])
 async def test_invalid_request_length_is_rejected_before_buffering(sandbox: Any, until: Any, length: int) -> None:
     port = await sandbox.clients_port()
@@ -198,6 +202,7 @@ async def test_oversized_request_gets_limit_exceeded_reply(sandbox: Any) -> None
     assert msgspec.msgpack.decode(body) == ["a request", REQUEST_BYTES + 1, REQUEST_BYTES, "bytes"]
 
 
+@variants.quick("asyncio-tcp-255")
 @pytest.mark.parametrize("kind", [0, 1, 15, 30, REPLY, 255])
 async def test_invalid_request_kind_closes_connection_after_valid_requests(sandbox: Any, until: Any, kind: int) -> None:
     port = await sandbox.clients_port()
@@ -220,6 +225,7 @@ async def test_extreme_field_values_are_passed_to_handler_unchanged(sandbox: Any
     assert sandbox.heard.requests[0][1] == (STATUS, 2**32 - 1, 2**64 - 1, b"\xff" * 100)
 
 
+@variants.quick("uvloop-tcp")
 async def test_request_parsing_is_independent_of_read_boundaries(sandbox: Any, until: Any) -> None:
     port = await sandbox.clients_port()
     requests = [(COMMAND, 0, number, bytes([number]) * (number % 7)) for number in range(30)]
@@ -282,6 +288,7 @@ async def test_pings_are_answered_between_requests(sandbox: Any, until: Any) -> 
 # --- floods ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 async def test_pipelining_client_gets_backpressure(sandbox: Any, until: Any) -> None:
     port = await sandbox.clients_port(limits=PortLimits(requests_in_flight=100))
     client = await sandbox.client(port.address)
@@ -328,6 +335,7 @@ async def test_client_that_reads_no_replies_is_paused_then_closed(sandbox: Any, 
     assert [request.number for where, request in sandbox.heard.requests if where == connection] == [1] * 50
 
 
+@variants.quick("uvloop-tcp")
 async def test_replies_over_queue_limit_are_replaced_by_retry_status(sandbox: Any, until: Any) -> None:
     """Memory stays bounded, and the client gets its replies in parts. After a disconnect it would start over."""
     port = await sandbox.clients_port(limits=PortLimits(reply_bytes_queued=100_000, reply_bytes_max=5_000_000))
@@ -352,6 +360,7 @@ async def test_replies_over_queue_limit_are_replaced_by_retry_status(sandbox: An
     assert not sandbox.heard.gone
 
 
+@variants.quick("asyncio-tcp")
 async def test_stop_closes_all_connections_and_notifies_handler(sandbox: Any, until: Any) -> None:
     port = await sandbox.clients_port()
     clients = [await sandbox.client(port.address) for _ in range(3)]

@@ -23,6 +23,7 @@ from aegis_replication._core.protocol.wire import (
 )
 from aegis_replication.transport.accepted_peer import SMALL_PACKET_BYTES, UNIDENTIFIED_MAX
 from aegis_replication.transport.keepalive import ALIVE_PACKET
+from tests.support import variants
 from tests.support.free_ports import NOBODY
 
 PACKET_BYTES = 1_000_000  # limits.packet_bytes of the node under attack
@@ -35,6 +36,7 @@ def packet(kind: int, body: bytes = b"") -> bytes:
 # --- before the handshake -------------------------------------------------------------------------------------------
 
 
+@variants.quick("uvloop-tcp-a-vote-first")
 @pytest.mark.parametrize(
     "first",
     [
@@ -58,6 +60,7 @@ async def test_invalid_handshake_is_closed_without_reply_and_counted(sandbox: An
     await sandbox.peer(transport.address)
 
 
+@variants.quick("uvloop-tcp-4294967295")
 @pytest.mark.parametrize("length", [0, 1, HELLO_BYTES_MAX + 1, 2**31 - 1, 2**32 - 1])
 async def test_invalid_handshake_length_is_rejected_before_body_arrives(sandbox: Any, length: int) -> None:
     transport = await sandbox.peers_port()
@@ -81,6 +84,7 @@ async def test_a_handshake_may_come_byte_by_byte(sandbox: Any, until: Any) -> No
     assert sandbox.heard.packets == [("n2", REQUEST_VOTE, b"x")]
 
 
+@variants.quick("uvloop-tcp-3")
 @pytest.mark.parametrize("seen", [0, 3, 4, 5, 12, 13, 40])
 async def test_incomplete_handshake_times_out(sandbox: Any, until: Any, seen: int) -> None:
     transport = await sandbox.peers_port()
@@ -95,6 +99,7 @@ async def test_incomplete_handshake_times_out(sandbox: Any, until: Any, seen: in
     assert not transport.unidentified
 
 
+@pytest.mark.long
 @pytest.mark.tcp_only
 async def test_handshake_truncated_at_any_byte_leaks_no_connection(sandbox: Any, until: Any) -> None:
     transport = await sandbox.peers_port()
@@ -111,6 +116,7 @@ async def test_handshake_truncated_at_any_byte_leaks_no_connection(sandbox: Any,
     assert not transport.accepted
 
 
+@pytest.mark.long
 async def test_silent_connections_do_not_block_peers(sandbox: Any, until: Any) -> None:
     transport = await sandbox.peers_port()
 
@@ -124,6 +130,15 @@ async def test_silent_connections_do_not_block_peers(sandbox: Any, until: Any) -
     assert sandbox.heard.packets == [("n2", REQUEST_VOTE, b"through")]
 
 
+@variants.quick(
+    "asyncio-tcp-itself",
+    "asyncio-tcp-absurd-limits",
+    "uvloop-tcp-another-cluster",
+    "uvloop-tcp-meant-for-another",
+    "uvloop-tcp-absurd-version",
+    "uvloop-tcp-a-client",
+    "uvloop-tcp-unknown-role",
+)
 @pytest.mark.parametrize(
     ("facts", "named"),
     [
@@ -163,6 +178,7 @@ async def test_mismatched_handshake_is_refused_with_reason_and_logged_once(
 # --- after the handshake --------------------------------------------------------------------------------------------
 
 
+@variants.quick("uvloop-tcp-262145")
 @pytest.mark.parametrize("length", [0, PIECE_BYTES + 1, PACKET_BYTES, 2**31 - 1, 2**32 - 1])
 async def test_invalid_packet_length_is_rejected_before_buffering(sandbox: Any, length: int) -> None:
     transport = await sandbox.peers_port()
@@ -193,6 +209,13 @@ async def test_announced_packet_length_is_not_preallocated(sandbox: Any, until: 
     assert held_bytes < PIECE_BYTES + 150_000
 
 
+@variants.quick(
+    "asyncio-tcp-a-sign-of-life-too-large",
+    "uvloop-tcp-a-piece-without-flag",
+    "uvloop-tcp-pieces-in-pieces",
+    "uvloop-tcp-pieces-without-end",
+    "uvloop-tcp-a-second-handshake",
+)
 @pytest.mark.parametrize(
     "data",
     [

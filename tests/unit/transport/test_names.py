@@ -12,6 +12,7 @@ from aegis_replication.transport.client_connection import connect_tcp
 from aegis_replication.transport.dialing import first_connected
 from aegis_replication.transport.listening import listen, take_port
 from aegis_replication.transport.names import LOOKUPS_MAX, NAMES, Names
+from tests.support import variants
 from tests.support.free_ports import NOBODY
 
 CLIENT = Hello("client", 1, 1)
@@ -70,6 +71,7 @@ async def test_cached_addresses_survive_temporary_dns_errors_but_not_nxdomain(
         await names.find("n1.test")
 
 
+@pytest.mark.long
 async def test_concurrent_lookups_are_limited(name_server: Any, until: Any) -> None:
     names = Names()
     hosts = [f"n{number}.test" for number in range(LOOKUPS_MAX)]
@@ -111,6 +113,7 @@ async def test_invalid_host_name_raises_unavailable() -> None:
         await connect(f"{'a' * 63}.{'ü' * 63}.test:7480")
 
 
+@variants.quick("asyncio")
 async def test_hung_dns_lookups_do_not_block_other_peers(name_server: Any, sandbox: Any, until: Any) -> None:
     silent = {f"n{number}": f"n{number}.test:1" for number in range(3, 13)}  # more than a loop has threads
     name_server.silent.update(f"n{number}.test" for number in range(3, 13))
@@ -180,6 +183,7 @@ async def test_client_skips_foreign_server_at_first_address(name_server: Any, sa
     stranger.close()
 
 
+@variants.quick("asyncio")
 @pytest.mark.linux
 async def test_peer_skips_foreign_server_at_first_address(name_server: Any, sandbox: Any, until: Any) -> None:
     class Closing(asyncio.Protocol):
@@ -227,6 +231,7 @@ async def test_listening_on_non_local_name_raises_config_error(name_server: Any)
         await take_port("n1.test:0", what="peer address")
 
 
+@variants.quick("asyncio")
 async def test_reserved_port_refuses_connections_until_it_serves() -> None:
     port = await take_port("127.0.0.1:0", what="peer address")
 

@@ -9,8 +9,10 @@ from aegis_replication._server.http.port import HttpLimits
 from aegis_replication.transport import accepted_client
 from aegis_replication.transport.accepted_client import SMALL_REQUEST_BYTES, AcceptedClient
 from aegis_replication.transport.accepted_peer import UNIDENTIFIED_MAX
+from tests.support import variants
 
 
+@variants.quick("asyncio")
 async def test_connection_flood_evicts_only_connections_from_same_address(sandbox):
     port, peer = await sandbox.peers_port({}), Mock(remote="peer")
     flood = [Mock(remote="flood") for _ in range(UNIDENTIFIED_MAX)]
@@ -33,6 +35,7 @@ async def test_connection_limits_reserve_descriptors_for_peers_and_log(sandbox, 
     assert 1024 - clients - strangers == accepted_client.DESCRIPTORS_KEPT
 
 
+@variants.quick("asyncio-27-4")
 @pytest.mark.parametrize(("kind", "cut"), [(wire.STATUS, 0), (wire.LOGIN, 4), (wire.ACCESS, 10)])
 async def test_oversized_control_request_is_rejected_from_its_header(sandbox, kind, cut):
     port = await sandbox.clients_port()

@@ -18,6 +18,7 @@ from aegis_replication.transport.tcp_links import (
     Backoff,
 )
 from aegis_replication.transport.tcp_peers import TcpPeerTransport
+from tests.support import variants
 from tests.support.free_ports import NOBODY
 
 
@@ -131,6 +132,7 @@ async def test_keepalive_round_trips_are_measured(sandbox: Any, until: Any) -> N
     assert transport.statistics().round_trips["n3"].count == 0
 
 
+@variants.quick("uvloop")
 async def test_retry_now_resets_the_backoff(sandbox: Any, until: Any) -> None:
     transport = await sandbox.peers_port({"n2": NOBODY})
     link = transport._links["n2"]
@@ -170,6 +172,7 @@ async def test_new_peer_incarnation_replaces_existing_link(sandbox: Any, until: 
     assert sandbox.heard.down == ["n2"]
 
 
+@variants.quick("uvloop-another-node", "uvloop-another-cluster", "uvloop-a-port-for-clients", "uvloop-a-newer-version")
 @pytest.mark.parametrize(
     ("answer", "named"),
     [
@@ -194,6 +197,7 @@ async def test_mismatched_handshake_reply_is_logged_once_and_retried(
     assert len([record for record in caplog.records if named in record.message]) == 1
 
 
+@variants.quick("uvloop-length")
 @pytest.mark.parametrize(
     "answer",
     [
@@ -215,6 +219,7 @@ async def test_invalid_handshake_reply_closes_the_link(sandbox: Any, until: Any,
     assert transport.connected() == set()
 
 
+@variants.quick("asyncio-another-kind")
 @pytest.mark.parametrize(
     "extra",
     [packet(REQUEST_VOTE, b"x"), LENGTH.pack(2), LENGTH.pack(0), packet(APPEND)],
@@ -262,6 +267,7 @@ async def test_silent_link_is_closed_without_affecting_other_peers(sandbox: Any,
     await until(lambda: len(hole.calls) == 2)
 
 
+@variants.quick("uvloop")
 async def test_stalled_peer_has_bounded_queue_and_does_not_block_others(sandbox: Any, until: Any) -> None:
     hole, living = Script(sandbox, read=False), Script(sandbox, encode_hello(sandbox.own("n3")))
     transport = await sandbox.peers_port(
@@ -309,6 +315,7 @@ async def test_removed_peer_is_reported_down_and_not_redialed(sandbox: Any, unti
     assert script.received == b""
 
 
+@variants.quick("uvloop")
 async def test_send_queue_is_discarded_on_disconnect(sandbox: Any, until: Any) -> None:
     hole = Script(sandbox, read=False)
     transport = await sandbox.peers_port({"n2": await sandbox.server(hole)}, queue_bytes=20_000_000)
@@ -391,6 +398,7 @@ async def test_stop_completes_despite_stalled_peer(sandbox: Any, until: Any) -> 
     assert not [task for task in asyncio.all_tasks() if task.get_name().startswith("link to")]
 
 
+@variants.quick("asyncio-n2")
 @pytest.mark.parametrize("address", ["", "n2", "n2:", ":7001", "n2:0", "n2:65536", "n2:7001x", "::1:7001", "n2:٣"])
 async def test_invalid_peer_address_error_names_the_peer(sandbox: Any, address: str) -> None:
     with pytest.raises(ConfigError, match="address of peer n2"):

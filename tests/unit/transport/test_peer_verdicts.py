@@ -13,6 +13,7 @@ from aegis_replication._core.protocol.wire import (
     read_peer_info,
 )
 from aegis_replication.log import NOTHING, EntryId
+from tests.support import variants
 from tests.support.free_ports import NOBODY
 
 
@@ -116,6 +117,7 @@ async def answered(sandbox: Any, transport: Any) -> Hello:
     return await stranger.hello()
 
 
+@variants.quick("uvloop-a..b:7")
 @pytest.mark.parametrize("address", ["nowhere", "h:0", "::1:7", "h:70000", "a..b:7", f"{'a' * 64}.test:7"])
 async def test_invalid_peer_address_in_set_peers_is_tolerated(sandbox: Any, address: str) -> None:
     """The address that one member advertises reaches all others through the log."""

@@ -17,6 +17,7 @@ from aegis_replication.transport.addresses import parse_address
 from aegis_replication.transport.client_connection import connect_tcp
 from aegis_replication.transport.tls import Certified, Credentials, Tls, load_credentials
 from aegis_replication.transport.tls_layer import is_encrypted
+from tests.support import variants
 from tests.support.certificate_sets import Certificates, external
 
 HELLO = wire.Hello("client", 1, 1)
@@ -59,6 +60,7 @@ async def link(sandbox, caller, called, *, certified_as="n2"):
     return await sandbox.peers_port({"n2": second.address}, credentials=load_credentials(caller, "n1")), second
 
 
+@pytest.mark.long
 async def test_mutual_tls_carries_any_message_size_and_identifies_client(sandbox, certs, dial, until):
     port, replies = await port_with(sandbox, certs.good("node", "n1")), []
     connection = await dial(port, certs.good("client", "alice"), replies.extend)
@@ -75,6 +77,7 @@ async def test_mutual_tls_carries_any_message_size_and_identifies_client(sandbox
     assert port.connections[1].certified == Certified("alice", "client")
 
 
+@variants.quick("uvloop")
 async def test_plaintext_caller_learns_nothing_about_the_node(sandbox, certs):
     credentials = Credentials(certs.good("node", "n1"), "n1")
     ports = [await port_with(sandbox, credentials.tls), await sandbox.peers_port({}, credentials=credentials)]
@@ -86,6 +89,7 @@ async def test_plaintext_caller_learns_nothing_about_the_node(sandbox, certs):
         assert "requires TLS" in told.refusal
 
 
+@pytest.mark.long
 async def test_optional_certificates_are_still_verified(sandbox, certs, dial):
     port = await port_with(sandbox, certs.good("node", "n1", client_cert="optional"))
 
@@ -96,6 +100,7 @@ async def test_optional_certificates_are_still_verified(sandbox, certs, dial):
         await dial(port, certs.foreign("client", "alice"))
 
 
+@variants.quick("asyncio")
 async def test_client_rejects_untrusted_or_mismatched_node_certificate(sandbox, certs, dial, tmp_path):
     alice, other = certs.good("client", "alice"), Certificates(tmp_path / "other")
     ports = {
@@ -110,6 +115,7 @@ async def test_client_rejects_untrusted_or_mismatched_node_certificate(sandbox, 
             await asyncio.to_thread(Connection, port.address, tls=alice, timeout=60)
 
 
+@variants.quick("uvloop")
 async def test_only_prefer_mode_falls_back_to_plaintext(sandbox, certs, dial, tmp_path):
     plain = await port_with(sandbox, None)
     foreign = await port_with(sandbox, Certificates(tmp_path / "other").good("node", "n1", mode="prefer"))
@@ -126,6 +132,7 @@ async def test_only_prefer_mode_falls_back_to_plaintext(sandbox, certs, dial, tm
     assert (plain.counts["accepted"], foreign.counts["accepted"]) == (1, 0)
 
 
+@variants.quick("asyncio-prefer require")
 @pytest.mark.parametrize("modes", ["off prefer", "prefer off", "prefer prefer", "prefer require", "require prefer"])
 async def test_peers_in_adjacent_tls_modes_connect_and_encrypt_if_possible(sandbox, certs, until, modes):
     settings = [
@@ -142,6 +149,7 @@ async def test_peers_in_adjacent_tls_modes_connect_and_encrypt_if_possible(sandb
     assert is_encrypted(second.accepted["n1"].transport) == ("off" not in modes)
 
 
+@variants.quick("asyncio")
 async def test_dialed_peer_with_another_nodes_certificate_is_rejected(sandbox, certs, until, caplog):
     first, second = await link(sandbox, certs.good("node", "n1"), certs.good("node", "n3"), certified_as="n3")
 
@@ -151,6 +159,7 @@ async def test_dialed_peer_with_another_nodes_certificate_is_rejected(sandbox, c
     assert not second.accepted
 
 
+@variants.quick("asyncio")
 async def test_plaintext_handshake_resembling_tls_prefix_is_accepted(sandbox, certs):
     port = await port_with(sandbox, certs.good("node", "n1", mode="prefer"))
     hellos = (wire.encode_hello(wire.Hello("client", 1, 1, python="x" * size)) for size in range(800))
@@ -160,6 +169,7 @@ async def test_plaintext_handshake_resembling_tls_prefix_is_accepted(sandbox, ce
     assert (await caller.hello()).node == "n1"
 
 
+@pytest.mark.long
 async def test_tls_1_2_is_accepted_only_when_allowed(sandbox, certs):
     strict = await port_with(sandbox, certs.good("node", "n1"))
     lenient = await port_with(sandbox, certs.good("node", "n1", version_min="1.2"))
@@ -175,6 +185,7 @@ async def test_tls_1_2_is_accepted_only_when_allowed(sandbox, certs):
         await asyncio.to_thread(version, strict)
 
 
+@pytest.mark.long
 async def test_tampered_tls_record_closes_the_connection(sandbox, certs, dial, until):
     port = await port_with(sandbox, certs.good("node", "n1"))
     layer = (await dial(port, certs.good("client", "alice"))).transport
@@ -188,6 +199,7 @@ async def test_tampered_tls_record_closes_the_connection(sandbox, certs, dial, u
     assert not sandbox.heard.requests
 
 
+@pytest.mark.long
 async def test_limits_and_deadlines_cover_the_tls_handshake(sandbox, certs, dial, until):
     port = await port_with(sandbox, certs.good("node", "n1"), limits=PortLimits(connections_per_address=3))
     slow = [await sandbox.stranger(port.address, first) for first in (b"", BEGUN[:1], BEGUN)]
@@ -201,6 +213,7 @@ async def test_limits_and_deadlines_cover_the_tls_handshake(sandbox, certs, dial
     assert [await each.read_to_end() for each in slow] == [b""] * 3
 
 
+@variants.quick("asyncio")
 async def test_a_tls_handshake_is_bounded_in_bytes(sandbox, certs, caplog):
     port = await port_with(sandbox, certs.good("node", "n1"))
     record = b"\x16\x03\x01\x40\x00" + b"\x01\x01\x00\x00" * 4096  # a quarter of a ClientHello of 64 KiB
@@ -210,6 +223,7 @@ async def test_a_tls_handshake_is_bounded_in_bytes(sandbox, certs, caplog):
     assert "a TLS handshake of more than 32,768 bytes" in caplog.text
 
 
+@pytest.mark.long
 async def test_request_in_the_same_read_as_the_end_of_the_handshake_is_not_limited(certs):
     protocol, connection, request = Mock(), Mock(is_closing=lambda: False), bytes(3 * tls_layer.HANDSHAKE_BYTES_MAX)
     layer = tls_layer.with_tls(lambda: protocol, Credentials(certs.good("node", "n1"), "n1"), pytest.fail)()
@@ -231,6 +245,7 @@ async def test_request_in_the_same_read_as_the_end_of_the_handshake_is_not_limit
     assert connection.method_calls == [call.pause_reading(), call.resume_reading()]
 
 
+@pytest.mark.long
 async def test_unfinished_tls_handshakes_are_evicted_for_new_clients(sandbox, certs, dial, until, monkeypatch):
     monkeypatch.setattr(tls_layer, "HANDSHAKES_MAX", 2)
     port = await port_with(sandbox, certs.good("node", "n1"))
@@ -257,6 +272,7 @@ async def test_handshake_burst_is_spread_over_event_loop_iterations(certs):
     assert seen == [2, 4, 5]
 
 
+@pytest.mark.long
 async def test_tls_client_on_peer_port_gets_wrong_port_error(sandbox, certs, dial):
     port = await sandbox.peers_port({}, credentials=Credentials(certs.good("node", "n1"), "n1"))
 
@@ -264,6 +280,7 @@ async def test_tls_client_on_peer_port_gets_wrong_port_error(sandbox, certs, dia
         await dial(port, certs.good("client", "alice"))
 
 
+@variants.quick("uvloop")
 async def test_trusting_intermediate_ca_excludes_its_sibling_and_root(sandbox, dial, tmp_path):
     root = external(tmp_path / "root.crt", "CN=root")
     own, sibling = (external(tmp_path / f"{name}.crt", f"CN={name}", root) for name in ("ca", "sibling"))
@@ -276,6 +293,7 @@ async def test_trusting_intermediate_ca_excludes_its_sibling_and_root(sandbox, d
             await dial(port, Tls(external(tmp_path / "a.crt", "CN=a,OU=aegis-client", issuer)))
 
 
+@pytest.mark.long
 async def test_peer_host_name_is_sent_as_sni(sandbox, certs, until):
     first, second = (Credentials(certs.good("node", name), name) for name in ("n1", "n2"))
     names = []

@@ -11,6 +11,7 @@ from aegis_replication._server.assembly import make_node
 from aegis_replication.config.loading import load_config
 from aegis_replication.errors import ConfigError
 from aegis_replication.transport.addresses import advertised_address, is_unreachable, is_wildcard
+from tests.support import variants
 
 PEERS = "n1=10.0.0.1:7481,n2=10.0.0.2:7481,n3=10.0.0.3:7481"
 
@@ -73,6 +74,7 @@ def test_wildcard_listener_requires_advertise_if_it_cannot_be_derived() -> None:
         load_config(flags={**on_loopback, "node.listen": "0.0.0.0:7480"}, environment={})
 
 
+@variants.quick("uvloop")
 async def test_ephemeral_ports_are_advertised_after_binding(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     hello = Hello("client", 1, 1, cluster="aegis")
     monkeypatch.setattr("aegis_replication._server.assembly.greet_cluster", AsyncMock(return_value=hello))

@@ -66,6 +66,7 @@ async def test_tunnel_outlasts_the_deadlines_of_its_port_and_ends_with_the_membe
     assert await client.read_to_end() == b"last"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_from_client", [True, False])
 async def test_tunnel_reads_one_side_only_while_the_other_takes_its_bytes(
     sandbox: Any, until: Any, is_from_client: bool

@@ -22,6 +22,7 @@ from aegis_replication._core.protocol.wire import Hello, Limits
 from aegis_replication.errors import ProtocolError
 from aegis_replication.transport import accepted_client
 from aegis_replication.transport.handshake import take_hello
+from tests.support import variants
 
 PAGE = (Path(__file__).parents[3] / "docs" / "internals" / "wire.md").read_text(encoding="utf-8")
 SOURCE = Path(wire.__file__).read_text(encoding="utf-8")
@@ -148,6 +149,7 @@ async def test_node_replies_to_hex_dump_as_documented(sandbox: Any) -> None:
     assert await client.read(len(answered)) == answered
 
 
+@variants.quick("8,192 connections, of which 4,096 may come from one address")
 @pytest.mark.parametrize(
     "claim",
     [
@@ -186,6 +188,7 @@ def test_request_numbers_are_set_aside_for_requests_only() -> None:
         wire._add(wire.RequestKind(51, "a request with the number of a peer's packet", "group"))
 
 
+@variants.quick("uvloop-64")
 @pytest.mark.parametrize("number", [64, 127])
 async def test_a_port_passes_on_a_request_kind_from_the_second_range(
     sandbox: Any, until: Any, monkeypatch: pytest.MonkeyPatch, number: int

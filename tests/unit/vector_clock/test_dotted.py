@@ -7,6 +7,7 @@ import pytest
 
 from aegis_replication.errors import InvalidArgument, UndecodableBytes, UnencodableValue
 from aegis_replication.vector_clock import DottedVersionVector, DottedVersionVectorSet, VectorClock
+from tests.support import variants
 
 
 def test_concurrent_writes_become_siblings_until_a_reader_overwrites_them() -> None:
@@ -58,6 +59,7 @@ def test_siblings_can_be_reconciled() -> None:
     assert stored.less(summed)
 
 
+@variants.quick("2")
 @pytest.mark.parametrize("seed", range(60))
 def test_siblings_match_causal_history_model(seed: int) -> None:
     rng = random.Random(seed)
@@ -125,6 +127,15 @@ def test_integer_server_id_keeps_siblings() -> None:
     assert stored.update("b", context=VectorClock(), server=1).values() == ["b", "a"]  # type: ignore[arg-type]
 
 
+@variants.quick(
+    "<lambda>-AttributeError0",
+    "<lambda>-AttributeError1",
+    "<lambda>-AttributeError2",
+    "<lambda>-TypeError2",
+    "<lambda>-TypeError3",
+    "<lambda>-ValueError1",
+    "<lambda>-TypeError4",
+)
 @pytest.mark.parametrize(
     ("call", "builtin"),
     [

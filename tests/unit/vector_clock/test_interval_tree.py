@@ -6,6 +6,7 @@ import pytest
 
 from aegis_replication.errors import InvalidArgument, UndecodableBytes
 from aegis_replication.vector_clock import IntervalTreeClock, Ordering, VersionVector
+from tests.support import variants
 
 
 def stamp(clock: IntervalTreeClock) -> tuple[object, object]:
@@ -41,6 +42,7 @@ def test_join_undoes_fork() -> None:
     assert left.join(right) == clock == right.join(left)
 
 
+@variants.quick("28")
 @pytest.mark.parametrize("seed", range(30))
 def test_ordering_matches_version_vector_model(seed: int) -> None:
     """The model records each event by name. The identities always partition [0, 1)."""
@@ -120,6 +122,7 @@ def test_a_tree_too_deep_is_refused() -> None:
         IntervalTreeClock(identity, 0)
 
 
+@pytest.mark.long
 def test_fork_depth_limit_error_advises_joining() -> None:
     stamp = IntervalTreeClock.seed()
     for _ in range(200):

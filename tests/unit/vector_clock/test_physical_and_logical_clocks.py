@@ -12,6 +12,7 @@ from aegis_replication.vector_clock import (
     LamportClock,
     LamportTimestamp,
 )
+from tests.support import variants
 
 
 def test_lamport_receive_exceeds_local_and_remote_time() -> None:
@@ -35,6 +36,7 @@ def test_lamport_clock_rejects_invalid_times() -> None:
         LamportClock.from_json('["a"]')
 
 
+@variants.quick("15")
 @pytest.mark.parametrize("seed", range(20))
 def test_lamport_and_hybrid_timestamps_respect_causality(seed: int) -> None:
     """Kulkarni et al., Theorem 1: e happened before f implies hlc(e) < hlc(f); |l - pt| within the bound."""

@@ -18,6 +18,7 @@ from aegis_replication.vector_clock import (
     VersionedValue,
     VersionVector,
 )
+from tests.support import variants
 
 
 def test_increment_counts_per_node() -> None:
@@ -141,6 +142,7 @@ def test_counter_overflow_is_rejected() -> None:
         clock.increment("a")
 
 
+@variants.quick("\\x93\\x01\\xabVectorClock\\x91\\x92\\xa1a\\xff")
 @pytest.mark.parametrize(
     "encoded",
     [
@@ -189,6 +191,7 @@ def test_equal_versioned_values_have_equal_bytes_and_hashes() -> None:
     assert (one.to_bytes(), one.to_json(), hash(one)) == (other.to_bytes(), other.to_json(), hash(other))
 
 
+@variants.quick("value1-value['a'][1]-bytes, JSON", "value5-value-bytes, JSON")
 @pytest.mark.parametrize(
     ("value", "path", "carriers"),
     [

@@ -17,6 +17,7 @@ def vector(of: set[tuple[str, int]]) -> VersionVector:
     return result
 
 
+@pytest.mark.long
 @given(one=dots, other=dots)
 def test_operations_match_set_operations_on_dots(one: set[tuple[str, int]], other: set[tuple[str, int]]) -> None:
     left, right = vector(one), vector(other)

@@ -27,13 +27,20 @@ def story(size: int = 1, **options: Any) -> Callable[..., Callable[[], None]]:
         async with LocalCluster(size, seed=1, **options) as cluster, asyncio.timeout(60):
             await test(cluster, cluster.client())
 
-    return lambda test: lambda: run(main(test))
+    def decorate(test):
+        def run_story() -> None:  # pytest can't mark a lambda
+            run(main(test))
+
+        return run_story
+
+    return decorate
 
 
 async def take(changes: aegis.Watch, count: int) -> list[aegis.Change]:
     return [await anext(changes) for _ in range(count)]
 
 
+@pytest.mark.long
 @story(3)
 async def test_watch_fails_over_from_a_partitioned_node_and_raises_without_a_majority(
     cluster: LocalCluster, db: Client
@@ -167,6 +174,7 @@ async def test_wait_for_overdue_keys_ends_one_timeout_after_the_last_progress(
     assert now() == pytest.approx(stalls_at + 1, abs=0.1)
 
 
+@pytest.mark.long
 @story(3)
 async def test_lock_survives_a_failover_but_raises_lease_lost_in_an_outage(cluster: LocalCluster, db: Client) -> None:
     with pytest.raises(aegis.LeaseLost, match="no renewal"):  # noqa: PT012
@@ -185,6 +193,7 @@ async def test_lock_survives_a_failover_but_raises_lease_lost_in_an_outage(clust
     assert (await db.get("k")).value == b"1"
 
 
+@pytest.mark.long
 @story(3)
 async def test_lease_without_keys_is_lost_in_an_outage_of_its_only_group(cluster: LocalCluster, db: Client) -> None:
     with pytest.raises(aegis.LeaseLost, match="no renewal"):  # noqa: PT012
@@ -193,6 +202,7 @@ async def test_lease_without_keys_is_lost_in_an_outage_of_its_only_group(cluster
             await asyncio.sleep(3)
 
 
+@pytest.mark.long
 @story(shards=2)
 async def test_lock_is_fifo_and_abandoned_waiters_leave_no_keys(cluster: LocalCluster, db: Client) -> None:
     lock, order, tasks = db.lock("job"), [], []
@@ -228,6 +238,7 @@ async def test_lock_is_acquired_if_its_write_precedes_the_lease_grant(cluster: L
             assert await db.batch().fence(held).put("k", "1").commit()
 
 
+@pytest.mark.long
 @story()
 async def test_client_uses_the_contended_path_only_while_a_lock_has_waiters(cluster: LocalCluster, db: Client) -> None:
     async def acquire(times: int) -> None:
@@ -243,6 +254,7 @@ async def test_client_uses_the_contended_path_only_while_a_lock_has_waiters(clus
     assert (shared[0], shared[-1], alone) == (False, True, False)
 
 
+@pytest.mark.long
 @story()
 async def test_election_hands_over_to_a_known_successor_in_one_revision(cluster: LocalCluster, db: Client) -> None:
     election, tasks, tokens = db.election("job"), [], []
@@ -265,6 +277,7 @@ async def test_election_hands_over_to_a_known_successor_in_one_revision(cluster:
     assert tokens == [each.version for each in seen if each.value]
 
 
+@pytest.mark.long
 @story(3)
 async def test_watch_stays_prompt_after_a_leader_change(cluster: LocalCluster, db: Client) -> None:
     writer, now = cluster.client(), asyncio.get_running_loop().time
@@ -291,6 +304,7 @@ async def test_semaphore_enforces_its_stored_slot_count(cluster: LocalCluster, d
             await db.semaphore("s", 3).__aenter__()
 
 
+@pytest.mark.long
 @story(shards=2)
 async def test_semaphore_keeps_its_slot_count_only_while_it_is_in_use(cluster: LocalCluster, db: Client) -> None:
     async with cluster.client().semaphore("s", 2):
@@ -433,6 +447,7 @@ async def test_unused_semaphore_accepts_another_number_of_slots(cluster: LocalCl
         assert await db.count() == 1
 
 
+@pytest.mark.long
 @story()
 async def test_semaphore_with_only_a_waiter_refuses_another_number_of_slots(cluster: LocalCluster, db: Client) -> None:
     await db.batch().put("locks/{s}/slots", "2").put("locks/{s}/waiting/1", "").commit()

@@ -21,7 +21,7 @@ from aegis_replication import LocalCluster, sync
 from aegis_replication._base.loop_thread import RELAY_SECONDS
 from aegis_replication._client.coordination.lease_requests import lease_page
 from tests.support.interruptions import DROPS_COROUTINES, Interrupted, SteppedThreads
-from tests.support.variants import long
+from tests.support.variants import long, quick
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
 
@@ -196,6 +196,7 @@ class World:
             assert not client._exchange._tasks, "a renewal, a revocation or a poll is still running"
 
 
+@quick("1")
 @pytest.mark.parametrize("seed", [*range(2), *long(*range(2, 20))])
 def test_random_faults_break_no_outcome_timeout_or_cleanup_guarantee(seed: int) -> None:
     async def main() -> None:

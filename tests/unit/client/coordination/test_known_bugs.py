@@ -10,6 +10,7 @@ from aegis_replication.state_machine import key_value
 from aegis_replication.state_machine._coordination import state
 from aegis_replication.state_machine.commands import Store
 from aegis_replication.state_machine.coordination import Compact, Grant
+from tests.support import variants
 from tests.support.executed_lines import executed_lines
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
@@ -44,6 +45,7 @@ async def queue_up(db, numbers, admitted, **options):
     return tasks
 
 
+@pytest.mark.long
 def test_dead_waiters_together_delay_the_queue_by_one_ttl(with_client):
     async def check(db):
         admitted = []
@@ -62,6 +64,7 @@ def test_dead_waiters_together_delay_the_queue_by_one_ttl(with_client):
     with_client(check)
 
 
+@pytest.mark.long
 def test_waiters_keep_their_places_for_several_ttls_while_others_time_out(with_client):
     async def check(db):
         admitted = []
@@ -80,6 +83,7 @@ def test_waiters_keep_their_places_for_several_ttls_while_others_time_out(with_c
     with_client(check)
 
 
+@variants.quick("disk-ttl")
 @pytest.mark.parametrize("cause", ["range", "lease", "ttl"])
 def test_resumed_watch_reports_each_key_of_a_deletion_in_parts_after_a_compaction(with_client, cause, monkeypatch):
     monkeypatch.setattr(key_value, "HELD_BYTES_MAX", 1_000)
@@ -105,6 +109,7 @@ def test_resumed_watch_reports_each_key_of_a_deletion_in_parts_after_a_compactio
     with_client(check)
 
 
+@pytest.mark.long
 def test_work_of_ending_a_lease_does_not_grow_with_other_keys(with_client):
     async def check(db):
         counts = []
@@ -121,6 +126,7 @@ def test_work_of_ending_a_lease_does_not_grow_with_other_keys(with_client):
     with_client(check)
 
 
+@pytest.mark.long
 def test_queue_and_watch_continue_at_a_former_leader_that_installed_a_raft_snapshot():
     async def main():
         async with aegis.LocalCluster(3, seed=1, snapshot_log_bytes=4_096, trailing_entries=0) as cluster:

@@ -15,6 +15,7 @@ from aegis_replication import Client, LocalCluster
 from aegis_replication._client.coordination import lock, renewal
 from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.polls import Polls
+from tests.support import variants
 from tests.support.fake_nodes import FakeCluster
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
@@ -53,6 +54,7 @@ async def enter(lock: aegis.Lock) -> None:
         pass
 
 
+@pytest.mark.long
 @story(3)
 async def test_write_interrupted_by_lease_loss_can_be_settled(cluster: LocalCluster, db: Client) -> None:
     other = cluster.client()
@@ -68,6 +70,7 @@ async def test_write_interrupted_by_lease_loss_can_be_settled(cluster: LocalClus
     assert int((await db.get("paid")).value) == bool(settled) == (settled.result or 0)
 
 
+@pytest.mark.long
 @story()
 async def test_lease_loss_does_not_report_an_unsent_write_as_unknown(cluster: LocalCluster, db: Client) -> None:
     leaderless = FakeCluster()
@@ -81,6 +84,7 @@ async def test_lease_loss_does_not_report_an_unsent_write_as_unknown(cluster: Lo
     assert not isinstance(caught.value, aegis.OutcomeUnknown)
 
 
+@variants.quick("shards")
 @story(3)
 async def test_several_interrupted_writes_are_settled_together(cluster: LocalCluster, db: Client) -> None:
     await asyncio.gather(*(db.put(key, "0") for key in "abc"))
@@ -94,6 +98,7 @@ async def test_several_interrupted_writes_are_settled_together(cluster: LocalClu
     assert sum(map(bool, settled.result)) == sum([int((await db.get(key)).value) for key in "abc"])
 
 
+@pytest.mark.long
 @story()
 async def test_lease_loss_during_a_fenced_batch_reports_whether_it_was_applied(
     cluster: LocalCluster, db: Client
@@ -119,6 +124,7 @@ async def test_lease_loss_during_a_fenced_batch_reports_whether_it_was_applied(
     assert interrupted
 
 
+@pytest.mark.long
 @story()
 async def test_holder_loses_the_lock_when_its_key_changes(cluster: LocalCluster, db: Client) -> None:
     for change in (db.delete, lambda key: db.put(key, "mine")):
@@ -146,6 +152,7 @@ async def test_lease_loss_does_not_swallow_a_cancellation_at_the_end_of_its_bloc
     assert task.cancelled()
 
 
+@pytest.mark.long
 @story()
 async def test_lock_lost_at_the_end_of_its_block_raises_lease_lost(cluster: LocalCluster, db: Client) -> None:
     job = db.lock("job")
@@ -154,6 +161,7 @@ async def test_lock_lost_at_the_end_of_its_block_raises_lease_lost(cluster: Loca
             next(iter(job._holders.values())).lease._lose("test")
 
 
+@variants.quick("shards")
 @story()
 async def test_block_that_stalls_the_loop_beyond_its_ttl_raises_lease_lost(cluster: LocalCluster, db: Client) -> None:
     with pytest.raises(aegis.LeaseLost, match="no renewal"):
@@ -161,6 +169,7 @@ async def test_block_that_stalls_the_loop_beyond_its_ttl_raises_lease_lost(clust
             asyncio.get_running_loop().now += 3
 
 
+@pytest.mark.long
 @story()
 async def test_lease_is_renewed_three_times_per_ttl(cluster: LocalCluster, db: Client) -> None:
     with patch.object(renewal, "_renew", wraps=renewal._renew) as renew:
@@ -171,6 +180,7 @@ async def test_lease_is_renewed_three_times_per_ttl(cluster: LocalCluster, db: C
     assert renew.call_count == 3
 
 
+@pytest.mark.long
 @story()
 async def test_leaving_the_block_of_an_inherited_lease_does_not_revoke_it(cluster: LocalCluster, db: Client) -> None:
     async with db.lease() as lease:
@@ -183,6 +193,7 @@ async def test_leaving_the_block_of_an_inherited_lease_does_not_revoke_it(cluste
         assert await db.get("a")
 
 
+@pytest.mark.long
 @story()
 async def test_second_entry_of_a_lock_raises_and_keeps_it_held(cluster: LocalCluster, db: Client) -> None:
     async with (job := db.lock("job")) as held:
@@ -219,6 +230,7 @@ async def test_lock_does_not_retry_a_write_that_the_cluster_rejects(cluster: Loc
     assert write.call_count == 1
 
 
+@pytest.mark.long
 @story()
 async def test_lock_and_observer_do_not_wait_for_a_cluster_that_was_never_reached(
     cluster: LocalCluster, db: Client
@@ -232,6 +244,7 @@ async def test_lock_and_observer_do_not_wait_for_a_cluster_that_was_never_reache
         await anext(newcomer.election("job").observe())
 
 
+@pytest.mark.long
 @story(3)
 async def test_election_candidates_and_observers_survive_an_outage(cluster: LocalCluster, db: Client) -> None:
     election = cluster.client(timeout=1).election("job", ttl=2)
@@ -258,6 +271,7 @@ async def test_election_candidates_and_observers_survive_an_outage(cluster: Loca
     assert (order[0], len(order)) == ("keeps its place", 3)
 
 
+@pytest.mark.long
 @story(3)
 async def test_watch_polls_leaderless_replicas_at_a_limited_rate(cluster: LocalCluster, db: Client) -> None:
     polls, read = Counter[int](), Polls._read
@@ -280,6 +294,7 @@ async def test_watch_polls_leaderless_replicas_at_a_limited_rate(cluster: LocalC
             assert (await waiting).value == b"1"
 
 
+@pytest.mark.long
 @story(3)
 async def test_timeout_and_cancellation_do_not_wait_for_lease_revocation(cluster: LocalCluster, db: Client) -> None:
     async def hold() -> None:
@@ -303,6 +318,7 @@ async def test_timeout_and_cancellation_do_not_wait_for_lease_revocation(cluster
     assert await db.count() == 0
 
 
+@pytest.mark.long
 @story(3)
 async def test_timeout_of_a_put_includes_the_grant_of_its_lease(cluster: LocalCluster, db: Client) -> None:
     async with db.lease(60) as lease:
@@ -314,6 +330,7 @@ async def test_timeout_of_a_put_includes_the_grant_of_its_lease(cluster: LocalCl
         cluster.heal()
 
 
+@pytest.mark.long
 @story()
 async def test_burst_on_a_semaphore_takes_few_requests(cluster: LocalCluster, db: Client) -> None:
     clients, tasks, all_inside = [db, cluster.client(), cluster.client()], 90, asyncio.Barrier(90)
@@ -330,6 +347,7 @@ async def test_burst_on_a_semaphore_takes_few_requests(cluster: LocalCluster, db
     assert kinds.count("str") < tasks, "the reads are shared"
 
 
+@variants.quick("shards")
 @story()
 async def test_context_manager_releases_its_own_semaphore_slot_from_any_task(cluster: LocalCluster, db: Client) -> None:
     semaphore = db.semaphore("pool", 2)
@@ -348,6 +366,7 @@ async def test_context_manager_releases_its_own_semaphore_slot_from_any_task(clu
     assert await db.count(prefix="locks/{pool}/holder/") == 0
 
 
+@variants.quick("shards")
 @story()
 async def test_ambiguous_semaphore_exit_warns_and_the_last_exit_releases_all(cluster: LocalCluster, db: Client) -> None:
     semaphore = db.semaphore("pool", 2)
@@ -363,6 +382,7 @@ async def test_ambiguous_semaphore_exit_warns_and_the_last_exit_releases_all(clu
     assert await db.count(prefix="locks/{pool}/holder/") == 0
 
 
+@variants.quick("shards")
 @story()
 async def test_exit_stack_releases_its_own_slot_in_a_task_that_holds_another(cluster: LocalCluster, db: Client) -> None:
     semaphore, first, second = db.semaphore("pool", 2), AsyncExitStack(), AsyncExitStack()
@@ -377,6 +397,7 @@ async def test_exit_stack_releases_its_own_slot_in_a_task_that_holds_another(clu
     assert await db.count(prefix="locks/{pool}/holder/") == 0
 
 
+@pytest.mark.long
 @story()
 async def test_explicit_exit_keeps_the_slot_of_an_exit_stack_in_its_task(cluster: LocalCluster, db: Client) -> None:
     semaphore = db.semaphore("pool", 2)
@@ -390,6 +411,7 @@ async def test_explicit_exit_keeps_the_slot_of_an_exit_stack_in_its_task(cluster
     assert await db.count(prefix="locks/{pool}/holder/") == 0
 
 
+@pytest.mark.long
 @story()
 async def test_task_that_leaves_and_enters_within_its_block_keeps_other_slots(
     cluster: LocalCluster, db: Client
@@ -405,6 +427,7 @@ async def test_task_that_leaves_and_enters_within_its_block_keeps_other_slots(
     assert (theirs.is_valid, second.is_valid) == (True, False)
 
 
+@pytest.mark.long
 @story()
 async def test_pushed_exit_does_not_release_the_slot_of_a_later_entry(cluster: LocalCluster, db: Client) -> None:
     semaphore = db.semaphore("pool", 2)

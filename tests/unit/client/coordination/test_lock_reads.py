@@ -46,6 +46,7 @@ async def admits_in_order(db):
     assert order == [*range(10)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("slots", "shards"), [(1, None), (3, 2)])
 def test_each_of_many_contenders_reads_only_a_few_keys(slots, shards, monkeypatch):
     ask, sizes = Topology.ask, []
@@ -63,16 +64,19 @@ def test_each_of_many_contenders_reads_only_a_few_keys(slots, shards, monkeypatc
     assert len(sizes) <= 5 * 40
 
 
+@pytest.mark.long
 def test_long_queue_admits_waiters_in_order():
     with_client(admits_in_order)
 
 
+@pytest.mark.long
 def test_queue_beyond_the_limit_of_the_index_admits_waiters_in_order(monkeypatch):
     monkeypatch.setattr(arrivals, "KEYS_MAX", 3)
 
     with_client(admits_in_order)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("error", [aegis.errors.InvalidCommand, aegis.PermissionDenied, AssertionError])
 def test_older_leader_admits_waiters_in_order(error, monkeypatch):
     ask = Topology.ask
@@ -89,6 +93,7 @@ def test_older_leader_admits_waiters_in_order(error, monkeypatch):
     with_client(admits_in_order)
 
 
+@pytest.mark.long
 def test_waiters_of_a_semaphore_share_their_reads_from_an_older_leader(monkeypatch):
     async def check(db):
         async with db.semaphore("a", 2), db.semaphore("a", 2):
@@ -103,6 +108,7 @@ def test_waiters_of_a_semaphore_share_their_reads_from_an_older_leader(monkeypat
     with_client(check)
 
 
+@pytest.mark.long
 def test_lock_is_acquired_if_its_queue_splits_after_the_first_read():
     async def check(db):
         read, cuts = lock.read_pages, ["locks/{a}/waiting/4"]
@@ -151,15 +157,18 @@ def test_stale_read_does_not_let_a_newcomer_pass_a_waiter():
     assert not try_lock_at_replaced_leader([], ["waiting/1"])
 
 
+@pytest.mark.long
 def test_stale_read_does_not_admit_a_second_holder():
     assert not try_lock_at_replaced_leader([], ["holder/0"])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("key", ["holder/0", "slots"])
 def test_stale_read_does_not_refuse_a_free_lock(key):
     assert try_lock_at_replaced_leader([key], [])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("cut", ["a", "locks/{a}/i"])
 def test_long_queue_keeps_its_order_across_a_split_a_merge_and_departures(cut):
     async def check(db):
@@ -188,6 +197,7 @@ def test_long_queue_keeps_its_order_across_a_split_a_merge_and_departures(cut):
     with_client(check, shards=aegis.Sharding("range", 1, replication_factor=1))
 
 
+@pytest.mark.long
 def test_lock_that_is_handed_over_after_a_merge_is_still_renewed_after_a_split():
     async def hold(db):
         async with db.lock("a", ttl=4) as held:  # the first renewal comes after the split
@@ -211,6 +221,7 @@ def test_lock_that_is_handed_over_after_a_merge_is_still_renewed_after_a_split()
     with_client(check, shards=aegis.Sharding("range", 1, replication_factor=1))
 
 
+@pytest.mark.long
 def test_waiter_whose_lease_ends_queues_again_while_the_lock_is_still_held():
     async def check(db):
         async with db.lock("a"):
@@ -230,6 +241,7 @@ def test_waiter_whose_lease_ends_queues_again_while_the_lock_is_still_held():
     with_client(check)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shards", [None, 2])
 def test_user_who_may_write_only_the_keys_of_one_lock_can_queue_for_it(shards):
     async def main():
@@ -245,6 +257,7 @@ def test_user_who_may_write_only_the_keys_of_one_lock_can_queue_for_it(shards):
     run(main())
 
 
+@pytest.mark.long
 def test_select_lock_finds_the_waiters_that_a_merge_has_brought():
     async def check(db):
         async def ends_of_queues():

@@ -31,6 +31,7 @@ async def outcome(task):
     return "cancelled" if task.cancelled() else type(task.exception())
 
 
+@pytest.mark.long
 @story()
 async def test_block_is_cancelled_until_it_ends_and_no_longer(cluster, db):
     with pytest.raises(LeaseLost):  # noqa: PT012
@@ -94,6 +95,7 @@ async def test_inner_block_does_not_swallow_the_loss_of_an_outer_one(cluster, db
             pytest.fail("the outer block has gone on")
 
 
+@pytest.mark.long
 @story()
 async def test_cancellation_propagates_whenever_it_meets_a_loss(cluster, db):
     async def lead(leases, ready, has_failed_group):
@@ -156,6 +158,7 @@ async def test_block_that_awaits_a_slow_child_after_a_failed_task_group_ends_wit
             await asyncio.create_task(child())
 
 
+@pytest.mark.long
 @story()
 async def test_cancellation_between_two_repetitions_propagates(cluster, db):
     async def lead():

@@ -14,6 +14,7 @@ from aegis_replication._client.rpc.local_ports import LocalDialer
 from aegis_replication._client.rpc.replicas import Replicas
 from aegis_replication.state_machine._coordination.trimmed import Trimmed
 from aegis_replication.state_machine.coordination import LimitHistory
+from tests.support import variants
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
 
@@ -72,6 +73,7 @@ async def flood(db: Client) -> None:
     await db.delete_range(prefix="cache/")
 
 
+@pytest.mark.long
 @story
 async def test_slow_watcher_misses_nothing_despite_unrelated_writes_and_failover(
     cluster: LocalCluster, db: Client
@@ -90,6 +92,7 @@ async def test_slow_watcher_misses_nothing_despite_unrelated_writes_and_failover
                 assert [(await anext(watch)).value for _ in range(3)] == [b"1", b"2", b"3"]
 
 
+@pytest.mark.long
 def test_both_shards_of_a_split_remember_which_changes_were_compacted() -> None:
     async def main() -> None:
         async with LocalCluster(3, seed=1, shards=ONE_RANGE) as cluster, asyncio.timeout(60):
@@ -108,6 +111,7 @@ def test_both_shards_of_a_split_remember_which_changes_were_compacted() -> None:
     run(main())
 
 
+@pytest.mark.long
 @story
 async def test_watch_checks_with_the_leader_if_a_follower_reports_compacted(cluster: LocalCluster, db: Client) -> None:
     await limit_history(db)
@@ -123,6 +127,7 @@ async def test_watch_checks_with_the_leader_if_a_follower_reports_compacted(clus
             assert ((await anext(changes)).value, has_lost.call_count) == (b"1", 2)
 
 
+@pytest.mark.long
 @story
 async def test_client_finds_the_new_leader_after_a_follower_reports_compacted(
     cluster: LocalCluster, db: Client
@@ -142,6 +147,7 @@ async def test_client_finds_the_new_leader_after_a_follower_reports_compacted(
             assert (await asyncio.wait_for(anext(changes), 0.1)).value == b"1"
 
 
+@pytest.mark.long
 @story
 async def test_multi_page_revision_arrives_over_a_slow_link(cluster: LocalCluster, db: Client) -> None:
     dial, call_later = LocalDialer.dial, asyncio.get_running_loop().call_later
@@ -161,6 +167,7 @@ async def test_multi_page_revision_arrives_over_a_slow_link(cluster: LocalCluste
             assert [(await anext(changes)).key for _ in range(6)] == [b"file/%d" % number for number in range(6)]
 
 
+@pytest.mark.long
 @story
 async def test_watch_only_client_fails_over_from_a_frozen_leader(cluster: LocalCluster, db: Client) -> None:
     with muting() as muted:
@@ -179,6 +186,7 @@ async def test_watch_only_client_fails_over_from_a_frozen_leader(cluster: LocalC
                 await asyncio.sleep(1)
 
 
+@pytest.mark.long
 @story
 async def test_watch_without_timeout_and_mirror_survive_an_outage(cluster: LocalCluster, db: Client) -> None:
     async with db.watch("level") as changes, db.mirror("level", timeout=60) as mirror:
@@ -199,6 +207,7 @@ async def test_watch_without_timeout_and_mirror_survive_an_outage(cluster: Local
         assert (mirror["level"], mirror.is_current) == (b"1", True)
 
 
+@pytest.mark.long
 @story
 async def test_watch_times_out_when_all_nodes_are_silent(cluster: LocalCluster, db: Client) -> None:
     with muting() as muted:
@@ -213,6 +222,7 @@ async def test_watch_times_out_when_all_nodes_are_silent(cluster: LocalCluster, 
                 assert not mirror.is_current
 
 
+@variants.quick("shards")
 @story
 async def test_mirror_retries_its_initial_load_until_the_timeout(cluster: LocalCluster, db: Client) -> None:
     await db.put("level", "1")
@@ -230,6 +240,7 @@ async def test_mirror_retries_its_initial_load_until_the_timeout(cluster: LocalC
             assert mirror["level"] == b"1"
 
 
+@pytest.mark.long
 @story
 async def test_cancelled_watch_and_mirror_stop_polling(cluster: LocalCluster, db: Client) -> None:
     async def follow() -> None:
@@ -250,6 +261,7 @@ async def test_cancelled_watch_and_mirror_stop_polling(cluster: LocalCluster, db
     assert (ask.call_count, db._polls._pending, sum(db._polls._open.values())) == (0, {}, 0)
 
 
+@pytest.mark.long
 @story
 async def test_lock_waiter_and_observer_fail_over_from_a_frozen_leader(cluster: LocalCluster, db: Client) -> None:
     with muting() as muted:

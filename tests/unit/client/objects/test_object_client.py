@@ -16,6 +16,7 @@ from tests.fuzz.object_samples import CALLS
 from tests.support.object_lab import Lab, story
 
 
+@pytest.mark.long
 @story()
 async def test_replicated_crdts_behave_like_local_ones(lab, db):
     assert {*CALLS} == {*crdt.KINDS} & {*crdt.__all__} - {"BoundedCounter"}
@@ -129,6 +130,7 @@ async def test_update_is_not_resent_again_once_its_session_has_expired(lab, db):
     assert sum(b"increment" in each for each in packets) == 1
 
 
+@pytest.mark.long
 @story(sessions=1, queued_bytes=100_000)
 async def test_updates_beyond_the_session_limits_are_all_applied(lab, db):
     counter = db.crdt(*COUNTER_ID)
@@ -153,6 +155,7 @@ async def test_client_reads_its_writes_to_objects_beyond_its_limit_of_vectors(la
         await db.crdt("first", ORSet).value(timeout=0.5)
 
 
+@pytest.mark.long
 @story()
 async def test_client_reads_stay_monotonic_after_switching_nodes(lab, db):
     lab.isolate("a")
@@ -252,6 +255,7 @@ async def test_oversized_object_accepts_only_removals(lab, db):
     assert await cart.value() == {"b" * 600, "taken"}
 
 
+@pytest.mark.long
 @story()
 async def test_client_avoids_nodes_with_an_older_release_or_a_full_disk(lab, db):
     lab.downgrade("a")
@@ -285,6 +289,7 @@ async def test_listing_rejects_a_prefix_that_is_not_text(lab, db):
             await db.crdts(prefix)
 
 
+@pytest.mark.long
 @story(nodes=1)
 async def test_objects_are_listed_page_by_page(lab, db):
     names = [f"n{number:03}" for number in range(510)]
@@ -378,6 +383,7 @@ async def test_merged_text_is_always_ordered_incrementally(lab, db):
     assert await here.value() == "x" * 199 + "yyyy"
 
 
+@pytest.mark.long
 @story(nodes=1)
 async def test_read_succeeds_although_every_reply_is_slow(lab, db):
     def delay(source, target, packet):
@@ -401,6 +407,7 @@ async def test_changes_yields_an_equal_value_of_another_type(lab, db):
     assert (await asyncio.wait_for(anext(changes), 1))["on"][0] is True
 
 
+@pytest.mark.long
 @story()
 async def test_refused_update_leaves_no_field_in_a_map(lab, db):
     notes = db.crdt("notes", ORMap)

@@ -12,6 +12,7 @@ from aegis_replication._client.rpc.tokens import Login, new_token
 from aegis_replication._core.protocol import wire
 from aegis_replication.errors import DeadlineExceeded, OutcomeUnknown, Refused, Unauthenticated, Unavailable
 from aegis_replication.transport.client_connection import OnLost, OnReplies
+from tests.support import variants
 from tests.support.fake_nodes import Connection, FakeCluster
 from tests.support.fake_shards import FakeShards
 from tests.support.virtual_time import run
@@ -59,6 +60,7 @@ class Network:
         self.cluster.requests.clear()
 
 
+@variants.quick("other0-object-FakeShards", "other1-get-FakeCluster", "other1-replica-FakeCluster")
 @both_kinds
 @pytest.mark.parametrize("call", ["put", "get", "replica", "members", "object"])
 @pytest.mark.parametrize("other", [{"origin": 2}, {"cluster": "staging", "origin": 0, "features": 0}])
@@ -221,6 +223,7 @@ def test_token_is_never_sent_to_another_cluster(monkeypatch: pytest.MonkeyPatch)
     run(story())
 
 
+@variants.quick("0.3-FakeShards")
 @both_kinds
 @pytest.mark.parametrize("round_trip", [0.3, 0.7, 1.5])
 def test_high_latency_client_can_write_and_read(kind: type, round_trip: float) -> None:
@@ -242,6 +245,7 @@ def test_first_status_lists_all_nodes_despite_high_latency() -> None:
     run(story())
 
 
+@pytest.mark.long
 def test_many_clients_connect_although_handshakes_slow_each_other_down() -> None:
     class Crowded(FakeCluster):
         handshakes = 0
@@ -297,6 +301,7 @@ def test_client_has_one_timer_for_all_deadlines_and_none_after_closing() -> None
     run(main())
 
 
+@variants.quick("0-True-False-FakeShards")
 @both_kinds
 @pytest.mark.parametrize("is_cancelled", [False, True])
 @pytest.mark.parametrize("is_used", [False, True])
@@ -342,6 +347,7 @@ def test_closed_client_opens_no_connection() -> None:
     run(story())
 
 
+@variants.quick("moved-abc")
 @pytest.mark.parametrize("given", ["a", "abc"])
 @pytest.mark.parametrize(
     ("voters", "advertised", "listed"),

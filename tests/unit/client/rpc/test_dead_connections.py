@@ -16,6 +16,7 @@ from aegis_replication._core.protocol import wire
 from aegis_replication.errors import DeadlineExceeded, OutcomeUnknown, Unavailable
 from aegis_replication.state_machine.commands import Get, encode_query
 from aegis_replication.state_machine.coordination import WAIT_MS_MAX, Changes, Renew
+from tests.support import variants
 from tests.support.fake_nodes import FakeCluster
 from tests.support.virtual_time import run
 
@@ -38,6 +39,7 @@ async def reader(cluster: FakeCluster) -> Any:
     return lambda timeout, **options: replicas.read(locator, "get", QUERY, wire.ANY_AGE_MS, timeout, **options)
 
 
+@variants.quick("3")
 @pytest.mark.parametrize("ttl", [2, 3, 5])
 def test_lease_outlasts_a_silently_dropped_connection(monkeypatch: pytest.MonkeyPatch, ttl: int) -> None:
     def answer_leases(connection: Any, request: wire.Request) -> Any:
@@ -136,6 +138,7 @@ def test_write_finds_a_new_leader_behind_a_silently_dropped_connection(is_reset:
     run(story())
 
 
+@pytest.mark.long
 def test_write_succeeds_once_the_leaders_address_leads_to_the_leader() -> None:
     async def story() -> None:
         db = (cluster := FakeCluster()).client()

@@ -66,6 +66,7 @@ TRAFFIC: dict[str, Work] = {
 }
 
 
+@pytest.mark.long
 @both_layouts
 @pytest.mark.parametrize("traffic", TRAFFIC)
 def test_write_of_a_busy_client_reaches_the_new_leader(traffic: str, shards: int | None) -> None:
@@ -84,6 +85,7 @@ def test_write_of_a_busy_client_reaches_the_new_leader(traffic: str, shards: int
     run(story())
 
 
+@pytest.mark.long
 @both_layouts
 def test_waiting_worker_gets_a_job_from_the_new_leader(shards: int | None) -> None:
     async def story() -> None:
@@ -103,6 +105,7 @@ def test_waiting_worker_gets_a_job_from_the_new_leader(shards: int | None) -> No
     run(story())
 
 
+@pytest.mark.long
 def test_client_leaves_a_deposed_leader_that_refuses_every_write() -> None:
     async def story() -> None:
         cluster = FakeCluster()

@@ -21,6 +21,7 @@ def client_of(cluster: LocalCluster, name: str) -> Client:
     return Client(LocalDialer(cluster._local_ports), (name,))
 
 
+@pytest.mark.long
 async def test_write_at_level_all_is_visible_on_every_voter(aegis_cluster: LocalCluster) -> None:
     await aegis_cluster.client().put("k", "v", consistency="all")
 
@@ -42,6 +43,7 @@ async def test_linearizable_is_an_alias_for_quorum(aegis_cluster: LocalCluster) 
         await db.put("k", "v", consistency="one")
 
 
+@pytest.mark.long
 async def test_write_that_raises_not_everywhere_stays_committed(aegis_cluster: LocalCluster) -> None:
     db = aegis_cluster.client()
     await db.put("k", "old")
@@ -57,6 +59,7 @@ async def test_write_that_raises_not_everywhere_stays_committed(aegis_cluster: L
     assert found.value == b"new"
 
 
+@pytest.mark.long
 async def test_only_a_cas_that_succeeds_waits_for_every_voter(aegis_cluster: LocalCluster) -> None:
     db = aegis_cluster.client()
     await db.put("k", "old")
@@ -67,6 +70,7 @@ async def test_only_a_cas_that_succeeds_waits_for_every_voter(aegis_cluster: Loc
         await db.cas("k", "new", expect="old", consistency="all", timeout=1.0)
 
 
+@pytest.mark.long
 async def test_read_at_level_all_names_the_missing_voter_and_suggests_quorum(aegis_cluster: LocalCluster) -> None:
     db = aegis_cluster.client()
     await db.put("k", "v")
@@ -81,6 +85,7 @@ async def test_read_at_level_all_names_the_missing_voter_and_suggests_quorum(aeg
     assert str(caught.value).endswith("read with the level 'quorum' instead")
 
 
+@pytest.mark.long
 async def test_level_one_reads_without_a_majority_but_quorum_fails(aegis_cluster: LocalCluster) -> None:
     await aegis_cluster.client().put("k", "v", consistency="all")
     left, *gone = aegis_cluster.nodes

@@ -22,6 +22,7 @@ from aegis_replication.errors import (
     Unavailable,
 )
 from aegis_replication.state_machine.coordination import Changes
+from tests.support import variants
 from tests.support.fake_nodes import Connection, FakeCluster
 from tests.support.virtual_time import run
 
@@ -291,6 +292,7 @@ def test_settings_notice_on_a_poll_connection_changes_the_default_level() -> Non
     run(story())
 
 
+@variants.quick("options1-give seconds, 0.001 to 86,400")
 @pytest.mark.parametrize(
     ("options", "says"),
     [

@@ -24,6 +24,7 @@ from aegis_replication.errors import (
     Refused,
     Unavailable,
 )
+from tests.support import variants
 from tests.support.fake_nodes import Connection, FakeCluster, FakeNode
 from tests.support.virtual_time import run
 
@@ -92,6 +93,7 @@ def test_client_polls_all_nodes_without_a_leader_hint() -> None:
     run(story())
 
 
+@variants.quick("refused-endpoints1-0.3")
 @pytest.mark.parametrize("timeout", [0.3, 1.0, 10.0])
 @pytest.mark.parametrize("endpoints", [("b",), ("a", "b", "c")])
 @pytest.mark.parametrize("is_dropped", [False, True], ids=["refused", "dropped"])
@@ -406,6 +408,7 @@ def test_unsolicited_reply_does_not_change_the_leader_timeout() -> None:
     run(story())
 
 
+@pytest.mark.long
 def test_successful_replies_do_not_reset_the_backoff_of_overloaded_calls() -> None:
     async def story() -> None:
         cluster = FakeCluster()
@@ -436,6 +439,7 @@ def test_successful_replies_do_not_reset_the_backoff_of_overloaded_calls() -> No
 # --- outcomes -------------------------------------------------------------------------------------------------------
 
 
+@variants.quick("3-not a command-InvalidCommand-not a command")
 @pytest.mark.parametrize(
     ("status", "detail", "error", "text"),
     [
@@ -710,6 +714,7 @@ def test_client_rejects_use_from_another_event_loop() -> None:
         run(put())
 
 
+@variants.quick("127.0.0.1:0")
 @pytest.mark.parametrize("nowhere", ["0.0.0.0:7480", "[::]:7480", "127.0.0.1:0"])
 def test_client_ignores_advertised_wildcard_addresses(nowhere: str) -> None:
     """Nodes of older releases advertise such an address when they listen on all interfaces."""

@@ -67,6 +67,7 @@ def test_two_clients_have_two_sessions() -> None:
     run(story())
 
 
+@pytest.mark.long
 def test_writes_in_flight_never_exceed_the_session_window() -> None:
     async def story() -> None:
         held: list[tuple[Connection, Request, Answer]] = []
@@ -100,6 +101,7 @@ def test_writes_in_flight_never_exceed_the_session_window() -> None:
     run(story())
 
 
+@pytest.mark.long
 def test_write_that_times_out_waiting_for_the_window_raises_unavailable() -> None:
     async def story() -> None:
         cluster = FakeCluster()
@@ -183,6 +185,7 @@ def test_session_still_opens_for_later_writes_after_the_first_times_out() -> Non
     run(story())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [*range(10), *long(*range(10, 40))])
 def test_no_write_is_lost_or_duplicated_under_packet_loss_and_failover(seed: int) -> None:
     """Every acknowledged increment counts once, one of unknown outcome once or not at all."""

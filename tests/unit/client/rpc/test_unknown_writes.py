@@ -8,6 +8,7 @@ from aegis_replication._base.loop_thread import LoopThread
 from aegis_replication._core.protocol import wire
 from aegis_replication.errors import DeadlineExceeded, OutcomeUnknown
 from aegis_replication.state_machine.commands import BatchResult, KeyValue, Swap
+from tests.support import variants
 from tests.support.fake_nodes import FakeCluster
 from tests.support.virtual_time import run
 
@@ -38,6 +39,7 @@ def heal(cluster):
     cluster.nodes["a"].drop()
 
 
+@variants.quick("take-True", "batch of conditions-True")
 @pytest.mark.parametrize("arrives", [True, False])
 @pytest.mark.parametrize("name", WRITES)
 def test_settle_returns_the_final_outcome_of_a_write(name, arrives):
@@ -106,6 +108,7 @@ def test_delayed_open_request_does_not_revive_an_expired_session():
     run(main())
 
 
+@variants.quick("<lambda>-DeadlineExceeded-make a backup")
 @pytest.mark.parametrize(
     ("call", "error", "text"),
     [

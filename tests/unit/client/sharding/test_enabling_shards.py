@@ -112,6 +112,7 @@ async def token_of(lock: Any) -> int:
 # --- calls ---
 
 
+@pytest.mark.long
 @story
 async def test_calls_during_the_change_succeed_and_are_applied_once(lab: Lab, db: Client) -> None:
     await lab.fill()
@@ -148,6 +149,7 @@ async def test_calls_during_the_change_succeed_and_are_applied_once(lab: Lab, db
     assert {count for results in reads for count in results} == {len(KEYS)}
 
 
+@pytest.mark.long
 @story
 async def test_first_call_of_an_idle_client_sees_the_shards(lab: Lab, db: Client) -> None:
     await lab.fill()
@@ -168,6 +170,7 @@ async def test_first_call_of_an_idle_client_sees_the_shards(lab: Lab, db: Client
     assert idle[7]._routes.map is not None
 
 
+@pytest.mark.long
 @story
 async def test_write_whose_reply_was_lost_returns_its_result_after_the_change(lab: Lab, db: Client) -> None:
     await lab.fill()
@@ -184,6 +187,7 @@ async def test_write_whose_reply_was_lost_returns_its_result_after_the_change(la
     assert await applied.value.settle() == (True, 7)
 
 
+@variants.quick("live session")
 @pytest.mark.parametrize("restarts", [False, True], ids=["live session", "restored session"])
 def test_write_in_flight_is_resent_unchanged_to_generation_1_of_shard_2(tmp_path: Path, restarts: bool) -> None:
     async def main() -> None:
@@ -228,6 +232,7 @@ async def test_write_that_never_arrived_settles_as_not_applied(lab: Lab, db: Cli
     assert await db.get("lost") is None
 
 
+@pytest.mark.long
 @story
 async def test_client_avoids_a_node_that_has_not_enabled_shards(lab: Lab, db: Client) -> None:
     await lab.fill()
@@ -276,6 +281,7 @@ async def test_backup_that_is_interrupted_by_the_change_restarts_with_shards(lab
 # --- open scopes ---
 
 
+@pytest.mark.long
 @story
 async def test_scan_cursor_and_snapshot_continue(lab: Lab, db: Client) -> None:
     await lab.fill()
@@ -318,6 +324,7 @@ async def test_open_transaction_commits_unless_it_has_read_a_range(lab: Lab, db:
 # --- coordination ---
 
 
+@pytest.mark.long
 @story
 async def test_watch_cursor_and_mirror_miss_and_repeat_nothing(lab: Lab, db: Client) -> None:
     async def take(watch: aegis.Watch) -> dict[bytes, list[int]]:
@@ -338,6 +345,7 @@ async def test_watch_cursor_and_mirror_miss_and_repeat_nothing(lab: Lab, db: Cli
         assert dict(mirror) == {key: b"%d" % written[key][-1] for key in keys}
 
 
+@pytest.mark.long
 @story
 async def test_leases_and_locks_stay_held_and_tokens_rise(lab: Lab, db: Client) -> None:
     locks = db.lock("lock", ttl=3), db.semaphore("slots", 1, ttl=3), db.election("leader", ttl=3).campaign("a")
@@ -377,6 +385,7 @@ async def test_claimed_job_stays_claimed_and_waiting_claim_gets_the_next(lab: La
 # --- indexes and users ---
 
 
+@pytest.mark.long
 @story
 async def test_index_entries_outlive_their_ttl_if_the_record_is_extended(lab: Lab, db: Client) -> None:
     users = db.collection("users/", User, indexes=[Index("email", unique=True)])

@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from random import Random
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -43,6 +44,7 @@ class Shards:
         return found
 
 
+@pytest.mark.long
 @settings(max_examples=100)
 @given(st.dictionaries(KEYS, st.integers(0, 3), min_size=8), KEYS, st.none() | KEYS, st.integers(1, 9), st.integers())
 def test_merged_pages_contain_all_keys_in_order(

@@ -43,7 +43,10 @@ def story(test: Callable[[FakeShards, Client], Awaitable[None]]) -> Callable[[],
         async with cluster.client("a") as db:
             await test(cluster, db)
 
-    return lambda: run(main())
+    def run_story() -> None:  # pytest can't mark a lambda
+        run(main())
+
+    return run_story
 
 
 async def fill(db: Client, keys: list[bytes] = KEYS, value: bytes = b"") -> None:
@@ -75,6 +78,7 @@ async def test_call_waits_until_the_nodes_know_their_shards(cluster: FakeShards,
     assert await db.put("k", "1") == 1
 
 
+@pytest.mark.long
 @story
 async def test_leaderless_shard_does_not_block_other_shards(cluster: FakeShards, db: Client) -> None:
     stuck, other = cluster.key_in(2), cluster.key_in(5)
@@ -91,6 +95,7 @@ async def test_leaderless_shard_does_not_block_other_shards(cluster: FakeShards,
     assert sorted(await waiting) == [*range(2, 1102)]
 
 
+@pytest.mark.long
 @story
 async def test_leaderless_shards_cause_no_flood_of_routing_requests(cluster: FakeShards, db: Client) -> None:
     for group in cluster.groups.values():
@@ -191,6 +196,7 @@ async def test_direct_call_needs_a_single_key_and_a_current_layout(cluster: Fake
     assert router.known_group(Get(key)) is None
 
 
+@pytest.mark.long
 @story
 async def test_moving_shard_stays_reachable_while_its_target_node_is_down(cluster: FakeShards, db: Client) -> None:
     cluster.want(2, "d")
@@ -260,6 +266,7 @@ async def test_level_all_does_not_wait_for_a_replica_that_moved_away(cluster: Fa
 # --- several shards ---
 
 
+@pytest.mark.long
 @story
 async def test_reads_over_all_shards_keep_their_order(cluster: FakeShards, db: Client) -> None:
     await fill(db)
@@ -272,6 +279,7 @@ async def test_reads_over_all_shards_keep_their_order(cluster: FakeShards, db: C
     assert (await db.list(start="z", end="a")).items == ()
 
 
+@pytest.mark.long
 @story
 async def test_cross_shard_paging_fetches_little_more_than_it_returns(cluster: FakeShards, db: Client) -> None:
     keys = [b"%04d" % n for n in range(2000)]
@@ -416,6 +424,7 @@ async def test_unanswered_dry_run_has_no_unknown_outcome(cluster: FakeShards, db
         await db.manage(Rebalance(is_dry_run=True), timeout=0.5)
 
 
+@pytest.mark.long
 @story
 async def test_manage_retries_while_another_change_is_pending(cluster: FakeShards, db: Client) -> None:
     cluster.lead("b")

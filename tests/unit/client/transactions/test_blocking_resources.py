@@ -58,6 +58,7 @@ def test_dbapi_resource_requires_a_connection_factory_with_two_phase_commit() ->
         cluster.client().transaction().enlist(DbApiResource("a", lambda: sqlite3.connect(":memory:")))
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("small_segments")
 @pytest.mark.parametrize("shards", [None, *long(Sharding(strategy="range", replication_factor=1))])
 def test_xid_is_foreign_after_a_restore_but_not_after_a_restart(tmp_path: Path, shards: Sharding | None) -> None:

@@ -14,6 +14,7 @@ from aegis_replication import sync
 from aegis_replication._client.transactions import dbapi
 from aegis_replication._client.transactions.drivers import FORMAT_ID
 from aegis_replication.transaction import CommitIncomplete, DbApiResource, PrepareRefused, RecoveryReport
+from tests.support import variants
 from tests.support.fake_resources import FakeResource, fail
 
 Triple = tuple[int, str, str]
@@ -118,6 +119,7 @@ def order(db: sync.Client, resource: DbApiResource) -> None:
         tx.put("order", "")
 
 
+@variants.quick("global id in a triple")
 @pytest.mark.parametrize("form", [*ODD_FORMS.values(), lambda xid: ()], ids=[*ODD_FORMS, "nothing"])
 def test_unsupported_xid_listing_fails_prepare_and_leaves_nothing_prepared(db: Any, form: Any) -> None:
     server = Server(form)
@@ -138,6 +140,7 @@ def test_prepare_that_silently_discards_the_work_is_refused(db: Any) -> None:
     assert db.get("order") is None
 
 
+@pytest.mark.long
 def test_commit_that_leaves_the_work_prepared_is_incomplete_until_it_succeeds(db: Any) -> None:
     resource = DbApiResource("a", partial(Connection, server := Server()))
     server.ignored = {"commit"}
@@ -181,6 +184,7 @@ async def test_release_closes_the_connection_and_leaves_the_work_prepared() -> N
     assert (connection.close.call_count, await resource.recover()) == (1, ["order:a"])
 
 
+@variants.quick("aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa")
 @pytest.mark.parametrize("name", ["a", 64 * "a"])
 def test_mariadb_commits_and_recovers_under_any_name(db: Any, name: str) -> None:
     connect = partial(MariaDbConnection, server := Server(xa_row))
@@ -197,6 +201,7 @@ def test_mariadb_commits_and_recovers_under_any_name(db: Any, name: str) -> None
     assert server.rows == ["order", "order"]
 
 
+@variants.quick("Connection-row-True")
 @pytest.mark.parametrize("has_record", [True, False])
 @pytest.mark.parametrize(("driver", "form"), [(MariaDbConnection, "row"), *((Connection, form) for form in ODD_FORMS)])
 def test_xid_overlooked_by_an_earlier_release_is_never_presumed_aborted(
@@ -266,6 +271,7 @@ async def test_cancelled_call_ends_at_once_and_returns_its_connection_later(step
     await asyncio.wait_for(connection.closed.wait(), 10)
 
 
+@pytest.mark.long
 def test_failed_enlist_needs_no_second_connection_and_no_recovery(db: Any, caplog: Any) -> None:
     def connect() -> None:
         attempts.append("connect")

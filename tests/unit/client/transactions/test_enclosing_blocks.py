@@ -43,13 +43,17 @@ def on_one_node(test: Callable[[Client], Awaitable[None]]) -> Callable[[], None]
         async with LocalCluster(1, seed=1) as cluster:
             await test(cluster.client())
 
-    return lambda: run(main())
+    def run_story() -> None:  # pytest can't mark a lambda
+        run(main())
+
+    return run_story
 
 
 async def raise_cancelled_error() -> None:
     raise asyncio.CancelledError
 
 
+@pytest.mark.long
 @on_one_node
 async def test_exception_in_an_inner_block_rolls_the_transaction_back(db: Client) -> None:
     for name, block in BLOCKS.items():
@@ -97,6 +101,7 @@ async def test_leased_write_fails_if_the_lease_ends_before_the_commit(db: Client
     assert await db.get_many(["k", "l"]) == [None, None]
 
 
+@pytest.mark.long
 @on_one_node
 async def test_write_that_exceeds_the_limit_buffers_nothing(db: Client) -> None:
     users = db.collection("users/", User, indexes=[aegis.Index("email", unique=True), aegis.Index("city")])
@@ -171,6 +176,7 @@ async def test_stray_cancellation_in_a_rollback_keeps_the_exception_of_the_block
             raise LookupError
 
 
+@pytest.mark.long
 @on_one_node
 async def test_failed_job_rolls_back_an_attempt_that_was_restarted_within_its_block(db: Client) -> None:
     queue = db.queue("mail", str)

@@ -34,7 +34,7 @@ from aegis_replication.state_machine.sessions import SessionMachine
 from aegis_replication.transaction import DECISIONS_PREFIX, CommitIncomplete, PrepareRefused, RecoveryReport
 from tests.support.fake_resources import FakeResource, fail
 from tests.support.resource_mutants import MUTANTS
-from tests.support.variants import long
+from tests.support.variants import long, quick
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
 
@@ -148,6 +148,7 @@ async def test_transaction_without_keys_commits_a_resource_that_it_enlisted_twic
     assert shop.a.rows == ["row", "row"]
 
 
+@quick("None-fail-OSError-after prepare", "None-fault1-DeadlineExceeded-before prepare")
 @pytest.mark.parametrize("step", ["after begin", "before prepare", "after prepare"])
 @pytest.mark.parametrize(("fault", "error"), [(fail, OSError), (partial(asyncio.sleep, 60), DeadlineExceeded)])
 @in_shop
@@ -279,6 +280,7 @@ def _few_sessions(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SessionMachine, "__init__", lambda *given, **named: init(*given, **named | {"sessions_max": 2}))
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("_few_sessions")
 @partial(in_shop, layouts=[RANGES])
 async def test_commit_record_is_kept_until_every_resource_confirms_it(shop: Shop) -> None:
@@ -369,6 +371,7 @@ async def test_xid_of_another_cluster_is_reported_and_kept(shop: Shop) -> None:
     assert xid in shop.b.prepared
 
 
+@quick("None-True")
 @pytest.mark.parametrize("is_imported", [False, True])
 @in_shop
 async def test_deleted_decision_is_not_presumed_aborted(shop: Shop, is_imported: bool) -> None:
@@ -384,6 +387,7 @@ async def test_deleted_decision_is_not_presumed_aborted(shop: Shop, is_imported:
     assert await shop.recover() == RecoveryReport(foreign=[xid])
 
 
+@pytest.mark.long
 @in_shop
 async def test_recovery_stops_if_the_decision_log_is_deleted_meanwhile(shop: Shop) -> None:
     await shop.order_without_b()
@@ -395,6 +399,7 @@ async def test_recovery_stops_if_the_decision_log_is_deleted_meanwhile(shop: Sho
     assert shop.b.prepared
 
 
+@quick("None-error3-False", "None-error4-True")
 @pytest.mark.parametrize(
     ("error", "is_sent"),
     [
@@ -431,6 +436,7 @@ async def test_resources_stay_prepared_while_the_decision_is_unknown(shop: Shop)
     assert await shop.orders() == ["order"]
 
 
+@quick("None-begin-orders0", "None-commit-orders2")
 @pytest.mark.parametrize(("step", "orders"), [("begin", []), ("prepare", []), ("commit", ["order"])])
 @in_shop
 async def test_cancelled_transaction_leaves_no_resource_prepared(shop: Shop, step: str, orders: list[str]) -> None:
@@ -558,6 +564,7 @@ async def test_invalid_enlist_calls_are_rejected(shop: Shop) -> None:
     assert await shop.orders() == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [0, *long(*range(1, 5))])
 @partial(in_shop, size=3)
 async def test_transactions_stay_atomic_under_faults_and_concurrent_recoveries(
@@ -633,6 +640,7 @@ def test_each_enlistment_mutant_fails_its_test(mutant: Any, monkeypatch: pytest.
         test(**arguments)
 
 
+@quick("None-True")
 @pytest.mark.parametrize("reads", [True, False])
 @in_shop
 async def test_commit_that_holds_a_row_lock_does_not_wait_for_a_reservation(shop: Shop, reads: bool) -> None:

@@ -11,6 +11,7 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication import sync
+from tests.support import variants
 
 ERRORS = [SystemExit, TimeoutError, StopIteration, LookupError, aegis.Unavailable, aegis.InvalidArgument]
 
@@ -41,6 +42,7 @@ def fail(kind, *_):
     raise kind("own")
 
 
+@variants.quick("SystemExit")
 @pytest.mark.parametrize("kind", ERRORS)
 def test_exception_after_outdated_reads_runs_the_function_again(db, kind):
     assert run_with_torn_reads(db, partial(fail, kind)) == 2
@@ -59,6 +61,7 @@ def test_bad_argument_after_outdated_reads_runs_the_function_again(db, act):
     assert run_with_torn_reads(db, act) == 2
 
 
+@variants.quick("SystemExit")
 @pytest.mark.parametrize("kind", ERRORS)
 def test_exception_after_current_reads_is_raised_unchanged(db, kind):
     def work(tx):

@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 
 from aegis_replication import AegisError, InvalidArgument, sync
-from tests.support import engine_clients
+from tests.support import engine_clients, variants
 from tests.support.instance_lab import Account
 
 story = partial(engine_clients.story, format_highest=3, auto_rebalance=False)
@@ -34,6 +34,7 @@ def now():
     return asyncio.get_running_loop().time()
 
 
+@pytest.mark.long
 @story
 async def test_transact_stops_after_two_attempts_aborted_by_its_own_client_writes(cluster, db):
     async def work(read, write, runs, tx):
@@ -53,6 +54,7 @@ async def test_transact_stops_after_two_attempts_aborted_by_its_own_client_write
     assert await db.get("log") is None
 
 
+@variants.quick("put with a ttl")
 @pytest.mark.parametrize("write", WRITES.values(), ids=WRITES)
 def test_blocking_transact_warns_of_direct_writes_and_stops_after_two_attempts(write):
     def work(tx):
@@ -72,6 +74,7 @@ def test_blocking_transact_warns_of_direct_writes_and_stops_after_two_attempts(w
     assert (len(runs), warned[0].filename) == (2, __file__)
 
 
+@pytest.mark.long
 @story
 async def test_direct_write_does_not_wait_for_its_own_transactions_reservation(cluster, db):
     async def work(tx):
@@ -87,6 +90,7 @@ async def test_direct_write_does_not_wait_for_its_own_transactions_reservation(c
     assert now() - runs[0] < 0.5
 
 
+@pytest.mark.long
 @story
 async def test_direct_write_of_another_key_keeps_the_transactions_reservation(cluster, db):
     async def work(tx):
@@ -102,6 +106,7 @@ async def test_direct_write_of_another_key_keeps_the_transactions_reservation(cl
     assert await asyncio.gather(*rivals) == [1, 3]
 
 
+@pytest.mark.long
 @story
 async def test_own_write_warning_raised_as_error_ends_the_first_attempt(cluster, db):
     async def work(tx):
@@ -114,6 +119,7 @@ async def test_own_write_warning_raised_as_error_ends_the_first_attempt(cluster,
     assert (await db.get("k")).value == b"1"
 
 
+@pytest.mark.long
 @story
 async def test_transact_raises_the_second_attempts_error_after_direct_writes(cluster, db):
     async def work(tx):
@@ -124,6 +130,7 @@ async def test_transact_raises_the_second_attempts_error_after_direct_writes(clu
         await db.transact(work)
 
 
+@pytest.mark.long
 @story
 async def test_transact_timeout_bounds_direct_writes_and_reports_that_they_remain(cluster, db):
     async def slow(tx):
@@ -146,6 +153,7 @@ async def test_transact_timeout_bounds_direct_writes_and_reports_that_they_remai
         assert "That concerns only the transaction" in str(raised.value)
 
 
+@pytest.mark.long
 @story
 async def test_writes_from_other_tasks_or_clients_or_to_other_keys_do_not_warn(cluster, db):
     requests, other, runs = asyncio.Queue(), cluster.client(), []
@@ -169,6 +177,7 @@ async def test_writes_from_other_tasks_or_clients_or_to_other_keys_do_not_warn(c
     assert len(runs) == 4
 
 
+@pytest.mark.long
 async def test_writes_after_the_function_returns_or_commits_do_not_warn(aegis_cluster):
     db, has_ended = aegis_cluster.client(), asyncio.Event()
 
@@ -190,6 +199,7 @@ async def test_writes_after_the_function_returns_or_commits_do_not_warn(aegis_cl
     assert (await db.get("k")).value == b"3"
 
 
+@pytest.mark.long
 def test_writes_from_another_thread_or_to_an_instance_do_not_warn():
     def work(tx):
         runs.append(tx.increment("k"))

@@ -17,7 +17,7 @@ from aegis_replication.errors import Compacted, Conflict, InvalidArgument, Inval
 from aegis_replication.simulation.mutants.mutant import instead
 from aegis_replication.state_machine.commands import CheckRange, MarkRevision, Priority, encode_query
 from aegis_replication.state_machine.coordination import LimitHistory
-from tests.support import engine_clients
+from tests.support import engine_clients, variants
 from tests.support.executed_lines import executed_lines
 
 story = partial(engine_clients.story, format_highest=3, auto_rebalance=False)
@@ -69,6 +69,7 @@ async def compare_with_a_dict(db):
             await compare_reads(view, before, random)
 
 
+@pytest.mark.long
 async def test_range_calls_cost_the_same_after_ten_times_the_writes_and_range_deletions(aegis_cluster):
     db = aegis_cluster.client()
 
@@ -88,15 +89,18 @@ async def test_range_calls_cost_the_same_after_ten_times_the_writes_and_range_de
     assert await cost_after(30) == await cost_after(3) > 0
 
 
+@pytest.mark.long
 async def test_reads_match_a_dict_without_shards(aegis_cluster):
     await compare_with_a_dict(aegis_cluster.client())
 
 
+@pytest.mark.long
 @story
 async def test_reads_match_a_dict_over_hash_shards(cluster, db):
     await compare_with_a_dict(db)
 
 
+@pytest.mark.long
 @range_story
 async def test_reads_match_a_dict_over_range_shards(cluster, db):
     cluster.split(b"c")
@@ -110,6 +114,7 @@ async def expect_conflict(tx, match="keys from"):
         await tx.commit()
 
 
+@pytest.mark.long
 @story
 async def test_phantom_in_an_empty_shard_is_a_conflict(cluster, db):
     await db.put(cluster.a, "1")
@@ -120,6 +125,7 @@ async def test_phantom_in_an_empty_shard_is_a_conflict(cluster, db):
     await expect_conflict(tx)
 
 
+@pytest.mark.long
 @range_story
 async def test_inserted_then_deleted_key_conflicts_only_if_it_was_read(cluster, db):
     await (unaware := db.transaction()).count(prefix="k")
@@ -133,6 +139,7 @@ async def test_inserted_then_deleted_key_conflicts_only_if_it_was_read(cluster, 
     await expect_conflict(witness)
 
 
+@pytest.mark.long
 @range_story
 async def test_change_between_two_pages_is_a_conflict(cluster, db):
     await fill(db, "a", "b")
@@ -144,6 +151,7 @@ async def test_change_between_two_pages_is_a_conflict(cluster, db):
     await expect_conflict(tx)
 
 
+@pytest.mark.long
 @story
 async def test_change_beyond_the_page_is_no_conflict(cluster, db):
     await fill(db, *KEYS)
@@ -155,6 +163,7 @@ async def test_change_beyond_the_page_is_no_conflict(cluster, db):
     assert await db.get("z")
 
 
+@pytest.mark.long
 @range_story
 async def test_split_since_the_read_is_a_conflict(cluster, db):
     await (tx := db.transaction()).count(end="y")
@@ -176,6 +185,7 @@ async def while_delayed(cluster, kind, first, second):
     return has_waited, (await asyncio.gather(*tasks))[1]
 
 
+@pytest.mark.long
 @story
 async def test_prepared_range_check_blocks_inserts(cluster, db):
     await (tx := db.transaction()).count(prefix="k")
@@ -185,6 +195,7 @@ async def test_prepared_range_check_blocks_inserts(cluster, db):
     assert has_waited
 
 
+@pytest.mark.long
 @story
 async def test_range_read_waits_for_an_unresolved_committed_write(cluster, db):
     count = db.transaction().count(prefix="k")
@@ -192,6 +203,7 @@ async def test_range_read_waits_for_an_unresolved_committed_write(cluster, db):
     assert await while_delayed(cluster, Resolve, fill(db, cluster.a, cluster.c), count) == (True, 2)
 
 
+@pytest.mark.long
 @story
 async def test_delete_range_waits_for_an_unresolved_committed_insert(cluster, db):
     deletion = db.delete_range(prefix="k")
@@ -199,6 +211,7 @@ async def test_delete_range_waits_for_an_unresolved_committed_insert(cluster, db
     assert await while_delayed(cluster, Resolve, fill(db, cluster.a, cluster.c), deletion) == (True, 2)
 
 
+@pytest.mark.long
 @story
 async def test_snapshot_shows_all_of_a_half_resolved_transaction(cluster, db):
     async def count():
@@ -208,6 +221,7 @@ async def test_snapshot_shows_all_of_a_half_resolved_transaction(cluster, db):
     assert await while_delayed(cluster, Resolve, fill(db, cluster.a, cluster.c), count()) == (True, 2)
 
 
+@pytest.mark.long
 @range_story
 async def test_snapshot_opens_and_reads_across_splits(cluster, db):
     await fill(db, "a", "n", "y")
@@ -220,6 +234,7 @@ async def test_snapshot_opens_and_reads_across_splits(cluster, db):
         assert await pairs(view) == [(b"a", b"1"), (b"n", b"1"), (b"y", b"1")]
 
 
+@pytest.mark.long
 async def test_open_snapshot_cannot_be_entered_again(aegis_cluster):
     async with aegis_cluster.client().snapshot() as view:
         with pytest.raises(InvalidArgument, match="already open"):
@@ -243,12 +258,14 @@ async def test_snapshot_rejects_reads_out_of_range_after_compaction_or_after_clo
         await view.get("k1")
 
 
+@pytest.mark.long
 @engine_clients.story
 async def test_range_checks_are_refused_until_all_members_are_upgraded(cluster, db):
     with pytest.raises(InvalidCommand, match="upgrade"):
         await db.transact(lambda tx: tx.count())
 
 
+@pytest.mark.long
 def test_blocking_api_reads_more_keys_than_one_reply_holds():
     with sync.LocalCluster(1) as cluster:
         db = cluster.client()
@@ -268,6 +285,7 @@ def one_newest_for_all_pages(ranges):
     return [replace(check, newest=max(each.newest for each in ranges.checks)) for check in ranges.checks]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("mistake", "check"),
     [
@@ -297,6 +315,7 @@ def test_logged_commands_keep_their_encoding():
     assert [encode_query(each).hex() for each in commands] == golden
 
 
+@pytest.mark.long
 async def test_range_deletion_conflicts_with_a_concurrent_delete_of_a_key_that_it_counted(aegis_cluster):
     db = aegis_cluster.client()
     await db.put("a/1", "1")
@@ -310,6 +329,7 @@ async def test_range_deletion_conflicts_with_a_concurrent_delete_of_a_key_that_i
         await tx.commit()
 
 
+@pytest.mark.long
 async def test_overlapping_range_deletions_each_remove_only_earlier_writes(aegis_cluster):
     db = aegis_cluster.client()
     await db.put("k00", "1")
@@ -323,6 +343,7 @@ async def test_overlapping_range_deletions_each_remove_only_earlier_writes(aegis
     assert [item.key for item in await db.list(prefix="k")] == [b"k05", b"k29"]
 
 
+@pytest.mark.long
 async def test_concurrent_range_deletions_of_one_transaction_count_each_key_once(aegis_cluster):
     await fill(db := aegis_cluster.client(), *"abcd")
 
@@ -330,6 +351,7 @@ async def test_concurrent_range_deletions_of_one_transaction_count_each_key_once
         assert sum(await asyncio.gather(tx.delete_range(start="a"), tx.delete_range(start="b"))) == 4
 
 
+@variants.quick("ab")
 @pytest.mark.parametrize("stored", ["", "ab"])
 async def test_write_during_a_range_deletion_is_either_kept_or_counted(aegis_cluster, stored):
     await fill(db := aegis_cluster.client(), "0", *stored)
@@ -340,6 +362,7 @@ async def test_write_during_a_range_deletion_is_either_kept_or_counted(aegis_clu
     assert removed + await db.count(start="a") == len(stored) + 1
 
 
+@pytest.mark.long
 async def test_scan_during_a_range_deletion_does_not_show_a_key_that_was_deleted_before(aegis_cluster):
     await fill(db := aegis_cluster.client(), "a", "b")
 

@@ -14,6 +14,7 @@ from aegis_replication._client.transactions.transaction import Transaction
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.transactions.atomic_commit import TransactionState
 from aegis_replication.errors import Conflict, OutcomeUnknown
+from tests.support import variants
 from tests.support.fake_nodes import FakeCluster
 from tests.support.virtual_time import run
 
@@ -78,6 +79,7 @@ async def play(seed: int) -> None:
             assert who == [int(held.value)], f"seed {seed}: {key} was claimed by {who}, and holds {held.value!r}"
 
 
+@variants.quick("1")
 @pytest.mark.parametrize("seed", SEEDS)
 def test_concurrent_transactions_never_double_count_or_double_claim(seed: int) -> None:
     run(play(seed))
@@ -100,6 +102,7 @@ def run_again_after_silence(next_attempt: Callable[..., Any]) -> Callable[..., A
     return always
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("owner", "method", "mistake"),
     [(Attempt, "_submit", trust_absent_keys), (Retries, "next_attempt", run_again_after_silence)],

@@ -31,11 +31,13 @@ from aegis_replication.errors import (
     TransactionEnded,
 )
 from aegis_replication.simulation.mutants.mutant import around
+from tests.support import variants
 from tests.support.fake_nodes import FakeCluster
 from tests.support.fake_resources import FakeResource
 from tests.support.virtual_time import run
 
 
+@pytest.mark.long
 async def test_transaction_reads_its_own_writes(aegis_cluster: LocalCluster) -> None:
     db = aegis_cluster.client()
     await db.put("a", "1")
@@ -50,6 +52,7 @@ async def test_transaction_reads_its_own_writes(aegis_cluster: LocalCluster) -> 
     assert [item and item.value for item in await db.get_many(["a", "b", "c"])] == [b"2", None, b"3"]
 
 
+@pytest.mark.long
 async def test_commit_keeps_the_version_of_a_key_that_was_only_read(aegis_cluster: LocalCluster) -> None:
     db = aegis_cluster.client()
     version = await db.put("a", "1")
@@ -63,6 +66,7 @@ async def test_commit_keeps_the_version_of_a_key_that_was_only_read(aegis_cluste
     assert found.version == version
 
 
+@pytest.mark.long
 async def test_changed_key_is_a_conflict_and_nothing_is_written(aegis_cluster: LocalCluster) -> None:
     db = aegis_cluster.client()
     await db.put("a", "1")
@@ -79,6 +83,7 @@ async def test_changed_key_is_a_conflict_and_nothing_is_written(aegis_cluster: L
     assert await db.get("b") is None
 
 
+@pytest.mark.long
 async def test_concurrent_insert_of_a_key_read_as_absent_is_a_conflict(aegis_cluster: LocalCluster) -> None:
     db = aegis_cluster.client()
     tx = db.transaction()
@@ -90,6 +95,7 @@ async def test_concurrent_insert_of_a_key_read_as_absent_is_a_conflict(aegis_clu
         await tx.commit()
 
 
+@pytest.mark.long
 async def test_read_only_transaction_is_validated_at_commit(aegis_cluster: LocalCluster) -> None:
     db = aegis_cluster.client()
     await db.put("a", "1")
@@ -102,6 +108,7 @@ async def test_read_only_transaction_is_validated_at_commit(aegis_cluster: Local
         await tx.commit()
 
 
+@pytest.mark.long
 async def test_reads_are_repeatable(aegis_cluster: LocalCluster) -> None:
     db = aegis_cluster.client()
     await db.put("a", "1")
@@ -112,6 +119,7 @@ async def test_reads_are_repeatable(aegis_cluster: LocalCluster) -> None:
     assert await tx.get("a") == first
 
 
+@pytest.mark.long
 async def test_block_that_raises_writes_nothing(aegis_cluster: LocalCluster) -> None:
     db = aegis_cluster.client()
 
@@ -128,6 +136,7 @@ async def test_block_that_raises_writes_nothing(aegis_cluster: LocalCluster) -> 
     assert tx.state is TransactionState.ABORTED
 
 
+@variants.quick("expectation1-False")
 @pytest.mark.parametrize(
     ("expectation", "is_done"),
     [
@@ -191,6 +200,7 @@ async def test_concurrent_transactions_lose_no_increment(aegis_cluster: LocalClu
     assert sorted(sums) == list(range(1, 21))
 
 
+@pytest.mark.long
 async def test_transact_retries_an_exception_caused_by_stale_reads(aegis_cluster: LocalCluster) -> None:
     db = aegis_cluster.client()
     await db.put("a", "1")
@@ -214,6 +224,7 @@ async def test_transact_retries_an_exception_caused_by_stale_reads(aegis_cluster
     assert runs == 2
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_typed", [False, True])
 async def test_transact_retries_if_a_stale_read_led_to_a_value_of_another_type(
     aegis_cluster: LocalCluster, is_typed: bool
@@ -289,6 +300,7 @@ async def test_transaction_is_not_retried_after_an_unknown_outcome() -> None:
     assert tx.state is TransactionState.UNKNOWN
 
 
+@pytest.mark.long
 async def test_transact_never_retries_after_a_commit(aegis_cluster: LocalCluster) -> None:
     db = aegis_cluster.client()
 
@@ -410,6 +422,7 @@ def test_retries_reserve_the_keys_of_earlier_attempts_up_to_a_limit(monkeypatch:
     assert reserved == [b"a", b"ab", b"c"]
 
 
+@pytest.mark.long
 async def test_function_may_write_through_a_client_on_another_event_loop(aegis_cluster: LocalCluster) -> None:
     async def write_elsewhere() -> int:
         async with FakeCluster().client() as other:
@@ -448,6 +461,7 @@ def test_transaction_that_has_timed_out_sends_no_commit() -> None:
     run(main())
 
 
+@pytest.mark.long
 async def test_invalid_transaction_calls_are_rejected_before_sending(aegis_cluster: LocalCluster) -> None:
     db = aegis_cluster.client()
     tx = db.transaction()
@@ -520,6 +534,7 @@ LAZY = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shards", [None, 2])
 async def test_transact_refuses_lazy_results_before_the_commit(shards: int | None) -> None:
     async def work(tx: Transaction) -> Any:
@@ -535,6 +550,7 @@ async def test_transact_refuses_lazy_results_before_the_commit(shards: int | Non
         assert await db.count() == 0
 
 
+@variants.quick("zip of a map")
 @pytest.mark.parametrize("kind", LAZY)
 def test_blocking_transact_refuses_lazy_results_before_the_commit(kind: str) -> None:
     def work(tx: sync.Transaction) -> Any:
@@ -558,6 +574,7 @@ def test_transact_accepts_lazy_results_with_no_pending_operations() -> None:
         assert list(db.transact(lambda tx: tx.commit() or map(str, [1]))) == ["1"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shards", [None, 2])
 async def test_failed_attempt_cannot_write_into_the_next(shards: int | None) -> None:
     attempts: list[Transaction] = []
@@ -638,6 +655,7 @@ def test_mutant_that_treats_unknown_outcome_as_conflict_is_detected() -> None:
         test_transact_retries_only_after_a_definite_conflict()
 
 
+@pytest.mark.long
 async def test_mutant_that_skips_checks_of_absent_keys_is_detected(aegis_cluster: LocalCluster) -> None:
     async def mistake(carry_out: Any, tx: Attempt, decision: None = None) -> None:
         tx.read = {key: item for key, item in tx.read.items() if item is not None}

@@ -18,6 +18,7 @@ from aegis_replication._core.replica.replica import Replica
 from aegis_replication.state_machine._lookups import GetWithTerm, ItemsWithTerm
 from aegis_replication.state_machine.commands import Batch
 from aegis_replication.transport.memory import MemoryPeerTransport
+from tests.support import variants
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
 
@@ -139,11 +140,13 @@ CONFIRMED_BY_A_READ += [write_through_the_client, suppressed_write_after_rollbac
 INDEXED = [indexed_update, indexed_deletion, failed_comparison, lookup_in_transact, lookups]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("check", [*CONFIRMED_BY_A_READ, written_value, read_in_a_block, *INDEXED])
 def test_outcome_never_depends_on_a_stale_read(check):
     with_replaced_leader(check)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("check", CONFIRMED_BY_A_READ)
 def test_mutant_without_confirmation_is_found(check, monkeypatch):
     monkeypatch.setattr(Confirmation, "confirm", lambda *_: asyncio.sleep(0))
@@ -152,6 +155,7 @@ def test_mutant_without_confirmation_is_found(check, monkeypatch):
         with_replaced_leader(check)
 
 
+@pytest.mark.long
 def test_mutant_with_an_unconditional_update_is_found(monkeypatch):
     replacement = ClientWrites._replacement
     monkeypatch.setattr(ClientWrites, "_replacement", lambda *given: Batch(replacement(*given).operations))
@@ -160,6 +164,7 @@ def test_mutant_with_an_unconditional_update_is_found(monkeypatch):
         with_replaced_leader(indexed_update)
 
 
+@pytest.mark.long
 def test_transact_without_a_majority_hides_an_exception_that_it_cannot_confirm():
     async def work(tx):
         raise LookupError(await tx.get("k"))
@@ -177,6 +182,7 @@ def test_transact_without_a_majority_hides_an_exception_that_it_cannot_confirm()
     run(main())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_mutant", [False, True])
 def test_former_leader_redirects_an_unconfirmed_read(is_mutant, monkeypatch):
     async def work(tx):
@@ -248,6 +254,7 @@ def test_transact_reads_more_values_than_one_reply_holds():
     with_client(check)
 
 
+@variants.quick("True")
 @pytest.mark.parametrize("reads_first", [False, True])
 def test_function_whose_job_has_failed_is_not_run_again(reads_first):
     async def check(db, other):
@@ -267,6 +274,7 @@ def test_function_whose_job_has_failed_is_not_run_again(reads_first):
     with_client(check)
 
 
+@variants.quick("False")
 @pytest.mark.parametrize("raises", [False, True])
 def test_function_that_reads_one_key_runs_once_although_the_key_changes(raises):
     async def check(db, other):
@@ -283,6 +291,7 @@ def test_function_that_reads_one_key_runs_once_although_the_key_changes(raises):
     with_client(check)
 
 
+@pytest.mark.long
 def test_block_of_a_job_is_not_entered_with_an_outdated_value():
     async def check(db):
         async def work(tx):
@@ -297,6 +306,7 @@ def test_block_of_a_job_is_not_entered_with_an_outdated_value():
     with_replaced_leader(check)
 
 
+@pytest.mark.long
 def test_mutant_that_ignores_the_term_is_found(monkeypatch):
     decode = GetWithTerm.decode_result
     monkeypatch.setattr(GetWithTerm, "decode_result", staticmethod(lambda body: ItemsWithTerm(decode(body).items, 1)))
@@ -324,6 +334,7 @@ def test_write_of_a_task_that_outlives_the_function_is_not_lost(monkeypatch):
     with_client(check)
 
 
+@pytest.mark.long
 def test_reader_that_outlasts_its_timeout_gets_its_result_although_its_key_changes(monkeypatch):
     async def check(db, other):
         async def work(tx):
@@ -373,6 +384,7 @@ def stall_leader(cluster, monkeypatch):
     loop.call_later(3, stalled.clear)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("has_read_lease", [False, True])
 def test_transact_sees_a_write_that_followers_have_applied_before_the_leader(has_read_lease, monkeypatch):
     async def main():
@@ -393,6 +405,7 @@ def test_transact_sees_a_write_that_followers_have_applied_before_the_leader(has
     run(main())
 
 
+@variants.quick("merge")
 @pytest.mark.parametrize("change", ["enable", "split", "merge"])
 def test_function_that_only_reads_runs_again_if_its_shard_changes(change):
     async def main():
@@ -464,6 +477,7 @@ def test_denied_read_is_repeated_only_if_it_may_have_reached_an_older_node(is_ol
     assert len(denied) == denials
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("second_key", ["k", "other"])
 def test_rerun_after_the_timeout_has_time_only_for_the_keys_that_were_unconfirmed(second_key, monkeypatch):
     async def work(tx):
@@ -486,6 +500,7 @@ def test_rerun_after_the_timeout_has_time_only_for_the_keys_that_were_unconfirme
     assert [*keys] == []
 
 
+@variants.quick("unread-LookupError")
 @pytest.mark.parametrize(("changed", "error"), [("a", aegis.Conflict), ("unread", LookupError)])
 def test_exception_after_the_timeout_is_raised_only_if_the_reads_fit_together(changed, error):
     async def check(db, other):
@@ -502,6 +517,7 @@ def test_exception_after_the_timeout_is_raised_only_if_the_reads_fit_together(ch
     with_client(check)
 
 
+@pytest.mark.long
 def test_exception_is_replaced_if_the_cluster_cannot_validate_the_reads():
     async def main():
         async def work(tx):

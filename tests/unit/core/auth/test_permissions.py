@@ -20,6 +20,7 @@ from aegis_replication.state_machine import commands as kv
 from aegis_replication.state_machine import coordination as co
 from aegis_replication.state_machine import index_commands as ix
 from aegis_replication.state_machine.queues import Claim
+from tests.support import variants
 
 SHOP = Rights("shop", [Role("read", b"r"), Role("write", b"w"), Role("admin", b"a")])
 OWN, OTHERS = (each.session_prefix.ljust(16, b".") for each in (SHOP, Rights("bank", [])))
@@ -154,6 +155,7 @@ def about_users(change: Any) -> tuple[int, bytes]:
     return wire.ACCESS, encode(rules.AccessRequest(change, 1))
 
 
+@variants.quick("28-\\x92\\x93\\xaagrant role\\xa4shop\\x92\\xa5admin\\xc4\\x01w\\x01")
 @pytest.mark.parametrize(
     ("kind", "body"),
     [

@@ -21,6 +21,7 @@ from aegis_replication._server.node.guard import WRONG_TOKENS_MAX
 from aegis_replication._server.offline.recovering import recover_as_sole_voter
 from aegis_replication.errors import ChangeRefused, PermissionDenied, Unauthenticated
 from aegis_replication.state_machine.commands import Get, encode_query
+from tests.support import variants
 from tests.support.snapshot_requests import save_snapshot
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
@@ -53,6 +54,7 @@ async def send(cluster: LocalCluster, node: str, *requests: tuple[int, bytes]) -
     return statuses
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shards", [None, 3])
 @story
 async def test_user_is_denied_outside_its_key_prefixes(shards: int | None) -> None:
@@ -83,6 +85,7 @@ async def test_user_is_denied_outside_its_key_prefixes(shards: int | None) -> No
         assert [(each.key, each.value) async for each in root.scan()] == [(b"p/tea", b"3")]
 
 
+@pytest.mark.long
 @story
 async def test_connected_client_keeps_working_after_users_are_enabled() -> None:
     async with LocalCluster(1, shards=3, seed=1) as cluster:
@@ -148,6 +151,7 @@ async def test_restarted_leaderless_node_rejects_wrong_tokens_after_delay() -> N
         assert [*guesser.values()] == [wire.UNAUTHENTICATED] * (WRONG_TOKENS_MAX + 2)
 
 
+@pytest.mark.long
 @story
 async def test_read_pending_on_lagging_node_is_dropped_after_user_removal(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
@@ -173,6 +177,7 @@ async def test_read_pending_on_lagging_node_is_dropped_after_user_removal(
         assert f"remove user shop: committed, but not yet applied on {late}" in caplog.text
 
 
+@pytest.mark.long
 @story
 async def test_client_keeps_its_token_if_the_first_user_is_refused() -> None:
     async with LocalCluster(seed=1) as cluster:
@@ -188,6 +193,7 @@ async def test_client_keeps_its_token_if_the_first_user_is_refused() -> None:
         assert await db.increment("count") == 1
 
 
+@pytest.mark.long
 @story
 async def test_adding_first_user_fails_while_a_member_is_down_or_outdated(monkeypatch: pytest.MonkeyPatch) -> None:
     async with LocalCluster(seed=1) as cluster:
@@ -206,6 +212,7 @@ async def test_adding_first_user_fails_while_a_member_is_down_or_outdated(monkey
             await db.transfer_leader(away)
 
 
+@pytest.mark.long
 @story
 async def test_first_add_user_returns_token_despite_leader_crash() -> None:
     async with LocalCluster(seed=1) as cluster:
@@ -257,6 +264,7 @@ async def test_custom_machine_commands_need_write_role_and_queries_read_role() -
         assert await reader.query(Tally.read) == 1
 
 
+@pytest.mark.long
 @story
 async def test_large_access_rules_survive_join_restore_and_recovery(tmp_path: Path) -> None:
     async with LocalCluster(1, directory=tmp_path, seed=1, trailing_entries=0) as cluster:
@@ -279,6 +287,7 @@ async def test_large_access_rules_survive_join_restore_and_recovery(tmp_path: Pa
     assert token.encode() not in (tmp_path / "backup").read_bytes()
 
 
+@pytest.mark.long
 @story
 async def test_joining_node_serves_no_data_before_it_has_access_rules(monkeypatch: pytest.MonkeyPatch) -> None:
     async with LocalCluster(1, seed=1, trailing_entries=0) as cluster:
@@ -372,6 +381,7 @@ async def test_unreadable_lock_is_lost_and_other_locks_are_still_checked() -> No
         assert "was deleted" in str(deleted)
 
 
+@variants.quick("promote")
 @pytest.mark.parametrize("change", ["promote", "disable"])
 @story
 async def test_connected_client_sees_all_leases_once_it_has_full_access(change: str) -> None:
@@ -422,6 +432,7 @@ async def test_removing_the_own_user_has_an_unknown_outcome_if_the_reply_is_lost
             await removal
 
 
+@pytest.mark.long
 @story
 async def test_backup_of_objects_says_that_its_user_was_removed() -> None:
     async with LocalCluster(1, seed=1) as cluster:

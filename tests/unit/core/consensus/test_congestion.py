@@ -140,6 +140,7 @@ def test_disconnection_ends_the_leaders_wait() -> None:
     assert not raft.is_leader
 
 
+@pytest.mark.long
 def test_entries_are_sent_again_only_after_the_congestion_has_ended() -> None:
     raft = replicating()
     raft.propose(COMMANDS, b"large", count=1)
@@ -176,6 +177,7 @@ def test_returning_follower_is_probed_although_the_congestion_lasts(was_connecte
     assert len(appends_to("b", pass_time(raft, 2_000, congested="b", answering="bc"))) == 1
 
 
+@pytest.mark.long
 def test_lost_entries_are_sent_again_after_two_minutes_of_congestion() -> None:
     raft = replicating()
     raft.propose(COMMANDS, b"lost", count=1)

@@ -7,6 +7,7 @@ import pytest
 
 from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication.errors import ConfigError
+from tests.support import variants
 
 
 def test_defaults_match_documented_values() -> None:
@@ -95,6 +96,18 @@ def eval_like(text: str) -> RaftConfig:
     return RaftConfig(**{keyword.arg or "": ast.literal_eval(keyword.value) for keyword in call.keywords})
 
 
+@variants.quick(
+    "arguments1-election_timeout_max = 150 ms: must be at least election_timeout_min \\\\(300",
+    "arguments2-election_timeout = \\\\(1, 2, 3\\\\): must be one duration or \\\\(min, max\\\\)",
+    "arguments3-election_timeout = 'fast': must be a number of milliseconds .*; try 150",
+    "arguments4-more than 0",
+    "arguments8-max_entries_per_request = 0 commands: must be at least 1; try 100",
+    "arguments9-snapshot_threshold = 2.5: must be a whole number of commands; try 10000",
+    "arguments12-pre_vote = 'yes': must be true or false",
+    "arguments13-node_id = 'no spaces': node id",
+    "arguments14-peers = 'b,c': must be a list of ids .*; try \\\\[2, 3\\\\]",
+    "arguments17-peers\\\\[2\\\\] = 7101: must be an address; try '127.0.0.1:7101'",
+)
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [

@@ -19,6 +19,7 @@ def run_with_slow_disks(cluster, duration_ms, flush_ms):
         cluster.pass_time(10)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("flush_ms", [200, 400])
 def test_leader_is_elected_when_flushes_outlast_election_timeout(flush_ms):
     for seed in range(3):

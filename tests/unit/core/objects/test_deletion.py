@@ -10,6 +10,7 @@ from aegis_replication._core.protocol import wire
 from aegis_replication.errors import InvalidArgument, InvalidCommand
 from aegis_replication.simulation.checkers.objects import COUNTER_ID, SET_ID
 from aegis_replication.simulation.objects.invariants import content_of
+from tests.support import variants
 from tests.support.object_lab import Lab, story
 
 EAGER = {"collect_ms": 100.0, "grace_ms": 0.0, "garbage_dots": 1, "ended_actors": 2}
@@ -69,6 +70,7 @@ def test_deleted_name_can_take_another_type_while_a_node_is_isolated():
     assert [[*lab.objects(node).store.objects] for node in lab.nodes] == [[("x", "Text")]] * 3
 
 
+@variants.quick("GCounter")
 @pytest.mark.parametrize("kind", ["GCounter", "PNCounter"])
 def test_only_concurrent_increments_survive_a_delete(kind):
     lab, id = Lab(**EAGER), ("visits", kind)
@@ -99,6 +101,7 @@ def test_delete_is_applied_after_the_updates_it_observed():
     assert [*map(content_of, copies(lab, SET_ID))] == [None] * 3
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("kind", "method", "before", "after"), [("PNCounter", "increment", 3, 4), ("ORSet", "add", {1, 2}, {4})]
 )
@@ -116,6 +119,7 @@ def test_update_is_applied_after_the_delete_it_observed(kind, method, before, af
     assert values_until_converged(lab, "c", id) == [before, after]
 
 
+@pytest.mark.long
 def test_update_after_collected_delete_stays_ordered_on_rolled_back_disk():
     lab = Lab(**EAGER)
     lab.do("a", COUNTER_ID, "increment", 1)
@@ -137,6 +141,7 @@ def test_update_after_collected_delete_stays_ordered_on_rolled_back_disk():
     assert [*map(content_of, copies(lab, COUNTER_ID))] == [4] * 3
 
 
+@pytest.mark.long
 def test_garbage_collection_waits_for_unreachable_member_and_reports_it():
     lab = Lab(**EAGER)
     lab.isolate("c")
@@ -164,6 +169,7 @@ def test_garbage_collection_waits_for_reachable_member_that_lacks_changes():
     assert (status.count, status.tombstones, status.collection_waits_for) == (0, 1, ["c"])
 
 
+@pytest.mark.long
 def test_garbage_collection_waits_while_a_peer_knows_a_joining_node():
     lab = Lab(**EAGER)
     lab.objects("b").gossip._members = lambda: [*"abcd"]
@@ -175,6 +181,7 @@ def test_garbage_collection_waits_while_a_peer_knows_a_joining_node():
     assert lab.objects("a").status().tombstones == 1
 
 
+@variants.quick("1")
 @pytest.mark.parametrize("history_bytes", [1, 100_000])
 def test_rolled_back_disk_resurrects_no_deleted_data_and_keeps_new_updates(history_bytes):
     lab = Lab(history_bytes=history_bytes, **EAGER)
@@ -232,6 +239,7 @@ async def test_import_ignores_old_export_and_rejects_diverged_export(lab, db):
     assert await db.crdts() == []
 
 
+@pytest.mark.long
 @story(**EAGER)
 async def test_repeated_import_works_while_both_clusters_collect_garbage(lab, db):
     other, id = Lab(1, **EAGER), ("count", "ResettableCounter")
@@ -268,6 +276,7 @@ async def test_read_context_is_valid_until_grace_period_ends(lab, db):
     assert await text.value() == "c"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("kind", "add", "remove"),
     [
@@ -302,6 +311,7 @@ def test_delete_is_refused_until_all_members_are_upgraded():
     assert lab.do("a", SET_ID, DELETE) == wire.DROPPED
 
 
+@pytest.mark.long
 @story()
 async def test_edit_is_refused_if_its_read_includes_a_writer_that_was_deleted(lab, db):
     lab.do("a", TEXT, "append", "old")

@@ -27,6 +27,7 @@ async def export_of_a_lost_node(lab, db):
     return export
 
 
+@pytest.mark.long
 @story(message_bytes=10)
 async def test_import_is_durable_idempotent_and_keeps_later_changes(lab, db):
     export = await export_of_a_lost_node(lab, db)
@@ -80,6 +81,7 @@ async def test_import_rejects_invalid_export_without_changes(lab, db):
     assert await db.import_crdts(await db.export_crdts()) == 0
 
 
+@pytest.mark.long
 def test_concurrent_transfers_are_limited_and_idle_ones_expire():
     lab = Lab(1)
 

@@ -10,6 +10,7 @@ from aegis_replication._core.protocol import wire
 from aegis_replication.simulation import run
 from aegis_replication.simulation.checkers.objects import COUNTER_ID, SET_ID
 from aegis_replication.simulation.disk import DiskSpeed
+from tests.support import variants
 from tests.support.object_lab import Lab
 
 
@@ -70,6 +71,7 @@ def amid_a_copy():
     return lab
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("victim", ["sender", "receiver", "merging receiver"])
 def test_interrupted_full_copy_is_requested_again(victim):
     lab = amid_a_copy()
@@ -112,6 +114,7 @@ def test_full_copy_excludes_updates_made_after_it_began():
     assert lab.replica("b", ("set 0", "ORSet")).value() == {0}
 
 
+@pytest.mark.long
 def test_a_large_object_is_copied_in_slices_and_keeps_removals():
     lab = Lab(2, history_bytes=100, message_bytes=1_000)
     lab.do("a", SET_ID, "add", "removed")
@@ -128,6 +131,7 @@ def test_a_large_object_is_copied_in_slices_and_keeps_removals():
     assert lab.objects("b").gossip.copies == 1
 
 
+@variants.quick("1-1")
 @pytest.mark.parametrize(("elements", "copies"), [(1, 1), (2_000, 0)])
 def test_catch_up_uses_full_copy_only_if_smaller_than_changes(elements, copies):
     lab = Lab(2, many_changes=10)
@@ -143,6 +147,7 @@ def test_catch_up_uses_full_copy_only_if_smaller_than_changes(elements, copies):
     assert lab.objects("b").gossip.copies == copies
 
 
+@pytest.mark.long
 def test_history_kept_for_unreachable_peer_is_bounded():
     lab = Lab(history_bytes=1_000)
     lab.isolate("c")  # its connections stay open
@@ -158,6 +163,7 @@ def test_history_kept_for_unreachable_peer_is_bounded():
     assert lab.sent_bytes("a") < 200, "changes come back to their maker"
 
 
+@pytest.mark.long
 def test_add_to_large_set_sends_at_most_200_bytes_even_after_partition():
     lab = Lab(2)
     lab.do("a", SET_ID, "update", [*range(10_000)])
@@ -204,6 +210,7 @@ def test_undecodable_change_is_skipped_with_upgrade_warning(delta):
     assert (lab.objects("a").store.seen, lab.objects("a").store.objects) == ({}, {})
 
 
+@pytest.mark.long
 def test_concurrent_objects_with_same_name_and_different_types_both_survive():
     lab = Lab(2)
     lab.isolate("a")

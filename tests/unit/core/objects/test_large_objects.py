@@ -14,6 +14,7 @@ from aegis_replication._core.objects.stored import LARGE_BYTES, Stored
 from aegis_replication._core.objects.values import unpack
 from aegis_replication.crdt import Bag, List, LWWMap, ORMap, ORSet, ResettableCounter, RWSet, Text, _garbage
 from aegis_replication.crdt._incremental import state_of
+from tests.support import variants
 
 KINDS = (Bag, List, LWWMap, ORSet, ResettableCounter, RWSet, Text, ORMap)
 
@@ -40,6 +41,7 @@ def edit(replica, random):
     return replica.set(key, [key]) if isinstance(replica, LWWMap) else replica.add(key)
 
 
+@variants.quick("RWSet", "ORMap")
 @pytest.mark.parametrize("kind", KINDS)
 def test_incremental_merge_read_and_collection_match_crdt_methods(kind, monkeypatch):
     monkeypatch.setattr(_garbage, "_DOTS_PER_DELTA", 2)

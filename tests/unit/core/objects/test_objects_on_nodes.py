@@ -51,6 +51,7 @@ async def test_object_log_does_not_affect_node_status_or_leadership():
         assert await node.drain(timeout=HUNG)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shards", [None, 2])
 async def test_node_started_without_majority_serves_objects(tmp_path, shards):
     async with aegis.LocalCluster(3, directory=tmp_path, shards=shards, timeout=HUNG) as cluster:
@@ -153,6 +154,7 @@ async def until_leaving(node, why):
             await asyncio.sleep(0.01)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_dry_run", [False, True])
 async def test_decommissioning_first_hands_over_the_crdt_changes(is_dry_run):
     async with aegis.LocalCluster(4, shards=1, timeout=HUNG) as cluster:
@@ -168,6 +170,7 @@ async def test_decommissioning_first_hands_over_the_crdt_changes(is_dry_run):
         assert not cluster.nodes["n3"].engine.departure()
 
 
+@pytest.mark.long
 async def test_node_removed_while_down_rejects_updates_but_allows_export(tmp_path):
     async with aegis.LocalCluster(3, directory=tmp_path, timeout=HUNG) as cluster:
         db = cluster.client()
@@ -187,6 +190,7 @@ async def test_node_removed_while_down_rejects_updates_but_allows_export(tmp_pat
         assert await db.crdt("visits", PNCounter, node="n2").value() == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shards", [None, 2])
 async def test_node_detects_its_own_replacement_or_decommissioning(shards):
     async with aegis.LocalCluster(4, shards=shards, timeout=HUNG) as cluster:
@@ -208,6 +212,7 @@ async def test_show_fails_with_the_reason_if_no_copy_is_readable(monkeypatch):
             await _compare_copies(SimpleNamespace(connect=cluster.client, request_seconds=HUNG), "large")
 
 
+@pytest.mark.long
 async def test_show_names_the_nodes_that_did_not_answer():
     async with aegis.LocalCluster(3, timeout=HUNG) as cluster:
         target = SimpleNamespace(connect=cluster.client, request_seconds=HUNG)

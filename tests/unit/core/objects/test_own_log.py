@@ -11,6 +11,7 @@ from aegis_replication.crdt import ORSet
 from aegis_replication.simulation.checkers.objects import COUNTER_ID, SET_ID
 from aegis_replication.simulation.disk import LOG, SNAPSHOTS, DiskSpeed
 from aegis_replication.storage.base import FORMAT_FIRST, FORMAT_OBJECTS
+from tests.support import variants
 from tests.support.object_lab import Lab
 
 
@@ -43,6 +44,7 @@ def test_unflushed_update_and_actor_id_are_never_visible():
     assert [lab.objects(node).store.seen for node in "abc"] == [{}] * 3
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("snapshot_log_bytes", [300, 1_000_000])
 def test_log_replay_reproduces_same_deltas(snapshot_log_bytes):
     lab, id = Lab(1, snapshot_log_bytes=snapshot_log_bytes), ("rounds", "ResettableCounter")
@@ -82,6 +84,7 @@ def test_update_rejects_methods_other_than_crdt_mutators():
     assert lab.replica("a", SET_ID).to_bytes() == before
 
 
+@variants.quick("7")
 @pytest.mark.parametrize("call", range(1, 9))
 def test_storage_format_is_raised_for_first_object_despite_power_loss(call):
     lab = Lab(1)
@@ -98,6 +101,7 @@ def test_storage_format_is_raised_for_first_object_despite_power_loss(call):
     assert host.storage.identity.format_version == FORMAT_OBJECTS
 
 
+@pytest.mark.long
 def test_snapshots_keep_the_log_short():
     lab = Lab(1, snapshot_log_bytes=1_000, history_bytes=500)
 
@@ -128,6 +132,7 @@ def damaged(nodes, directory, **limits):
     return lab
 
 
+@variants.quick("disk/data/snapshots-limits1")
 @pytest.mark.parametrize(
     ("directory", "limits"), [(LOG, {}), (SNAPSHOTS, {"snapshot_log_bytes": 900, "history_bytes": 100})]
 )

@@ -47,6 +47,7 @@ from aegis_replication._core.protocol.wire import (
 from aegis_replication.errors import LimitExceeded, ProtocolError
 from aegis_replication.log import EntryId, Kind, SnapshotMeta, make_entry
 from aegis_replication.shard.reports import ReplicaReport, Report
+from tests.support import variants
 
 ENTRIES = tuple(make_entry(5, 3, index, Kind.COMMANDS, bytes(20), count=1, stamp=9) for index in (7, 8))
 META = SnapshotMeta(term=3, index=6, stamp=1, configuration=b"abc", configuration_index=1)
@@ -94,6 +95,7 @@ def damaged(draw: st.DrawFn, originals: list[bytes]) -> bytes:
     return bytes(packet)
 
 
+@variants.quick("AppendEntries")
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda message: type(message).__name__)
 def test_every_message_round_trips(message: PeerMessage) -> None:
     packet = encode_message(5, message)
@@ -207,6 +209,7 @@ def test_invalid_packet_length_is_rejected_before_body_arrives(length: int) -> N
         split_packets(LENGTH.pack(length), 100)
 
 
+@variants.quick("1")
 @pytest.mark.parametrize("length", [1, 100])
 def test_split_packets_waits_for_body_of_valid_length(length: int) -> None:
     assert split_packets(LENGTH.pack(length), 100) == ([], 0)

@@ -20,6 +20,7 @@ from aegis_replication._core.replica.administration import WAITING_MAX
 from aegis_replication._core.replica.events import LeavingSoon, PeerConnected, PeerDisconnected, Received, Requested
 from aegis_replication.errors import ChangePending, ChangeRefused, InvalidArgument, LearnerLags, ProtocolError
 from aegis_replication.log import EntryId
+from tests.support import variants
 from tests.support.engines import GROUP, Engines
 
 
@@ -135,6 +136,7 @@ def test_refused_change_reports_error_class_and_remedy(cluster: Engines, request
     assert words in text
 
 
+@variants.quick("body4")
 @pytest.mark.parametrize(
     "body", [b"", b"\xc1", b"\x91\xa4what", b"\x92\xa7promote\x07", encode_admin(AddLearner("n4", "h:1" + "0" * 400))]
 )
@@ -199,6 +201,7 @@ def test_transfer_is_refused_if_timeout_now_is_lost(cluster: Engines):
     assert cluster.answer(number)[0] == wire.CHANGE_REFUSED
 
 
+@pytest.mark.long
 def test_transfer_aborted_before_timeout_now_is_refused_without_a_majority(cluster: Engines):
     leader = cluster.leader
     target = next(name for name in cluster.names if name != leader)
@@ -365,6 +368,7 @@ def test_admin_request_with_invalid_utf8_name_is_rejected(cluster: Engines):
     assert (status, "not a request about members" in body) == (wire.INVALID, True)
 
 
+@pytest.mark.long
 def test_repair_request_during_commit_does_not_snapshot_unapplied_entry(cluster: Engines):
     """The leader once crashed here, because the snapshot was to include an entry that wasn't applied yet."""
     leader = cluster.leader

@@ -14,6 +14,7 @@ from aegis_replication.state_machine import commands as kv
 from aegis_replication.state_machine import queues
 from aegis_replication.state_machine.message import Footprint
 from aegis_replication.state_machine.queues import Claim
+from tests.support import variants
 from tests.support.claims import Cluster, claim, job
 from tests.support.sharded_engines import SHARD, ShardedEngines
 
@@ -98,6 +99,7 @@ def test_the_leader_stops_observing_writes_after_the_last_claim(cluster):
     assert machine.handlers[kv.Put] == handler
 
 
+@variants.quick("delay")
 @pytest.mark.parametrize("cause", ["delay", "lapse", "shortened"])
 def test_a_job_wakes_one_waiter_when_it_becomes_available(cluster, cause):
     at_ms = int(cluster.now_ms) + 200
@@ -125,6 +127,7 @@ def test_a_job_that_sorts_before_those_in_flight_is_claimed(cluster):
     assert cluster.jobs(waiter) == [1]
 
 
+@pytest.mark.long
 def test_the_cost_of_a_claim_does_not_grow_with_other_jobs(cluster, examined):
     in_flight = 3 * queues.CLAIM_COST_MAX
     cluster.do(kv.batch(job(number, until_ms=10**9 * (number < in_flight)) for number in range(in_flight + 500)))
@@ -148,6 +151,7 @@ def test_an_old_claim_is_not_starved_while_there_are_jobs(cluster, monkeypatch):
     assert cluster.jobs(*waiters) == [1, 2, 3, 0]
 
 
+@variants.quick("True")
 @pytest.mark.parametrize("is_committed", [True, False])
 def test_a_retried_claim_returns_its_first_result_without_waiting(cluster, is_committed):
     cluster.do(job(1))
@@ -215,6 +219,7 @@ def test_claims_beyond_the_limit_are_refused_until_others_end(cluster, monkeypat
     assert not cluster.is_answered(cluster.do(claim()))
 
 
+@variants.quick("command2")
 @pytest.mark.parametrize("command", [claim(0), claim(name=b"x" * 2000), Claim(b"q/", b"q/a", b"q/b", 1, 1, 5000)])
 def test_a_claim_for_no_job_with_large_bounds_or_with_other_bounds_does_not_wait(cluster, command):
     cluster.do(claim())
@@ -241,6 +246,7 @@ def test_waiters_are_redirected_when_the_leader_steps_down(cluster):
     assert cluster.answer(waiter)[0] == wire.NOT_LEADER
 
 
+@pytest.mark.long
 def test_a_split_sends_waiters_back_and_each_shard_claims_only_its_own_jobs():
     engines = ShardedEngines(format_highest=FORMAT_QUEUES, strategy="range")
     jobs = [job(number) for number in (1, 2)]

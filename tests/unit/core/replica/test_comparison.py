@@ -17,6 +17,7 @@ from aegis_replication._core.replica.comparison import (
 from aegis_replication._core.replica.effects import Effects
 from aegis_replication.simulation import Cluster
 from aegis_replication.simulation.cluster import GROUP
+from tests.support import variants
 
 EVERY_MS = 100.0
 
@@ -37,6 +38,7 @@ def named(cluster: Cluster) -> set[tuple[str, ...]]:
     return {tuple(sorted(comparison(cluster, node).differing)) for node, host in cluster.hosts.items() if host.is_up}
 
 
+@pytest.mark.long
 def test_all_nodes_report_diverged_replica_until_it_is_rebuilt() -> None:
     cluster = made()
     cluster.run(10 * EVERY_MS)
@@ -73,6 +75,7 @@ def test_divergence_report_survives_leader_change_and_replica_crash() -> None:
     assert named(cluster) == {("c",)}
 
 
+@pytest.mark.long
 def test_divergence_is_detected_again_after_full_restart() -> None:
     """The node restarts from a snapshot of the altered state."""
     cluster = made()
@@ -98,6 +101,7 @@ def test_both_replicas_are_reported_when_no_majority_agrees() -> None:
     assert "no majority agrees" in comparison(cluster, "a").describe()
 
 
+@pytest.mark.long
 def test_diverged_learner_is_detected() -> None:
     cluster = made()
     cluster.add_node("d")
@@ -110,6 +114,7 @@ def test_diverged_learner_is_detected() -> None:
     assert named(cluster) == {("d",)}
 
 
+@pytest.mark.long
 def test_states_are_compared_under_continuous_writes() -> None:
     cluster = made()
 
@@ -136,6 +141,7 @@ class Large:
     freeze = comparable_pieces
 
 
+@pytest.mark.long
 def test_replicas_on_one_node_share_digest_rate_limit() -> None:
     raft, pace = made(1).hosts["a"].replica(GROUP).raft, DigestRateLimiter()
     machines = [Large() for _ in range(8)]
@@ -187,6 +193,7 @@ def test_a_digest_of_the_disk_store_is_slower_while_writes_are_in_progress(waiti
     assert machine.pulled == pieces
 
 
+@pytest.mark.long
 def test_new_leader_delays_repeating_expensive_comparison() -> None:
     cluster = made()
     machines = {node: Large() for node in cluster.nodes}
@@ -223,6 +230,7 @@ def test_state_copy_failure_is_logged_once_without_crash() -> None:
     ]
 
 
+@variants.quick("digests6-known6-differing6")
 @pytest.mark.parametrize(
     ("digests", "known", "differing"),
     [
@@ -256,6 +264,7 @@ def test_replica_past_requested_index_replies_with_empty_digest() -> None:
     assert [(target, message.index, message.digest) for target, _, message in effects.messages] == [("b", 7, b"")]
 
 
+@pytest.mark.long
 def test_closed_replica_releases_the_state_that_it_was_digesting() -> None:
     replica = made().hosts["b"].replica(GROUP)
     replica.comparison._pieces = replica.machine.freeze()

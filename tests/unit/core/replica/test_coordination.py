@@ -20,6 +20,7 @@ from aegis_replication.state_machine import coordination as co
 from aegis_replication.state_machine.index_commands import SealWithMarks
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
+from tests.support import variants
 from tests.support.engines import GROUP, Engines
 from tests.support.sharded_engines import SHARD, ShardedEngines
 
@@ -104,6 +105,7 @@ def test_leases_and_watches_are_rejected_until_all_members_are_upgraded():
     assert cluster.replica(cluster.leader).raft.log.last_index == last_index
 
 
+@variants.quick("\\xff\\xff")
 @pytest.mark.parametrize("key", [b"", b"a", b"ab", b"a\xff", b"b", b"\xff\xff"])
 def test_a_write_wakes_exactly_the_polls_whose_range_holds_its_key(cluster, key):
     bounds = [b"", b"a", b"a\0", b"ab", b"a\xff", b"b", b"c", b"\xff"]
@@ -193,6 +195,7 @@ def test_the_number_of_polls_is_limited(cluster, monkeypatch):
     assert cluster.answer(cluster.poll(cluster.leader))[0] == wire.OVERLOADED
 
 
+@pytest.mark.long
 def test_lease_expires_one_ttl_after_last_renewal(leased):
     leased.pass_time(930)
     assert leased.do(co.Renew((5,))) == (wire.OK, [1000])
@@ -228,6 +231,7 @@ def test_lease_does_not_expire_during_backup_pause(leased):
     assert leased.do(co.Renew((5,))) == (wire.OK, [1000])
 
 
+@pytest.mark.long
 def test_abandoned_lease_expires_despite_frequent_leader_changes(leased):
     for _ in range(15):
         leased.replica(leased.leader).raft.transfer()
@@ -247,6 +251,7 @@ def test_lease_renewal_bypasses_backpressure():
     assert [cluster.answer(number)[0] for number in numbers[2:]] == [wire.OVERLOADED, wire.OK]
 
 
+@pytest.mark.long
 def test_keys_exceeding_one_expiry_batch_expire_on_time(cluster):
     cluster.do(kv.batch(kv.Store(b"%d" % number, b"", ttl_ms=100) for number in range(2100)))
     cluster.pass_time(90)
@@ -257,6 +262,7 @@ def test_keys_exceeding_one_expiry_batch_expire_on_time(cluster):
     assert cluster.key_count() == 0
 
 
+@pytest.mark.long
 def test_split_drops_polls_and_both_shards_expire_lease_after_restart():
     cluster = ShardedEngines(strategy="range", auto_rebalance=False, format_highest=FORMAT_HIGHEST)
     head = wire.GENERATION.pack(1)
@@ -288,6 +294,7 @@ def test_waiting_poll_skips_unrelated_revision_larger_than_history(cluster, role
     assert (cluster.page(number).changes, cluster.page(number).next_revision) == ([], 3)
 
 
+@pytest.mark.long
 def test_header_time_advances_after_clock_is_set_back():
     cluster = Cluster()
     cluster.ahead_ms = dict.fromkeys(cluster.names, 86_400_000)
@@ -318,6 +325,7 @@ def test_a_follower_that_missed_an_election_answers_its_polls(cluster):
     assert cluster.page(number).header.term == cluster.replica(successor).raft.term
 
 
+@variants.quick("command0-watches, leases, expiring keys and snapshots")
 @pytest.mark.parametrize(
     ("command", "features"),
     [

@@ -46,6 +46,7 @@ def send(cluster, kind, request):
     return number
 
 
+@pytest.mark.long
 @changes_in_effect
 def test_isolated_leader_does_not_acknowledge_a_change_that_seems_in_effect(cluster, kind, change):
     cluster.cut("n1", 0)
@@ -56,6 +57,7 @@ def test_isolated_leader_does_not_acknowledge_a_change_that_seems_in_effect(clus
     assert cluster.replies[number][0] == (wire.UNKNOWN if kind == wire.ACCESS else wire.NOT_LEADER)
 
 
+@pytest.mark.long
 @changes_in_effect
 def test_leader_with_a_majority_acknowledges_a_change_in_effect_without_an_entry(cluster, kind, change):
     last_index = cluster.raft("n1", 0).log.last_index
@@ -72,6 +74,7 @@ def test_sole_voter_acknowledges_a_change_in_effect_at_once(kind, change):
     assert cluster.replies[send(cluster, kind, change)][0] == wire.OK
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("kind", "query"), [(wire.ADMIN, Members()), (wire.MANAGE, Describe()), (wire.MANAGE, Rebalance(is_dry_run=True))]
 )
@@ -81,6 +84,7 @@ def test_isolated_leader_answers_listings_and_dry_runs(cluster, kind, query):
     assert cluster.replies[send(cluster, kind, query)][0] == wire.OK
 
 
+@pytest.mark.long
 @changes_in_effect
 def test_isolated_leader_limits_the_changes_that_wait_for_confirmation(cluster, kind, change):
     cluster.cut("n1", 0)
@@ -91,6 +95,7 @@ def test_isolated_leader_limits_the_changes_that_wait_for_confirmation(cluster, 
     assert cluster.replies[last][1][0] == "ChangePending"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("change", "status"), [(Promote("n2"), wire.NOT_LEADER), (SetLease(is_on=True), wire.UNKNOWN)])
 def test_leader_that_cannot_apply_an_entry_keeps_running_and_answers_a_waiting_change(cluster, change, status):
     home = cluster.engines["n1"].home

@@ -6,10 +6,12 @@ from aegis_replication._core.replica.restoring import SnapshotLoad
 from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication.log import SnapshotMeta
 from aegis_replication.state_machine.commands import Put
+from tests.support import variants
 
 KEYS = 10_000
 
 
+@variants.quick("False")
 @pytest.mark.parametrize("has_open_snapshot", [False, True])
 def test_replaced_keys_are_freed_incrementally_unless_snapshot_is_open(has_open_snapshot):
     leader, follower = shard_machine(), shard_machine()

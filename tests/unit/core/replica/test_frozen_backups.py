@@ -187,6 +187,7 @@ def test_failed_snapshot_ends_the_backup_of_an_old_client(cluster):
     assert "the leader can't write a snapshot" in message
 
 
+@pytest.mark.long
 def test_isolated_leader_serves_no_snapshot_to_an_old_client(cluster):
     cluster.cut.add(leader := cluster.leader)
 

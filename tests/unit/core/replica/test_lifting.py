@@ -12,6 +12,7 @@ from aegis_replication.log import FORMAT_HIGHEST, Kind
 from aegis_replication.state_machine.commands import NO_SESSION, Lift, encode_command
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
+from tests.support import variants
 from tests.support.sharded_engines import SHARD, ShardedEngines, put_body
 
 LIFTED = 1_000_000  # the engines' wall clock begins at one second
@@ -28,6 +29,7 @@ def cluster(monkeypatch):
     return cluster
 
 
+@pytest.mark.long
 def test_write_waits_for_pending_revision_lift(cluster, monkeypatch):
     number = cluster.send("n1", wire.COMMAND, SHARD, put_body(b"k", b""))
     cluster.pass_time(100)
@@ -38,6 +40,7 @@ def test_write_waits_for_pending_revision_lift(cluster, monkeypatch):
     assert cluster.replies[number][1] > LIFTED
 
 
+@pytest.mark.long
 def test_split_waits_for_pending_revision_lift(cluster, monkeypatch):
     assert cluster.manage(SplitShard(SHARD, 1, b"m"))[0] == wire.OK
     cluster.pass_time(300)
@@ -49,6 +52,7 @@ def test_split_waits_for_pending_revision_lift(cluster, monkeypatch):
     assert cluster.put(b"z", b"") > LIFTED
 
 
+@pytest.mark.long
 def test_new_leader_lifts_revision_if_old_leader_crashes_before_commit(cluster, monkeypatch):
     cluster.drops = lambda source, target, group, message: source == "n1" and isinstance(message, AppendEntries)
     monkeypatch.undo()
@@ -60,6 +64,7 @@ def test_new_leader_lifts_revision_if_old_leader_crashes_before_commit(cluster, 
     assert cluster.put(b"k", b"") > LIFTED
 
 
+@pytest.mark.long
 def test_revision_is_lifted_exactly_once_across_restarts(cluster, monkeypatch):
     monkeypatch.undo()
     versions = []
@@ -73,6 +78,7 @@ def test_revision_is_lifted_exactly_once_across_restarts(cluster, monkeypatch):
     assert LIFTED < versions[0] == versions[1] - 1
 
 
+@pytest.mark.long
 def test_revision_that_the_clock_cannot_reach_is_raised_by_the_clock(cluster, monkeypatch):
     leader = cluster.engines["n1"].replicas[SHARD]
     leader.commands.propose_exclusive(encode_command(NO_SESSION, 0, 0, Lift(2**60)), leader.now_ms, leader.wall_ms)
@@ -83,6 +89,7 @@ def test_revision_that_the_clock_cannot_reach_is_raised_by_the_clock(cluster, mo
     assert cluster.put(b"k", b"") > 2**60 + LIFTED
 
 
+@variants.quick("machine0")
 @pytest.mark.parametrize("machine", [SessionMachine(KeyValueMachine()), shard_machine()])
 def test_revision_lift_command_from_client_is_rejected(machine):
     with pytest.raises(InvalidCommand, match="leader"):

@@ -7,6 +7,7 @@ from aegis_replication._core.replica.effects import Effects
 from aegis_replication.log import FORMAT_QUEUES
 from aegis_replication.state_machine import commands as kv
 from aegis_replication.state_machine.queues import Claim
+from tests.support import variants
 from tests.support.claims import Cluster, claim, job
 from tests.support.sharded_engines import SHARD, ShardedEngines
 
@@ -59,6 +60,7 @@ def cluster():
     return cluster
 
 
+@variants.quick("fill_disks")
 @pytest.mark.parametrize("outage", [freeze, partition, fill_disks, pause_for_backup])
 def test_a_claim_lapses_one_visibility_after_an_outage(cluster, outage):
     outage(cluster)
@@ -133,6 +135,7 @@ def test_repeated_elections_do_not_withhold_the_job_of_a_dead_worker(cluster):
     assert cluster.jobs(*served) == [2]
 
 
+@pytest.mark.long
 def test_both_shards_of_a_split_spare_their_claims():
     engines = ShardedEngines(format_highest=FORMAT_QUEUES, strategy="range")
     jobs = [job(number, until_ms=1) for number in (1, 2)]

@@ -276,6 +276,7 @@ def test_lease_read_falls_back_to_quorum_after_lease_expires(leased: Engines) ->
     assert leased.answer(request) == (wire.OK, [b"old", 1]), "a majority has confirmed it after all"
 
 
+@pytest.mark.long
 def test_expired_lease_read_on_deposed_leader_is_not_served(leased: Engines) -> None:
     leader = leased.leader
     leased.cut.add(leader)

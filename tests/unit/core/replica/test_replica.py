@@ -291,6 +291,7 @@ def test_follower_still_redirects_to_leader_after_disconnect(cluster: Engines) -
     assert cluster.answer(request) == (wire.NOT_LEADER, [leader, f"{leader}:7480"])
 
 
+@pytest.mark.long
 def test_oversized_key_error_reports_size_and_limit(cluster: Engines) -> None:
     request = cluster.put(cluster.leader, b"k" * 70_000, b"v")
     cluster.run()
@@ -521,6 +522,7 @@ def fill(cluster: Engines, keys: int) -> None:
         cluster.run()
 
 
+@pytest.mark.long
 def test_long_command_is_applied_incrementally_but_is_atomic_to_readers() -> None:
     cluster = Engines(limits=ReplicaLimits(apply_commands=100))
     leader = cluster.elect()
@@ -546,6 +548,7 @@ def test_long_command_is_applied_incrementally_but_is_atomic_to_readers() -> Non
     assert len({cluster.replica(name).machine.digest() for name in cluster.names}) == 1
 
 
+@pytest.mark.long
 def test_large_list_queries_are_spread_over_loop_iterations(cluster: Engines) -> None:
     leader = cluster.leader
     fill(cluster, 5000)
@@ -577,6 +580,7 @@ def test_follower_refuses_reads_while_a_no_op_waits_for_disk_space(cluster: Engi
     assert cluster.answer(read)[0] == wire.OVERLOADED
 
 
+@pytest.mark.long
 def test_follower_with_full_disk_serves_only_stale_reads(cluster: Engines) -> None:
     leader = cluster.leader
     full, *_ = (name for name in cluster.names if name != leader)

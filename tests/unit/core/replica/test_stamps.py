@@ -4,6 +4,7 @@ import pytest
 
 from aegis_replication._core.replica.stamps import LEAP_CONFIRM_MS, LEAP_MS, SteadyWallClock
 from aegis_replication.events import ClockLeapt
+from tests.support import variants
 from tests.support.engines import Engines
 
 HOUR_MS = 3_600_000
@@ -16,6 +17,7 @@ def stamped_ms(cluster: Engines, leader: str) -> int:
     return cluster.replica(leader).raft.log.last_stamp >> 16
 
 
+@variants.quick("-3600000")
 @pytest.mark.parametrize("leap_ms", [HOUR_MS, -HOUR_MS, 50 * 365 * 24 * HOUR_MS])
 def test_brief_clock_jump_does_not_affect_entry_timestamps(leap_ms: int) -> None:
     cluster = Engines()
@@ -31,6 +33,7 @@ def test_brief_clock_jump_does_not_affect_entry_timestamps(leap_ms: int) -> None
     assert [meanwhile - before, stamped_ms(cluster, leader) - before] == [2_000, 4_000]
 
 
+@pytest.mark.long
 def test_timestamps_advance_when_leaders_clock_is_behind_the_log() -> None:
     """The previous leader started with a wrong clock, which can't be detected."""
     wrong = Engines().elect()

@@ -15,7 +15,7 @@ from aegis_replication.errors import ChangeRefused, InvalidArgument
 from aegis_replication.shard import Site
 from aegis_replication.shard.catalog import SHARDS_MAX, Sharding
 from aegis_replication.shard.reports import ReplicaReport, Report
-from tests.support.variants import long
+from tests.support.variants import long, quick
 
 PERIOD_MS = 300
 MIB = 2**20
@@ -116,6 +116,7 @@ class Model:
         return len(self.catalog.placements)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [1, *long(*range(2, 6))])
 @pytest.mark.parametrize("nodes", [4, 9, *(pytest.param(nodes, marks=pytest.mark.long) for nodes in (30, 100))])
 def test_uniform_load_spreads_over_all_nodes_and_then_nothing_moves(nodes, seed):
@@ -129,6 +130,7 @@ def test_uniform_load_spreads_over_all_nodes_and_then_nothing_moves(nodes, seed)
     assert model.run(100) <= (0 if nodes < 30 else 10)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("zones", [1, 3])
 def test_skewed_load_and_its_data_are_both_spread_within_the_zone_rule(zones):
     model = Model(9, zones=zones)
@@ -169,6 +171,7 @@ def test_busy_shard_stays_whole_if_every_node_holds_it():
     assert model.run(30) == 0
 
 
+@pytest.mark.long
 def test_shards_merge_back_a_minute_after_the_load_ends():
     model = Model(9)
     model.load, model.data = [(0, 1, 40_000)], [(0, 1, MIB)]
@@ -181,6 +184,7 @@ def test_shards_merge_back_a_minute_after_the_load_ends():
     assert model.count == 1
 
 
+@pytest.mark.long
 def test_shard_count_stays_level_under_a_retention_window():
     model, counts = Model(5, Sharding("range", adaptive=True)), []
 
@@ -204,6 +208,7 @@ def test_explicit_count_is_a_minimum_and_an_operators_split_stays():
     assert (model.count, hashed.count) == (2, 4)
 
 
+@pytest.mark.long
 def test_auto_raises_the_split_size_so_that_data_never_reaches_the_shard_limit():
     model = Model(3)
     model.data = [(0, 1, 2**40)]
@@ -214,6 +219,7 @@ def test_auto_raises_the_split_size_so_that_data_never_reaches_the_shard_limit()
     assert not list(splits.oversized(model.catalog, model.reports))
 
 
+@quick("sharding0-6")
 @pytest.mark.parametrize(("sharding", "entry_format"), [(Sharding("range"), 6), (AUTO, 5)])
 def test_cluster_ignores_load_until_it_opts_in_and_all_nodes_support_that(sharding, entry_format):
     model = Model(9, sharding, entry_format=entry_format)
@@ -239,6 +245,7 @@ def test_invalid_policy_is_refused(request_, entry_format, error, message):
         Model(3, entry_format=entry_format).ask(request_)
 
 
+@pytest.mark.long
 def test_merge_that_might_trim_a_history_waits_ten_minutes():
     model = Model(3)
     model.data = [(0, 1, 200 * MIB)]

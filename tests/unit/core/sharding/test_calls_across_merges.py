@@ -137,6 +137,7 @@ async def test_retry_is_applied_once_after_several_merges_and_splits(cluster, db
     assert (await db.get(cluster.right)).value == b"2"
 
 
+@pytest.mark.long
 @story
 async def test_settle_asks_the_heir(cluster, db):
     await db.increment(cluster.right)
@@ -151,6 +152,7 @@ async def test_settle_asks_the_heir(cluster, db):
     assert [await error.settle() for error in errors] == [Settled(True, 2), Settled(False)]
 
 
+@pytest.mark.long
 @story
 async def test_outcome_is_unknown_once_the_heir_is_forgotten(cluster, db):
     await db.increment(cluster.right)
@@ -208,6 +210,7 @@ async def test_retry_of_delete_range_spares_the_part_that_is_done(cluster, db):
 # --- transactions ---
 
 
+@pytest.mark.long
 @story
 async def test_commit_whose_primary_merges_away_is_applied_once(cluster, db):
     primary, other = sorted((cluster.left, cluster.right), key=cluster.shard_of, reverse=True)
@@ -239,6 +242,7 @@ async def test_commit_that_never_reached_its_merged_primary_is_repeated(cluster,
     assert not (await db._key_router.unsettled(None, 5.0)).transactions
 
 
+@pytest.mark.long
 @story
 async def test_merge_since_a_range_read_is_a_conflict(cluster, db):
     await fill(db)
@@ -265,6 +269,7 @@ async def test_id_of_a_merged_shard_still_names_its_keys(cluster, db):
     assert await tx.execute_on_shard(shard, Read(cluster.right)) is None
 
 
+@pytest.mark.long
 @story
 async def test_snapshot_survives_merges_and_splits(cluster, db):
     await fill(db)
@@ -283,6 +288,7 @@ async def test_snapshot_survives_merges_and_splits(cluster, db):
             assert await view.count() == len(KEYS)
 
 
+@pytest.mark.long
 @story
 async def test_snapshot_of_unchanged_keys_survives_merges_that_follow_trimming(cluster, db):
     await fill(db)
@@ -302,6 +308,7 @@ async def test_snapshot_of_unchanged_keys_survives_merges_that_follow_trimming(c
             await everything.get(busy)
 
 
+@pytest.mark.long
 @story
 async def test_lagging_watch_and_snapshot_survive_a_merge_of_two_full_histories(cluster, db):
     await db.batch().put(cluster.left, "0").put(cluster.right, "0").commit()
@@ -324,6 +331,7 @@ async def test_lagging_watch_and_snapshot_survive_a_merge_of_two_full_histories(
 # --- watches ---
 
 
+@pytest.mark.long
 @story
 async def test_watch_gets_only_the_undelivered_changes_of_both_sides(cluster, db):
     async with db.watch() as changes:
@@ -338,6 +346,7 @@ async def test_watch_gets_only_the_undelivered_changes_of_both_sides(cluster, db
         assert by_key(seen + await drain(changes)) == {key: [0, 1, 2] for key in KEYS}
 
 
+@pytest.mark.long
 @story
 async def test_open_watch_continues_in_the_history_of_the_merged_shard(cluster, db):
     async with db.watch() as changes:
@@ -369,6 +378,7 @@ async def test_watch_and_its_cursors_miss_and_repeat_nothing(cluster, db):
             assert by_key(seen[: position + 1] + await drain(rest)) == by_key(seen), position
 
 
+@pytest.mark.long
 @story
 async def test_watch_is_synced_with_the_last_initial_key_of_merged_shards(cluster, db):
     await fill(db)
@@ -384,6 +394,7 @@ async def test_watch_is_synced_with_the_last_initial_key_of_merged_shards(cluste
     assert by_key(first) == {key: [0] for key in KEYS}
 
 
+@pytest.mark.long
 @story
 async def test_cursor_below_the_floor_of_the_donor_raises_compacted(cluster, db):
     async with db.watch() as everything, db.watch(cluster.left) as unaffected:
@@ -400,6 +411,7 @@ async def test_cursor_below_the_floor_of_the_donor_raises_compacted(cluster, db)
         assert by_key(await drain(changes)) == {cluster.left: [1]}
 
 
+@pytest.mark.long
 @story
 async def test_watch_outlasts_merges_that_drop_only_changes_of_other_keys(cluster, db):
     cluster.split(KEYS[20])  # leaves room for a second merge
@@ -442,6 +454,7 @@ async def test_lease_keeps_its_keys_across_merges_and_splits(cluster, db):
     assert await db.count() == 0
 
 
+@pytest.mark.long
 @story
 async def test_grant_in_a_merged_shard_does_not_hide_a_revocation(cluster, db):
     async def run():
@@ -457,6 +470,7 @@ async def test_grant_in_a_merged_shard_does_not_hide_a_revocation(cluster, db):
         await run()
 
 
+@pytest.mark.long
 @story
 async def test_lease_ends_with_its_block_in_the_shards_that_inherited_it(cluster, db):
     async with db.lease(ttl=9) as lease:
@@ -470,6 +484,7 @@ async def test_lease_ends_with_its_block_in_the_shards_that_inherited_it(cluster
     assert await db.count() == 0
 
 
+@pytest.mark.long
 @story
 async def test_merge_completes_a_revocation_that_reached_one_shard(cluster, db):
     keys_after_merge = []
@@ -488,6 +503,7 @@ async def test_merge_completes_a_revocation_that_reached_one_shard(cluster, db):
     assert keys_after_merge == [0]
 
 
+@pytest.mark.long
 @story
 async def test_revocation_ends_a_lease_in_all_shards(cluster, db):
     topology = await db._topology("revoke")
@@ -501,6 +517,7 @@ async def test_revocation_ends_a_lease_in_all_shards(cluster, db):
     assert {report.leases for report in reports.values()} == {0}
 
 
+@pytest.mark.long
 @story
 async def test_merge_does_not_hide_a_revocation_from_a_holder_that_has_since_used_another_shard(cluster, db):
     async def hold():

@@ -41,6 +41,7 @@ def reconnect(db):
         db._exchange._on_lost(link, "cut")
 
 
+@pytest.mark.long
 @story
 async def test_a_retry_across_a_split_is_applied_once(cluster, db):
     await add(db, "k", "n")
@@ -58,6 +59,7 @@ async def test_a_retry_across_a_split_is_applied_once(cluster, db):
     assert await held(db) == {"a": 1, "n": 7, "y": 1, "z": 1}
 
 
+@pytest.mark.long
 @story
 async def test_write_delayed_past_split_is_rerouted_and_applied_once(cluster, db):
     await add(db, "k", "n", "o")
@@ -75,6 +77,7 @@ async def test_write_delayed_past_split_is_rerouted_and_applied_once(cluster, db
     assert await held(db) == {"a": 1, "o": 1, "y": 1, "z": 1}
 
 
+@pytest.mark.long
 @story
 async def test_an_unknown_outcome_is_settled_across_a_split(cluster, db):
     await add(db, "y")
@@ -88,6 +91,7 @@ async def test_an_unknown_outcome_is_settled_across_a_split(cluster, db):
     assert await held(db) == {"y": 1, "z": 1}
 
 
+@pytest.mark.long
 @story
 async def test_commit_applies_once_when_deciding_shard_splits(cluster, db):
     cluster.split(b"m")
@@ -105,6 +109,7 @@ async def test_commit_applies_once_when_deciding_shard_splits(cluster, db):
     assert await held(db) == {"a": 2, "x": 1, "z": 1}
 
 
+@pytest.mark.long
 @story
 async def test_a_split_waits_for_prepared_transactions(cluster, db):
     cluster.split(b"m")
@@ -128,6 +133,7 @@ async def test_a_split_waits_for_prepared_transactions(cluster, db):
     assert (await held(db), cluster.catalog.splits) == (dict.fromkeys("abhkxyz", 1), 2)
 
 
+@pytest.mark.long
 @story
 async def test_split_blocked_by_lock_does_not_block_other_transactions(cluster, db):
     cluster.split(b"m")
@@ -145,6 +151,7 @@ async def test_split_blocked_by_lock_does_not_block_other_transactions(cluster, 
     await asyncio.gather(stuck, return_exceptions=True)
 
 
+@pytest.mark.long
 @story
 async def test_a_transaction_that_read_before_a_split_commits_after_it(cluster, db):
     await add(db, "a", "z")
@@ -157,6 +164,7 @@ async def test_a_transaction_that_read_before_a_split_commits_after_it(cluster, 
     assert await held(db) == {"a": 2, "z": 2}
 
 
+@pytest.mark.long
 @story
 async def test_transaction_can_use_shard_id_looked_up_before_split(cluster, db):
     tx = DistributedTransaction(db, db.transaction())
@@ -172,6 +180,7 @@ async def test_transaction_can_use_shard_id_looked_up_before_split(cluster, db):
     assert await held(db) == {"z": 1}
 
 
+@pytest.mark.long
 @story
 async def test_clients_with_stale_shard_map_miss_no_key(cluster, db):
     await add(db, *LETTERS)
@@ -194,6 +203,7 @@ async def test_clients_with_stale_shard_map_miss_no_key(cluster, db):
     assert await old[4].count() == await old[5].delete_range(start="") == len(LETTERS)
 
 
+@pytest.mark.long
 @story
 async def test_a_range_is_read_only_from_the_shards_that_hold_it(cluster, db):
     await add(db, *LETTERS)
@@ -220,6 +230,7 @@ async def test_write_with_consistency_all_completes_across_split(cluster, db):
     assert await held(db) == {"a": 1, "z": 1}
 
 
+@pytest.mark.long
 @story
 async def test_error_names_split_missing_from_catalog(cluster, db):
     await add(db, "a")
@@ -235,6 +246,7 @@ async def test_error_names_split_missing_from_catalog(cluster, db):
     assert await db.increment("z") == 1
 
 
+@pytest.mark.long
 @story
 async def test_manual_split_uses_midpoint_and_rejects_invalid_points(cluster, db):
     with pytest.raises(ChangeRefused, match="shard 2 has no midpoint"):

@@ -14,6 +14,7 @@ from aegis_replication.state_machine.commands import Batch, Put, Store
 from aegis_replication.state_machine.coordination import Grant, Tick, Track
 from aegis_replication.storage._disk_store.disk_store import DiskStore
 from aegis_replication.storage._disk_store.table_space import TableSpace
+from tests.support import variants
 from tests.support.instance_lab import Account, Lab, Notes
 from tests.support.merged_shards import apply, split, take_over
 
@@ -21,6 +22,7 @@ KEYS = [bytes([byte]) for byte in range(0, 256, 5)]
 TRANSACTION = transaction_id(9, bytes(16), 1)
 
 
+@variants.quick("False-range")
 @pytest.mark.parametrize("strategy", ["range", "hash"])
 @pytest.mark.parametrize("has_keys", [True, False])
 def test_a_disk_store_keeps_merged_keys_through_later_splits_and_a_return_to_its_checkpoint(strategy, has_keys):

@@ -24,7 +24,7 @@ from aegis_replication.state_machine.coordination import AsOf, LimitHistory, Sel
 from aegis_replication.state_machine.limits import REVISION_HIGHEST
 from aegis_replication.state_machine.message import contains
 from tests.support.merged_shards import apply, split, take_over
-from tests.support.variants import long
+from tests.support.variants import long, quick
 
 KEYS = [bytes([letter]) for letter in b"abcdefghijklmnopqrstuvwx"]
 ALL = (b"", None)
@@ -130,6 +130,7 @@ def cursor_of(change):
     return decode_cursor(change.cursor)[1]
 
 
+@pytest.mark.long
 @both_strategies
 def test_versions_grow_only_with_writes(strategy):
     shards = Shards(strategy)
@@ -153,6 +154,7 @@ def test_cursor_and_snapshot_outlast_more_merges_than_there_are_origins(strategy
     assert len(shards.state_of(b"a").tracked.history.ancestry.parts) == 2
 
 
+@pytest.mark.long
 @both_strategies
 def test_unchanged_key_keeps_its_cursor_and_snapshot_while_merged_histories_are_trimmed(strategy):
     shards = Shards(strategy, rows_max=3)
@@ -170,6 +172,7 @@ def test_unchanged_key_keeps_its_cursor_and_snapshot_while_merged_histories_are_
         shards.value_at(start, shards.keys[1])
 
 
+@quick("1-range")
 @both_strategies
 @pytest.mark.parametrize("merges", [1, 3])
 def test_cursor_of_a_quiet_range_outlasts_the_trimming_of_its_earlier_changes_on_the_other_side(strategy, merges):
@@ -204,6 +207,7 @@ def test_only_a_lower_limit_trims_a_merged_history(rows_max, kept):
     assert shards.state_of(b"a").tracked.history.count == kept
 
 
+@quick("range")
 @both_strategies
 def test_every_cursor_between_ties_resumes_exactly(strategy, monkeypatch):
     monkeypatch.setattr(queries, "SCANNED_ROWS_MAX", 2)
@@ -333,6 +337,7 @@ def test_parts_beyond_the_limit_end_cursors_instead_of_skipping_changes(monkeypa
     assert shards.value_at(start, b"x") is None
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("merges", [63, *long(52, 62, 70)])
 def test_versions_that_entry_format_6_has_inflated_keep_rising_through_later_merges(merges):
     """The 63rd merge would pass REVISION_HIGHEST, which stopped earlier releases."""
@@ -352,6 +357,7 @@ def test_versions_that_entry_format_6_has_inflated_keep_rising_through_later_mer
     assert by_key(shards.changes_since(start)) == shards.values
 
 
+@pytest.mark.long
 def test_writes_are_refused_before_versions_run_out():
     machine = shard_machine()
     apply(machine, Put(b"a", b"1"), Lift(REVISION_HIGHEST - 5))

@@ -1,5 +1,7 @@
 """The manager raises and lowers the replication factor of a running cluster."""
 
+import pytest
+
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.management import SetReplicationFactor
 from aegis_replication.shard import Site
@@ -19,6 +21,7 @@ def test_replication_factor_above_available_nodes_is_refused():
     assert cluster.manage(SetReplicationFactor(0))[0] == wire.INVALID
 
 
+@pytest.mark.long
 def test_a_lower_factor_drops_unreachable_replicas_first():
     cluster = ShardedEngines(5, replication_factor=5)
     cluster.put(b"k", b"v")
@@ -31,6 +34,7 @@ def test_a_lower_factor_drops_unreachable_replicas_first():
     assert (len(cluster.holders()), cluster.get(b"k")) == (3, b"v")
 
 
+@pytest.mark.long
 def test_a_lower_factor_keeps_the_spread_over_zones_without_copying():
     sites = {f"n{number}": Site(zone=zone) for number, zone in enumerate("aaabc", 1)}
     cluster = ShardedEngines(5, sites=sites, replication_factor=5)

@@ -26,6 +26,7 @@ def paused():
     return cluster
 
 
+@pytest.mark.long
 def test_backup_pauses_block_writes_but_not_reads(paused):
     ask(paused, Pause(2, (SHARD,)))
     write = paused.send("n1", wire.COMMAND, SHARD, put_body(b"key", b"after"))
@@ -38,6 +39,7 @@ def test_backup_pauses_block_writes_but_not_reads(paused):
     assert paused.replies[write][0] == wire.OK
 
 
+@pytest.mark.long
 def test_pause_timeout_resumes_writes_and_invalidates_backup(paused):
     write = paused.send("n1", wire.COMMAND, SHARD, put_body(b"key", b"after"))
 
@@ -47,12 +49,14 @@ def test_pause_timeout_resumes_writes_and_invalidates_backup(paused):
     assert ask(paused, Resume(1)) == (wire.DROPPED, "group 2 resumed before all leaders had paused")
 
 
+@pytest.mark.long
 def test_partitioned_leader_does_not_confirm_backup(paused):
     paused.cut("n1", SHARD)
 
     assert ask(paused, Resume(1)) == (wire.DROPPED, "group 2 has changed its leader")
 
 
+@pytest.mark.long
 def test_frozen_state_stays_readable_after_writes_split_and_move(paused, monkeypatch):
     monkeypatch.setattr(backups, "CHUNK_BYTES", 5)
     pieces = list(paused.engines["n1"].replicas[SHARD].machine.freeze())
@@ -73,6 +77,7 @@ def test_frozen_state_stays_readable_after_writes_split_and_move(paused, monkeyp
     assert list(filter(None, checksums)) == [crc32(piece) for piece in pieces]
 
 
+@pytest.mark.long
 def test_concurrent_backups_are_limited_and_idle_ones_expire(paused, monkeypatch):
     monkeypatch.setattr(backups, "KEPT_MS", 1000)
     for number in range(2, backups.BACKUPS_MAX + 1):
@@ -114,6 +119,7 @@ def test_backup_does_not_depend_on_a_write_that_no_majority_has_room_for(stuck):
     assert b"before" in first + b"".join(chunk[0] for chunk in following)
 
 
+@pytest.mark.long
 def test_write_that_commits_after_the_freezing_invalidates_backup(stuck):
     for name in ("n2", "n3"):
         stuck.engines[name].handle(DiskSpaceChanged(None, ""))

@@ -59,6 +59,7 @@ def test_node_byte_limits_are_divided_among_shards(cluster):
     assert 4 * own.max_uncommitted_bytes == whole.max_uncommitted_bytes
 
 
+@pytest.mark.long
 def test_the_heartbeats_of_all_shards_are_due_together(cluster):
     for shard in (2, 3, 4, 5):
         cluster.raft("n1", shard).current_role.deadline_ms += 7 * shard

@@ -22,6 +22,7 @@ def starts(cluster):
     return sorted(shard.start for shard in cluster.catalog.shards)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("keys", [KEYS, []], ids=["filled", "empty"])
 def test_hash_shards_get_the_boundaries_of_a_new_cluster(keys):
     cluster = ShardedEngines(4, split_bytes=0)
@@ -37,6 +38,7 @@ def test_hash_shards_get_the_boundaries_of_a_new_cluster(keys):
     assert sorted(cluster.replica_counts()) == [3, 4, 4, 4]
 
 
+@pytest.mark.long
 def test_next_catalog_leader_completes_the_splits():
     cluster = ShardedEngines(3)
     want_shards(cluster, 4)

@@ -58,6 +58,7 @@ def test_no_split_is_offered_if_it_would_not_divide_the_requests(request_of):
     assert measure(request_of).split_token is None
 
 
+@pytest.mark.long
 def test_busy_shard_splits_and_the_overview_has_its_load_and_the_reason():
     cluster, random = ShardedEngines(4, format_highest=6, auto=True, busy_requests=50), Random(1)
     assert len(cluster.catalog.placements) == 1
@@ -77,6 +78,7 @@ def test_busy_shard_splits_and_the_overview_has_its_load_and_the_reason():
     assert 0x50 < cluster.overview.shards[1].start[0] < 0xB0
 
 
+@pytest.mark.long
 def test_shard_splits_if_its_load_comes_in_one_burst_a_second():
     cluster, random = ShardedEngines(4, format_highest=6, auto=True, busy_requests=50), Random(1)
     cluster.pass_time(1000)
@@ -89,6 +91,7 @@ def test_shard_splits_if_its_load_comes_in_one_burst_a_second():
     assert cluster.catalog.splits == 1
 
 
+@pytest.mark.long
 def test_emptied_shards_merge_under_a_retention_window():
     cluster = ShardedEngines(format_highest=6, strategy="range", adaptive=True, split_bytes=1024)
     counts = []
@@ -106,6 +109,7 @@ def test_emptied_shards_merge_under_a_retention_window():
     assert max(counts) <= 7
 
 
+@pytest.mark.long
 def test_overview_has_the_load_of_shards_and_nodes_without_the_adaptive_policy():
     cluster = ShardedEngines()
 

@@ -16,6 +16,7 @@ def restored(pieces):
     return machine
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("strategy", ["range", "hash"])
 def test_midpoint_split_is_deterministic_and_preserves_earlier_snapshot(strategy):
     written = shard_machine()

@@ -13,9 +13,11 @@ from aegis_replication._core.protocol.management import (
     encode_management,
 )
 from aegis_replication.shard import Site
+from tests.support import variants
 from tests.support.sharded_engines import SHARD, ShardedEngines, put_body
 
 
+@pytest.mark.long
 def test_a_fourth_node_gets_its_share_of_replicas_and_leaders():
     cluster = ShardedEngines(3, 16)
     assert sorted(cluster.leader_counts().values()) == [5, 5, 6]
@@ -28,6 +30,7 @@ def test_a_fourth_node_gets_its_share_of_replicas_and_leaders():
     assert set(cluster.leader_counts().values()) == {4}
 
 
+@pytest.mark.long
 def test_lost_node_is_replaced_even_without_auto_rebalance():
     cluster = ShardedEngines(4, 4, replace_after_ms=3000, auto_rebalance=False)
     cluster.kill("n2")
@@ -47,6 +50,7 @@ def test_lost_node_is_replaced_even_without_auto_rebalance():
     assert cluster.replica_counts() == [3] * 4
 
 
+@pytest.mark.long
 def test_lost_node_keeps_its_shards_until_a_replacement_joins():
     cluster = ShardedEngines(3, 2, replace_after_ms=2000)
 
@@ -60,6 +64,7 @@ def test_lost_node_keeps_its_shards_until_a_replacement_joins():
     cluster.until(lambda: not cluster.catalog.held_by("n1"))
 
 
+@pytest.mark.long
 def test_no_node_is_declared_lost_while_half_are_unreachable():
     cluster = ShardedEngines(3, replace_after_ms=2000)
     for name in ("n4", "n5", "n6"):
@@ -76,6 +81,7 @@ def test_no_node_is_declared_lost_while_half_are_unreachable():
     cluster.until(lambda: "n4" in cluster.raft("n1", 0).configuration.voters)
 
 
+@pytest.mark.long
 def test_move_is_abandoned_when_target_node_is_lost():
     cluster = ShardedEngines(4, replace_after_ms=2000)
     cluster.cut("n4", SHARD)
@@ -88,6 +94,7 @@ def test_move_is_abandoned_when_target_node_is_lost():
     assert cluster.raft("n1").configuration.members == {"n1", "n2", "n3"}
 
 
+@pytest.mark.long
 def test_draining_node_leads_no_shard_until_set_up_again():
     cluster = ShardedEngines(3, 3)
     name = cluster.leader()
@@ -101,6 +108,7 @@ def test_draining_node_leads_no_shard_until_set_up_again():
     assert (cluster.leader_counts()[name], cluster.catalog.moves) == (1, 0)
 
 
+@pytest.mark.long
 def test_a_decommissioned_node_is_emptied_and_then_removed():
     cluster = ShardedEngines(4, 2)
 
@@ -111,6 +119,7 @@ def test_a_decommissioned_node_is_emptied_and_then_removed():
     assert cluster.raft("n1", 0).configuration.voters == ("n1", "n3", "n4")
 
 
+@pytest.mark.long
 def test_a_wiped_node_of_three_gets_its_replicas_back():
     cluster = ShardedEngines(3, 2)
     cluster.kill("n3")
@@ -122,6 +131,7 @@ def test_a_wiped_node_of_three_gets_its_replicas_back():
     assert cluster.replica_counts() == [2, 2, 2]
 
 
+@pytest.mark.long
 def test_replicas_spread_over_hosts_once_enough_hosts_exist():
     sites = {"n1": Site("a"), "n2": Site("a"), "n3": Site("b"), "n4": Site("c")}
     cluster = ShardedEngines(3, 2, sites=sites, auto_rebalance=False)
@@ -133,6 +143,7 @@ def test_replicas_spread_over_hosts_once_enough_hosts_exist():
     assert (cluster.replica_counts(), cluster.overview.notes) == ([1, 1, 2, 2], ())
 
 
+@pytest.mark.long
 def test_shards_inherit_clusters_read_lease_setting():
     cluster = ShardedEngines()
 
@@ -142,6 +153,7 @@ def test_shards_inherit_clusters_read_lease_setting():
     assert cluster.raft("n2").configuration.lease_ms == 150
 
 
+@pytest.mark.long
 def test_decommissioning_below_replication_factor_is_refused():
     status, (_, text) = ShardedEngines().manage(SetNodeState("n3", "leaving"))
 
@@ -154,6 +166,13 @@ def single_copies():
     return ShardedEngines(2, 2, replication_factor=1)
 
 
+@variants.quick(
+    "24-0-\\x94\\xa4node\\xa2n9\\xa8draining\\xc2-n9 is not a node of this cluster",
+    "24-0-\\x95\\xa4move\\x02\\xa2n1\\xa2n1\\xc2-shard 2 is on n1",
+    "24-0-\\x97\\xa6policy\\xc0\\x00\\xc0\\xc0\\xc0\\xc0-give at least one second",
+    "20-2-\\x92\\xa8transfer\\xc0-aegis shard move",
+    "22-0--SHARD_BACKUP",
+)
 @pytest.mark.parametrize(
     ("kind", "group", "body", "said"),
     [
@@ -186,6 +205,7 @@ def test_shard_rejects_foreign_key_and_wrong_generation(single_copies):
     assert single_copies.ask_leader(wire.COMMAND, own, put_body(b"key", b"", generation=2))[0] == wire.MOVED
 
 
+@pytest.mark.long
 def test_node_with_longer_election_timeout_is_not_falsely_unreachable():
     cluster = ShardedEngines(3)
     slow, successor = sorted(set(cluster.initial_voters) - {cluster.leader()})

@@ -105,6 +105,7 @@ def assert_is_merged(cluster, receiver=SHARD):
 # --- the whole merge ---
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("ahead", [SHARD, RIGHT])
 def test_a_merged_shard_continues_from_the_later_of_the_two_times(ahead):
     cluster = halves()
@@ -118,6 +119,7 @@ def test_a_merged_shard_continues_from_the_later_of_the_two_times(ahead):
     assert later_ms <= cluster.raft(cluster.leader(SHARD)).log.last_stamp >> 16 < later_ms + 30_000
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("donor", "receiver"), [(RIGHT, SHARD), (SHARD, RIGHT)])
 def test_a_shard_merges_into_either_neighbour_and_versions_keep_rising(donor, receiver):
     cluster = halves()
@@ -131,6 +133,7 @@ def test_a_shard_merges_into_either_neighbour_and_versions_keep_rising(donor, re
     assert cluster.manage(MergeShard(donor, receiver))[0] == wire.OK
 
 
+@pytest.mark.long
 def test_a_later_split_takes_an_unused_id_and_heirs_follow_later_merges():
     cluster = halves()
     cluster.merge(RIGHT, SHARD)
@@ -142,6 +145,7 @@ def test_a_later_split_takes_an_unused_id_and_heirs_follow_later_merges():
     assert (cluster.catalog.heirs, cluster.get(b"a"), cluster.get(b"z")) == ({RIGHT: 4, SHARD: 4}, b"left", b"right")
 
 
+@pytest.mark.long
 def test_a_donor_on_other_nodes_moves_to_those_of_its_receiver_first():
     cluster = halves(4)
     cluster.move("n3", "n4")
@@ -155,6 +159,7 @@ def test_a_donor_on_other_nodes_moves_to_those_of_its_receiver_first():
 # --- faults ---
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("step", [Freeze, Stage, TakeOver])
 @pytest.mark.parametrize("is_replicated", [pytest.param(False, marks=pytest.mark.long), True])
 @pytest.mark.parametrize("fault", ["leader", "restart"])
@@ -179,6 +184,7 @@ def test_a_merge_completes_after_a_leader_change_or_restart_at_any_step(step, is
     assert_is_merged(cluster)
 
 
+@pytest.mark.long
 def test_a_frozen_donor_follows_a_receiver_whose_lost_node_is_replaced():
     cluster = halves(4, replace_after_ms=1000)
     stop_at(cluster, Freeze)
@@ -193,6 +199,7 @@ def test_a_frozen_donor_follows_a_receiver_whose_lost_node_is_replaced():
     assert_is_merged(cluster)
 
 
+@pytest.mark.long
 def test_a_node_that_was_down_throughout_catches_up_and_frees_the_donor():
     cluster = halves()
     cluster.engines["n1"].replicas[RIGHT].commands.pauses += 1
@@ -206,6 +213,7 @@ def test_a_node_that_was_down_throughout_catches_up_and_frees_the_donor():
     assert_is_merged(cluster)
 
 
+@pytest.mark.long
 def test_a_merge_continues_when_full_disks_have_space_again():
     cluster = halves()
     stop_at(cluster, Stage)
@@ -221,6 +229,7 @@ def test_a_merge_continues_when_full_disks_have_space_again():
     assert_is_merged(cluster)
 
 
+@pytest.mark.long
 def test_a_donor_merges_into_the_new_shard_if_an_earlier_order_still_splits_its_receiver():
     cluster = halves()
     stop_at(cluster, Freeze)
@@ -233,6 +242,7 @@ def test_a_donor_merges_into_the_new_shard_if_an_earlier_order_still_splits_its_
     assert (cluster.catalog.heirs, cluster.shard_of(b"z"), cluster.get(b"z")) == ({RIGHT: 4}, 4, b"right")
 
 
+@pytest.mark.long
 def test_a_backup_is_refused_while_a_shard_is_frozen():
     cluster = halves()
     stop_at(cluster, Stage)
@@ -243,6 +253,7 @@ def test_a_backup_is_refused_while_a_shard_is_frozen():
         check_coverage([Part(0, None, 0, {each.id: each.generation for each in cluster.catalog.shards}), *parts])
 
 
+@pytest.mark.long
 def test_a_node_keeps_the_donors_files_until_its_own_receiver_has_taken_over():
     cluster = halves()
     cluster.cut("n3", SHARD)
@@ -256,6 +267,7 @@ def test_a_node_keeps_the_donors_files_until_its_own_receiver_has_taken_over():
     assert_is_merged(cluster)
 
 
+@pytest.mark.long
 def test_a_new_shard_does_not_inherit_the_keys_of_an_earlier_split_at_the_same_token():
     cluster = ShardedEngines(strategy="range", auto_rebalance=False, adaptive=False, format_highest=6)
     cluster.put(b"z", b"old")
@@ -272,6 +284,7 @@ def test_a_new_shard_does_not_inherit_the_keys_of_an_earlier_split_at_the_same_t
     assert state(cluster, 4, "n3").store.get(b"z")[0] == b"new"
 
 
+@pytest.mark.long
 def test_a_receiver_whose_catalog_lags_asks_to_send_the_donors_keys_again():
     cluster = halves()
     stop_at(cluster, Stage)
@@ -285,6 +298,7 @@ def test_a_receiver_whose_catalog_lags_asks_to_send_the_donors_keys_again():
 # --- requests that cross a merge ---
 
 
+@pytest.mark.long
 def test_a_retry_gets_its_first_result_from_the_frozen_donor_and_from_the_heir():
     cluster = halves()
     command(cluster, RIGHT, None, SESSION, 0)
@@ -301,6 +315,7 @@ def test_a_retry_gets_its_first_result_from_the_frozen_donor_and_from_the_heir()
     assert (inherited[0], inherited[1][0], cluster.get(b"n")) == ((wire.OK, 5), wire.OUTDATED, b"5")
 
 
+@pytest.mark.long
 def test_a_frozen_donor_opens_no_session():
     """The receiver has copied the sessions, and would report a later one as expired, so that no retry is settled."""
     cluster = halves()
@@ -309,6 +324,7 @@ def test_a_frozen_donor_opens_no_session():
     assert command(cluster, RIGHT, None, SESSION, 0)[0] == wire.OUTDATED
 
 
+@pytest.mark.long
 def test_a_lease_keeps_its_time_while_frozen_and_expires_in_the_receiver():
     cluster = halves()
     command(cluster, SHARD, Grant(1, 1000))
@@ -329,6 +345,7 @@ def test_a_lease_keeps_its_time_while_frozen_and_expires_in_the_receiver():
     assert state(cluster, SHARD).store.get(b"x") is None
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_committed", [False, True])
 @pytest.mark.parametrize(("donor", "receiver"), [(RIGHT, SHARD), (SHARD, RIGHT)])
 def test_a_merge_waits_until_an_abandoned_transaction_is_resolved(donor, receiver, is_committed):
@@ -346,6 +363,7 @@ def test_a_merge_waits_until_an_abandoned_transaction_is_resolved(donor, receive
     assert [key in set(merged.store.keys()) for key in (b"b", b"y")] == [is_committed] * 2
 
 
+@pytest.mark.long
 def test_a_part_whose_primary_shard_has_merged_is_aborted():
     cluster = halves()
     cluster.merge(RIGHT, SHARD)
@@ -375,6 +393,7 @@ def test_a_donor_that_is_too_large_declines_and_keeps_serving(monkeypatch):
     assert_is_merged(cluster)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_dry_run", [False, True])
 def test_a_donor_that_is_known_to_be_too_large_is_refused_before_it_moves(monkeypatch, is_dry_run):
     cluster = halves()
@@ -387,6 +406,7 @@ def test_a_donor_that_is_known_to_be_too_large_is_refused_before_it_moves(monkey
     assert "shard 3 can't merge: it holds more than 16 MiB" in detail[1]
 
 
+@pytest.mark.long
 def test_a_donor_that_cannot_move_to_a_full_disk_gives_up_the_order(monkeypatch):
     monkeypatch.setattr(merger, "_WAIT_MINUTES_MAX", 0.05)
     cluster = halves(4)
@@ -402,6 +422,7 @@ def test_a_donor_that_cannot_move_to_a_full_disk_gives_up_the_order(monkeypatch)
     assert cluster.get(b"z") == b"right"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("format", [FORMAT_SHARDING, FORMAT_HIGHEST])
 def test_shards_with_inflated_versions_merge_only_in_a_format_that_keeps_versions(format):
     cluster = halves(format_highest=format)
@@ -418,6 +439,7 @@ def test_shards_with_inflated_versions_merge_only_in_a_format_that_keeps_version
         assert cluster.put(b"a", b"") == 2**63 + 1
 
 
+@pytest.mark.long
 def test_a_donor_with_a_stuck_lock_declines():
     cluster = halves()
     cluster.split(b"t")
@@ -432,6 +454,7 @@ def test_a_donor_with_a_stuck_lock_declines():
     assert "a transaction is unsettled" in cluster.catalog.placements[RIGHT].why
 
 
+@pytest.mark.long
 def test_a_merge_is_refused_with_the_reason():
     cluster = halves()
     cluster.split(b"t")
@@ -455,6 +478,7 @@ def test_a_merge_is_refused_with_the_reason():
     assert "it is merging" in why(SplitShard(SHARD, 2, b"b"))
 
 
+@pytest.mark.long
 def test_a_merge_is_refused_below_the_shard_count_and_before_entry_format_6():
     at_minimum, old = ShardedEngines(shards=2, format_highest=6), halves(format_highest=5)
 
@@ -462,6 +486,7 @@ def test_a_merge_is_refused_below_the_shard_count_and_before_entry_format_6():
     assert "merges need entry format 6" in old.manage(MergeShard(RIGHT))[1][1]
 
 
+@pytest.mark.long
 def test_a_donor_keeps_its_replicas_while_its_receiver_has_too_few():
     cluster = halves()
     catalog, node_reports = cluster.catalog, cluster.engines[cluster.leader(0)].manager._node_reports

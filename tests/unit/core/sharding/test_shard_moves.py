@@ -27,6 +27,7 @@ def ask_to_move(cluster, source, target):
     return cluster.ask("n5", wire.MANAGE, 0, encode_management(MoveReplica(SHARD, source, target)))
 
 
+@pytest.mark.long
 def test_move_copies_shard_and_deletes_old_replica(cluster):
     cluster.move("n1", "n4")
     cluster.rest()
@@ -40,6 +41,7 @@ def test_move_copies_shard_and_deletes_old_replica(cluster):
     )
 
 
+@pytest.mark.long
 def test_peer_admission_uses_cluster_membership_not_shard_membership(cluster):
     for _ in range(5):
         cluster.raft(cluster.leader(SHARD)).transfer()
@@ -53,6 +55,7 @@ def test_peer_admission_uses_cluster_membership_not_shard_membership(cluster):
     assert "not a member" in engine.peer_refusal("n9", PeerInfo(9, configuration=newest, is_sharded=True)).reason
 
 
+@pytest.mark.long
 def test_stale_catalog_does_not_bootstrap_moved_shard_again(cluster):
     """The node can't save the catalog. If it deleted its replica, it would restart as a holder without a replica."""
     cluster.holds = lambda name, request: name == "n3" and isinstance(request, SaveSnapshot)
@@ -73,6 +76,7 @@ def test_stale_catalog_does_not_bootstrap_moved_shard_again(cluster):
     assert not [write for name, write in cluster.writes if (name, write.group) == ("n3", SHARD)]
 
 
+@pytest.mark.long
 def test_a_wiped_node_votes_in_no_shard(cluster):
     """n2 lacks a write that n1 and n3 acknowledged. n3's new directory reads the catalog from its first entry on."""
     cluster.cut("n2", SHARD)
@@ -101,6 +105,7 @@ def test_a_wiped_node_votes_in_no_shard(cluster):
     assert (len(cluster.holders()), cluster.get(b"key")) == (3, b"second")
 
 
+@pytest.mark.long
 def test_partitioned_replica_catches_up_after_all_peers_were_replaced(cluster):
     cluster.cut("n3", SHARD)
     cluster.move("n1", "n4")
@@ -114,6 +119,7 @@ def test_partitioned_replica_catches_up_after_all_peers_were_replaced(cluster):
     assert cluster.raft("n3").log.last == cluster.raft("n4").log.last
 
 
+@pytest.mark.long
 def test_move_back_is_refused_until_target_has_newest_catalog(cluster):
     """n3 hasn't yet seen that the shard left it. If the shard returned first, n3 would then delete a voter."""
     cluster.cut("n4", SHARD)
@@ -130,6 +136,7 @@ def test_move_back_is_refused_until_target_has_newest_catalog(cluster):
     assert "n3 doesn't have the newest catalog yet" in detail[1]
 
 
+@pytest.mark.long
 def test_late_ack_from_deleted_replica_is_ignored(cluster):
     raft = cluster.raft("n1")
     late = AppendReply(raft.term, 0, raft.log.last_index)
@@ -147,6 +154,7 @@ def test_late_ack_from_deleted_replica_is_ignored(cluster):
     assert cluster.raft("n3").log.last == raft.log.last
 
 
+@pytest.mark.long
 def test_empty_replica_does_not_elect_stale_candidate(cluster):
     """n2 still considers n3 a voter, but n3's up-to-date replica was deleted and replaced by an empty one."""
     cluster.cut("n2", SHARD)
@@ -165,6 +173,7 @@ def test_empty_replica_does_not_elect_stale_candidate(cluster):
     assert (cluster.holders(), cluster.get(b"key")) == (["n1", "n2", "n3"], b"second")
 
 
+@pytest.mark.long
 def test_leader_with_stale_catalog_does_not_undo_move(cluster):
     cluster.cut("n2", 0)
     cluster.move("n3", "n4")
@@ -176,6 +185,7 @@ def test_leader_with_stale_catalog_does_not_undo_move(cluster):
     assert cluster.raft("n2").configuration.members == {"n1", "n2", "n4"}
 
 
+@pytest.mark.long
 def test_late_disk_completions_for_deleted_replica_are_ignored(cluster):
     cluster.holds = lambda name, answer: (name, answer.group) == ("n3", SHARD)
     cluster.put(b"key", b"second")
@@ -202,6 +212,7 @@ def test_shards_serve_after_a_restart_without_the_catalogs_majority(cluster):
     assert cluster.ask("n1", wire.ROUTES, 0, b"")[1][2] == [[SHARD, b"", None, 1, ["n1", "n2", "n3"]]]
 
 
+@pytest.mark.long
 def test_replica_report_message_round_trips(cluster):
     sent = []
     cluster.drops = lambda source, target, group, message: source == "n1" and sent.append(message)

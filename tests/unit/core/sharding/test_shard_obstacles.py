@@ -12,6 +12,7 @@ from aegis_replication._core.protocol.management import Describe, MoveReplica, S
 from aegis_replication._core.replica.events import DiskSpaceChanged
 from aegis_replication._core.sharding import decisions, reconciliation
 from aegis_replication.shard.backups import Pause
+from tests.support import variants
 from tests.support.sharded_engines import SHARD, ShardedEngines
 
 
@@ -20,6 +21,7 @@ def fill_disk(cluster, name, free_bytes=1_000_000):
     cluster.pass_time(400)
 
 
+@pytest.mark.long
 def test_wiped_node_cannot_replace_learner_holding_only_replica():
     cluster = ShardedEngines(1, replication_factor=1)
     cluster.put(b"key", b"value")
@@ -40,6 +42,7 @@ def test_wiped_node_cannot_replace_learner_holding_only_replica():
     assert notes[0] == "1 of 1 shards have no majority, and can't be repaired or moved: start n2"
 
 
+@pytest.mark.long
 def test_draining_node_transfers_leadership_while_preferred_leader_is_down():
     cluster = ShardedEngines()
     cluster.kill("n1")
@@ -51,6 +54,7 @@ def test_draining_node_transfers_leadership_while_preferred_leader_is_down():
     cluster.until(lambda: cluster.leader(SHARD) not in (name, None))
 
 
+@variants.quick("True")
 @pytest.mark.parametrize("has_stopped", [False, True])
 def test_leadership_returns_to_the_preferred_leader_unless_it_has_just_stopped(has_stopped):
     cluster = ShardedEngines()
@@ -65,6 +69,7 @@ def test_leadership_returns_to_the_preferred_leader_unless_it_has_just_stopped(h
     assert reconciliation.transfer_to_preferred_leader(cluster.raft("n2"), cluster.catalog) != has_stopped
 
 
+@pytest.mark.long
 def test_draining_node_receives_no_unreplicated_shard():
     cluster = ShardedEngines(3, 2, replication_factor=1)
     cluster.manage(SetNodeState("n3", "draining"))
@@ -75,6 +80,7 @@ def test_draining_node_receives_no_unreplicated_shard():
     assert cluster.leader_counts() == {"n1": 2}
 
 
+@pytest.mark.long
 def test_node_with_full_disk_is_not_made_leader():
     cluster = ShardedEngines()
     cluster.admin(Transfer("n3"))
@@ -87,6 +93,7 @@ def test_node_with_full_disk_is_not_made_leader():
     assert "the disk of n1 is full" in cluster.overview.notes[0]
 
 
+@pytest.mark.long
 def test_move_to_node_whose_disk_fills_can_be_reversed():
     cluster = ShardedEngines(4)
     cluster.cut("n4", SHARD)
@@ -98,6 +105,7 @@ def test_move_to_node_whose_disk_fills_can_be_reversed():
     assert cluster.holders() == ["n1", "n2", "n3"]
 
 
+@pytest.mark.long
 def test_a_node_too_full_to_follow_the_catalog_can_be_decommissioned():
     cluster = ShardedEngines(4)
     fill_disk(cluster, "n3", free_bytes=0)
@@ -107,6 +115,7 @@ def test_a_node_too_full_to_follow_the_catalog_can_be_decommissioned():
     cluster.until(lambda: "n3" not in cluster.catalog.nodes)
 
 
+@pytest.mark.long
 def test_learner_with_free_disk_space_replaces_removed_voter():
     cluster = ShardedEngines()
     for name in ("n4", "n5"):
@@ -119,6 +128,7 @@ def test_learner_with_free_disk_space_replaces_removed_voter():
     cluster.until(lambda: cluster.raft("n1", 0).configuration.voters == ("n1", "n2", "n5"))
 
 
+@pytest.mark.long
 def test_an_idle_manager_makes_no_plans(monkeypatch):
     cluster = ShardedEngines()
     monkeypatch.delattr(decisions, "plan")
@@ -135,6 +145,7 @@ def test_replacing_two_replicas_of_one_shard_at_once_is_refused():
     assert "shard 2 (on n1, n2, n3) would have no majority" in str(cluster.admin(Replace("n3", "n5")))
 
 
+@pytest.mark.long
 def test_leadership_stabilizes_when_all_voters_have_full_disks():
     cluster = ShardedEngines()
     cluster.cut("n1", SHARD)
@@ -149,6 +160,7 @@ def test_leadership_stabilizes_when_all_voters_have_full_disks():
     assert cluster.leader(SHARD) != "n1"
 
 
+@variants.quick("backup")
 @pytest.mark.parametrize(
     ("kind", "body"),
     [(wire.SHARD_BACKUP, msgspec.msgpack.encode(Pause(1, (0, SHARD)))), (wire.MANAGE, encode_management(Describe()))],
@@ -165,6 +177,7 @@ def test_request_is_served_while_no_majority_has_room_for_a_revision(kind, body)
     assert cluster.ask("n1", kind, 0, body)[0] == wire.OK
 
 
+@pytest.mark.long
 def test_drain_is_pending_until_a_majority_has_room_for_it():
     cluster = ShardedEngines()
     for name in ("n2", "n3"):

@@ -13,6 +13,7 @@ from aegis_replication._core.sharding.shard_machine import Release, Split
 from aegis_replication.shard.reports import PrepareSplit
 from aegis_replication.state_machine._divided_rows import LoadedPiece
 from aegis_replication.state_machine.commands import Get, encode_command, encode_query
+from tests.support import variants
 from tests.support.sharded_engines import SHARD, ShardedEngines, put_body
 
 NEW = 3
@@ -74,6 +75,7 @@ def assert_is_split(cluster):
         assert {(len(replica.state), replica.state.split_off) for replica in replicas} == {(1, None)}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_lost", [False, True])
 def test_followers_divide_their_rows_before_the_split_unless_the_announcement_is_lost(is_lost):
     cluster = filled(format_highest=6)
@@ -89,6 +91,7 @@ def test_followers_divide_their_rows_before_the_split_unless_the_announcement_is
 # --- requests that cross a split ---
 
 
+@pytest.mark.long
 def test_commands_queued_during_split_are_dropped_for_retry():
     cluster = filled()
     order_uncommitted(cluster)
@@ -103,6 +106,7 @@ def test_commands_queued_during_split_are_dropped_for_retry():
     assert cluster.ask_leader(wire.COMMAND, SHARD, put_body(b"z", b"late", 2))[0] == wire.INVALID
 
 
+@pytest.mark.long
 def test_new_leader_appends_no_command_after_unapplied_split():
     cluster = filled()
     order_uncommitted(cluster)
@@ -117,6 +121,7 @@ def test_new_leader_appends_no_command_after_unapplied_split():
     assert cluster.replies[number][0] == wire.DROPPED
 
 
+@pytest.mark.long
 def test_read_pending_during_split_never_misses_moved_key():
     cluster = filled()
     order_uncommitted(cluster)
@@ -132,6 +137,7 @@ def test_read_pending_during_split_never_misses_moved_key():
     assert cluster.ask("n1", wire.QUERY, SHARD, generation + query)[0] == wire.OUTDATED
 
 
+@pytest.mark.long
 def test_key_versions_continue_in_new_shard():
     cluster = filled()
     _, before = cluster.ask_leader(wire.COMMAND, SHARD, put_body(b"z", b"1"))
@@ -144,6 +150,7 @@ def test_key_versions_continue_in_new_shard():
 # --- the keys that move -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_parent_snapshot_keeps_moved_keys_until_new_shard_is_durable():
     """Every snapshot of the parent includes the new shard's keys until that shard is on disk."""
     cluster = filled()
@@ -156,6 +163,7 @@ def test_parent_snapshot_keeps_moved_keys_until_new_shard_is_durable():
     assert_is_split(cluster)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("parent", "first"), [(2, 1), (3, 3), (4, 4)])
 def test_new_shard_inherits_format_3_or_later_while_a_voter_is_down(parent, first):
     cluster = filled(format_highest=parent)
@@ -167,6 +175,7 @@ def test_new_shard_inherits_format_3_or_later_while_a_voter_is_down(parent, firs
     assert [cluster.raft(name, NEW).configuration.format for name in ("n1", "n2")] == [first, first]
 
 
+@pytest.mark.long
 def test_failed_first_snapshot_of_new_shard_is_retried():
     cluster = filled()
     order_unsaved(cluster)
@@ -190,6 +199,7 @@ def test_moved_keys_are_purged_even_if_a_snapshot_was_in_progress():
     assert [b"right" in b"".join(request.pieces) for request in cluster.held] == [False]
 
 
+@pytest.mark.long
 def test_replayed_split_does_not_recreate_moved_shard():
     cluster = filled(4)
     cluster.holds = lambda name, request: isinstance(request, SaveSnapshot) and request.group == SHARD
@@ -214,6 +224,7 @@ def heartbeat(cluster, committed):
     return AppendEntries(raft.term, raft.log.last, committed, 0)
 
 
+@pytest.mark.long
 def test_replica_that_missed_split_receives_new_shard():
     cluster = filled()
     cluster.kill("n3")
@@ -227,6 +238,7 @@ def test_replica_that_missed_split_receives_new_shard():
     assert cluster.holders(NEW) == cluster.initial_voters
 
 
+@pytest.mark.long
 def test_split_entry_overwritten_by_new_leader_has_no_effect():
     cluster = filled()
     cluster.holds = lambda name, request: name != "n1" and isinstance(request, SaveSnapshot)  # only n1 sees the order
@@ -244,6 +256,7 @@ def test_split_entry_overwritten_by_new_leader_has_no_effect():
     assert (cluster.get(b"z"), len(cluster.catalog.shards), state(cluster, "n1").generation) == (b"right", 1, 1)
 
 
+@pytest.mark.long
 def test_move_waits_until_split_has_completed():
     cluster = filled(2, replication_factor=1)
     order_unsaved(cluster)
@@ -257,6 +270,7 @@ def test_move_waits_until_split_has_completed():
     assert cluster.holders(SHARD) == ["n2"]
 
 
+@pytest.mark.long
 def test_node_wiped_during_split_receives_both_shards():
     cluster = filled()
     order_unsaved(cluster)
@@ -273,6 +287,7 @@ def test_node_wiped_during_split_receives_both_shards():
 # --- automatic splits and invalid requests ----------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("strategy", ["range", "hash"])
 def test_a_shard_splits_until_its_parts_are_small_enough(strategy):
     cluster = ShardedEngines(1, strategy=strategy, replication_factor=1, split_bytes=0)
@@ -288,6 +303,7 @@ def test_a_shard_splits_until_its_parts_are_small_enough(strategy):
     assert [cluster.get(key) for key in keys] == [key * 19 for key in keys]
 
 
+@variants.quick("range-keys0")
 @pytest.mark.parametrize(("strategy", "keys"), [("range", [b"large"]), ("hash", [b"{tag}1", b"{tag}2"])])
 def test_oversized_shard_without_split_point_stays_unsplit(strategy, keys):
     cluster = ShardedEngines(1, strategy=strategy, replication_factor=1, split_bytes=1024)
@@ -304,6 +320,7 @@ def test_oversized_shard_without_split_point_stays_unsplit(strategy, keys):
     assert (cluster.catalog, before.splits, before.placements[SHARD].split) == (before, 0, None)
 
 
+@pytest.mark.long
 def test_shards_no_longer_split_once_their_ids_are_used_up(monkeypatch):
     monkeypatch.setattr(splits, "SHARD_ID_MAX", NEW)
     cluster = filled(1, replication_factor=1)
@@ -343,6 +360,7 @@ def test_invalid_or_repeated_split_request_changes_nothing(monkeypatch):
     assert cluster.catalog == before
 
 
+@pytest.mark.long
 def test_last_change_says_that_a_shard_without_a_split_point_did_not_split():
     cluster = ShardedEngines(3, strategy="range", auto_rebalance=False)
     cluster.put(b"a", b"the only key")

@@ -24,6 +24,7 @@ from aegis_replication.state_machine.coordination import AsOf, Tick, Track
 from aegis_replication.state_machine.footprints import locks_of
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.txn import Txn, Write
+from tests.support import variants
 
 LEADER_ONLY = [
     Lift(1),
@@ -59,6 +60,7 @@ def test_no_two_messages_share_a_tag():
     assert sorted(tags) == sorted(set(tags))
 
 
+@variants.quick("Defer", "Freeze")
 @pytest.mark.parametrize("command", LEADER_ONLY, ids=lambda command: type(command).__name__)
 def test_a_leader_only_command_is_denied_to_writers_and_invalid_from_admins(command):
     body, writer = encode_command(b"", 0, 0, command), Rights("shop", [Role("write", b"")])

@@ -71,11 +71,13 @@ async def contend(db, keys):
     assert {int(item.value) for item in await db.get_many(keys)} == {commits + 1}
 
 
+@pytest.mark.long
 @story
 async def test_no_transaction_starves_on_hot_keys_across_shards(cluster, db):
     await contend(db, [cluster.b, cluster.a, cluster.c])
 
 
+@pytest.mark.long
 def test_no_transaction_starves_on_hot_keys_without_shards():
     async def main():
         async with aegis.LocalCluster(1, seed=1) as cluster:
@@ -84,6 +86,7 @@ def test_no_transaction_starves_on_hot_keys_without_shards():
     run(main())
 
 
+@pytest.mark.long
 @story
 async def test_writes_wait_for_a_reservation_and_reads_do_not(cluster, db):
     ticket = await reserve(db, cluster.c)
@@ -111,6 +114,7 @@ async def test_a_transaction_queues_in_all_its_shards_at_once(cluster, db):
     assert await second
 
 
+@pytest.mark.long
 @story
 async def test_dead_clients_reservations_expire_together(cluster, db):
     dead = cluster.client()
@@ -122,6 +126,7 @@ async def test_dead_clients_reservations_expire_together(cluster, db):
     assert await asyncio.wait_for(reserve(db, cluster.a), 1.5)
 
 
+@pytest.mark.long
 @story
 async def test_timeout_error_names_the_reserved_key(cluster, db):
     await reserve(db, cluster.a, seconds=5)
@@ -136,6 +141,7 @@ async def test_timeout_error_names_the_reserved_key(cluster, db):
         await db.put(cluster.a, "1", timeout=0.3)
 
 
+@pytest.mark.long
 @story
 async def test_a_resent_commit_keeps_its_outcome_although_its_key_is_reserved(cluster, db):
     cluster.mutes = (Commit,)
@@ -150,6 +156,7 @@ async def test_a_resent_commit_keeps_its_outcome_although_its_key_is_reserved(cl
     assert (await adding).results == (1, 1)
 
 
+@pytest.mark.long
 @range_story
 async def test_a_write_that_waits_during_a_split_goes_to_the_new_shard(cluster, db):
     await reserve(db, b"z", seconds=0.7)
@@ -161,6 +168,7 @@ async def test_a_write_that_waits_during_a_split_goes_to_the_new_shard(cluster, 
     assert await write == (await db.get("z")).version
 
 
+@pytest.mark.long
 @story
 async def test_reservation_is_declined_when_queue_is_full(cluster, db):
     with pytest.MonkeyPatch.context() as patch:
@@ -170,6 +178,7 @@ async def test_reservation_is_declined_when_queue_is_full(cluster, db):
         assert not await reserve(db, cluster.a)
 
 
+@pytest.mark.long
 @engine_clients.story
 async def test_transactions_back_off_until_all_members_are_upgraded(cluster, db):
     totals = await asyncio.gather(*(db.transact(lambda tx: tx.increment("k")) for _ in range(3)))
@@ -177,6 +186,7 @@ async def test_transactions_back_off_until_all_members_are_upgraded(cluster, db)
     assert sorted(totals) == [1, 2, 3]
 
 
+@pytest.mark.long
 @range_story
 async def test_a_range_deletion_waits_for_a_reserved_key(cluster, db):
     await db.put("k", "1")
@@ -207,6 +217,7 @@ async def values(tx, keys):
     return [item and item.value for item in await tx.get_many(keys)]
 
 
+@pytest.mark.long
 @story
 async def test_a_retry_sends_no_reads_for_the_keys_that_it_has_reserved(cluster, db):
     await db.put(cluster.a, "1")
@@ -221,6 +232,7 @@ async def test_a_retry_sends_no_reads_for_the_keys_that_it_has_reserved(cluster,
     assert (await db.get(cluster.a)).value == b"3"
 
 
+@pytest.mark.long
 @story
 async def test_retry_rereads_when_reservation_returns_stale_value(cluster, db):
     old = await db.put(cluster.a, "old")
@@ -235,6 +247,7 @@ async def test_retry_rereads_when_reservation_returns_stale_value(cluster, db):
         await tx.rollback()
 
 
+@pytest.mark.long
 @story
 async def test_value_returned_with_reservation_is_validated_at_commit(cluster, db):
     await db.put(cluster.a, "1")
@@ -252,6 +265,7 @@ async def test_value_returned_with_reservation_is_validated_at_commit(cluster, d
     assert seen == [b"2", b"3", b"5"]
 
 
+@pytest.mark.long
 @story
 async def test_reservation_reply_omits_large_values(cluster, db):
     await db.put(cluster.a, "1")
@@ -263,6 +277,7 @@ async def test_reservation_reply_omits_large_values(cluster, db):
     assert await values(tx, [cluster.a]) == [large]
 
 
+@pytest.mark.long
 @story
 async def test_reservation_reply_omits_values_of_partly_applied_entry(cluster, db):
     first = cluster.key_in(2)

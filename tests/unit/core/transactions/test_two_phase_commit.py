@@ -71,6 +71,7 @@ def forget_sessions(cluster, shard):
 # --- results and errors -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @story
 async def test_cross_shard_batch_returns_same_results_as_single_shard(cluster, db):
     a, b, c = cluster.a, cluster.b, cluster.c
@@ -86,6 +87,7 @@ async def test_cross_shard_batch_returns_same_results_as_single_shard(cluster, d
     assert (await values(db, a, b, c), await db.count()) == ([b"x", None, b"5"], 2)
 
 
+@pytest.mark.long
 @story
 async def test_a_conflict_in_any_shard_writes_nothing(cluster, db):
     keys = cluster.a, cluster.b, cluster.c
@@ -102,6 +104,7 @@ async def test_a_conflict_in_any_shard_writes_nothing(cluster, db):
     assert await values(db, *keys) == [b"1"] * 3
 
 
+@pytest.mark.long
 @story
 async def test_coordinator_commits_across_shards_and_leaves_nothing_unsettled(cluster, db):
     async with cluster.client() as other:
@@ -114,6 +117,7 @@ async def test_coordinator_commits_across_shards_and_leaves_nothing_unsettled(cl
     assert await values(db, cluster.a, cluster.b) == [b"1", b"2"]
 
 
+@pytest.mark.long
 @story
 async def test_batches_on_same_keys_do_not_deadlock(cluster, db):
     a, b, c = cluster.a, cluster.b, cluster.c
@@ -136,6 +140,7 @@ async def test_consistency_one_ignores_locks_and_all_waits_for_every_shard(clust
     assert await values(db, cluster.a, consistency="one") == [b"1"]
 
 
+@pytest.mark.long
 @story
 async def test_invalid_batch_raises_and_leaves_no_lock(cluster, db):
     with pytest.raises(InvalidCommand, match="can't have a limit"):
@@ -168,6 +173,7 @@ async def test_unresolvable_transaction_commands_are_rejected(cluster, db):
     assert cluster.ask_leader(wire.COMMAND, 3, wire.GENERATION.pack(1) + unknown_anchor)[0] == wire.REFUSED
 
 
+@pytest.mark.long
 @story
 async def test_resolution_is_rejected_for_an_older_member_whatever_its_generation(cluster, db):
     leader = cluster.replica(2)
@@ -179,6 +185,7 @@ async def test_resolution_is_rejected_for_an_older_member_whatever_its_generatio
         assert cluster.ask_leader(wire.COMMAND, 2, wire.GENERATION.pack(generation) + abort)[0] == wire.INVALID
 
 
+@pytest.mark.long
 @story
 async def test_cross_shard_transaction_fails_until_all_members_are_upgraded(cluster, db):
     leader = cluster.replica(2)
@@ -194,6 +201,7 @@ async def test_cross_shard_transaction_fails_until_all_members_are_upgraded(clus
 # --- lost and late messages ---
 
 
+@pytest.mark.long
 @story
 async def test_commit_record_is_dropped_with_next_commit(cluster, db):
     await add(db, cluster.a, cluster.c)
@@ -205,6 +213,7 @@ async def test_commit_record_is_dropped_with_next_commit(cluster, db):
     assert first.id not in [each.id for each in await unsettled(db)]
 
 
+@pytest.mark.long
 @story
 async def test_lost_commit_reply_raises_outcome_unknown_and_does_not_abort(cluster, db):
     cluster.mutes = (Commit,)
@@ -238,6 +247,7 @@ def test_executed_commit_is_settled_as_applied_only_if_it_committed(verdict):
     assert (settled.is_applied, settled.result) == (verdict == "committed", Vote(verdict))
 
 
+@pytest.mark.long
 @story
 async def test_commit_settled_as_not_applied_is_ignored_on_arrival(cluster, db):
     cluster.delays = (Commit,)
@@ -250,6 +260,7 @@ async def test_commit_settled_as_not_applied_is_ignored_on_arrival(cluster, db):
     assert await values(db, cluster.a, cluster.c) == [None, None]
 
 
+@pytest.mark.long
 @story
 async def test_prepare_timeout_raises_unavailable_and_writes_nothing(cluster, db):
     cluster.mutes = (Prepare,)
@@ -260,6 +271,7 @@ async def test_prepare_timeout_raises_unavailable_and_writes_nothing(cluster, db
     assert await values(db, cluster.a, cluster.c, timeout=0.2) == [None, None]
 
 
+@pytest.mark.long
 @story
 async def test_delayed_commit_applies_once_after_session_eviction(cluster, db):
     cluster.delays = (Commit,)
@@ -273,6 +285,7 @@ async def test_delayed_commit_applies_once_after_session_eviction(cluster, db):
     assert await values(db, cluster.a, cluster.c) == [b"1", b"1"]
 
 
+@pytest.mark.long
 @story
 async def test_aborted_slow_transaction_retries_with_doubled_deadline(cluster, db):
     cluster.delays = (Commit,)
@@ -285,6 +298,7 @@ async def test_aborted_slow_transaction_retries_with_doubled_deadline(cluster, d
     assert [each.abort_after_ms for each in cluster.commands if isinstance(each, Prepare)] == [1000, 2000]
 
 
+@pytest.mark.long
 @story
 async def test_slow_transaction_does_not_block_clients_plain_writes(cluster, db):
     cluster.delays = (Prepare,)
@@ -315,6 +329,7 @@ async def test_commits_beyond_the_limit_wait_before_they_lock(cluster, db):
 # --- settling ---
 
 
+@pytest.mark.long
 @story
 async def test_leaders_resolve_abandoned_transactions_in_background(cluster, db):
     for kind, state, value in ((Commit, "prepared", None), (Resolve, "committed", b"1")):
@@ -328,6 +343,7 @@ async def test_leaders_resolve_abandoned_transactions_in_background(cluster, db)
         assert await values(db, cluster.a, cluster.c) == [value, value]
 
 
+@pytest.mark.long
 @story
 async def test_abandoned_transaction_is_resolved_once_for_all_waiting_clients(cluster, db):
     await die_before(cluster, Commit)
@@ -338,6 +354,7 @@ async def test_abandoned_transaction_is_resolved_once_for_all_waiting_clients(cl
     assert cluster.replica(4).proposals.proposed == before + 1
 
 
+@pytest.mark.long
 @story
 async def test_a_dead_clients_queued_prepares_lock_nothing(cluster, db):
     cluster.delays, dying = (Commit,), cluster.client()
@@ -362,6 +379,7 @@ async def test_resolve_transaction_returns_deciding_shards_outcome(cluster, db):
         await db.resolve_transaction("4-abc-1")
 
 
+@pytest.mark.long
 @story
 async def test_locks_move_with_their_shard(cluster, db):
     await die_before(cluster, Resolve)
@@ -377,6 +395,7 @@ async def test_locks_move_with_their_shard(cluster, db):
     assert await values(db, cluster.a, cluster.c) == [b"1", b"1"]
 
 
+@pytest.mark.long
 @story
 async def test_lock_status_names_blocking_transaction_and_shard(cluster, db):
     await die_before(cluster, Commit)
@@ -396,6 +415,7 @@ async def test_lock_status_names_blocking_transaction_and_shard(cluster, db):
 # --- waiting ---
 
 
+@pytest.mark.long
 @story
 async def test_read_blocked_by_lock_returns_committed_value(cluster, db):
     for value in (b"1", b"2"):
@@ -412,6 +432,7 @@ async def test_read_blocked_by_lock_returns_committed_value(cluster, db):
     assert wire.REFUSED not in cluster.statuses
 
 
+@pytest.mark.long
 @story
 async def test_lock_waiters_get_not_leader_on_leadership_transfer(cluster, db):
     await die_before(cluster, Resolve)
@@ -426,6 +447,7 @@ async def test_lock_waiters_get_not_leader_on_leadership_transfer(cluster, db):
     assert await work == [2, 2]
 
 
+@pytest.mark.long
 @story
 async def test_number_of_lock_waiters_is_bounded(cluster, db):
     await die_before(cluster, Resolve)
@@ -439,6 +461,7 @@ async def test_number_of_lock_waiters_is_bounded(cluster, db):
     assert sorted(await work) == [2, 3, 4, 5]
 
 
+@pytest.mark.long
 @story
 async def test_shared_read_locks_do_not_starve_plain_write(cluster, db):
     """Readers share a lock, so a stream of them would never leave the key free."""
@@ -453,6 +476,7 @@ async def test_shared_read_locks_do_not_starve_plain_write(cluster, db):
     assert [bool(await each) for each in (first, write, second)] == [True, True, False]
 
 
+@pytest.mark.long
 @story
 async def test_later_transactions_do_not_starve_waiting_scan(cluster, db):
     await die_before(cluster, Resolve)
@@ -479,6 +503,7 @@ async def test_a_read_over_several_shards_continues_after_a_full_reply(cluster, 
     assert [item and item.value[:1] for item in found] == [b"\0", b"c", b"\1", b"\2", None]
 
 
+@pytest.mark.long
 @story
 async def test_a_write_that_waits_for_a_lock_is_dropped_when_access_changes(cluster, db):
     await die_before(cluster, Commit)
@@ -491,6 +516,7 @@ async def test_a_write_that_waits_for_a_lock_is_dropped_when_access_changes(clus
     write.cancel()
 
 
+@pytest.mark.long
 @story
 async def test_a_write_that_was_admitted_before_access_changed_does_not_wait_for_a_lock(cluster, db):
     await die_before(cluster, Commit)

@@ -237,6 +237,7 @@ def test_half_closed_connection_still_gets_its_response() -> None:
     run(test)
 
 
+@pytest.mark.long
 def test_port_sends_at_most_one_response_per_loop_iteration() -> None:
     """The node keeps running, however many requests arrive in one read and from however many clients."""
 

@@ -11,6 +11,7 @@ from aegis_replication._base.histogram import Histogram
 from aegis_replication._server.http.answer import Request
 from aegis_replication._server.http.metrics import OPEN_METRICS, PROMETHEUS_CONTENT_TYPE, metrics_page
 from aegis_replication._server.observability.metrics import METRICS, Metric, MetricSample
+from tests.support import variants
 
 
 def figures() -> Iterator[MetricSample]:
@@ -80,6 +81,7 @@ def test_scrapes_are_not_cached() -> None:
     assert 'group="1"' not in second
 
 
+@variants.quick("aegis_raft_proposal_duration_seconds")
 @pytest.mark.parametrize("metric", METRICS, ids=lambda metric: metric.name)
 def test_metric_names_follow_prometheus_conventions(metric: Metric) -> None:
     assert re.fullmatch(r"aegis_[a-z][a-z0-9_]*[a-z]", metric.name)

@@ -33,6 +33,7 @@ from aegis_replication.state_machine.sessions import SessionMachine
 from aegis_replication.storage.base import Identity
 from aegis_replication.storage.memory import MemoryStorage
 from aegis_replication.transport.memory import MemoryNetwork
+from tests.support import variants
 
 
 def make_node() -> Node:
@@ -130,6 +131,7 @@ async def test_verbose_probes_list_each_check(node: Node) -> None:
     )
 
 
+@variants.quick("-False")
 @pytest.mark.parametrize(("query", "is_text"), [("verbose", True), ("a=b&verbose=1", True), ("", False), ("x", False)])
 async def test_livez_returns_plain_text_only_with_verbose(node: Node, query: str, is_text: bool) -> None:
     answer = pages(node, as_page)["/livez"](Request(path="/livez", query=query))

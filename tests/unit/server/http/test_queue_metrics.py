@@ -14,6 +14,7 @@ from aegis_replication._server.node import queue_survey
 from aegis_replication.shard.catalog import Sharding
 from aegis_replication.state_machine._queue_layout import Body
 from aegis_replication.state_machine.queues import encode_job, job_key
+from tests.support import variants
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
 from tests.support.virtual_wall_clock import _wall_clock_in_virtual_time  # noqa: F401
@@ -47,6 +48,7 @@ def now_ms():
     return int((10**9 + asyncio.get_running_loop().time()) * 1000)
 
 
+@variants.quick("range")
 @pytest.mark.parametrize("layout", ["replicated", "hash", "range"])
 def test_metrics_describe_a_queue_without_workers(layout):
     async def test(cluster, db):
@@ -89,6 +91,7 @@ def test_names_are_escaped_and_other_roots_are_found():
     story(test)
 
 
+@pytest.mark.long
 def test_other_root_is_still_found_after_a_change_of_leader():
     async def test(cluster, db):
         await db.queue("mail", str, root="shop").put("")
@@ -100,6 +103,7 @@ def test_other_root_is_still_found_after_a_change_of_leader():
     story(test, 3)
 
 
+@pytest.mark.long
 def test_other_root_is_found_through_a_worker_that_only_waits():
     async def test(cluster, db):
         queue = db.queue("mail", str, root="shop")
@@ -200,6 +204,7 @@ def test_a_scrape_reads_a_bounded_part_of_a_backlog_in_steps(monkeypatch, counts
     story(test)
 
 
+@pytest.mark.long
 def test_backlog_has_an_age_if_the_scrape_reads_only_claimed_jobs(monkeypatch):
     monkeypatch.setattr(queue_survey, "RANGE_COST_MAX", 2)
 

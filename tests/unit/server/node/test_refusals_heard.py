@@ -5,10 +5,12 @@ import pytest
 import aegis_replication as aegis
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.replica.events import PeerRefused
+from tests.support import variants
 
 SENTENCE = "another process runs as n1: two on copies of one directory lose writes. Stop one, and empty its directory"
 
 
+@variants.quick("1-text1-True")
 @pytest.mark.parametrize(
     ("code", "text", "counts"),
     [

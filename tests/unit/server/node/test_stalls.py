@@ -16,6 +16,7 @@ from aegis_replication.cluster.cluster import _describe_problems
 from aegis_replication.errors import DiskFull
 from aegis_replication.shard.catalog import Sharding
 from aegis_replication.storage.snapshot_writing import FileSnapshotWriter
+from tests.support import variants
 from tests.support.stored_shards import _quick_disks, fill  # noqa: F401
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
@@ -98,6 +99,7 @@ def failing_chunks(error):
     return patch.object(SnapshotWork, "_store_chunk", fail)
 
 
+@variants.quick("shards1-error1-no room")
 @pytest.mark.parametrize(
     ("shards", "error", "cause"),
     [(None, MemoryError(), "MemoryError"), (Sharding(shard_count=1), DiskFull("no room"), "no room")],
@@ -114,6 +116,7 @@ def test_follower_that_rejects_a_snapshot_is_reported_at_once(tmp_path, shards, 
     run(main())
 
 
+@pytest.mark.long
 @SHARDS
 def test_stall_without_an_error_is_reported_after_30_timeouts(tmp_path, shards):
     async def main():
@@ -129,6 +132,7 @@ def test_stall_without_an_error_is_reported_after_30_timeouts(tmp_path, shards):
     run(main())
 
 
+@pytest.mark.long
 def test_follower_reports_that_its_leader_cannot_export(tmp_path):
     async def main():
         async with n3_needs_a_snapshot(tmp_path, store="disk") as nodes:
@@ -141,6 +145,7 @@ def test_follower_reports_that_its_leader_cannot_export(tmp_path):
     run(main())
 
 
+@pytest.mark.long
 def test_long_export_is_no_stall(tmp_path):
     save = SnapshotWork.save
 
@@ -161,6 +166,7 @@ def test_long_export_is_no_stall(tmp_path):
     run(main())
 
 
+@pytest.mark.long
 def test_slow_transfer_is_no_stall(tmp_path):
     async def main():
         async with n3_needs_a_snapshot(tmp_path, snapshot_bytes_per_second=2000) as nodes:

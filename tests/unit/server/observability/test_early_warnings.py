@@ -12,6 +12,7 @@ from aegis_replication._server.observability import early_warnings
 from aegis_replication._server.observability.early_warnings import CHECK_SECONDS, REPEAT_SECONDS, EarlyWarnings
 from aegis_replication._server.observability.memory_limit import MemoryLimit
 from aegis_replication.transport.tls import Credentials
+from tests.support import variants
 from tests.support.certificate_sets import Certificates
 from tests.support.virtual_time import run
 
@@ -75,6 +76,10 @@ def test_version_2_reports_the_fullest_of_the_nested_limits(tmp_path):
     assert machine(tmp_path, "0::/a/b/c\n", V2_MOUNT, files).read() == (1505, 2000)
 
 
+@variants.quick(
+    "0::/\\n-46 36 0:42 / /cg rw,relatime - cgroup2 cgroup2 rw\\n-files0",
+    "0::/../other\\n-46 36 0:42 / /cg rw,relatime - cgroup2 cgroup2 rw\\n-files5",
+)
 @pytest.mark.parametrize(
     ("cgroup", "mounts", "files"),
     [
@@ -93,6 +98,7 @@ def test_missing_or_unreadable_limit_is_no_limit(tmp_path, cgroup, mounts, files
     assert machine(tmp_path, cgroup, mounts, files).read() is None
 
 
+@pytest.mark.long
 def test_memory_warning_follows_the_use_and_is_logged_once_an_hour(tmp_path, caplog):
     async def story():
         warnings = EarlyWarnings("n1", memory_limit=container(tmp_path, 85))
@@ -111,6 +117,7 @@ def test_memory_warning_follows_the_use_and_is_logged_once_an_hour(tmp_path, cap
     assert "86 of 100 MiB" in caplog.messages[0]
 
 
+@variants.quick("authority-20-said3")
 @pytest.mark.parametrize(
     ("certificate", "days_left", "said"),
     [

@@ -25,6 +25,7 @@ from aegis_replication.errors import (
 from aegis_replication.log import FORMAT_HIGHEST
 from aegis_replication.storage.backup_file import BackupReader, BackupWriter
 from aegis_replication.storage.inspection import Inspection
+from tests.support import variants
 
 pytestmark = pytest.mark.usefixtures("small_segments")
 
@@ -90,6 +91,7 @@ def restore_backup(made: Path, directory: Path, **changed):
     return restore(made, directory, **wanted)
 
 
+@pytest.mark.long
 def test_restore_creates_a_single_node_cluster_with_all_data(made, tmp_path):
     restore_backup(made, tmp_path / "m1")
 
@@ -157,6 +159,7 @@ async def test_backup_does_not_take_dropped_snapshots_for_damage(tmp_path, monke
     assert 0 < head.snapshot_bytes < (tmp_path / "made.backup").stat().st_size
 
 
+@variants.quick("False")
 @pytest.mark.parametrize("is_old", [False, True])
 def test_backup_restarts_when_the_leader_dies(tmp_path, monkeypatch, request, is_old):
     """The chunks are so small that the leader dies long before the last one."""
@@ -277,6 +280,7 @@ def test_restore_rejects_a_truncated_backup_and_creates_nothing(made, tmp_path, 
     assert not (tmp_path / "m1").exists()
 
 
+@pytest.mark.long
 def test_node_refuses_to_start_after_an_interrupted_restore(made, tmp_path, monkeypatch):
     def break_(*_: object) -> None:
         raise KeyboardInterrupt
@@ -292,6 +296,7 @@ def test_node_refuses_to_start_after_an_interrupted_restore(made, tmp_path, monk
         restore_backup(made, tmp_path / "m1")
 
 
+@pytest.mark.long
 def test_two_restores_of_one_backup_have_different_incarnations(made, tmp_path):
     first = restore_backup(made, tmp_path / "m1", random=Random(1))
     second = restore_backup(made, tmp_path / "m2", random=Random(2))
@@ -299,6 +304,7 @@ def test_two_restores_of_one_backup_have_different_incarnations(made, tmp_path):
     assert first.incarnation != second.incarnation
 
 
+@pytest.mark.long
 def test_restore_assigns_a_new_cluster_origin_before_the_first_election(made, tmp_path):
     """A node restored from an earlier backup has different entries with the same terms and indexes."""
     restored = restore_backup(made, tmp_path / "m1")
@@ -308,6 +314,7 @@ def test_restore_assigns_a_new_cluster_origin_before_the_first_election(made, tm
     assert configuration.origin == restored.incarnation
 
 
+@pytest.mark.long
 def test_read_survivor_rejects_a_directory_in_use(made, tmp_path):
     from aegis_replication._server.offline.recovering import read_survivor
 
@@ -321,6 +328,7 @@ def test_read_survivor_rejects_a_directory_in_use(made, tmp_path):
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_backup_reader_follows_a_symlink(made: Path, tmp_path: Path) -> None:
     (tmp_path / "latest").symlink_to(made)
 

@@ -15,6 +15,7 @@ from aegis_replication.state_machine._instances.messages import CallInstance, De
 from aegis_replication.state_machine.base import finish
 from aegis_replication.state_machine.commands import Put
 from aegis_replication.state_machine.coordination import Track
+from tests.support import variants
 from tests.support.merged_shards import apply, stages, take_over
 
 BEFORE = Catalog(
@@ -48,6 +49,7 @@ def keys_of(states):
     return {shard: list(state.store.keys()) for shard, state in states.items()}
 
 
+@variants.quick("catalog2-False-taken over")
 @pytest.mark.parametrize(
     ("catalog", "is_frozen", "step"), [*product([BEFORE, AFTER], [False, True], ["none", "staged", "taken over"])]
 )

@@ -52,6 +52,7 @@ def stopped_node(root: Path, *, is_sharded: bool = False) -> Path:
     return give_away(root / "n1")
 
 
+@pytest.mark.long
 def test_recovery_quarantine_and_restore_keep_the_owner(tmp_path):
     directory = stopped_node(tmp_path)
 
@@ -67,6 +68,7 @@ def test_recovery_quarantine_and_restore_keep_the_owner(tmp_path):
     assert not_owned(directory) == []
 
 
+@pytest.mark.long
 def test_recovery_of_shards_keeps_the_owner(tmp_path):
     directory = stopped_node(tmp_path, is_sharded=True)
 
@@ -116,6 +118,7 @@ def test_refused_change_of_the_owner_names_the_remedy(tmp_path, monkeypatch):
         (tmp_path / "identity").touch()
 
 
+@pytest.mark.long
 def test_restore_into_a_missing_directory_gives_it_the_owner_of_its_parent(tmp_path):
     stopped_node(tmp_path)
     (home := tmp_path / "home").mkdir()

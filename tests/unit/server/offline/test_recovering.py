@@ -24,6 +24,7 @@ from aegis_replication.log import (
 from aegis_replication.storage.base import Identity
 from aegis_replication.storage.directory import DirectoryStorage
 from aegis_replication.storage.inspection import Inspection
+from tests.support import variants
 
 pytestmark = pytest.mark.usefixtures("small_segments")
 
@@ -62,6 +63,7 @@ def recovered(directory: Path, seed: int = 1):
     return recover_as_sole_voter(directory, now_ms=NOW_MS, random=Random(seed))
 
 
+@pytest.mark.long
 def test_best_survivor_is_not_the_lagging_node(root):
     late = (root / "late").read_text()
 
@@ -72,6 +74,7 @@ def test_best_survivor_is_not_the_lagging_node(root):
     assert {each.voters for each in survivors.values()} == {("n1", "n2", "n3")}
 
 
+@pytest.mark.long
 def test_logs_from_before_and_after_a_recovery_are_not_compared(root):
     recovered(root / "n1")
 
@@ -97,6 +100,7 @@ def test_read_survivor_ignores_a_log_superseded_by_a_snapshot(tmp_path) -> None:
     assert (survivor.last, survivor.voters) == (EntryId(2, 50), ("n1", "n4"))
 
 
+@variants.quick("complete-piece")
 @pytest.mark.parametrize("damaged_byte", [0, 500], ids=["head", "piece"])
 @pytest.mark.parametrize("log", ["complete", "shortened", "superseded"])
 def test_only_a_complete_log_replaces_a_damaged_snapshot(tmp_path, log, damaged_byte) -> None:
@@ -124,6 +128,7 @@ def test_only_a_complete_log_replaces_a_damaged_snapshot(tmp_path, log, damaged_
             recovered(tmp_path)
 
 
+@pytest.mark.long
 def test_recovered_survivor_runs_alone_with_its_data(root):
     best = best_survivor(read_survivor(root / name) for name in ("n1", "n2", "n3"))
 
@@ -147,6 +152,7 @@ def test_recovered_survivor_runs_alone_with_its_data(root):
         assert not [each for each in inspection.verify() if each.severity == "damage"]
 
 
+@pytest.mark.long
 def test_recovery_raises_the_directory_format_version(root):
     recovered(root / "n1")
 
@@ -155,6 +161,7 @@ def test_recovery_raises_the_directory_format_version(root):
     assert (identity.format_version, identity.log_incarnation != identity.incarnation) == (2, True)
 
 
+@pytest.mark.long
 def test_recovery_keeps_the_entry_format(root):
     """The format never decreases, because the log's entries were written by its rules."""
     before = look_format(root / "n1")
@@ -165,6 +172,7 @@ def test_recovery_keeps_the_entry_format(root):
         assert inspection.groups()[1].entries[-1].format == FORMAT_HIGHEST
 
 
+@pytest.mark.long
 def test_recovery_rejects_a_newer_entry_format(root, monkeypatch):
     monkeypatch.setattr("aegis_replication.log.frames.FORMAT_HIGHEST", FORMAT_HIGHEST - 1)
 
@@ -177,6 +185,7 @@ def look_format(directory: Path) -> int:
         return recovering.configuration_of(inspection.groups()[1]).format
 
 
+@pytest.mark.long
 def test_audit_record_and_the_data_survive_restarts(root):
     recovered(root / "n1")
 
@@ -191,6 +200,7 @@ def test_audit_record_and_the_data_survive_restarts(root):
     assert len(second[1]) == 1
 
 
+@pytest.mark.long
 def test_recovery_gives_the_survivor_a_new_incarnation(root):
     before = read_survivor(root / "n1")
     with Inspection(root / "n1") as inspection:
@@ -205,6 +215,7 @@ def test_recovery_gives_the_survivor_a_new_incarnation(root):
     assert read_survivor(root / "n1").last > before.last
 
 
+@pytest.mark.long
 def test_interrupted_recovery_can_be_repeated(root, monkeypatch):
     def break_(*_: object, **__: object) -> None:
         raise KeyboardInterrupt
@@ -222,6 +233,7 @@ def test_interrupted_recovery_can_be_repeated(root, monkeypatch):
     assert done.removed == ("n2", "n3")
 
 
+@pytest.mark.long
 def test_recovery_rejects_a_running_node(root):
     async def main():
         async with LocalCluster(3, directory=root):
@@ -231,6 +243,7 @@ def test_recovery_rejects_a_running_node(root):
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_recovery_rejects_a_node_that_is_already_the_only_voter(root):
     recovered(root / "n1")
 
@@ -246,6 +259,7 @@ def test_read_survivor_rejects_a_node_that_was_never_a_member(tmp_path):
         read_survivor(tmp_path / "n9")
 
 
+@pytest.mark.long
 def test_configuration_of_returns_the_latest_logged_voters(root):
     with Inspection(root / "n1") as inspection:
         found = inspection.groups()[1]

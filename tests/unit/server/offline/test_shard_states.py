@@ -11,6 +11,7 @@ from aegis_replication._server.offline.shard_states import ShardStates, _execute
 from aegis_replication.shard.catalog import Catalog, Placement, Sharding
 from aegis_replication.shard.map import Shard
 from aegis_replication.state_machine.commands import Batch, Keys, Put, encode_query
+from tests.support import variants
 
 # Shard 2 has split off 3 at "t", and then 4 at "h".
 HISTORY = [Split("range", b"t"), Release(), Split("range", b"h"), Release()]
@@ -43,6 +44,7 @@ def keys_of(machine):
     return machine.query(encode_query(Keys(b"", None, 10)))[0]
 
 
+@variants.quick("3-heirs14")
 @pytest.mark.parametrize(("steps", "heirs"), [*product(range(5), [(), (3,), (4,), (3, 4)])])
 def test_every_surviving_key_ends_up_in_the_shard_for_its_range(steps, heirs):
     left = {2, *heirs, *([3] if steps < 2 else []), *([4] if steps < 4 else [])}
@@ -73,6 +75,7 @@ def test_transaction_prepared_before_a_missed_split_is_applied_to_both_shards():
     assert [keys_of(states.state(shard)) for shard in SHARDS] == [[b"a", b"b"], [b"m", b"n"], [b"z"]]
 
 
+@pytest.mark.long
 def test_transaction_state_that_refers_to_unknown_shards_is_dropped():
     prepare = Prepare(transaction_id(9, bytes(16), 1), Batch((Put(b"b", b""),)))
     commit = Commit(transaction_id(5, bytes(16), 1), Batch(()), (4,))

@@ -273,6 +273,7 @@ async def test_dropping_a_group_cancels_only_its_own_snapshot_work(monkeypatch: 
     assert files.list(storage.snapshots.path) == ["4-3-40.snap"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_urgent", [True, False])
 async def test_only_an_urgent_snapshot_is_evicted_from_the_page_cache(
     is_urgent: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

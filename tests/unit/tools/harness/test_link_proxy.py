@@ -264,6 +264,7 @@ async def test_heal_delivers_delayed_bytes_immediately(lab: Lab) -> None:
     await until(lambda: callee.received == b"an hour late", "it arrives")
 
 
+@pytest.mark.long
 async def test_held_link_applies_backpressure_to_sender(lab: Lab) -> None:
     caller, _ = await lab.connect("a", "b")
     lab.proxy.hold("a", "b")

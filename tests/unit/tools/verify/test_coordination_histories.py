@@ -6,6 +6,7 @@ from msgspec.structs import replace
 from aegis_replication._tools.verify import locks, watch
 from aegis_replication._tools.verify.locks import Fenced, Released, Trusted
 from aegis_replication._tools.verify.watch import Dropped, Seen, Started, Write
+from tests.support import variants
 
 WRITES = [
     Write("a", "1", 1, outcome="ok", returned_ns=2, version=1),
@@ -35,6 +36,9 @@ def test_valid_watch_histories_are_accepted() -> None:
     assert watch.find_violations(WRITES, [START, *CHANGES[:4], LAST, UNKNOWN], is_sharded=True) == []
 
 
+@variants.quick(
+    "events1-gap or repeat", "events4-stale initial key", "events7-uncommitted change", "events8-wrong expiry"
+)
 @pytest.mark.parametrize(
     ("events", "violation"),
     [

@@ -10,6 +10,7 @@ from aegis_replication._tools.verify.history import History, Record, check_linea
 from aegis_replication.cli.main import main
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.simulation.checkers import linearizability
+from tests.support import variants
 
 
 def test_unwritable_history_path_fails_before_the_run(capsys, tmp_path: Path) -> None:
@@ -141,6 +142,7 @@ def test_linearizable_histories_are_accepted(tmp_path: Path, name: str) -> None:
     assert judgement.linearizable is True, judgement.why
 
 
+@variants.quick("a write of unknown outcome applied twice")
 @pytest.mark.parametrize("name", BAD)
 def test_non_linearizable_histories_are_rejected(tmp_path: Path, name: str) -> None:
     history = load_history(write(tmp_path / "history.jsonl", BAD[name]))
@@ -193,6 +195,16 @@ def test_check_reports_undecided_when_search_limit_is_exceeded(
 GOOD_LINE = put("1", 1, 2)
 
 
+@variants.quick(
+    "bad4-colour",
+    "bad6-a put without `value`",
+    "bad7-a put with `by`",
+    "bad8-without `returned_ns`",
+    "bad9-before it was called",
+    "bad10-a get whose `result` is 5",
+    "bad11-not a number",
+    "bad13-an answer to a request whose outcome is unknown",
+)
 @pytest.mark.parametrize(
     ("bad", "named"),
     [

@@ -9,6 +9,7 @@ import pytest
 from aegis_replication._tools.verify.plan import KINDS, PARTITION_VARIANTS, Fault, draw_faults
 from aegis_replication._tools.verify.run import VerifyPlan, parse_fault_kinds, verify
 from aegis_replication.errors import InvalidArgument
+from tests.support import variants
 
 
 def drawn(seed: int, *kinds: str, seconds: float = 60.0, nodes: int = 3) -> tuple[Fault, ...]:
@@ -20,6 +21,7 @@ def test_seed_determines_the_fault_schedule() -> None:
     assert drawn(1) != drawn(2)
 
 
+@variants.quick("7")
 @pytest.mark.parametrize("seed", range(20))
 def test_one_minute_plan_contains_every_fault_kind(seed: int) -> None:
     faults = drawn(seed)
