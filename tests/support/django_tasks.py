@@ -36,8 +36,10 @@ def send_sigterm(times):
 @task
 def terminate_child():
     if (child := os.fork()) == 0:
-        signal.raise_signal(signal.SIGTERM)
-        os._exit(0)
+        try:
+            signal.raise_signal(signal.SIGTERM)
+        finally:
+            os._exit(0)  # the child must never return into pytest
     return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
 
 

@@ -170,7 +170,8 @@ def test_idle_worker_reports_an_outage(tasks, monkeypatch, caplog):
     assert "waits for the database" in caplog.text
 
 
-def test_task_can_terminate_a_process_that_it_forks(tasks):
+def test_task_can_terminate_a_process_that_it_forks(tasks, request):
+    request.addfinalizer(partial(signal.signal, signal.SIGTERM, signal.signal(signal.SIGTERM, signal.SIG_DFL)))
     result = tasks.terminate_child.enqueue()
 
     work()
