@@ -390,7 +390,7 @@ async def test_failed_background_flush_fails_the_storage(disk: SlowDisk, monkeyp
         os.close(descriptor)
 
 
-@variants.quick("exit 3-has exited", "script1-sent an unexpected reply", "None-can't be started")
+@variants.quick("exits", "garbles", "unstartable")
 @aside_only
 @pytest.mark.parametrize(
     ("script", "trouble"),
@@ -403,6 +403,7 @@ async def test_failed_background_flush_fails_the_storage(disk: SlowDisk, monkeyp
         ("exec sleep 60", "didn't respond within 0 s"),
         (None, "can't be started"),
     ],
+    ids=["exits", "garbles", "hangs", "unstartable"],  # the default ids would depend on the path of Python
 )
 async def test_broken_helper_falls_back_to_inline_flushes(
     disk: SlowDisk,
