@@ -289,7 +289,7 @@ def test_worker_needs_names_if_the_backend_takes_any_queue(tasks):
         work()
 
 
-@pytest.mark.parametrize("options", [{"queue_name": "mial"}, {"backend": "other"}])
+@pytest.mark.parametrize("options", [{"queue_name": "unknown"}, {"backend": "other"}])
 def test_worker_refuses_an_unknown_queue_or_backend(tasks, options):
     with pytest.raises(CommandError, match=next(iter(options.values()))):
         work(**options)
