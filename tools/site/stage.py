@@ -18,8 +18,8 @@ ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs"
 IMAGES = (".png", ".svg")
 LINK = re.compile(r"^```.*?^```|\]\((?P<path>[^)#:\s]+)(?P<anchor>#[^)\s]*)?\)", re.MULTILINE | re.DOTALL)
-# The site has its own pages of the whole API, which replace reference/api.md and this page.
-LIBRARIES = DOCS / "reference" / "api-libraries.md"
+# The site replaces these two with its own pages of the API, which have other anchors.
+API, LIBRARIES = DOCS / "reference" / "api.md", DOCS / "reference" / "api-libraries.md"
 
 
 def stage(target: Path) -> None:
@@ -55,9 +55,10 @@ def page(source: Path, linked: list[Path]) -> str:
         target = (source if source.is_dir() else source.parent).joinpath(link["path"]).resolve()
         if not target.exists():
             sys.exit(f"{source.relative_to(ROOT)}: the link to {link['path']} is broken")
-        target = DOCS / "reference" / "api.md" if target == LIBRARIES else target
+        target = API if target == LIBRARIES else target
+        anchor = "" if target == API else link["anchor"] or ""
         linked.append(target)
-        return f"]({os.path.relpath(site_path(target), site_path(source).parent)}{link['anchor'] or ''})"
+        return f"]({os.path.relpath(site_path(target), site_path(source).parent)}{anchor})"
 
     name = source.relative_to(ROOT).as_posix()
     if source.is_dir():
