@@ -1,6 +1,9 @@
-"""Keys for names that come from a request."""
+"""The names and lifetimes of keys that come from a request or a setting."""
 
 import hashlib
+from typing import Final
+
+TTL_SECONDS_MAX: Final = 99 * 365 * 86400  # within the limit of a ttl
 
 
 def digest(name: str) -> str:

@@ -32,7 +32,7 @@ class _Json:
 
 @dataclass(frozen=True, kw_only=True)
 class Progress(_Json):
-    """What the workers have done with a call."""
+    """The status, attempts and outcome of a task's call."""
 
     status: str = TaskResultStatus.READY.value
     started_at: str | None = None

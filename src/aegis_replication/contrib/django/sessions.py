@@ -3,17 +3,15 @@
 SESSION_ENGINE = "aegis_replication.contrib.django.sessions"
 """
 
-from typing import Any, Final
+from typing import Any
 
 from django.contrib.sessions.backends.base import CreateError, SessionBase, UpdateError
 
 from aegis_replication import sync
-from aegis_replication.contrib._keys import digest
+from aegis_replication.contrib._keys import TTL_SECONDS_MAX, digest
 from aegis_replication.contrib.django._settings import client
 
 __all__ = ["SessionStore"]
-
-_TTL_SECONDS_MAX: Final = 99 * 365 * 86400  # within the limit of a ttl
 
 
 class SessionStore(SessionBase):
@@ -55,7 +53,7 @@ class SessionStore(SessionBase):
             return self.create()
         db, key = client(), _key(self.session_key)
         data = self.encode(self._get_session(no_load=must_create))  # type: ignore[attr-defined]
-        ttl = min(self.get_expiry_age(), _TTL_SECONDS_MAX)
+        ttl = min(self.get_expiry_age(), TTL_SECONDS_MAX)
         if ttl <= 0:
             return None if must_create else self.delete()
 

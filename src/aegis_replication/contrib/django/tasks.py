@@ -20,7 +20,7 @@ from django.utils.functional import cached_property
 from django.utils.json import normalize_json
 
 from aegis_replication import sync
-from aegis_replication.contrib._keys import digest
+from aegis_replication.contrib._keys import TTL_SECONDS_MAX, digest
 from aegis_replication.contrib.django._records import Call, Progress, import_task, now
 from aegis_replication.contrib.django._settings import client
 from aegis_replication.errors import InvalidArgument
@@ -31,7 +31,6 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 _APP: Final = "aegis_replication.contrib.django"
-_SECONDS_MAX: Final = 99 * 365 * 86400  # within the limit of a ttl
 # The worker counts the runs and records a task's failure. A dead letter would leave the result unfinished.
 _DELIVERIES_MAX: Final = 1_000_000
 
@@ -48,9 +47,9 @@ class _Options(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     attempts: int = 3
 
     def __post_init__(self) -> None:
-        if not (self.result_ttl is None or 1 <= self.result_ttl <= _SECONDS_MAX):
+        if not (self.result_ttl is None or 1 <= self.result_ttl <= TTL_SECONDS_MAX):
             raise ValueError("result_ttl must be 1 second or more, or None")
-        if not (1 <= self.visibility <= _SECONDS_MAX and self.attempts >= 1):
+        if not (1 <= self.visibility <= TTL_SECONDS_MAX and self.attempts >= 1):
             raise ValueError("visibility and attempts must be 1 or more")
 
 
