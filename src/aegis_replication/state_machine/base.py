@@ -286,6 +286,13 @@ class MachineBase:
         return iter(())
 
 
+class MessageMachine(MachineBase):
+    """A machine whose commands are all of the type `Message`, so that none has unknown fields."""
+
+    def prefetch(self, commands: Iterable[object]) -> None:
+        """Prepare for `commands`, which are about to be applied. Changes no state."""
+
+
 class _DuckTypedMachine(MachineBase):
     """A view of a machine that doesn't derive from MachineBase: its own attributes, and the defaults for the others."""
 

@@ -69,7 +69,7 @@ from aegis_replication.state_machine.base import (
     STEP_KEYS,
     Failure,
     Machine,
-    MachineBase,
+    MessageMachine,
     Steps,
     first_step,
     with_defaults,
@@ -159,7 +159,7 @@ _HEAD_DECODER = msgspec.msgpack.Decoder(_Head)
 _ROWS_DECODER = msgspec.msgpack.Decoder(list[tuple[bytes, bytes, int]])
 
 
-class KeyValueMachine(MachineBase):
+class KeyValueMachine(MessageMachine):
     """A sorted map from bytes to bytes with versions. SessionMachine wraps it for use behind a group's log.
 
     `store` must be empty, and defaults to a new MemoryStore. Operations read it through `_view`, and change it only

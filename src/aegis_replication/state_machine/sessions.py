@@ -26,6 +26,7 @@ from aegis_replication.state_machine.base import (
     CommandMachine,
     Failure,
     MachineBase,
+    MessageMachine,
     SessionCommand,
     Steps,
     comparable_pieces,
@@ -34,7 +35,6 @@ from aegis_replication.state_machine.base import (
 )
 from aegis_replication.state_machine.base import STAMP_LOGICAL_BITS as STAMP_LOGICAL_BITS
 from aegis_replication.state_machine.commands import SESSION_BYTES, BatchResult, join_commands
-from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.misdirected import misdirected
 
 FORMAT_VERSION: Final = 1
@@ -217,7 +217,7 @@ class SessionMachine(MachineBase):
         # Decodes a command as deep in the stack as it may be when it is applied. Needed for users' types alone: fields
         # that they don't know are skipped, and may nest deeply.
         self._decode_at_stack_depth: Callable[[bytes], Any] | None = None
-        if not isinstance(inner, KeyValueMachine):
+        if not isinstance(inner, MessageMachine):
             deep: Any = command
             for _ in range(_STACK_DEPTH_MARGIN):
                 deep = tuple[deep]
@@ -289,7 +289,7 @@ class SessionMachine(MachineBase):
         if entry.stamp > self._none_idle_until:
             yield from self._evict_idle(entry.stamp)
         self.inner.begin(entry)
-        if entry.count >= _PREFETCH_COMMANDS_MIN and isinstance(self.inner, KeyValueMachine):
+        if entry.count >= _PREFETCH_COMMANDS_MIN and isinstance(self.inner, MessageMachine):
             self.inner.prefetch(command[3] for command in commands)
         # Every write passes this loop on every node. So it uses local names, and calls little but the handler.
         handlers, stamp = self.inner.handlers, entry.stamp
