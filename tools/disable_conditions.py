@@ -32,7 +32,7 @@ import pytest
 ROOT = Path(__file__).resolve().parents[1]
 WORK = ROOT / "build/conditions"
 COPY = WORK / "tree"
-PACKAGES = ("_client", "_server", "state_machine")
+PACKAGES = ("_classes", "_client", "_keys", "_server", "state_machine")
 
 # Appended to a condition, `ENABLED[number]` costs no call after its first use in a test.
 SWITCH = """

@@ -83,9 +83,9 @@ _HOMES = {
     "Job": "_client.queues.job",
     "ClaimLost": "errors",
     # custom state machines
-    "StateMachine": "state_machine._user.api",
-    "command": "state_machine._user.api",
-    "query": "state_machine._user.api",
+    "StateMachine": "_classes.api",
+    "command": "_classes.api",
+    "query": "_classes.api",
     # Raft itself
     "RaftConfig": "_core.consensus.config",
     "RaftNode": "raft",

@@ -25,6 +25,9 @@ from aegis_replication import vector_clock as vector_clock
 from aegis_replication._base.options import ObjectLevel as ObjectLevel
 from aegis_replication._base.options import ReadLevel as ReadLevel
 from aegis_replication._base.options import WriteLevel as WriteLevel
+from aegis_replication._classes.api import StateMachine as StateMachine
+from aegis_replication._classes.api import command as command
+from aegis_replication._classes.api import query as query
 from aegis_replication._client.batch import WriteBatch as WriteBatch
 from aegis_replication._client.client import Client as Client
 from aegis_replication._client.client import NodeStatus as NodeStatus
@@ -121,9 +124,6 @@ from aegis_replication.hash import JumpHash as JumpHash
 from aegis_replication.hash import RendezvousHash as RendezvousHash
 from aegis_replication.raft import RaftNode as RaftNode
 from aegis_replication.shard.catalog import Sharding as Sharding
-from aegis_replication.state_machine._user.api import StateMachine as StateMachine
-from aegis_replication.state_machine._user.api import command as command
-from aegis_replication.state_machine._user.api import query as query
 from aegis_replication.state_machine.commands import BatchResult as BatchResult
 from aegis_replication.state_machine.commands import KeyValue as KeyValue
 from aegis_replication.state_machine.commands import Page as Page
@@ -136,7 +136,7 @@ from aegis_replication.vector_clock import VectorClock as VectorClock
 
 __version__: str
 
-# state_machine/_user/signatures.py explains why a proxy has the type of its class.
+# _classes/signatures.py explains why a proxy has the type of its class.
 _M = TypeVar("_M", bound=StateMachine, default=Any)
 InstanceProxy: TypeAlias = type[_M]
 MachineProxy: TypeAlias = type[_M]

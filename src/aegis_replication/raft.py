@@ -12,6 +12,7 @@ import msgspec
 
 from aegis_replication._base.forks import call_after_fork, notice_fork, used_after_fork_error
 from aegis_replication._base.ids import DATA_GROUP, NodeId, Term
+from aegis_replication._classes.api import COMMAND_KIND, QUERY_KIND, call
 from aegis_replication._client.arguments import TIMEOUT_SECONDS, seconds_of
 from aegis_replication._client.machines import marked_method
 from aegis_replication._client.rpc.calls import describe, final_error, why_leaderless
@@ -48,7 +49,6 @@ from aegis_replication.errors import (
     Unavailable,
 )
 from aegis_replication.state_machine import compat
-from aegis_replication.state_machine._user.api import COMMAND_KIND, QUERY_KIND, call
 from aegis_replication.state_machine.commands import (
     NO_SESSION,
     Command,

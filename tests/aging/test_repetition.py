@@ -40,10 +40,10 @@ LOWERED_LIMITS = {
     "_server.node.overdue_work.RECORDS_MIN": 20,
     "_server.node.overdue_work._RECORDS_PER_FILE": 12,
     "shard.catalog.HEIRS_MAX": 4,
-    "state_machine._coordination.ancestry.ORIGINS_MAX": 4,
-    "state_machine._coordination.trimmed.SUMMARY_RANGES_MAX": 2,
-    "state_machine._coordination.trimmed.UNSUMMARIZED_KEYS_MAX": 2,
-    "state_machine._coordination.trimmed.WATCHED_RANGES_MAX": 2,
+    "_keys.coordination.ancestry.ORIGINS_MAX": 4,
+    "_keys.coordination.trimmed.SUMMARY_RANGES_MAX": 2,
+    "_keys.coordination.trimmed.UNSUMMARIZED_KEYS_MAX": 2,
+    "_keys.coordination.trimmed.WATCHED_RANGES_MAX": 2,
     "storage.flush_policy._WINDOW_FLUSHES": 4,
 }
 

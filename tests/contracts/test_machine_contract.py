@@ -8,12 +8,12 @@ from typing import Any
 import msgspec
 import pytest
 
+from aegis_replication._classes.api import StateMachine, call, command, query
+from aegis_replication._classes.machine import machine_for
+from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication.log import FORMAT_EFFECTS, Entry, Kind, make_entry
 from aegis_replication.state_machine import commands
-from aegis_replication.state_machine._user.api import StateMachine, call, command, query
-from aegis_replication.state_machine._user.machine import machine_for
 from aegis_replication.state_machine.base import Failure, Machine
-from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
 from tests.support import variants
 from tests.support.instance_lab import EffectNode

@@ -9,12 +9,12 @@ import pytest
 
 from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication._core.sharding.shard_machine import Split
+from aegis_replication._keys.machine import KeyValueMachine
+from aegis_replication._keys.store.memory import MemoryStore
 from aegis_replication.errors import CorruptRecord, InvalidArgument, ProtocolError
-from aegis_replication.state_machine._references import Layers, Reference, RowTotals
 from aegis_replication.state_machine.base import finish
 from aegis_replication.state_machine.commands import Put
-from aegis_replication.state_machine.key_value import KeyValueMachine
-from aegis_replication.state_machine.memory_store import MemoryStore
+from aegis_replication.state_machine.references import Layers, Reference, RowTotals
 from aegis_replication.state_machine.store import OrderedStore
 from aegis_replication.storage._disk_store.disk_store import DiskStore
 from aegis_replication.storage._disk_store.table_space import TableSpace

@@ -7,12 +7,15 @@ from importlib.util import find_spec
 import pytest
 
 PACKAGES = (
+    "_classes",
     "_client.rpc",
     "_core.consensus",
     "_core.coordination",
     "_core.replica",
     "_core.sharding",
     "_core.transactions",
+    "_keys",
+    "_keys.instances",
     "_server.node",
     "state_machine",
     "storage",

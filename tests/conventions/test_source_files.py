@@ -5,11 +5,13 @@ from pathlib import Path
 
 SOURCE = Path(__file__).parents[2] / "src"
 PACKAGES = (
+    "_classes",
     "_client",
     "_core/consensus",
     "_core/replica",
     "_core/engine",
     "_core/sharding",
+    "_keys",
     "_server/node",
     "_server/runtime",
     "log",

@@ -11,6 +11,7 @@ from zlib import compress, crc32, decompress
 
 import msgspec
 
+from aegis_replication._classes.member_programs import Program, describe_commands
 from aegis_replication._client.collections import pages
 from aegis_replication._client.collections.keys import KeyCodec
 from aegis_replication._client.rpc.calls import decode_leader_hint, final_error
@@ -26,6 +27,8 @@ from aegis_replication._core.sharding.catalog_machine import catalog_machine, sh
 from aegis_replication._core.sharding.shard_machine import Split
 from aegis_replication._core.transactions import commands as two_phase
 from aegis_replication._core.transactions.reservations import Reserve, decode_reserve
+from aegis_replication._keys.instances.messages import Effect, EffectPart, InstanceCommand, InstanceQuery
+from aegis_replication._keys.queues import Claim
 from aegis_replication.config import loading
 from aegis_replication.crdt import KINDS, Delta
 from aegis_replication.errors import (
@@ -44,9 +47,6 @@ from aegis_replication.log import FRAME_HEADER_BYTES, EntryId, Kind, SnapshotMet
 from aegis_replication.shard.backups import BackupRequest, decode_backup_request
 from aegis_replication.shard.catalog import Catalog
 from aegis_replication.state_machine import commands, coordination, txn
-from aegis_replication.state_machine._instances.messages import Effect, EffectPart, InstanceCommand, InstanceQuery
-from aegis_replication.state_machine._user.member_programs import Program, describe_commands
-from aegis_replication.state_machine.queues import Claim
 from aegis_replication.storage import records
 from aegis_replication.storage import snapshot_format as snapshots
 from aegis_replication.storage.backup_file import BackupHead, BackupReader

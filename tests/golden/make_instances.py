@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 import aegis_replication as aegis
-from aegis_replication.state_machine._instances.messages import CallInstance, EffectPart, SoleCall, SoleEffectPart
-from aegis_replication.state_machine._user.api import call, method_of
+from aegis_replication._classes.api import call, method_of
+from aegis_replication._keys.instances.messages import CallInstance, EffectPart, SoleCall, SoleEffectPart
 from aegis_replication.state_machine.commands import encode_query
 from tests.support.instance_lab import Account, EffectLab, EffectNode, apply_command, in_parts
 

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import msgspec
 
+from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication.log import Kind, make_entry
-from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
 
 GOLDEN = json.loads(Path(__file__).with_name("txn-3.json").read_text(encoding="utf-8"))

@@ -8,8 +8,8 @@ from itertools import count
 from random import Random
 
 import aegis_replication as aegis
+from aegis_replication._keys.indexes.marks import UNSEALED_MS
 from aegis_replication.cluster import Cluster
-from aegis_replication.state_machine.index_marks import UNSEALED_MS
 from tests.application.cluster import SimulatedCluster
 from tests.index_versions.callers import KEYS_PER_CALLER, Caller, World
 from tests.index_versions.versions import BY_EMAIL, Instance, Version

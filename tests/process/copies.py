@@ -22,8 +22,8 @@ from pathlib import Path
 from typing import Any
 
 import aegis_replication
+from aegis_replication._classes.member_programs import describe_commands
 from aegis_replication._core.sharding.catalog_machine import shard_machine
-from aegis_replication.state_machine._user.member_programs import describe_commands
 from tests.process import launch_node
 
 PAUSE_SECONDS = 0.01

@@ -20,8 +20,8 @@ from tests.support.waiting import HUNG_SECONDS
 pytestmark = pytest.mark.tcp_only  # the run over gRPC imports the server into every process
 
 FORBIDDEN = (
-    *("_core", "_gateway", "_server", "_tools", "cli", "config", "crdt", "raft", "simulation", "state_machine"),
-    *("storage", "log.replicated", "transport.listening", "transport.tcp_peers"),
+    *("_classes", "_core", "_gateway", "_keys", "_server", "_tools", "cli", "config", "crdt", "raft", "simulation"),
+    *("state_machine", "storage", "log.replicated", "transport.listening", "transport.tcp_peers"),
     *("_client.collections.collection", "_client.collections.indexes", "_client.queues"),
 )
 
@@ -32,13 +32,12 @@ ALLOWED = {
     "_core.coordination.client": "cursors feed recipes validity",
     "_core.protocol": "admin backup_head management status wire",
     "_core.transactions": "atomic_commit commands coordinator decision_keys resolution",
-    "state_machine": "_key_ranges _lookup_queries _queue_layout base commands coordination index_commands limits "
-    "message txn",
-    "state_machine._instances": "classes encoded messages patches",
-    "state_machine._user": "api containers fields journal ordered_sets shapes signatures type_forms",
+    "state_machine": "base commands coordination index_commands limits lookup_queries message queue_layout txn",
+    "_keys.instances": "classes encoded messages patches",
+    "_classes": "api containers fields journal ordered_sets shapes signatures type_forms",
 }
 # `open` checks at once that a node can run the classes, with the code that runs them.
-ALLOWED_WITH_CLASSES = ("state_machine._user.", "state_machine.misdirected")
+ALLOWED_WITH_CLASSES = ("_classes.", "state_machine.misdirected")
 
 SHOP = """
 import aegis_replication as aegis
@@ -137,7 +136,7 @@ def test_sharing_a_directory_with_classes_imports_only_their_runner(program: str
 def test_an_embedded_database_counts_as_importing_the_server(folder: Path) -> None:
     loaded = forbidden_imports(BLOCKING.format(opening="open()", kind="Database"), folder)
 
-    assert {"_core.consensus.raft", "_server.node", "state_machine.key_value", "storage"} <= {*loaded}
+    assert {"_core.consensus.raft", "_server.node", "_keys.machine", "storage"} <= {*loaded}
 
 
 def test_data_calls_errors_and_closing_import_no_further_module(folder: Path) -> None:

@@ -13,8 +13,8 @@ import msgspec
 import pytest
 
 import aegis_replication as aegis
-from aegis_replication.state_machine._instances import encoded
-from aegis_replication.state_machine._instances.table import ResidencyLimits
+from aegis_replication._keys.instances import encoded
+from aegis_replication._keys.instances.table import ResidencyLimits
 from aegis_replication.state_machine.base import finish
 from tests.support import variants
 from tests.support.instance_lab import EffectLab

@@ -8,13 +8,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as some
 
+from aegis_replication._classes.api import StateMachine, call, command, query
+from aegis_replication._classes.machine import machine_for
+from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.log import Kind, make_entry
 from aegis_replication.state_machine import commands
-from aegis_replication.state_machine._user.api import StateMachine, call, command, query
-from aegis_replication.state_machine._user.machine import machine_for
 from aegis_replication.state_machine.base import NOT_AN_INTEGER, REFUSED, SESSION_EXPIRED, Failure
-from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import WINDOW, SessionMachine
 
 # Few keys that sort in interesting ways, and values that often are numbers or meet again.

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 import aegis_replication as aegis
-from aegis_replication.state_machine._instances.patches import Patch, apply_patch, make_patch
+from aegis_replication._keys.instances.patches import Patch, apply_patch, make_patch
 from tests.support import variants
 from tests.support.instance_lab import EffectLab
 

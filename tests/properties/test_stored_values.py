@@ -30,10 +30,10 @@ import pydantic
 import pytest
 
 import aegis_replication as aegis
+from aegis_replication._classes.api import call, decode_method_result
 from aegis_replication._client.collections.codecs import json_codec
 from aegis_replication._client.collections.schema import Schema
-from aegis_replication.state_machine._instances.messages import CallInstance, QueryInstance
-from aegis_replication.state_machine._user.api import call, decode_method_result
+from aegis_replication._keys.instances.messages import CallInstance, QueryInstance
 from aegis_replication.state_machine.base import Failure
 from aegis_replication.state_machine.commands import encode_query
 from tests.support.instance_lab import EffectLab, EffectNode, Lab, apply_command

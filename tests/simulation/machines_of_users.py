@@ -6,7 +6,7 @@ from random import Random
 from typing import Any
 
 import aegis_replication as aegis
-from aegis_replication.state_machine._user.api import call
+from aegis_replication._classes.api import call
 
 
 class Shop(aegis.StateMachine):

@@ -16,6 +16,7 @@ from aegis_replication._core.consensus.messages import (
     VoteReply,
 )
 from aegis_replication._core.replica.effects import RoleChanged
+from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.log import (
     NOTHING,
@@ -36,7 +37,6 @@ from aegis_replication.simulation.checkers.machines import MachineChecker
 from aegis_replication.simulation.checkers.model import KeyValueModel
 from aegis_replication.state_machine import commands
 from aegis_replication.state_machine.coordination import Tick
-from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
 from tests.support.raft_replicas import snapshot_meta
 

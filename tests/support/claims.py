@@ -7,9 +7,9 @@ import msgspec
 from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.replica.events import PeerConnected
+from aegis_replication._keys.queues import Claim, Claimed, decode_job, encode_job, job_key
 from aegis_replication.log import FORMAT_QUEUES
 from aegis_replication.state_machine import commands as kv
-from aegis_replication.state_machine.queues import Claim, Claimed, decode_job, encode_job, job_key
 from tests.support.engines import Engines
 
 SESSION = b"s" * kv.SESSION_BYTES

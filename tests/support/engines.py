@@ -25,9 +25,9 @@ from aegis_replication._core.replica.events import (
 )
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.replica.spec import GroupSpec, ReplicaLimits
+from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication.log import NOTHING, HardState, LogWrite, RecoveredGroup
 from aegis_replication.state_machine import commands
-from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
 
 GROUP = 1

@@ -10,10 +10,10 @@ import msgspec
 from aegis_replication._client.client import Client
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.wire import Request
+from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication.errors import LimitExceeded, Unavailable
 from aegis_replication.log import Kind, make_entry
 from aegis_replication.state_machine.base import Failure, Machine
-from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
 from aegis_replication.transport.client_connection import OnLost, OnReplies
 

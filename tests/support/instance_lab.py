@@ -5,11 +5,12 @@ from typing import Any
 import msgspec
 
 import aegis_replication as aegis
+from aegis_replication._classes.api import call, decode_method_result
+from aegis_replication._classes.instance_classes import with_classes
 from aegis_replication._core.sharding.catalog_machine import shard_machine
-from aegis_replication.log import FORMAT_EFFECTS, Kind, make_entry
-from aegis_replication.state_machine._instances.classes import Unreadable
-from aegis_replication.state_machine._instances.encoded import ABSENT_TOKEN, CALLS_TOKEN, EncodedInstance
-from aegis_replication.state_machine._instances.messages import (
+from aegis_replication._keys.instances.classes import Unreadable
+from aegis_replication._keys.instances.encoded import ABSENT_TOKEN, CALLS_TOKEN, EncodedInstance
+from aegis_replication._keys.instances.messages import (
     SOLE_KEY,
     CallInstance,
     Effect,
@@ -17,9 +18,8 @@ from aegis_replication.state_machine._instances.messages import (
     QueryInstance,
     SoleEffect,
 )
-from aegis_replication.state_machine._instances.table import ResidencyLimits
-from aegis_replication.state_machine._user.api import call, decode_method_result
-from aegis_replication.state_machine._user.instance_classes import with_classes
+from aegis_replication._keys.instances.table import ResidencyLimits
+from aegis_replication.log import FORMAT_EFFECTS, Kind, make_entry
 from aegis_replication.state_machine.base import Failure, finish
 from aegis_replication.state_machine.commands import encode_command, encode_query, join_commands
 from tests.support.stores import Node, Store

@@ -8,10 +8,10 @@ import msgspec
 from aegis_replication._core.replica.checkpoints import install_store
 from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication._core.transactions.commands import transaction_id
+from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication.log import FORMAT_EFFECTS, Kind, make_entry
 from aegis_replication.simulation.store_engine import SimulatedEngine
 from aegis_replication.state_machine.coordination import Changes, Track
-from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
 from aegis_replication.storage._disk_store.disk_store import DiskStore
 from aegis_replication.storage._disk_store.table_space import TableSpace

@@ -14,13 +14,13 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from aegis_replication._classes.instance_classes import classes_of
 from aegis_replication._core.consensus.config import SETTINGS
+from aegis_replication._keys.machine import key_value_of
 from aegis_replication._server import assembly
 from aegis_replication._server.embedded import EmbeddedNode
 from aegis_replication._server.observability.logs import JsonFormatter
 from aegis_replication.cli.main import main
-from aegis_replication.state_machine._user.instance_classes import classes_of
-from aegis_replication.state_machine.key_value import key_value_of
 from aegis_replication.storage.directory import DirectoryStorage
 from aegis_replication.transport.tcp_clients import TcpClientPort
 from aegis_replication.transport.tcp_peers import TcpPeerTransport

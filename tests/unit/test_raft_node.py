@@ -11,6 +11,7 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication import RaftConfig, RaftNode, StateMachine, command, query
+from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication.errors import (
     CommandFailed,
     ConfigError,
@@ -25,7 +26,6 @@ from aegis_replication.errors import (
 from aegis_replication.events import LeaderChanged
 from aegis_replication.state_machine.commands import Batch, Condition, Get, GetMany, Increment, Item, Put
 from aegis_replication.state_machine.compat import Command, CommandResult
-from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.storage.base import Identity
 from aegis_replication.storage.memory import MemoryStorage
 from tests.support import variants

@@ -77,7 +77,6 @@ from aegis_replication._core.protocol.management import (
 from aegis_replication._core.transactions.commands import parse_id
 from aegis_replication.errors import ConfigError, InvalidArgument
 from aegis_replication.shard.map import ShardMap
-from aegis_replication.state_machine._queue_layout import ROOT
 from aegis_replication.state_machine.commands import (
     Batch,
     BatchResult,
@@ -99,6 +98,7 @@ from aegis_replication.state_machine.commands import (
     Take,
     text_key,
 )
+from aegis_replication.state_machine.queue_layout import ROOT
 from aegis_replication.transport.client_connection import (
     ClientConnection,
     OnLost,

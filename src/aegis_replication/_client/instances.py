@@ -6,6 +6,14 @@ from typing import Any, cast
 
 from aegis_replication._base.options import ReadLevel, ReadReplica, WriteLevel
 from aegis_replication._base.short_paths import move_to_loop
+from aegis_replication._classes.api import (
+    COMMAND_KIND,
+    QUERY_KIND,
+    Method,
+    StateMachine,
+    names_arguments,
+)
+from aegis_replication._classes.signatures import AsyncProxy, MethodCall, R
 from aegis_replication._client.arguments import LEADER, Text, key_range, page_limit, seconds_until
 from aegis_replication._client.base import ClientBase
 from aegis_replication._client.machines import InstanceProxy, M, MachineProxy, class_name_of, class_of, marked_method
@@ -13,8 +21,7 @@ from aegis_replication._client.rpc.cancelled_writes import unknown_if_interrupte
 from aegis_replication._client.rpc.levels import ReadOptions, read_options
 from aegis_replication._client.sharding.key_router import scan_range
 from aegis_replication._core.consensus.peer_info import READS_NAMED_ARGUMENTS
-from aegis_replication.errors import InvalidCommand
-from aegis_replication.state_machine._instances.messages import (
+from aegis_replication._keys.instances.messages import (
     SOLE_KEY,
     CallInstance,
     DeleteInstance,
@@ -22,14 +29,7 @@ from aegis_replication.state_machine._instances.messages import (
     QueryInstance,
     SoleCall,
 )
-from aegis_replication.state_machine._user.api import (
-    COMMAND_KIND,
-    QUERY_KIND,
-    Method,
-    StateMachine,
-    names_arguments,
-)
-from aegis_replication.state_machine._user.signatures import AsyncProxy, MethodCall, R
+from aegis_replication.errors import InvalidCommand
 from aegis_replication.state_machine.commands import Range, encode_query, text_key
 
 

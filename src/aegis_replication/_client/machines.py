@@ -4,8 +4,8 @@ from collections.abc import Awaitable, Callable
 from inspect import getattr_static
 from typing import Any, Generic, TypeVar
 
+from aegis_replication._classes.api import COMMAND_KIND, Method, StateMachine, method_of
 from aegis_replication.errors import InvalidArgument
-from aegis_replication.state_machine._user.api import COMMAND_KIND, Method, StateMachine, method_of
 
 Ask = Callable[..., Awaitable[Any]]
 M = TypeVar("M", bound=StateMachine)

@@ -13,6 +13,7 @@ from aegis_replication._base.lifecycle import LifecycleLock, raise_failure, run_
 from aegis_replication._base.loop_thread import LoopThread
 from aegis_replication._base.options import BUFFERED_EVENTS_DEFAULT
 from aegis_replication._base.paths import absolute_path, directory_of
+from aegis_replication._classes.api import StateMachine
 from aegis_replication._client.arguments import TIMEOUT_SECONDS
 from aegis_replication._client.client import Client, TcpDialer
 from aegis_replication._client.coordination.lease_requests import wait_expired
@@ -25,7 +26,6 @@ from aegis_replication._core.consensus.cluster_settings import DefaultLevel
 from aegis_replication._database import server
 from aegis_replication.errors import AegisError, ConfigError, InvalidArgument, NodeFailed, Unavailable
 from aegis_replication.shard.catalog import Sharding
-from aegis_replication.state_machine._user.api import StateMachine
 from aegis_replication.transport.kinds import TransportKind, dialed_by
 from aegis_replication.transport.tls import Tls
 

@@ -1,5 +1,6 @@
 """The names of `server.py`, for type checkers."""
 
+from aegis_replication._classes.class_lists import check_classes as check_classes
 from aegis_replication._server.assembly import MachineLike as MachineLike
 from aegis_replication._server.assembly import NodeParts as NodeParts
 from aegis_replication._server.embedded import EmbeddedNode as EmbeddedNode
@@ -12,5 +13,4 @@ from aegis_replication.config.arguments import ConfigLike as ConfigLike
 from aegis_replication.config.arguments import config_from_arguments as config_from_arguments
 from aegis_replication.config.options import RaftOptions as RaftOptions
 from aegis_replication.config.sharding import ShardCount as ShardCount
-from aegis_replication.state_machine._user.class_lists import check_classes as check_classes
 from aegis_replication.storage.base import StoreKind as StoreKind

@@ -10,7 +10,7 @@ from aegis_replication._gateway.leases import find_lease
 from aegis_replication._gateway.requests import WRITE_BYTES_MAX, flatten_txn, read_step, remove_step, write_step
 from aegis_replication._gateway.schema import Proto, pb
 from aegis_replication._gateway.statuses import EtcdError, Status
-from aegis_replication.state_machine._coordination.selector import Aborted, Selector
+from aegis_replication._keys.coordination.selector import Aborted, Selector
 from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX
 from aegis_replication.state_machine.coordination import Compact, Header, Select, Selection, WholeItem
 from aegis_replication.state_machine.txn import Outcome, Read, Txn, TxnError, TxnResult, Write, signed_lease

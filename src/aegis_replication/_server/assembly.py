@@ -19,6 +19,10 @@ import msgspec
 
 from aegis_replication._base import shared_files
 from aegis_replication._base.ids import DATA_GROUP, NodeId
+from aegis_replication._classes.api import StateMachine
+from aegis_replication._classes.instance_classes import check_classes, classes_of, with_classes
+from aegis_replication._classes.machine import machine_for
+from aegis_replication._classes.member_programs import describe_commands
 from aegis_replication._client.client import TcpDialer
 from aegis_replication._client.rpc.local_ports import LocalPort
 from aegis_replication._client.rpc.tokens import read_token
@@ -37,10 +41,6 @@ from aegis_replication.config.classes import import_classes
 from aegis_replication.config.remembered import directory_of, stored_identity, with_stored_names
 from aegis_replication.config.settings import ARGUMENT, NodeConfig
 from aegis_replication.errors import ConfigError, StorageError
-from aegis_replication.state_machine._user.api import StateMachine
-from aegis_replication.state_machine._user.instance_classes import check_classes, classes_of, with_classes
-from aegis_replication.state_machine._user.machine import machine_for
-from aegis_replication.state_machine._user.member_programs import describe_commands
 from aegis_replication.state_machine.base import CommandMachine, DurableCommandMachine, Machine, contract_of
 from aegis_replication.storage.base import FORMAT_FIRST, FORMAT_SHARDED, Identity, Storage
 from aegis_replication.storage.directory import DirectoryStorage, check_identity, has_identity, holds_data

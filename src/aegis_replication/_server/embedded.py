@@ -16,7 +16,9 @@ from aegis_replication._base.forks import is_inherited, notice_fork, require_own
 from aegis_replication._base.ids import CATALOG_GROUP, NodeId
 from aegis_replication._base.lifecycle import LifecycleLock, run_shielded
 from aegis_replication._base.lifecycle import raise_failure as raise_failure
+from aegis_replication._classes.machine import UserMachine
 from aegis_replication._core.replica.effects import RoleChanged
+from aegis_replication._keys.machine import key_value_of
 from aegis_replication._server.assembly import (
     AdminPort,
     LocalPorts,
@@ -32,10 +34,8 @@ from aegis_replication.config.arguments import start_warnings
 from aegis_replication.config.remembered import directory_of, remember_address
 from aegis_replication.config.settings import ARGUMENT, NodeConfig
 from aegis_replication.errors import AegisError, ConfigError, NodeFailed
-from aegis_replication.state_machine._user.machine import UserMachine
 from aegis_replication.state_machine.base import wrapped_by
 from aegis_replication.state_machine.durable_sessions import DurableSessionMachine
-from aegis_replication.state_machine.key_value import key_value_of
 from aegis_replication.storage.directory import DirectoryStorage, absolute_path
 from aegis_replication.storage.memory import MemoryStorage
 from aegis_replication.transport.memory import MemoryNetwork, default_network

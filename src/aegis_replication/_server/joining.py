@@ -6,6 +6,7 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
+from aegis_replication._classes.member_programs import machine_names
 from aegis_replication._client.client import Client, TcpDialer
 from aegis_replication._client.rpc.tokens import Login
 from aegis_replication._core.consensus.peer_info import NOT_A_MEMBER
@@ -24,7 +25,6 @@ from aegis_replication.errors import (
     WrongIdentity,
 )
 from aegis_replication.shard.catalog import CATALOG_VOTERS
-from aegis_replication.state_machine._user.member_programs import machine_names
 from aegis_replication.transport.kinds import dialed_by
 from aegis_replication.transport.tls import load_credentials
 

@@ -5,6 +5,7 @@ deadlock on import locks.
 """
 
 from aegis_replication._base.ids import NodeId
+from aegis_replication._classes.class_lists import Classes
 from aegis_replication._database.opening import Database as Database
 from aegis_replication._database.opening import open as open
 from aegis_replication._server.assembly import MachineLike, NodeParts, checked_parts
@@ -20,7 +21,6 @@ from aegis_replication.config.arguments import Arguments, config_from_arguments
 from aegis_replication.config.arguments import ConfigLike as ConfigLike
 from aegis_replication.config.options import RaftOptions
 from aegis_replication.config.sharding import ShardCount as ShardCount
-from aegis_replication.state_machine._user.class_lists import Classes
 from aegis_replication.storage.base import StoreKind as StoreKind
 
 

@@ -13,6 +13,8 @@ from msgspec.structs import replace
 
 from aegis_replication._base.ids import CATALOG_GROUP, NodeId
 from aegis_replication._base.lifecycle import LifecycleLock
+from aegis_replication._classes.api import StateMachine
+from aegis_replication._classes.class_lists import check_classes
 from aegis_replication._client.arguments import TIMEOUT_SECONDS
 from aegis_replication._client.client import Client
 from aegis_replication._client.rpc.calls import why_leaderless
@@ -30,8 +32,6 @@ from aegis_replication.config.options import RaftOptions
 from aegis_replication.config.sharding import ShardCount
 from aegis_replication.errors import InvalidArgument, Unavailable, WrongIdentity
 from aegis_replication.shard.catalog import Sharding
-from aegis_replication.state_machine._user.api import StateMachine
-from aegis_replication.state_machine._user.class_lists import check_classes
 from aegis_replication.storage.base import StoreKind
 from aegis_replication.storage.directory import has_identity, read_identity
 from aegis_replication.storage.files import RealFiles

@@ -20,6 +20,7 @@ from aegis_replication._base.greenlets import threads_are_greenlets
 from aegis_replication._base.interruptions import handles_signals, raise_unless_own
 from aegis_replication._base.loop_thread import LoopThread
 from aegis_replication._base.short_paths import move_to_loop, running_loop
+from aegis_replication._classes.journal import ReadOnly
 from aegis_replication._client.arguments import seconds_of
 from aegis_replication._client.instances import InstancesClient
 from aegis_replication._client.rpc.groups import key_values
@@ -28,11 +29,10 @@ from aegis_replication._client.sharding.shards import KeyQuery
 from aegis_replication._core.auth.rules import digest_of
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding.replica import ShardReplica
+from aegis_replication._keys.instances.classes import IS_OTHER_THREAD, NEEDS_NODE
+from aegis_replication._keys.instances.messages import QueryInstance
 from aegis_replication._server.embedded import EmbeddedNode
 from aegis_replication._server.node import Node
-from aegis_replication.state_machine._instances.classes import IS_OTHER_THREAD, NEEDS_NODE
-from aegis_replication.state_machine._instances.messages import QueryInstance
-from aegis_replication.state_machine._user.journal import ReadOnly
 from aegis_replication.state_machine.base import REFUSED, Failure
 from aegis_replication.state_machine.commands import REPLY_BYTES_MAX, Get, GetMany, KeyValue, encode_query
 from aegis_replication.transport.base import IN_PROGRAM

@@ -22,6 +22,7 @@ from aegis_replication._base.forks import cancel_close_on_fork
 from aegis_replication._base.greenlets import threads_are_greenlets
 from aegis_replication._base.shared_files import ORDER_VARIABLE, Answer, SharedFiles
 from aegis_replication._base.thread_pool import run_in_thread
+from aegis_replication._classes.api import StateMachine
 from aegis_replication._client.sharing.launch import LOCK_DESCRIPTOR, report, report_takeover
 from aegis_replication._client.sharing.record import read_record, write_record
 from aegis_replication._client.sharing.sources import ImportedSources
@@ -35,7 +36,6 @@ from aegis_replication.config.arguments import config_from_arguments
 from aegis_replication.config.remembered import stored_identity
 from aegis_replication.errors import AegisError, NodeFailed
 from aegis_replication.shard.catalog import Sharding
-from aegis_replication.state_machine._user.api import StateMachine
 from aegis_replication.storage.directory import check_identity
 from aegis_replication.transport.unix_clients import UnixClientPort
 

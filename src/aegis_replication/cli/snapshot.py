@@ -17,6 +17,9 @@ from aegis_replication._core.consensus.configuration import decode_configuration
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.status import parse_status
 from aegis_replication._core.sharding.catalog_machine import shard_machine
+from aegis_replication._keys.coordination.items import OVERDUE_EXPIRES_MS, expiry_of
+from aegis_replication._keys.machine import KeyValueMachine
+from aegis_replication._keys.store.memory import MemoryStore
 from aegis_replication._server.offline.backup_contents import CountingStore, count_backup_objects
 from aegis_replication.cli.options import FORMAT, Format, PathOrDash, StoppedDirectory, make_command, subcommand
 from aegis_replication.cli.output import Row, print_record, print_rows, say, shell_quote
@@ -26,9 +29,6 @@ from aegis_replication.cli.target import TARGET, Target
 from aegis_replication.cli.typed_keys import key_value_row
 from aegis_replication.errors import InvalidArgument, Unavailable
 from aegis_replication.log import SnapshotMeta
-from aegis_replication.state_machine._coordination.items import OVERDUE_EXPIRES_MS, expiry_of
-from aegis_replication.state_machine.key_value import KeyValueMachine
-from aegis_replication.state_machine.memory_store import MemoryStore
 from aegis_replication.state_machine.sessions import machine_of
 from aegis_replication.storage.backup_file import BackupReader, is_backup, refuse_other_format, refuse_stream
 from aegis_replication.storage.files import RealFiles

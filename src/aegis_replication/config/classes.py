@@ -8,9 +8,9 @@ from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
 from types import ModuleType
 
+from aegis_replication._classes.api import StateMachine
+from aegis_replication._classes.instance_classes import Classes, check_classes
 from aegis_replication.errors import ConfigError, InvalidArgument
-from aegis_replication.state_machine._user.api import StateMachine
-from aegis_replication.state_machine._user.instance_classes import Classes, check_classes
 
 
 def import_classes(specs: Iterable[str]) -> Classes:

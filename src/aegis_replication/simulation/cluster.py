@@ -19,6 +19,7 @@ import msgspec
 from msgspec.structs import replace
 
 from aegis_replication._base.ids import GroupId, NodeId
+from aegis_replication._classes.api import QUERY_KIND, StateMachine, call, decode_method_result, method_of
 from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication._core.replica.events import PeerDisconnected
 from aegis_replication._core.replica.spec import ReplicaLimits
@@ -43,7 +44,6 @@ from aegis_replication.simulation.subject import KeyValueSubject, Subject, UserS
 from aegis_replication.simulation.trace import Trace
 from aegis_replication.simulation.workload import Ask, Client, Journal, Pending, put_request, read_request, swap_request
 from aegis_replication.state_machine import commands
-from aegis_replication.state_machine._user.api import QUERY_KIND, StateMachine, call, decode_method_result, method_of
 from aegis_replication.state_machine.sessions import IDLE_MS, SESSIONS_MAX
 from aegis_replication.storage.base import FORMAT_FIRST, Identity, Storage
 from aegis_replication.storage.directory import DirectoryStorage

@@ -19,6 +19,7 @@ from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.management import EnableShards
 from aegis_replication._core.replica.events import PeerDisconnected
 from aegis_replication._core.sharding.specs import ShardOptions
+from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication._server.conversion import Conversion, settle_interrupted
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.log import NOTHING, RecoveredGroup, SnapshotMeta
@@ -36,7 +37,6 @@ from aegis_replication.simulation.shards.host import ShardedHost
 from aegis_replication.simulation.shards.invariants import ShardInvariantChecker
 from aegis_replication.simulation.shards.scenario import ShardedRun
 from aegis_replication.state_machine.base import Machine
-from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
 from aegis_replication.storage.base import FORMAT_FIRST, Storage
 

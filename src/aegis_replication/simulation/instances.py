@@ -8,7 +8,16 @@ from collections import defaultdict
 from random import Random
 from typing import Any, ClassVar, Final
 
+from aegis_replication._classes.api import StateMachine, command, query
 from aegis_replication._core.sharding.shard_machine import shard_state_of
+from aegis_replication._keys.instances.messages import (
+    CallInstance,
+    DeleteInstance,
+    Effect,
+    EffectPart,
+    QueryInstance,
+)
+from aegis_replication._keys.instances.table import ResidencyLimits
 from aegis_replication.config.classes import import_class
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.simulation.checkers.classes import (
@@ -27,15 +36,6 @@ from aegis_replication.simulation.shards.cluster import ShardSubject
 from aegis_replication.simulation.shards.scenario import ShardedRun
 from aegis_replication.simulation.subject import UserSubject
 from aegis_replication.simulation.workload import Ask, Client
-from aegis_replication.state_machine._instances.messages import (
-    CallInstance,
-    DeleteInstance,
-    Effect,
-    EffectPart,
-    QueryInstance,
-)
-from aegis_replication.state_machine._instances.table import ResidencyLimits
-from aegis_replication.state_machine._user.api import StateMachine, command, query
 from aegis_replication.state_machine.base import Machine
 from aegis_replication.state_machine.commands import Command, Lift, encode_query
 

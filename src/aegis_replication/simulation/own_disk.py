@@ -3,9 +3,9 @@
 from collections.abc import Iterable
 from typing import NamedTuple, cast
 
+from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication.simulation.disk import Losing, SimulatedDisk
 from aegis_replication.state_machine.base import SessionRows
-from aegis_replication.state_machine.key_value import KeyValueMachine
 
 FAULT_COUNTERS = ("machine_set_back",)
 

@@ -7,6 +7,7 @@ from typing import Any, ClassVar, Final
 import msgspec
 
 from aegis_replication._base.ids import GroupId
+from aegis_replication._keys.queues import Claim, decode_job, encode_job, job_key
 from aegis_replication.errors import InvariantBroken, Unavailable
 from aegis_replication.shard.map import Shard
 from aegis_replication.simulation.checkers.model import Answer, entry_decoder
@@ -20,7 +21,6 @@ from aegis_replication.simulation.shards.transaction_clients import Script
 from aegis_replication.simulation.shards.transactions import TransactionRun
 from aegis_replication.simulation.workload import Pending
 from aegis_replication.state_machine import commands
-from aegis_replication.state_machine.queues import Claim, decode_job, encode_job, job_key
 
 _ATTEMPT: Final = slice(1, 5)
 _CLAIMED_UNTIL: Final = slice(5, 13)

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from aegis_replication._classes.api import call
 from aegis_replication.errors import InvariantBroken, Unavailable
 from aegis_replication.simulation.cluster import GROUP
 from aegis_replication.simulation.driver import Options
@@ -21,7 +22,6 @@ from aegis_replication.simulation.replication import RECOVERY_MS, ReplicationRun
 from aegis_replication.simulation.subject import UserSubject
 from aegis_replication.simulation.variants import Variant
 from aegis_replication.simulation.workload import Ask
-from aegis_replication.state_machine._user.api import call
 from aegis_replication.state_machine.sessions import IDLE_MS, SESSIONS_MAX
 
 _ACKNOWLEDGED: Final = "a slow call is acknowledged after a few runs"

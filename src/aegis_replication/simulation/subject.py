@@ -9,6 +9,9 @@ from typing import Any, Final, TypeAlias
 import msgspec
 
 from aegis_replication._base.ids import GroupId
+from aegis_replication._classes.api import COMMAND_KIND, MARK, QUERY_KIND, StateMachine, method_of
+from aegis_replication._classes.machine import UserMachine
+from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication.config.classes import import_class
 from aegis_replication.errors import InvalidArgument, InvariantBroken, LimitExceeded
 from aegis_replication.simulation.checkers.classes import RecordingRunner, Run, UserModel
@@ -16,11 +19,8 @@ from aegis_replication.simulation.checkers.model import KeyValueModel, SessionMo
 from aegis_replication.simulation.own_disk import KeyValueOnDisk
 from aegis_replication.simulation.workload import Ask, Client, KeyValueWorkload
 from aegis_replication.state_machine import commands
-from aegis_replication.state_machine._user.api import COMMAND_KIND, MARK, QUERY_KIND, StateMachine, method_of
-from aegis_replication.state_machine._user.machine import UserMachine
 from aegis_replication.state_machine.base import Machine
 from aegis_replication.state_machine.durable_sessions import DurableSessionMachine
-from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
 
 ACCOUNTS: Final = tuple(b"account/%d" % number for number in range(4))

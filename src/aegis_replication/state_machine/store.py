@@ -3,8 +3,8 @@
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Final, NamedTuple, Protocol, TypeAlias
 
-from aegis_replication.state_machine._references import Reference, RowTotals
 from aegis_replication.state_machine.base import Steps
+from aegis_replication.state_machine.references import Reference, RowTotals
 
 Stored: TypeAlias = tuple[bytes, int] | tuple[bytes, int, int, int, int, int]
 """An item: (value, version), or (value, version, created, writes, lease, expires_ms) as in `coordination.WholeItem`.

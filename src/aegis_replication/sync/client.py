@@ -11,6 +11,8 @@ import aegis_replication
 from aegis_replication._base.ids import GroupId, NodeId
 from aegis_replication._base.loop_thread import BackgroundThreadProxy
 from aegis_replication._base.options import ObjectLevel, ReadLevel, ReadReplica, WriteLevel
+from aegis_replication._classes.api import StateMachine
+from aegis_replication._classes.signatures import BlockingProxy, MethodCall, R
 from aegis_replication._client import client, instances
 from aegis_replication._client.admin import backup, members, users
 from aegis_replication._client.admin.backup import BACKUP_SECONDS
@@ -35,10 +37,8 @@ from aegis_replication._core.protocol.admin import MemberList
 from aegis_replication._core.protocol.backup_head import BackupHead, OnBackup
 from aegis_replication._core.protocol.management import EnableShards, ManagementRequest, ShardOverview
 from aegis_replication.shard.map import ShardMap
-from aegis_replication.state_machine._queue_layout import ROOT
-from aegis_replication.state_machine._user.api import StateMachine
-from aegis_replication.state_machine._user.signatures import BlockingProxy, MethodCall, R
 from aegis_replication.state_machine.commands import BatchResult, Condition, KeyValue, Operation, Page, Swap
+from aegis_replication.state_machine.queue_layout import ROOT
 from aegis_replication.sync._twin import GeneratedTwin
 from aegis_replication.sync.coordination import CoordinationClient
 from aegis_replication.sync.objects import InstanceProxy, MachineProxy, ObjectHandle

@@ -8,12 +8,12 @@ from collections.abc import Iterable, Mapping
 from typing import Self, Unpack
 
 from aegis_replication._base.options import BUFFERED_EVENTS_DEFAULT
+from aegis_replication._classes.api import StateMachine
 from aegis_replication._client.arguments import TIMEOUT_SECONDS
 from aegis_replication._core.consensus.cluster_settings import DefaultLevel
 from aegis_replication._database import opening, server
 from aegis_replication.errors import NodeFailed
 from aegis_replication.shard.catalog import Sharding
-from aegis_replication.state_machine._user.api import StateMachine
 from aegis_replication.sync._starting import StartingThread, enter_or_close
 from aegis_replication.sync.client import Client
 from aegis_replication.transport.kinds import TransportKind

@@ -9,6 +9,7 @@ from typing import Self, Unpack
 
 from aegis_replication._base.ids import NodeId
 from aegis_replication._base.loop_thread import background_thread
+from aegis_replication._classes.api import StateMachine
 from aegis_replication._client.arguments import TIMEOUT_SECONDS
 from aegis_replication._core.consensus.cluster_settings import DefaultLevel
 from aegis_replication._server import local
@@ -19,7 +20,6 @@ from aegis_replication.config.options import RaftOptions
 from aegis_replication.config.sharding import ShardCount
 from aegis_replication.shard.catalog import Sharding
 from aegis_replication.shard.map import Strategy
-from aegis_replication.state_machine._user.api import StateMachine
 from aegis_replication.storage.base import StoreKind
 from aegis_replication.sync._starting import enter_or_close
 from aegis_replication.sync._twin import GeneratedTwin

@@ -7,6 +7,7 @@ import pytest
 from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication._core.protocol.management import MergeShard, SplitShard
 from aegis_replication._core.transactions.commands import Commit
+from aegis_replication._keys.indexes.marks import UNSEALED_MS
 from aegis_replication.shard.catalog import Sharding
 from aegis_replication.simulation import run
 from aegis_replication.simulation.checkers.indexes import INDEX, STATUS_KEYS, IndexModel, serial_items
@@ -24,7 +25,6 @@ from aegis_replication.state_machine.index_commands import (
     has_seal,
     state_of,
 )
-from aegis_replication.state_machine.index_marks import UNSEALED_MS
 from tests.support import variants
 
 CONFIG = RaftConfig(election_timeout=(150, 200), heartbeat_interval=50, snapshot_threshold=4)

@@ -6,8 +6,10 @@ from typing import Any
 import msgspec
 import pytest
 
+from aegis_replication._classes.api import StateMachine, command, query
 from aegis_replication._client.client import Client, connect
 from aegis_replication._core.protocol import wire
+from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication._server.local import LocalCluster
 from aegis_replication.errors import (
     CommandFailed,
@@ -19,9 +21,7 @@ from aegis_replication.errors import (
     OutcomeUnknown,
     Unavailable,
 )
-from aegis_replication.state_machine._user.api import StateMachine, command, query
 from aegis_replication.state_machine.commands import KeyValue, Put
-from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
 
 

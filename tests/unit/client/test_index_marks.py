@@ -20,7 +20,7 @@ from aegis_replication._client.collections.indexes.builds import Build
 from aegis_replication._client.collections.indexes.registry import Registry
 from aegis_replication._client.collections.indexes.repairs import Repair
 from aegis_replication._client.collections.indexes.uses import IndexUse
-from aegis_replication.state_machine import index_marks
+from aegis_replication._keys.indexes import marks as index_marks
 from aegis_replication.state_machine.index_commands import MARKED, SEALED, state_of
 from aegis_replication.state_machine.store import Cut
 from tests.support import variants

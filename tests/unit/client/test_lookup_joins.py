@@ -13,8 +13,9 @@ from aegis_replication._client.collections.indexes.lookup_reads import LookupRea
 from aegis_replication._client.rpc.levels import UNCONFIRMED
 from aegis_replication._client.sharding.layouts import Layout
 from aegis_replication._core.protocol import wire
-from aegis_replication.state_machine import _lookups, _reading
-from aegis_replication.state_machine._lookups import GetIfUnchanged, Join, RangeWithRevision
+from aegis_replication._keys import reading
+from aegis_replication._keys.indexes import lookups
+from aegis_replication._keys.indexes.lookups import GetIfUnchanged, Join, RangeWithRevision
 from aegis_replication.state_machine.commands import Summary
 from tests.support import variants
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
@@ -151,7 +152,7 @@ def move_between_replies(monkeypatch):
         after_each_join(monkeypatch, move)
         assert await users.count(city="York") == 5
 
-    monkeypatch.setattr(_lookups, "REPLY_BYTES_MAX", 1)
+    monkeypatch.setattr(lookups, "REPLY_BYTES_MAX", 1)
     with_users(check)
 
 
@@ -167,9 +168,9 @@ def _trusting_page(index, rows, cursor):
 
 
 MUTANTS = {
-    evading_record: (_lookups, "_may_have_changed", lambda *_: False),
-    evading_record_without_history: (_lookups, "_may_have_changed", lambda tracked, *_: tracked is not None),
-    outdated_entries: (_lookups, "summarize_range", lambda store, query, limit: Summary(limit - 1, 0, None)),
+    evading_record: (lookups, "_may_have_changed", lambda *_: False),
+    evading_record_without_history: (lookups, "_may_have_changed", lambda tracked, *_: tracked is not None),
+    outdated_entries: (lookups, "summarize_range", lambda store, query, limit: Summary(limit - 1, 0, None)),
     outdated_unique_entry: (joins, "_page_of", _trusting_page),
     bypassed_counts: (joins, "_join", lambda *arguments: _join(*arguments[:3])),
     move_between_replies: (joins, "_join", _join_with_one_revision),
@@ -343,7 +344,7 @@ def test_a_repeated_count_reads_a_limited_number_of_bytes_for_each_reply(monkeyp
         omitted = []
         await users.count(city="York")
         after_each_join(monkeypatch, note)
-        monkeypatch.setattr(_lookups, "OMITTED_BYTES_MAX", 150)
+        monkeypatch.setattr(lookups, "OMITTED_BYTES_MAX", 150)
 
         assert (await users.count(city="York"), omitted) == (5, [2, 2, 1])
 
@@ -351,8 +352,8 @@ def test_a_repeated_count_reads_a_limited_number_of_bytes_for_each_reply(monkeyp
 
 
 def test_a_page_notices_a_move_beyond_the_examined_history(monkeypatch):
-    monkeypatch.setattr(_lookups, "HISTORY_ROWS_EXAMINED", 0)
-    monkeypatch.setattr(_lookups, "contains", lambda *_: False)
+    monkeypatch.setattr(lookups, "HISTORY_ROWS_EXAMINED", 0)
+    monkeypatch.setattr(lookups, "contains", lambda *_: False)
 
     evading_record(monkeypatch)
 
@@ -361,7 +362,7 @@ def test_a_page_notices_a_move_beyond_the_examined_history(monkeypatch):
 @pytest.mark.parametrize("shards", [None, 2])
 def test_pages_that_end_at_the_size_limit_miss_no_record(shards, monkeypatch):
     async def check(db, users):
-        for module in (joins, _lookups, _reading):
+        for module in (joins, lookups, reading):
             monkeypatch.setattr(module, "REPLY_BYTES_MAX", 70)
 
         assert len(await found(users)) < 5

@@ -16,7 +16,8 @@ from aegis_replication import Index
 from aegis_replication._client.collections.indexes import cleanup, joins, lookups, records
 from aegis_replication._client.collections.indexes.values import encode_value
 from aegis_replication._client.transactions.attempt import Attempt
-from aegis_replication.state_machine import _lookups, _reading
+from aegis_replication._keys import reading
+from aegis_replication._keys.indexes import lookups as _lookups
 from aegis_replication.state_machine.commands import GetMany
 from tests.support import variants
 
@@ -45,7 +46,7 @@ shards = pytest.mark.parametrize("db", [{"shards": 2}], indirect=True, ids=["sha
 
 @pytest.fixture
 async def notes(db: aegis.Client, monkeypatch: pytest.MonkeyPatch) -> Any:
-    for module in (_reading, _lookups, joins, lookups):
+    for module in (reading, _lookups, joins, lookups):
         monkeypatch.setattr(module, "REPLY_BYTES_MAX", REPLY_BYTES)
     monkeypatch.setattr(cleanup, "clean_in_background", lambda *_: None)  # stale entries stay
     notes = db.collection("notes/", Note, key=int, indexes=[Index("title", unique=True), Index("owner", "rank")])

@@ -16,7 +16,7 @@ from aegis_replication import Index, Interval
 from aegis_replication._client.collections.indexes import maintenance, marked
 from aegis_replication._client.collections.indexes.marked import MarkedRecords
 from aegis_replication._client.collections.indexes.registry import Registry
-from aegis_replication.state_machine import index_marks
+from aegis_replication._keys.indexes import marks as index_marks
 from aegis_replication.state_machine.index_commands import MARKED, SEALED, has_seal, state_of
 from tests.support import variants
 from tests.support.indexed_users import BY_CITY, BY_EMAIL, User, _db, _old, _users, found, one_group  # noqa: F401

@@ -15,7 +15,7 @@ from aegis_replication._client.queues import settings
 from aegis_replication._client.queues.layout import Body
 from aegis_replication._client.rpc.leadership import Leadership
 from aegis_replication._client.rpc.writer import Writer
-from aegis_replication.state_machine.queues import Claim
+from aegis_replication._keys.queues import Claim
 from tests.support import variants
 from tests.support.queue_stories import LAYOUTS, RANGES, _nodes_in_virtual_time, _virtual_wall_clock, now, story  # noqa: F401
 

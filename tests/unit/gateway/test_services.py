@@ -13,9 +13,9 @@ from aegis_replication._gateway import backend, feeds, health, kv, statuses, wat
 from aegis_replication._gateway.api import Api
 from aegis_replication._gateway.requests import span_of
 from aegis_replication._gateway.schema import Stream, pb
+from aegis_replication._keys.coordination import queries, txn_plan
 from aegis_replication.cluster import Cluster
 from aegis_replication.errors import AegisError, Compacted, ConfigError, Refused
-from aegis_replication.state_machine._coordination import queries, txn_plan
 from aegis_replication.state_machine.coordination import LimitHistory, Renew
 from aegis_replication.state_machine.index_commands import SEALED, is_status_key, state_of
 from tests.support import virtual_time

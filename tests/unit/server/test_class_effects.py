@@ -7,8 +7,8 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication._core.replica.replica import Replica
+from aegis_replication._keys.instances.messages import Effect, EffectPart, Replace, SoleEffect, SoleEffectPart
 from aegis_replication.errors import CommandFailed, InvalidCommand
-from aegis_replication.state_machine._instances.messages import Effect, EffectPart, Replace, SoleEffect, SoleEffectPart
 from tests.support.class_deploys import NODES, effects_in_parts_of, replicating
 from tests.support.stored_shards import _quick_disks  # noqa: F401
 from tests.support.variants import long, quick

@@ -11,12 +11,12 @@ import msgspec
 import pytest
 
 import aegis_replication as aegis
+from aegis_replication._classes.instance_classes import classes_of
 from aegis_replication._core.consensus.messages import StateDigest
 from aegis_replication._core.replica import comparison
 from aegis_replication._core.sharding.merger import Merger
 from aegis_replication.cluster import Cluster
 from aegis_replication.errors import CommandFailed, InvalidCommand, UnreadableResult
-from aegis_replication.state_machine._user.instance_classes import classes_of
 from tests.support.stored_shards import _quick_disks, at_rest  # noqa: F401
 from tests.support.variants import long, quick
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401

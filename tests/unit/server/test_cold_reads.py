@@ -14,12 +14,12 @@ from aegis_replication._core.replica.effects import Effects
 from aegis_replication._core.replica.reads import Reads
 from aegis_replication._core.replica.spec import ReplicaLimits
 from aegis_replication._core.transactions.commands import IGNORING_LOCKS
+from aegis_replication._keys.indexes import lookups
+from aegis_replication._keys.indexes.lookups import Join
+from aegis_replication._keys.store.memory import MemoryStore
 from aegis_replication._server.runtime.store_work import StoreDelays, StoreWork
 from aegis_replication.errors import CorruptRecord
-from aegis_replication.state_machine import _lookups
-from aegis_replication.state_machine._lookups import Join
 from aegis_replication.state_machine.commands import Count, Get, GetMany, Range, encode_query
-from aegis_replication.state_machine.memory_store import MemoryStore
 from aegis_replication.storage._disk_store import page_cache
 from aegis_replication.storage._disk_store.disk_store import DiskStore
 from aegis_replication.storage._disk_store.node_state import DiskState
@@ -107,11 +107,11 @@ async def test_damaged_engine_is_not_replaced_while_a_thread_reads_it():
 
 
 def test_join_preloads_no_more_keys_than_fit_in_a_reply(monkeypatch):
-    monkeypatch.setattr(_lookups, "REPLY_BYTES_MAX", 6)
+    monkeypatch.setattr(lookups, "REPLY_BYTES_MAX", 6)
     store = MemoryStore()
     store.put_all((b"entry%d" % number, (b"p%d" % number, 1)) for number in range(5))
 
-    assert [*_lookups.record_keys(store, Join(b"status", b"r/", Range()))] == [b"r/0", b"r/1"]
+    assert [*lookups.record_keys(store, Join(b"status", b"r/", Range()))] == [b"r/0", b"r/1"]
 
 
 @pytest.mark.parametrize(("row_bytes", "loaded"), [(100, 10_000), (2**18, 65), (2**20, 16)])

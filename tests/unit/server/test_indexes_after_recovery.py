@@ -7,8 +7,8 @@ from unittest.mock import patch
 import msgspec
 
 import aegis_replication as aegis
+from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication._server.offline.recovering_shards import recover_shards
-from aegis_replication.state_machine.key_value import KeyValueMachine
 from tests.support.stored_shards import _quick_disks, started  # noqa: F401
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run

@@ -24,13 +24,13 @@ from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding.replica import ShardReplica
 from aegis_replication._core.transactions.commands import Prepare
 from aegis_replication._core.transactions.intents import Intent
+from aegis_replication._keys.footprints import locks_of
+from aegis_replication._keys.machine import key_value_of
 from aegis_replication._server import local_reads
 from aegis_replication._server.node import Node
 from aegis_replication.cluster import Cluster
 from aegis_replication.simulation.checkers.linearizability import Operation, check
 from aegis_replication.state_machine.commands import Batch, Put
-from aegis_replication.state_machine.footprints import locks_of
-from aegis_replication.state_machine.key_value import key_value_of
 from tests.support import variants
 from tests.support.interruptions import DROPS_COROUTINES, Interrupted, interrupted_at
 

@@ -7,6 +7,7 @@ from unittest.mock import patch
 import pytest
 
 import aegis_replication as aegis
+from aegis_replication._classes.member_programs import describe_commands
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.sharding import manager, move_targets
 from aegis_replication._core.sharding.catalog_machine import shard_machine
@@ -15,7 +16,6 @@ from aegis_replication.cluster import Cluster
 from aegis_replication.errors import ChangePending, ChangeRefused, DeadlineExceeded, InvalidCommand, Unavailable
 from aegis_replication.log import FORMAT_INDEXES
 from aegis_replication.shard.catalog import Sharding
-from aegis_replication.state_machine._user.member_programs import describe_commands
 from aegis_replication.state_machine.base import wrapped_by
 from tests.support.class_deploys import LOGGED_CALLS
 from tests.support.stored_shards import _quick_disks, at_rest  # noqa: F401

@@ -6,8 +6,8 @@ from typing import Any, NamedTuple
 import msgspec
 import pytest
 
-from aegis_replication.state_machine._instances.messages import SOLE_KEY, CallInstance
-from aegis_replication.state_machine._user.api import StateMachine, command, method_of
+from aegis_replication._classes.api import StateMachine, command, method_of
+from aegis_replication._keys.instances.messages import SOLE_KEY, CallInstance
 from tests.support import variants
 from tests.support.instance_lab import EffectNode
 

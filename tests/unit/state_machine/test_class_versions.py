@@ -11,10 +11,10 @@ import msgspec
 import pytest
 
 import aegis_replication as aegis
-from aegis_replication.state_machine._instances.classes import Unreadable
-from aegis_replication.state_machine._instances.messages import CallInstance, EditItems, QueryInstance
-from aegis_replication.state_machine._instances.table import ResidencyLimits
-from aegis_replication.state_machine._user.api import call
+from aegis_replication._classes.api import call
+from aegis_replication._keys.instances.classes import Unreadable
+from aegis_replication._keys.instances.messages import CallInstance, EditItems, QueryInstance
+from aegis_replication._keys.instances.table import ResidencyLimits
 from aegis_replication.state_machine.base import FAILED, INVALID
 from aegis_replication.state_machine.commands import encode_query
 from tests.support import variants

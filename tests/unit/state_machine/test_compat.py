@@ -4,10 +4,10 @@ from typing import Any
 
 import pytest
 
+from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication.errors import InvalidCommand, NotAnInteger
 from aegis_replication.state_machine.commands import encode_query
 from aegis_replication.state_machine.compat import Command, CommandResult, CommandType
-from aegis_replication.state_machine.key_value import KeyValueMachine
 from tests.support import variants
 
 

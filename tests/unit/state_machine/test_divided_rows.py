@@ -7,11 +7,12 @@ import pytest
 
 from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication._core.sharding.shard_machine import Split
-from aegis_replication.state_machine import _divided_rows, key_value
+from aegis_replication._keys import machine as key_value
+from aegis_replication._keys.store import divided_rows
+from aegis_replication._keys.store.memory import MemoryStore
 from aegis_replication.state_machine.base import finish
 from aegis_replication.state_machine.commands import Put, Store
 from aegis_replication.state_machine.coordination import Track
-from aegis_replication.state_machine.memory_store import MemoryStore
 from tests.support import variants
 
 SPLITS = [Split("range", b"0500"), Split("hash", b"\x80")]
@@ -33,8 +34,8 @@ def change(random, stores):
 @pytest.mark.parametrize("steps", [0, 3, 100])
 @pytest.mark.parametrize("split", SPLITS)
 def test_writes_during_division_change_no_piece_and_no_row(split, steps, monkeypatch):
-    monkeypatch.setattr(_divided_rows, "_STEP_BYTES", 16_384)
-    monkeypatch.setattr(_divided_rows, "_CHANGED_STEP_BYTES", 16_384)
+    monkeypatch.setattr(divided_rows, "_STEP_BYTES", 16_384)
+    monkeypatch.setattr(divided_rows, "_CHANGED_STEP_BYTES", 16_384)
     random, cut = Random(steps), split.cut()
     stores = divided, plain = MemoryStore(), MemoryStore()
     for _ in range(1000):

@@ -10,12 +10,13 @@ from typing import Any
 
 import pytest
 
+from aegis_replication._classes.machine import machine_for
+from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication.errors import IncompatibleVersion, StorageError
 from aegis_replication.log import EntryId, Kind, make_entry
 from aegis_replication.simulation.disk import SimulatedDisk
 from aegis_replication.simulation.own_disk import KeyValueOnDisk, own_disk
 from aegis_replication.state_machine import commands
-from aegis_replication.state_machine._user.machine import machine_for
 from aegis_replication.state_machine.base import (
     CommandMachine,
     DurableCommandMachine,
@@ -24,7 +25,6 @@ from aegis_replication.state_machine.base import (
     SessionRows,
 )
 from aegis_replication.state_machine.durable_sessions import DurableSessionMachine
-from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
 from aegis_replication.testing import check_durable_machine
 from tests.support.variants import long, quick

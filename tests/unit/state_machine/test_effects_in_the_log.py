@@ -3,12 +3,12 @@
 import pytest
 from msgspec.structs import replace
 
+from aegis_replication._classes.api import call
 from aegis_replication._core.sharding.shard_machine import Split
+from aegis_replication._keys.instances.messages import CallInstance, DeleteInstance, SoleEffectPart
+from aegis_replication._keys.instances.state import CALL_AFTER_SWITCH, STALE_EFFECT
+from aegis_replication._keys.instances.table import ResidencyLimits
 from aegis_replication.errors import IncompatibleVersion, InvalidCommand
-from aegis_replication.state_machine._instances.messages import CallInstance, DeleteInstance, SoleEffectPart
-from aegis_replication.state_machine._instances.state import CALL_AFTER_SWITCH, STALE_EFFECT
-from aegis_replication.state_machine._instances.table import ResidencyLimits
-from aegis_replication.state_machine._user.api import call
 from aegis_replication.state_machine.commands import encode_command
 from tests.support.instance_lab import Account, EffectLab, EffectNode, Lab, Notes, apply_command, in_parts, message
 

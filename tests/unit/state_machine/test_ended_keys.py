@@ -5,10 +5,10 @@ from random import Random
 import pytest
 
 from aegis_replication._core.transactions.commands import Commit, Prepare, Resolve, Vote
+from aegis_replication._keys.coordination.state import EXPIRING
 from aegis_replication.log import FORMAT_INDEXES
 from aegis_replication.state_machine import commands as kv
 from aegis_replication.state_machine import txn
-from aegis_replication.state_machine._coordination.state import EXPIRING
 from aegis_replication.state_machine.base import LEASE_NOT_FOUND
 from aegis_replication.state_machine.coordination import EXPIRY, Grant, Revoke, Tick
 from aegis_replication.state_machine.index_commands import CheckMarks, RegisterIndex

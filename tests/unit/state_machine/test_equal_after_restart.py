@@ -10,9 +10,9 @@ from typing import Any
 import msgspec
 import pytest
 
+from aegis_replication._classes.api import StateMachine, call, command, query
 from aegis_replication.errors import InvalidArgument, InvalidCommand
 from aegis_replication.log import FORMAT_EFFECTS, Kind, make_entry
-from aegis_replication.state_machine._user.api import StateMachine, call, command, query
 from aegis_replication.state_machine.base import FAILED, Failure
 from aegis_replication.state_machine.commands import NO_SESSION, encode_command
 from tests.support import variants

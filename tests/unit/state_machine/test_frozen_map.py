@@ -4,9 +4,9 @@ from random import Random
 
 import pytest
 
-from aegis_replication.state_machine import key_value
+from aegis_replication._keys import machine as key_value
+from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication.state_machine.commands import Batch, Delete, DeleteRange, Put, Take
-from aegis_replication.state_machine.key_value import KeyValueMachine
 from tests.support import variants
 
 

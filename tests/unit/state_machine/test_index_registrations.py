@@ -2,8 +2,10 @@
 
 import pytest
 
+from aegis_replication._keys.indexes import marks as index_marks
+from aegis_replication._keys.indexes.marks import IndexMarks, Registration
+from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication.errors import InvalidCommand
-from aegis_replication.state_machine import index_marks
 from aegis_replication.state_machine.commands import NO_SESSION, Batch, Put, batch, encode_command
 from aegis_replication.state_machine.index_commands import (
     ROOT,
@@ -14,8 +16,6 @@ from aegis_replication.state_machine.index_commands import (
     UnregisterIndex,
     UnsealIndex,
 )
-from aegis_replication.state_machine.index_marks import IndexMarks, Registration
-from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
 
 INDEX = b"a/", b"name"

@@ -7,18 +7,18 @@ from unittest.mock import patch
 import pytest
 
 import aegis_replication as aegis
+from aegis_replication._classes import member_programs
+from aegis_replication._classes.attributes import DictAttribute
+from aegis_replication._classes.member_programs import MemberPrograms, describe_commands
+from aegis_replication._classes.replaying import ReplayingRunner
 from aegis_replication._core.sharding.shard_machine import Split
+from aegis_replication._keys.instances.encoded import EncodedInstance
+from aegis_replication._keys.instances.messages import CallInstance, DeleteInstance
+from aegis_replication._keys.instances.table import ResidencyLimits
 from aegis_replication.errors import IncompatibleVersion, InvalidCommand, ProtocolError
 from aegis_replication.shard.map import token_of
 from aegis_replication.simulation.instances import Wallet
 from aegis_replication.simulation.store_engine import SimulatedEngine
-from aegis_replication.state_machine._instances.encoded import EncodedInstance
-from aegis_replication.state_machine._instances.messages import CallInstance, DeleteInstance
-from aegis_replication.state_machine._instances.table import ResidencyLimits
-from aegis_replication.state_machine._user import member_programs
-from aegis_replication.state_machine._user.attributes import DictAttribute
-from aegis_replication.state_machine._user.member_programs import MemberPrograms, describe_commands
-from aegis_replication.state_machine._user.replaying import ReplayingRunner
 from aegis_replication.state_machine.base import finish
 from aegis_replication.storage._disk_store.disk_store import DiskStore
 from aegis_replication.storage._disk_store.table_space import TableSpace

@@ -13,8 +13,8 @@ import msgspec
 import pytest
 
 import aegis_replication as aegis
-from aegis_replication.state_machine._instances.classes import Unreadable
-from aegis_replication.state_machine._user.machine import machine_for
+from aegis_replication._classes.machine import machine_for
+from aegis_replication._keys.instances.classes import Unreadable
 from aegis_replication.state_machine.base import Failure
 from aegis_replication.state_machine.commands import join_commands
 from tests.support.instance_lab import EffectNode

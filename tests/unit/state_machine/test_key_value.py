@@ -6,6 +6,8 @@ from typing import Any
 import msgspec
 import pytest
 
+from aegis_replication._keys import machine as key_value
+from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication.errors import (
     IncompatibleVersion,
     InvalidArgument,
@@ -14,8 +16,6 @@ from aegis_replication.errors import (
     ProtocolError,
     WrongIdentity,
 )
-from aegis_replication.state_machine import key_value
-from aegis_replication.state_machine._references import Layers, Reference
 from aegis_replication.state_machine.base import INVALID, NOT_AN_INTEGER, Failure
 from aegis_replication.state_machine.commands import (
     REPLY_BYTES_MAX,
@@ -43,8 +43,8 @@ from aegis_replication.state_machine.commands import (
     encode_query,
     prefix_end,
 )
-from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.limits import KeyValueLimits
+from aegis_replication.state_machine.references import Layers, Reference
 from tests.support import variants
 
 

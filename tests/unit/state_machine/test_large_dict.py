@@ -7,10 +7,10 @@ from random import Random
 
 import pytest
 
-from aegis_replication.state_machine import _large_dict
-from aegis_replication.state_machine._large_dict import LargeDict
+from aegis_replication._keys.store import large_dict
+from aegis_replication._keys.store.large_dict import LargeDict
+from aegis_replication._keys.store.memory import MemoryStore
 from aegis_replication.state_machine.base import finish
-from aegis_replication.state_machine.memory_store import MemoryStore
 from tests.support import variants
 
 KEYS = 30_000
@@ -38,7 +38,7 @@ def references_visited(*roots):
 @variants.quick("0")
 @pytest.mark.parametrize("seed", range(3))
 def test_large_dict_matches_dict_before_and_after_segmentation(seed, monkeypatch):
-    monkeypatch.setattr(_large_dict, "_UNSEGMENTED_KEYS_MAX", 50)
+    monkeypatch.setattr(large_dict, "_UNSEGMENTED_KEYS_MAX", 50)
     random, large, model = Random(seed), LargeDict(), {}
 
     for number in range(3000):

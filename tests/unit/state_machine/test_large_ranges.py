@@ -9,10 +9,11 @@ import pytest
 from aegis_replication._core.replica.effects import Effects
 from aegis_replication._core.replica.reads import Reads
 from aegis_replication._core.replica.spec import ReplicaLimits
+from aegis_replication._keys.indexes.lookups import GetIfUnchanged, Join, get_if_unchanged
+from aegis_replication._keys.instances.messages import ListInstances
+from aegis_replication._keys.machine import KeyValueMachine
+from aegis_replication._keys.reading import check_range, summarize_range
 from aegis_replication.simulation.store_engine import SimulatedEngine
-from aegis_replication.state_machine._instances.messages import ListInstances
-from aegis_replication.state_machine._lookups import GetIfUnchanged, Join, get_if_unchanged
-from aegis_replication.state_machine._reading import check_range, summarize_range
 from aegis_replication.state_machine.base import STEP_KEYS, finish
 from aegis_replication.state_machine.commands import (
     CheckRange,
@@ -24,7 +25,6 @@ from aegis_replication.state_machine.commands import (
     Swap,
     encode_query,
 )
-from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.storage._disk_store.disk_store import DiskStore
 from aegis_replication.storage._disk_store.table_space import TableSpace
 from tests.support import variants

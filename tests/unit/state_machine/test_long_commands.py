@@ -5,8 +5,10 @@ from typing import Any
 
 import pytest
 
+from aegis_replication._keys import machine as key_value
+from aegis_replication._keys.machine import KeyValueMachine
+from aegis_replication._keys.store.sorted_keys import SortedKeys
 from aegis_replication.log import Kind, make_entry
-from aegis_replication.state_machine import key_value
 from aegis_replication.state_machine.base import apply_in_steps, finish
 from aegis_replication.state_machine.commands import (
     NO_SESSION,
@@ -21,9 +23,7 @@ from aegis_replication.state_machine.commands import (
     join_commands,
 )
 from aegis_replication.state_machine.coordination import DELETE
-from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
-from aegis_replication.state_machine.sorted_keys import SortedKeys
 from tests.support import variants
 
 

@@ -10,10 +10,10 @@ from aegis_replication._core.auth.rules import Role
 from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication._core.transactions.commands import Prepare
 from aegis_replication._core.transactions.intents import Intent, Intents
+from aegis_replication._keys.footprints import locks_of
 from aegis_replication.errors import InvalidCommand
 from aegis_replication.shard.map import Shard, ShardMap
 from aegis_replication.state_machine.commands import Batch, Count, Put, Stats, decode_result
-from aegis_replication.state_machine.footprints import locks_of
 from aegis_replication.state_machine.message import Footprint, Message
 
 DECLARED = {

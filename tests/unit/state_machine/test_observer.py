@@ -10,11 +10,11 @@ from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication._core.sharding.shard_machine import Split
 from aegis_replication._core.transactions.commands import Commit, Prepare, Resolve, transaction_id
 from aegis_replication._core.transactions.participant import is_locked
+from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication.state_machine import commands as kv
 from aegis_replication.state_machine.base import STEP_KEYS, finish
 from aegis_replication.state_machine.coordination import Track
 from aegis_replication.state_machine.index_commands import SEALED, FlagStatus, Indexed
-from aegis_replication.state_machine.key_value import KeyValueMachine
 
 IDS = [transaction_id(3, bytes(16), sequence) for sequence in (1, 2)]
 

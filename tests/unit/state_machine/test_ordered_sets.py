@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 import msgspec
 import pytest
 
-from aegis_replication.state_machine._user.api import StateMachine, command, query
-from aegis_replication.state_machine._user.ordered_sets import OrderedFrozenSet, OrderedKeys, OrderedSet
+from aegis_replication._classes.api import StateMachine, command, query
+from aegis_replication._classes.ordered_sets import OrderedFrozenSet, OrderedKeys, OrderedSet
 from tests.support.instance_lab import EffectNode
 from tests.support.stores import Node
 

@@ -6,11 +6,7 @@ import pytest
 
 from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication._core.transactions.commands import Prepare, Resolve, transaction_id
-from aegis_replication.errors import InvalidCommand
-from aegis_replication.state_machine import commands as kv
-from aegis_replication.state_machine.base import finish
-from aegis_replication.state_machine.coordination import Track
-from aegis_replication.state_machine.queues import (
+from aegis_replication._keys.queues import (
     CLAIM_COST_MAX,
     JOBS_PER_CLAIM_MAX,
     Claim,
@@ -20,6 +16,10 @@ from aegis_replication.state_machine.queues import (
     encode_job,
     job_key,
 )
+from aegis_replication.errors import InvalidCommand
+from aegis_replication.state_machine import commands as kv
+from aegis_replication.state_machine.base import finish
+from aegis_replication.state_machine.coordination import Track
 
 TRANSACTION = transaction_id(3, bytes(16), 1)
 

@@ -4,10 +4,10 @@ import pytest
 
 from aegis_replication._core.transactions.commands import Prepare, Resolve, Vote
 from aegis_replication._core.transactions.participant import is_locked
+from aegis_replication._keys.indexes.marks import UNSEALED_MS
 from aegis_replication.state_machine import commands as kv
 from aegis_replication.state_machine import index_commands as ix
 from aegis_replication.state_machine.base import REFUSED
-from aegis_replication.state_machine.index_marks import UNSEALED_MS
 from tests.support import variants
 from tests.support.machine_lab import FIRST, SECOND, STORES, MachineLab
 

@@ -8,6 +8,7 @@ import msgspec
 import pytest
 
 from aegis_replication._core.protocol import wire
+from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication.errors import IncompatibleVersion, InvalidCommand, LimitExceeded, ProtocolError, WrongIdentity
 from aegis_replication.log import Entry, Kind, make_entry
 from aegis_replication.state_machine import base
@@ -27,7 +28,6 @@ from aegis_replication.state_machine.commands import (
     encode_query,
     join_commands,
 )
-from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import IDLE_MS, WINDOW, SessionMachine
 
 ANNE, BOB, CARL = (name.ljust(16, b".") for name in (b"anne", b"bob", b"carl"))

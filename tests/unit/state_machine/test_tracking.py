@@ -13,13 +13,13 @@ from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication._core.sharding.shard_machine import Split
 from aegis_replication._core.transactions.commands import Prepare, Resolve, transaction_id
 from aegis_replication._core.transactions.participant import is_locked
+from aegis_replication._keys.coordination import arrivals, queries
+from aegis_replication._keys.coordination.state import NOT_TRACKED
+from aegis_replication._keys.coordination.txn_plan import answer_txn
 from aegis_replication.errors import InvalidArgument, ProtocolError
 from aegis_replication.log import FORMAT_INTERLEAVING, Kind, make_entry
 from aegis_replication.state_machine import commands as kv
 from aegis_replication.state_machine import coordination as co
-from aegis_replication.state_machine._coordination import arrivals, queries
-from aegis_replication.state_machine._coordination.state import NOT_TRACKED
-from aegis_replication.state_machine._coordination.txn_plan import answer_txn
 from aegis_replication.state_machine.base import BEHIND, COMPACTED, INVALID, LEASE_NOT_FOUND, REFUSED, Failure
 from aegis_replication.state_machine.txn import Read, Txn
 from tests.support import variants
@@ -214,7 +214,7 @@ def test_a_lease_expires_by_the_lease_clock_of_the_current_term():
 
 
 def test_leases_enforce_ownership_and_count_limit(monkeypatch):
-    monkeypatch.setattr("aegis_replication.state_machine._coordination.commands.LEASES_MAX", 2)
+    monkeypatch.setattr("aegis_replication._keys.coordination.commands.LEASES_MAX", 2)
     group = Group()
     group.do(co.Grant(1, 1000, b"ada"), co.Grant(2, 1000, b"bob"))
 
@@ -344,7 +344,7 @@ def test_history_is_trimmed_at_revision_boundaries(trim):
 
 
 def test_history_is_shortened_in_steps(monkeypatch):
-    monkeypatch.setattr("aegis_replication.state_machine._coordination.history.STEP_KEYS", 3)
+    monkeypatch.setattr("aegis_replication._keys.coordination.history.STEP_KEYS", 3)
     group = Group()
     group.do(*[kv.Put(b"a", b"")] * 10)
     history = group.machine.inner.tracked.history

@@ -6,10 +6,10 @@ import msgspec
 import pytest
 
 from aegis_replication._core.sharding.catalog_machine import shard_machine
+from aegis_replication._keys.coordination import trimmed
 from aegis_replication.log import Kind, make_entry
 from aegis_replication.state_machine import commands as kv
 from aegis_replication.state_machine import coordination as co
-from aegis_replication.state_machine._coordination import trimmed
 from aegis_replication.state_machine.base import COMPACTED, Failure
 from tests.support import variants
 

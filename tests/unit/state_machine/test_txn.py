@@ -13,16 +13,16 @@ from aegis_replication._core.auth.rights import Rights
 from aegis_replication._core.auth.rules import Role
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.sharding.catalog_machine import shard_machine
+from aegis_replication._keys.coordination import txn_plan
+from aegis_replication._keys.coordination.selector import Selector
+from aegis_replication._keys.coordination.txn_plan import TxnPlan
+from aegis_replication._keys.machine import KeyValueMachine
+from aegis_replication._keys.store.memory import MemoryStore
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.log import Kind, make_entry
-from aegis_replication.state_machine._coordination import txn_plan
-from aegis_replication.state_machine._coordination.selector import Selector
-from aegis_replication.state_machine._coordination.txn_plan import TxnPlan
 from aegis_replication.state_machine.base import INVALID
 from aegis_replication.state_machine.commands import Store
 from aegis_replication.state_machine.coordination import Compact, Grant, Select, Track, WholeItem
-from aegis_replication.state_machine.key_value import KeyValueMachine
-from aegis_replication.state_machine.memory_store import MemoryStore
 from aegis_replication.state_machine.sessions import SessionMachine
 from aegis_replication.state_machine.txn import Compare, If, Outcome, Read, Remove, Txn, Write
 from tests.support import variants

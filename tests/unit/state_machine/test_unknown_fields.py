@@ -9,16 +9,16 @@ import msgspec
 import pytest
 
 import aegis_replication as aegis
+from aegis_replication._classes.api import call
+from aegis_replication._classes.fields import strip_unknown_fields
+from aegis_replication._classes.machine import machine_for
+from aegis_replication._classes.member_programs import MemberPrograms, describe_commands
+from aegis_replication._classes.type_forms import form_of
 from aegis_replication._core.sharding.shard_machine import Split
+from aegis_replication._keys.instances.classes import Unreadable
+from aegis_replication._keys.instances.table import ResidencyLimits
 from aegis_replication.errors import InvalidCommand
 from aegis_replication.log import Kind, make_entry
-from aegis_replication.state_machine._instances.classes import Unreadable
-from aegis_replication.state_machine._instances.table import ResidencyLimits
-from aegis_replication.state_machine._user.api import call
-from aegis_replication.state_machine._user.fields import strip_unknown_fields
-from aegis_replication.state_machine._user.machine import machine_for
-from aegis_replication.state_machine._user.member_programs import MemberPrograms, describe_commands
-from aegis_replication.state_machine._user.type_forms import form_of
 from aegis_replication.state_machine.base import INVALID
 from aegis_replication.state_machine.commands import NO_SESSION, encode_command, encode_query, join_commands
 from tests.support import variants

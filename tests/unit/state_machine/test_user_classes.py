@@ -11,11 +11,11 @@ from typing import Annotated, Any
 import pytest
 from msgspec import Meta
 
+from aegis_replication._classes.api import StateMachine, call, command
+from aegis_replication._classes.machine import machine_for
+from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication.errors import InvalidArgument
-from aegis_replication.state_machine._user.api import StateMachine, call, command
-from aegis_replication.state_machine._user.machine import machine_for
 from aegis_replication.state_machine.base import INVALID
-from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
 from tests.support.instance_lab import EffectNode
 from tests.support.stores import Colour, Node, Order, Place, Store, Tree

@@ -10,10 +10,10 @@ import msgspec
 import pytest
 
 from aegis_replication._base.arguments import as_builtin_value
+from aegis_replication._classes.api import StateMachine, call, command
+from aegis_replication._keys.instances.encoded import as_bytes
+from aegis_replication._keys.instances.messages import SOLE_KEY
 from aegis_replication.errors import InvalidArgument, InvalidCommand
-from aegis_replication.state_machine._instances.encoded import as_bytes
-from aegis_replication.state_machine._instances.messages import SOLE_KEY
-from aegis_replication.state_machine._user.api import StateMachine, call, command
 from aegis_replication.state_machine.base import FAILED, Failure
 from aegis_replication.state_machine.commands import NO_SESSION, encode_command
 from tests.support import variants

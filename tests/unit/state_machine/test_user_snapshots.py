@@ -9,11 +9,11 @@ from collections.abc import Callable, Iterable
 
 import pytest
 
+from aegis_replication._classes.api import StateMachine, command
+from aegis_replication._keys.instances.encoded import PART_BYTES
+from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication.errors import IncompatibleVersion, ProtocolError, WrongIdentity
-from aegis_replication.state_machine._instances.encoded import PART_BYTES
-from aegis_replication.state_machine._user.api import StateMachine, command
 from aegis_replication.state_machine.base import INVALID
-from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
 from tests.support import variants
 from tests.support.instance_lab import EffectNode
@@ -87,8 +87,8 @@ def test_equal_commands_give_equal_bytes_under_every_hash_seed() -> None:
 import msgspec
 from aegis_replication.log import make_entry
 from aegis_replication.state_machine.commands import encode_command
-from aegis_replication.state_machine._user.api import StateMachine, call, command
-from aegis_replication.state_machine._user.machine import machine_for
+from aegis_replication._classes.api import StateMachine, call, command
+from aegis_replication._classes.machine import machine_for
 
 class Tags(StateMachine):
     by_name: dict[str, set[str]] = {}

@@ -11,15 +11,17 @@ import pytest
 from aegis_replication._core.replica.checkpoints import install_store
 from aegis_replication._core.transactions.commands import Commit, Prepare, Resolve, transaction_id
 from aegis_replication._core.transactions.participant import Participant
+from aegis_replication._keys import machine as key_value
+from aegis_replication._keys import write_set
+from aegis_replication._keys.coordination import commands, txn_plan
+from aegis_replication._keys.machine import KeyValueMachine
+from aegis_replication._keys.store.memory import MemoryStore
 from aegis_replication.simulation.store_engine import SimulatedEngine
-from aegis_replication.state_machine import _write_set, key_value, txn
 from aegis_replication.state_machine import commands as kv
-from aegis_replication.state_machine._coordination import commands, txn_plan
+from aegis_replication.state_machine import txn
 from aegis_replication.state_machine.base import finish
 from aegis_replication.state_machine.coordination import Grant, LimitHistory, Revoke, Tick, Track
 from aegis_replication.state_machine.index_commands import SEALED, ClearMarks, RegisterIndex, SealIndex, status_keys_of
-from aegis_replication.state_machine.key_value import KeyValueMachine
-from aegis_replication.state_machine.memory_store import MemoryStore
 from aegis_replication.state_machine.sessions import SessionMachine
 from aegis_replication.storage._disk_store.disk_store import DiskStore
 from aegis_replication.storage._disk_store.table_space import TableSpace
@@ -123,7 +125,7 @@ def transcript(machine, seed, length):
 def test_effects_do_not_depend_on_the_size_of_the_write_set(monkeypatch, is_shard, is_on_disk, held_bytes):
     expected = list(transcript(new_machine(is_shard), held_bytes, 600))
     monkeypatch.setattr(key_value, "HELD_BYTES_MAX", held_bytes)
-    monkeypatch.setattr(_write_set, "_STEP_BYTES", 6)
+    monkeypatch.setattr(write_set, "_STEP_BYTES", 6)
     monkeypatch.setattr(commands, "_PAGE_KEYS", 2)
 
     actual = transcript(new_machine(is_shard, SimulatedEngine() if is_on_disk else None), held_bytes, 600)

@@ -10,8 +10,8 @@ from types import SimpleNamespace
 import pytest
 
 from aegis_replication.shard.map import token_of
-from aegis_replication.state_machine._references import decode_reference
 from aegis_replication.state_machine.base import finish
+from aegis_replication.state_machine.references import decode_reference
 from aegis_replication.storage._disk_store import gaps, working_space
 from aegis_replication.storage._disk_store.disk_store import DiskStore
 from aegis_replication.storage._disk_store.engine import AFTER_ALL_KEYS

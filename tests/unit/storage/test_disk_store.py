@@ -9,14 +9,14 @@ from aegis_replication._core.replica.checkpoints import install_store
 from aegis_replication._core.sharding import shard_machine as shard_module
 from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication._core.sharding.shard_machine import CountedSplit, Split
+from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication.errors import CorruptRecord
 from aegis_replication.log import FORMAT_COORDINATION, Kind, make_entry
 from aegis_replication.shard.map import SPLIT_KEY_BYTES_MAX, token_of
 from aegis_replication.simulation.store_engine import SimulatedEngine
-from aegis_replication.state_machine._references import decode_reference
 from aegis_replication.state_machine.base import STEP_KEYS, finish
 from aegis_replication.state_machine.commands import Batch, Delete, DeleteRange, Put
-from aegis_replication.state_machine.key_value import KeyValueMachine
+from aegis_replication.state_machine.references import decode_reference
 from aegis_replication.state_machine.sessions import SessionMachine
 from aegis_replication.storage._disk_store.disk_store import DiskStore
 from aegis_replication.storage._disk_store.table_space import TableSpace

@@ -23,9 +23,9 @@ from aegis_replication._client.rpc.timeouts import RETRY_SECONDS
 from aegis_replication._client.sharding.topology import Topology
 from aegis_replication.errors import AegisError, DeadlineExceeded, OutcomeUnknown, Retryable, Unavailable
 from aegis_replication.shard.map import Shard
-from aegis_replication.state_machine._queue_layout import JOBS_PER_CLAIM_MAX, Claim, Claimed
 from aegis_replication.state_machine.commands import CompareAndSet, KeyValue
 from aegis_replication.state_machine.coordination import WAIT_MS_MAX
+from aegis_replication.state_machine.queue_layout import JOBS_PER_CLAIM_MAX, Claim, Claimed
 
 REQUEST_SECONDS_MIN: Final = 0.5  # a shorter timeout limits only the wait, so that it can get a job that is due
 _CLOSED: Final = "this client is closed: create a new one"

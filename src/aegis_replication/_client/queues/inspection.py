@@ -17,9 +17,9 @@ from aegis_replication._client.spans import cursor_after, resumed
 from aegis_replication._core.coordination.client.cursors import Span
 from aegis_replication.errors import InvalidArgument, InvalidValue
 from aegis_replication.shard.map import Shard
-from aegis_replication.state_machine._queue_layout import decode_job, due_ms_of, job_key
 from aegis_replication.state_machine.commands import Count, KeyPage, Keys, KeyValue, Page, Range
 from aegis_replication.state_machine.coordination import TrackingStats
+from aegis_replication.state_machine.queue_layout import decode_job, due_ms_of, job_key
 
 COUNTED_MAX: Final = 10_000  # due jobs, delayed jobs and dead letters that `stats` counts by default
 PAGE_JOBS: Final = 1_000

@@ -7,12 +7,12 @@ from aegis_replication._base.arguments import encoding_text
 from aegis_replication._client.arguments import Text
 from aegis_replication._core.coordination.client.cursors import Span
 from aegis_replication.errors import InvalidArgument
-from aegis_replication.state_machine._queue_layout import DUE_BYTES
-from aegis_replication.state_machine._queue_layout import ROOT as ROOT
-from aegis_replication.state_machine._queue_layout import SUFFIX_BYTES as SUFFIX_BYTES
-from aegis_replication.state_machine._queue_layout import Body as Body
-from aegis_replication.state_machine._queue_layout import parse as parse
 from aegis_replication.state_machine.commands import prefix_end, text_key
+from aegis_replication.state_machine.queue_layout import DUE_BYTES
+from aegis_replication.state_machine.queue_layout import ROOT as ROOT
+from aegis_replication.state_machine.queue_layout import SUFFIX_BYTES as SUFFIX_BYTES
+from aegis_replication.state_machine.queue_layout import Body as Body
+from aegis_replication.state_machine.queue_layout import parse as parse
 
 ID_BYTES_MAX: Final = 256
 NAME_BYTES_MAX: Final = 512  # a leader doesn't hold claims with much longer keys

@@ -17,8 +17,8 @@ from aegis_replication._client.sharding.snapshot import Snapshot
 from aegis_replication._client.spans import resumed
 from aegis_replication._core.coordination.client.cursors import Span
 from aegis_replication.errors import AegisError, Compacted, Unavailable
-from aegis_replication.state_machine._queue_layout import job_key
 from aegis_replication.state_machine.commands import CompareAndSet, Get, KeyValue, Page, Range, ReverseRange
+from aegis_replication.state_machine.queue_layout import job_key
 
 _PASSES: Final = 2
 """How often a queue of several pages is read before a job counts as absent.

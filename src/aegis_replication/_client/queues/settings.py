@@ -12,7 +12,7 @@ from aegis_replication._client.guards import Ttl, ttl_ms_of
 from aegis_replication._client.queues.claimer import Claimer
 from aegis_replication._client.queues.layout import QueueKeys
 from aegis_replication.errors import InvalidArgument, OutcomeUnknown, Unavailable
-from aegis_replication.state_machine._queue_layout import Claim, job_key
+from aegis_replication.state_machine.queue_layout import Claim, job_key
 
 REFRESH_SECONDS: Final = 10.0
 _MS_PER_LOOP_SECOND: Final = 999  # deliberately slow, so that a job without a delay is due at once

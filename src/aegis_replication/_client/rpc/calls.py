@@ -25,6 +25,7 @@ from aegis_replication._core.protocol.management import (
 )
 from aegis_replication._core.protocol.status import StatusReport
 from aegis_replication._core.transactions.commands import Prepare
+from aegis_replication._keys.instances.messages import DeleteInstance, QueryInstance
 from aegis_replication.errors import (
     UNDECODABLE,
     AegisError,
@@ -46,11 +47,10 @@ from aegis_replication.errors import (
     Unavailable,
     WrongObjectType,
 )
-from aegis_replication.state_machine._instances.messages import DeleteInstance, QueryInstance
-from aegis_replication.state_machine._queue_layout import Claim
 from aegis_replication.state_machine.commands import SESSION_BYTES, DeleteRange, Get, Operation, encode_command, keys_of
 from aegis_replication.state_machine.limits import KeyValueLimits, remedy_for_size
 from aegis_replication.state_machine.message import Message
+from aegis_replication.state_machine.queue_layout import Claim
 from aegis_replication.transport.addresses import is_unreachable
 
 Refusal: TypeAlias = Callable[[], AegisError]

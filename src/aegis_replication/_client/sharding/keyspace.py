@@ -15,8 +15,8 @@ from aegis_replication._client.transactions.attempt import READ, Found
 from aegis_replication._client.transactions.confirmation import Leaders
 from aegis_replication._client.transactions.tickets import Ticket
 from aegis_replication.errors import InvalidCommand, PermissionDenied
-from aegis_replication.state_machine._lookup_queries import GetWithTerm
 from aegis_replication.state_machine.commands import CheckRange, Item, KeyValue, Page, Range, Summarize
+from aegis_replication.state_machine.lookup_queries import GetWithTerm
 from aegis_replication.state_machine.message import Footprint, Span, contains, intersection
 
 _OF_OLDER_LEADER: Final = (InvalidCommand, PermissionDenied)  # 0.1.0 denies a user the queries that it doesn't know

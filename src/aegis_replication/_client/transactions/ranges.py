@@ -6,10 +6,10 @@ from typing import Protocol
 
 from sortedcontainers import SortedList  # type: ignore[import-untyped]
 
+from aegis_replication._base.key_ranges import KeyRanges
 from aegis_replication._client.spans import covered, cursor_after, resumed
 from aegis_replication._client.transactions.confirmation import Leaders
 from aegis_replication._client.transactions.tickets import Ticket
-from aegis_replication.state_machine._key_ranges import KeyRanges
 from aegis_replication.state_machine.commands import (
     KEYS_PER_REPLY_MAX,
     CheckRange,

@@ -12,8 +12,8 @@ from aegis_replication._core.protocol.management import Describe, decode_managem
 from aegis_replication._core.transactions.commands import Commit, Prepare, Resolution, Unsettled, Vote, place_of
 from aegis_replication._core.transactions.message_sets import AnyCommand, AnyQuery
 from aegis_replication._core.transactions.reservations import Reserve, decode_reserve
+from aegis_replication._keys.indexes.lookups import Join
 from aegis_replication.errors import UNDECODABLE, InvalidArgument, ProtocolError
-from aegis_replication.state_machine._lookups import Join
 from aegis_replication.state_machine.base import SessionCommand
 from aegis_replication.state_machine.commands import Get, Put
 from aegis_replication.state_machine.coordination import HistoryCommand, LeaseCommand, LeaseKeys, Leases

@@ -1,7 +1,7 @@
 """Watches, leases and locks: the logic without I/O that isn't replicated state.
 
 The feature has the folder name `coordination` in each layer. `state_machine.coordination` declares its messages,
-`state_machine._coordination` keeps the replicated history, leases and deadlines ("tracking"), and
+`_keys.coordination` keeps the replicated history, leases and deadlines ("tracking"), and
 `_client.coordination` provides the API. `_core.replica.key_services` connects the server side to a replica.
 
 Reading order:

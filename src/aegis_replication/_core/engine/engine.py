@@ -48,13 +48,13 @@ from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.replica.snapshot_sending import SnapshotRateLimiter
 from aegis_replication._core.replica.spec import GroupSpec
 from aegis_replication._core.replica.stamps import SteadyWallClock
+from aegis_replication._keys.machine import key_value_of
+from aegis_replication._keys.queues import QueueRoots
 from aegis_replication.errors import CorruptRecord
 from aegis_replication.events import DiskFilled, DiskHasRoom
 from aegis_replication.log import NOTHING
 from aegis_replication.shard.reports import PrepareSplit, Report, Settle
 from aegis_replication.state_machine.base import Machine
-from aegis_replication.state_machine.key_value import key_value_of
-from aegis_replication.state_machine.queues import QueueRoots
 
 if TYPE_CHECKING:
     from aegis_replication._core.objects.service.service import ObjectService

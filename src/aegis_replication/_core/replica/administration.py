@@ -4,6 +4,7 @@ from collections import deque
 from math import ceil
 
 from aegis_replication._base.ids import LogIndex, NodeId
+from aegis_replication._classes.member_programs import machine_names
 from aegis_replication._core.consensus.configuration import Configuration
 from aegis_replication._core.consensus.leader import Leader
 from aegis_replication._core.consensus.leadership_transfer import LeadershipTransfer, reconnecting_voters
@@ -27,7 +28,6 @@ from aegis_replication._core.protocol.replies import Caller, Reply, reply_invali
 from aegis_replication._core.replica.enabling import final_configuration, plan_sharding
 from aegis_replication.errors import ChangePending, ChangeRefused, InvalidArgument
 from aegis_replication.log import Entry, Kind
-from aegis_replication.state_machine._user.member_programs import machine_names
 
 
 class Administration:

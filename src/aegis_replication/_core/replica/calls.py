@@ -15,16 +15,15 @@ from typing import Any, Final, Protocol, TypeAlias
 import msgspec
 
 from aegis_replication._base.ids import GroupId, NodeId, SessionId
+from aegis_replication._classes.member_programs import MemberPrograms
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import Caller, Reply, reply_invalid, reply_with
 from aegis_replication._core.replica.commands import Commands
 from aegis_replication._core.replica.spec import ReplicaLimits
-from aegis_replication.errors import InvalidArgument, InvalidCommand
-from aegis_replication.log import FORMAT_EFFECTS
-from aegis_replication.state_machine._instances.classes import Draft, InstanceClass, Unreadable
-from aegis_replication.state_machine._instances.encoded import ABSENT_TOKEN, CALLS_TOKEN, EncodedInstance
-from aegis_replication.state_machine._instances.messages import (
+from aegis_replication._keys.instances.classes import Draft, InstanceClass, Unreadable
+from aegis_replication._keys.instances.encoded import ABSENT_TOKEN, CALLS_TOKEN, EncodedInstance
+from aegis_replication._keys.instances.messages import (
     SOLE_KEY,
     CallInstance,
     Change,
@@ -36,11 +35,12 @@ from aegis_replication.state_machine._instances.messages import (
     SoleEffect,
     SoleEffectPart,
 )
-from aegis_replication.state_machine._instances.state import Instances, explain_missing
-from aegis_replication.state_machine._user.member_programs import MemberPrograms
+from aegis_replication._keys.instances.state import Instances, explain_missing
+from aegis_replication._keys.machine import make_history_id
+from aegis_replication.errors import InvalidArgument, InvalidCommand
+from aegis_replication.log import FORMAT_EFFECTS
 from aegis_replication.state_machine.base import Failure, Machine, SessionCommand
 from aegis_replication.state_machine.commands import encode_command, encode_query
-from aegis_replication.state_machine.key_value import make_history_id
 from aegis_replication.state_machine.sessions import sessions_of
 
 _CALLS_PER_TURN: Final = 8  # of those that have waited. Others run as they arrive, within the time of a turn.

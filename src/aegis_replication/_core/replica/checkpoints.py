@@ -12,11 +12,11 @@ from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.replica.effects import Effects, SaveSnapshot
 from aegis_replication._core.replica.events import SnapshotSaved
 from aegis_replication._core.replica.snapshots import Snapshots, first_to_keep
+from aegis_replication._keys.machine import key_value_of
+from aegis_replication._keys.store.persistent import PersistentStore
 from aegis_replication.errors import CorruptRecord
 from aegis_replication.log import RecoveredGroup, SnapshotMeta
-from aegis_replication.state_machine._persistent import PersistentStore
 from aegis_replication.state_machine.base import DurableMachine, Machine
-from aegis_replication.state_machine.key_value import key_value_of
 
 _CHECKPOINTS_PER_SNAPSHOT: Final = 2
 """How many checkpoints are taken per `snapshot_log_bytes`.

@@ -18,11 +18,9 @@ from aegis_replication._core.protocol.replies import Caller, Reply, reply_with
 from aegis_replication._core.replica.outages import Grace, Outages
 from aegis_replication._core.replica.ticking import ReplicaView
 from aegis_replication._core.transactions.lock_waits import Waiter
-from aegis_replication.state_machine.base import SessionCommand
-from aegis_replication.state_machine.commands import encode_command
-from aegis_replication.state_machine.footprints import LockSet
-from aegis_replication.state_machine.key_value import KeyValueMachine
-from aegis_replication.state_machine.queues import (
+from aegis_replication._keys.footprints import LockSet
+from aegis_replication._keys.machine import KeyValueMachine
+from aegis_replication._keys.queues import (
     CLAIM_COST_MAX,
     JOBS_PER_CLAIM_MAX,
     Claim,
@@ -30,6 +28,8 @@ from aegis_replication.state_machine.queues import (
     JobScan,
     decode_job,
 )
+from aegis_replication.state_machine.base import SessionCommand
+from aegis_replication.state_machine.commands import encode_command
 from aegis_replication.state_machine.sessions import has_result
 from aegis_replication.state_machine.store import Change
 

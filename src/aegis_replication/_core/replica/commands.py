@@ -18,9 +18,9 @@ from aegis_replication._core.replica.snapshots import Snapshots
 from aegis_replication._core.replica.spec import ReplicaLimits
 from aegis_replication._core.replica.stamps import StampClock
 from aegis_replication._core.transactions.lock_waits import LockWaits
+from aegis_replication._keys.instances.messages import InstanceCommand
 from aegis_replication.errors import IncompatibleVersion
 from aegis_replication.log import ENTRY_FORMATS, FORMAT_COORDINATION, Entry, Kind
-from aegis_replication.state_machine._instances.messages import InstanceCommand
 from aegis_replication.state_machine.base import DurableMachine, Failure, Machine, Steps, finish, stepwise_apply
 from aegis_replication.state_machine.coordination import Track
 from aegis_replication.state_machine.message import Message

@@ -18,13 +18,13 @@ import xxhash
 
 from aegis_replication._base.ids import LogIndex, NodeId
 from aegis_replication._base.interruptions import report_to_program
+from aegis_replication._classes.member_programs import state_format
 from aegis_replication._core.consensus.messages import ComparisonMessage, StateDigest, StateWanted
 from aegis_replication._core.consensus.peer_info import COMPARES_STATES
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.replica.effects import Effects, RoleChanged
 from aegis_replication.errors import CorruptRecord
 from aegis_replication.events import StatesAgree, StatesDiffer
-from aegis_replication.state_machine._user.member_programs import state_format
 from aegis_replication.state_machine.base import Machine, comparable_pieces
 
 SHARE: Final = 25

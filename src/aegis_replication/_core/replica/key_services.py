@@ -18,12 +18,12 @@ from aegis_replication._core.replica.watches import Watches
 from aegis_replication._core.transactions.lock_waits import LockWaits, Waiter, decode_command
 from aegis_replication._core.transactions.participant import Participant
 from aegis_replication._core.transactions.reservations import Reservations
+from aegis_replication._keys.instances.messages import CallInstance, DeleteInstance
+from aegis_replication._keys.machine import KeyValueMachine
+from aegis_replication._keys.queues import Claim
 from aegis_replication.log import FORMAT_LOWEST
-from aegis_replication.state_machine._instances.messages import CallInstance, DeleteInstance
 from aegis_replication.state_machine.base import SessionCommand
 from aegis_replication.state_machine.coordination import Renew
-from aegis_replication.state_machine.key_value import KeyValueMachine
-from aegis_replication.state_machine.queues import Claim
 
 _INSTANCE_COMMANDS: Final = frozenset((CallInstance, DeleteInstance))
 

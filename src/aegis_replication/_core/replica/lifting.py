@@ -15,10 +15,10 @@ from msgspec.structs import replace
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.replica.commands import Commands
 from aegis_replication._core.replica.effects import Effects, RoleChanged
+from aegis_replication._keys.machine import key_value_of
 from aegis_replication.log import Kind
 from aegis_replication.state_machine.base import Machine
 from aegis_replication.state_machine.commands import NO_SESSION, Lift, encode_command
-from aegis_replication.state_machine.key_value import key_value_of
 from aegis_replication.state_machine.limits import REVISION_HIGHEST
 
 _INFLATED_REVISION: Final = 2**53

@@ -20,7 +20,7 @@ from math import inf
 from typing import Final, NamedTuple
 
 from aegis_replication._core.replica.ticking import ReplicaView, Ticker
-from aegis_replication.state_machine.key_value import KeyValueMachine
+from aegis_replication._keys.machine import KeyValueMachine
 
 RECONNECT_MS: Final = 2_000.0  # well above the longest pause between two attempts of a client
 _OUTAGES_MAX: Final = 256  # older ones are forgotten

@@ -18,10 +18,10 @@ from aegis_replication._core.replica.watches import PARKED, REVIEWED_RESULTS, Wa
 from aegis_replication._core.transactions.commands import IGNORING_LOCKS
 from aegis_replication._core.transactions.lock_waits import LockWaits, Waiter
 from aegis_replication._core.transactions.participant import is_locked
+from aegis_replication._keys.indexes.lookups import ItemsWithTerm, Joined
+from aegis_replication._keys.reading import OMITTED_BYTES_MAX
+from aegis_replication._keys.store.persistent import PersistentStore
 from aegis_replication.errors import CorruptRecord, InvalidArgument, NotLeader, ProtocolError
-from aegis_replication.state_machine._lookups import ItemsWithTerm, Joined
-from aegis_replication.state_machine._persistent import PersistentStore
-from aegis_replication.state_machine._reading import OMITTED_BYTES_MAX
 from aegis_replication.state_machine.base import Failure, Machine, Steps
 from aegis_replication.state_machine.commands import Summary
 

@@ -7,6 +7,8 @@ from typing import Any, Final
 
 from aegis_replication._base.ids import GroupId, LogIndex, NodeId, Term
 from aegis_replication._base.renamed import Renamed
+from aegis_replication._classes.machine import user_machine_of
+from aegis_replication._classes.member_programs import MemberPrograms
 from aegis_replication._core.auth.changes import AccessChanges
 from aegis_replication._core.consensus.bootstrap import Bootstrap
 from aegis_replication._core.consensus.configuration import Configuration
@@ -38,6 +40,7 @@ from aegis_replication._core.replica.snapshot_sending import SnapshotRateLimiter
 from aegis_replication._core.replica.snapshots import Snapshots
 from aegis_replication._core.replica.spec import GroupSpec
 from aegis_replication._core.replica.stalls import StallDetector
+from aegis_replication._keys.machine import key_value_of
 from aegis_replication.errors import (
     ChangePending,
     ChangeRefused,
@@ -47,10 +50,7 @@ from aegis_replication.errors import (
     LimitExceeded,
 )
 from aegis_replication.log import FORMAT_EFFECTS, NOTHING
-from aegis_replication.state_machine._user.machine import user_machine_of
-from aegis_replication.state_machine._user.member_programs import MemberPrograms
 from aegis_replication.state_machine.commands import encode_query
-from aegis_replication.state_machine.key_value import key_value_of
 
 _RECONNECT_MS: Final = 5_000.0
 

@@ -4,11 +4,11 @@ from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
 from aegis_replication._base.ids import GroupId
+from aegis_replication._keys.machine import key_value_of
 from aegis_replication.errors import StorageError
 from aegis_replication.events import SnapshotInstalled
 from aegis_replication.log import NOTHING, EntryId, RecoveredGroup, SnapshotMeta
 from aegis_replication.state_machine.base import DurableMachine, Machine, restore_in_steps
-from aegis_replication.state_machine.key_value import key_value_of
 
 _PIECES_AT_START: Final = 8
 """Pieces of a snapshot that are loaded before a node starts: a small state is complete from the first moment."""

@@ -9,8 +9,8 @@ from aegis_replication._base.ids import GroupId
 from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication._core.consensus.configuration import Configuration
 from aegis_replication._core.consensus.peer_info import PeerInfo
+from aegis_replication._keys.store.persistent import PersistentStore
 from aegis_replication.log import RecoveredGroup
-from aegis_replication.state_machine._persistent import PersistentStore
 from aegis_replication.state_machine.base import Machine
 
 _DISK_COMMANDS: Final = 128

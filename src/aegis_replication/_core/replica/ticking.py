@@ -13,7 +13,8 @@ from aegis_replication._core.replica.intake import Intake
 from aegis_replication._core.replica.stamps import LEAP_MS, SLEW_RATE
 from aegis_replication._core.transactions.participant import Participant
 from aegis_replication._core.transactions.reservations import Leader
-from aegis_replication.state_machine._coordination.state import TrackedState
+from aegis_replication._keys.coordination.state import TrackedState
+from aegis_replication._keys.machine import KeyValueMachine, make_history_id
 from aegis_replication.state_machine.base import Failure, Machine
 from aegis_replication.state_machine.commands import NO_SESSION, encode_command
 from aegis_replication.state_machine.coordination import (
@@ -25,7 +26,6 @@ from aegis_replication.state_machine.coordination import (
     Tick,
     Track,
 )
-from aegis_replication.state_machine.key_value import KeyValueMachine, make_history_id
 from aegis_replication.state_machine.message import Message
 
 _CONNECTION: Final = -(2**61)

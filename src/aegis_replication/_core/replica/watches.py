@@ -10,7 +10,8 @@ from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import Caller
 from aegis_replication._core.replica.ticking import ReplicaView, Ticker
 from aegis_replication._core.transactions.commands import IGNORING_LOCKS
-from aegis_replication.state_machine._coordination.state import NOT_TRACKED
+from aegis_replication._keys.coordination.state import NOT_TRACKED
+from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication.state_machine.base import Failure
 from aegis_replication.state_machine.coordination import (
     ChangePage,
@@ -21,7 +22,6 @@ from aegis_replication.state_machine.coordination import (
     Selection,
     TrackingReport,
 )
-from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.txn import TxnResult
 
 REVIEWED_RESULTS: Final = frozenset((ChangePage, Selection, PastResult, LeasePage, TrackingReport, TxnResult, Failure))

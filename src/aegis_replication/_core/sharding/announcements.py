@@ -9,11 +9,11 @@ from collections.abc import Iterator
 import msgspec
 
 from aegis_replication._base.ids import GroupId
+from aegis_replication._keys.indexes.marks import IndexMarks
 from aegis_replication.shard.catalog import Catalog
 from aegis_replication.shard.map import ShardMap
 from aegis_replication.state_machine.commands import Batch
 from aegis_replication.state_machine.index_commands import FlagStatus, UnsealIndex, status_keys_of
-from aegis_replication.state_machine.index_marks import IndexMarks
 
 
 class Announcement(msgspec.Struct, frozen=True, array_like=True, tag=79):

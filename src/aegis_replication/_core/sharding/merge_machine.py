@@ -15,16 +15,16 @@ from msgspec.structs import replace
 from aegis_replication._base.ids import GroupId, SessionId
 from aegis_replication._core.sharding.shard_machine import ShardState, Split, shard_state_of
 from aegis_replication._core.transactions.commands import Vote
+from aegis_replication._keys.coordination.history import History
+from aegis_replication._keys.coordination.merging import Merging, append_shifted, donor_limits, interleave
+from aegis_replication._keys.coordination.state import TrackedState
+from aegis_replication._keys.coordination.tables import MemoryRowQueue
+from aegis_replication._keys.machine import make_history_id
+from aegis_replication._keys.snapshot_formats import SnapshotFormat
 from aegis_replication.errors import InvalidCommand
 from aegis_replication.log import FORMAT_INTERLEAVING, FORMAT_SHARDING
-from aegis_replication.state_machine._coordination.history import History
-from aegis_replication.state_machine._coordination.merging import Merging, append_shifted, donor_limits, interleave
-from aegis_replication.state_machine._coordination.state import TrackedState
-from aegis_replication.state_machine._coordination.tables import MemoryRowQueue
-from aegis_replication.state_machine._snapshot_formats import SnapshotFormat
 from aegis_replication.state_machine.base import STEP_KEYS, Machine, Steps
 from aegis_replication.state_machine.coordination import Annul, Track
-from aegis_replication.state_machine.key_value import make_history_id
 from aegis_replication.state_machine.limits import REVISION_HIGHEST, KeyValueLimits
 from aegis_replication.state_machine.message import Message, no_keys
 from aegis_replication.state_machine.sessions import SessionMachine

@@ -10,12 +10,12 @@ leader checks again before it adds a member.
 from collections.abc import Collection
 
 from aegis_replication._base.ids import NodeId
+from aegis_replication._classes.member_programs import Program, decode_program
 from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding.merge_machine import merging_state_of
 from aegis_replication.log import FORMAT_EFFECTS
 from aegis_replication.shard.reports import OutdatedNodes
-from aegis_replication.state_machine._user.member_programs import Program, decode_program
 
 
 def find_outdated_nodes(replica: Replica) -> tuple[OutdatedNodes, ...]:

@@ -9,10 +9,10 @@ from math import inf
 from aegis_replication._core.replica.effects import Effects, FreeMemory
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding.shard_machine import ShardState, Split
+from aegis_replication._keys.store.memory import MemoryStore
 from aegis_replication.log import FORMAT_SHARDING
 from aegis_replication.shard.catalog import Catalog
 from aegis_replication.shard.reports import PrepareSplit
-from aegis_replication.state_machine.memory_store import MemoryStore
 
 
 class SplitPreparation:

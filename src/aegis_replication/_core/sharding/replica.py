@@ -21,11 +21,11 @@ from aegis_replication._core.sharding.saved_catalog import SavedCatalog
 from aegis_replication._core.sharding.shard_machine import WAS_SPLIT, Outdated, SplitOff
 from aegis_replication._core.sharding.specs import first_snapshot
 from aegis_replication._core.transactions.commands import Commit, Prepare, Resolution, Vote
+from aegis_replication._keys.coordination.history import Knowledge
+from aegis_replication._keys.coordination.merging import is_shortened_by_merge
 from aegis_replication.log import NOTHING, EntryId
 from aegis_replication.shard.catalog import Placement
 from aegis_replication.shard.reports import ReplicaReport
-from aegis_replication.state_machine._coordination.history import Knowledge
-from aegis_replication.state_machine._coordination.merging import is_shortened_by_merge
 from aegis_replication.state_machine.base import SessionCommand
 from aegis_replication.state_machine.commands import encode_command
 

@@ -13,18 +13,18 @@ import msgspec
 from aegis_replication._base.ids import SessionId
 from aegis_replication._core.transactions.commands import Vote
 from aegis_replication._core.transactions.participant import Participant
+from aegis_replication._keys.coordination.snapshots import freeze_tracked
+from aegis_replication._keys.instances.state import is_head
+from aegis_replication._keys.machine import KeyValueMachine, key_value_of
+from aegis_replication._keys.snapshot_formats import SnapshotFormat
 from aegis_replication.errors import InvalidCommand
 from aegis_replication.log import FORMAT_COORDINATION, FORMAT_COUNTED_SPLITS, FORMAT_LOWEST
 from aegis_replication.shard.map import Strategy, token_of
-from aegis_replication.state_machine._coordination.snapshots import freeze_tracked
-from aegis_replication.state_machine._instances.state import is_head
-from aegis_replication.state_machine._references import RowTotals, decode_reference
-from aegis_replication.state_machine._snapshot_formats import SnapshotFormat
 from aegis_replication.state_machine.base import OUTDATED, STEP_KEYS, Failure, Machine, Steps
-from aegis_replication.state_machine.key_value import KeyValueMachine, key_value_of
 from aegis_replication.state_machine.limits import KeyValueLimits
 from aegis_replication.state_machine.message import Footprint, Message, no_keys
 from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES
+from aegis_replication.state_machine.references import RowTotals, decode_reference
 from aegis_replication.state_machine.sessions import head_without_sessions, insert_after_sessions
 from aegis_replication.state_machine.store import Cut, OrderedStore, Stored
 

@@ -12,9 +12,9 @@ from aegis_replication._core.sharding.splits import lacks_shards
 from aegis_replication._core.transactions.lock_waits import STUCK_MS
 from aegis_replication.shard.catalog import Catalog, Placement, SplitOrder
 from aegis_replication.shard.reports import PrepareSplit
-from aegis_replication.state_machine._references import RowTotals
 from aegis_replication.state_machine.commands import NO_SESSION, encode_command
 from aegis_replication.state_machine.message import Message
+from aegis_replication.state_machine.references import RowTotals
 from aegis_replication.state_machine.store import ROW_OVERHEAD_BYTES
 
 _REMEASURE_SHARE: Final = 8

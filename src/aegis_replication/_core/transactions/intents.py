@@ -6,7 +6,7 @@ import msgspec
 
 from aegis_replication._base.ids import GroupId
 from aegis_replication._core.transactions.commands import Prepare, TransactionId
-from aegis_replication.state_machine.footprints import LockSet, locks_of
+from aegis_replication._keys.footprints import LockSet, locks_of
 from aegis_replication.state_machine.message import Footprint
 
 

@@ -16,9 +16,9 @@ from aegis_replication._core.transactions.commands import Prepare, TransactionId
 from aegis_replication._core.transactions.intents import Intents
 from aegis_replication._core.transactions.message_sets import AnyCommand, AnyQuery
 from aegis_replication._core.transactions.participant import is_locked
+from aegis_replication._keys.footprints import LockSet, locks_of
 from aegis_replication.log import Entry
 from aegis_replication.state_machine.base import Failure, SessionCommand
-from aegis_replication.state_machine.footprints import LockSet, locks_of
 
 WAITERS_MAX: Final = 1_024
 WAITING_BYTES_MAX: Final = 4 * 1024 * 1024

@@ -7,11 +7,11 @@ role permits one. A test compares the unions with the handler tables of the mach
 from typing import TypeAlias
 
 from aegis_replication._core.transactions.commands import Commit, Prepare, Resolution, Unsettled
-from aegis_replication.state_machine._instances.messages import InstanceCommand
+from aegis_replication._keys.instances.messages import InstanceCommand
+from aegis_replication._keys.machine import KeyValueQuery
+from aegis_replication._keys.queues import Claim
 from aegis_replication.state_machine.commands import Command
 from aegis_replication.state_machine.coordination import HistoryCommand, LeaseCommand
-from aegis_replication.state_machine.key_value import KeyValueQuery
-from aegis_replication.state_machine.queues import Claim
 from aegis_replication.state_machine.txn import Txn
 
 AnyCommand: TypeAlias = (

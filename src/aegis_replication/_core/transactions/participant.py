@@ -28,18 +28,18 @@ from aegis_replication._core.transactions.commands import (
 )
 from aegis_replication._core.transactions.intents import Intent, Intents, Record
 from aegis_replication._core.transactions.message_sets import AnyQuery
+from aegis_replication._keys.coordination.items import OVERDUE_EXPIRES_MS, expiry_of
+from aegis_replication._keys.coordination.state import EXPIRING, TrackedState
+from aegis_replication._keys.footprints import LockSet
+from aegis_replication._keys.indexes.marks import Registration
+from aegis_replication._keys.machine import KeyValueMachine
+from aegis_replication._keys.snapshot_formats import SnapshotFormat
 from aegis_replication.errors import UNDECODABLE
 from aegis_replication.log import FORMAT_INTERLEAVING
-from aegis_replication.state_machine._coordination.items import OVERDUE_EXPIRES_MS, expiry_of
-from aegis_replication.state_machine._coordination.state import EXPIRING, TrackedState
-from aegis_replication.state_machine._snapshot_formats import SnapshotFormat
 from aegis_replication.state_machine.base import INVALID, REFUSED, Failure, Steps
 from aegis_replication.state_machine.commands import Batch, Lift
 from aegis_replication.state_machine.coordination import EXPIRY
-from aegis_replication.state_machine.footprints import LockSet
 from aegis_replication.state_machine.index_commands import FlagStatus, status_keys_of
-from aegis_replication.state_machine.index_marks import Registration
-from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.limits import KeyValueLimits
 from aegis_replication.state_machine.message import Footprint, Message, Span
 from aegis_replication.state_machine.store import OrderedStore

@@ -23,6 +23,7 @@ from aegis_replication._core.transactions.commands import ReservationStatus as R
 from aegis_replication._core.transactions.commands import Reserve as Reserve
 from aegis_replication._core.transactions.decision_keys import DECISIONS_PREFIX, is_fence
 from aegis_replication._core.transactions.lock_waits import STUCK_MS, WAITERS_MAX, WAITING_BYTES_MAX
+from aegis_replication._keys.footprints import LockSet, locks_of
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.state_machine.base import SessionCommand
 from aegis_replication.state_machine.commands import (
@@ -34,7 +35,6 @@ from aegis_replication.state_machine.commands import (
     Priority,
     encode_command,
 )
-from aegis_replication.state_machine.footprints import LockSet, locks_of
 
 VALUES_MAX: Final = 100
 VALUE_BYTES_MAX: Final = 64 * 1024

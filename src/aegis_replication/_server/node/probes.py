@@ -16,8 +16,8 @@ from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding.engine import ShardedEngine
 from aegis_replication._core.transactions.commands import format_id, primary_of
 from aegis_replication._core.transactions.lock_waits import LockWaits
+from aegis_replication._keys.machine import key_value_of
 from aegis_replication._server.node.notifications import DECOMMISSIONED_TEXT, is_decommissioned
-from aegis_replication.state_machine.key_value import key_value_of
 
 Checks: TypeAlias = dict[str, str]
 """The checks of a probe by name, in order. The value says what is wrong, and is "" if the check passed."""

@@ -13,12 +13,12 @@ import msgspec
 
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.replica.replica import Replica
+from aegis_replication._keys.queues import decode_job, due_ms_of, job_key
 from aegis_replication._server.node.node import Node
 from aegis_replication._server.observability.metrics import MetricSample
 from aegis_replication.errors import CorruptRecord
-from aegis_replication.state_machine._queue_layout import ROOT, parse
 from aegis_replication.state_machine.commands import KeyValue, prefix_end
-from aegis_replication.state_machine.queues import decode_job, due_ms_of, job_key
+from aegis_replication.state_machine.queue_layout import ROOT, parse
 from aegis_replication.state_machine.store import OrderedStore
 
 QUEUES_MAX: Final = 5_000  # that one scrape examines; each shard's part of a queue counts

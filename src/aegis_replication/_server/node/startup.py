@@ -9,6 +9,8 @@ import msgspec
 
 from aegis_replication._base.clock import now_ms
 from aegis_replication._base.ids import CATALOG_GROUP, OWN_GROUP, GroupId, NodeId
+from aegis_replication._classes.instance_classes import classes_of, with_classes
+from aegis_replication._classes.member_programs import describe_commands
 from aegis_replication._core.consensus.cluster_settings import DefaultLevel
 from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication._core.consensus.configuration import Configuration
@@ -27,8 +29,6 @@ from aegis_replication.config.sharding import ShardSettings
 from aegis_replication.errors import ConfigError
 from aegis_replication.log import NOTHING, HardState, RecoveredGroup
 from aegis_replication.shard.catalog import Sharding
-from aegis_replication.state_machine._user.instance_classes import classes_of, with_classes
-from aegis_replication.state_machine._user.member_programs import describe_commands
 from aegis_replication.state_machine.base import DurableMachine, Machine
 from aegis_replication.storage._disk_store.node_state import DiskState
 from aegis_replication.storage._disk_store.opening import require_engine

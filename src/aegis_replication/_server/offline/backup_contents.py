@@ -13,9 +13,9 @@ from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication._core.sharding.shard_machine import shard_state_of
 from aegis_replication._core.transactions.commands import Resolve, TransactionId
 from aegis_replication._core.transactions.intents import Intents
+from aegis_replication._keys.footprints import LockSet
+from aegis_replication._keys.store.memory import MemoryStore
 from aegis_replication.state_machine.base import finish
-from aegis_replication.state_machine.footprints import LockSet
-from aegis_replication.state_machine.memory_store import MemoryStore
 from aegis_replication.state_machine.message import Footprint
 from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES
 from aegis_replication.state_machine.sessions import machine_of

@@ -8,9 +8,9 @@ import msgspec
 
 from aegis_replication._base.ids import DATA_GROUP, GroupId, LogIndex, NodeId, Term
 from aegis_replication._core.sharding.catalog_machine import shard_machine
+from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication.errors import StorageError
 from aegis_replication.log import NOTHING, HardState, Kind, RecoveredGroup
-from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
 from aegis_replication.storage._disk_store.opening import full_pieces
 from aegis_replication.storage.directory import DirectoryStorage

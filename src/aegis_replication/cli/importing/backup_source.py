@@ -8,11 +8,11 @@ from itertools import count
 
 from aegis_replication._client.rpc.address_book import ClusterIdentity
 from aegis_replication._core.consensus.configuration import decode_configuration
+from aegis_replication._keys.coordination.items import expiry_of
 from aegis_replication._server.offline.backup_contents import BackupKeys
 from aegis_replication.cli.importing.locks import lock_prefix
 from aegis_replication.cli.reading import Line
 from aegis_replication.cli.streams import ReadAhead
-from aegis_replication.state_machine._coordination.items import expiry_of
 from aegis_replication.storage.backup_file import BackupReader
 
 

@@ -13,11 +13,11 @@ import msgspec
 
 from aegis_replication._client.client import Client
 from aegis_replication._client.queues.layout import HINT_BYTES, ROOT, Body, parse
+from aegis_replication._keys.queues import decode_job, encode_job
 from aegis_replication.cli.importing.keys import put_of
 from aegis_replication.cli.reading import Line
 from aegis_replication.errors import UNDECODABLE, Compacted
 from aegis_replication.state_machine.commands import Batch, Condition, KeyValue, Put
-from aegis_replication.state_machine.queues import decode_job, encode_job
 
 _KEY: Final = re.compile(rb"(?P<prefix>(?P<root>.*?)/\{[^}]+\}/)(?P<kind>job|dead|id)/.+", re.DOTALL)
 

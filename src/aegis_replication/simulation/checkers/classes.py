@@ -10,7 +10,21 @@ from typing import Any, ClassVar, NamedTuple, Union
 import msgspec
 
 from aegis_replication._base.ids import LogIndex
+from aegis_replication._classes.api import StateMachine
+from aegis_replication._classes.machine import user_machine_of
+from aegis_replication._classes.replaying import ReplayingRunner
 from aegis_replication._core.protocol.wire import FAILED, INVALID, REFUSED
+from aegis_replication._keys.instances.classes import Draft
+from aegis_replication._keys.instances.encoded import ABSENT_TOKEN, CALLS_TOKEN, EncodedInstance, as_bytes
+from aegis_replication._keys.instances.messages import (
+    SOLE_KEY,
+    AnyEdit,
+    Effect,
+    EffectPart,
+    SoleEffect,
+    SoleEffectPart,
+)
+from aegis_replication._keys.instances.table import InstanceTable
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.log import FORMAT_EFFECTS, Entry
 from aegis_replication.simulation.checkers.model import (
@@ -20,20 +34,6 @@ from aegis_replication.simulation.checkers.model import (
     failure_answer,
     to_model_answer,
 )
-from aegis_replication.state_machine._instances.classes import Draft
-from aegis_replication.state_machine._instances.encoded import ABSENT_TOKEN, CALLS_TOKEN, EncodedInstance, as_bytes
-from aegis_replication.state_machine._instances.messages import (
-    SOLE_KEY,
-    AnyEdit,
-    Effect,
-    EffectPart,
-    SoleEffect,
-    SoleEffectPart,
-)
-from aegis_replication.state_machine._instances.table import InstanceTable
-from aegis_replication.state_machine._user.api import StateMachine
-from aegis_replication.state_machine._user.machine import user_machine_of
-from aegis_replication.state_machine._user.replaying import ReplayingRunner
 from aegis_replication.state_machine.base import STAMP_LOGICAL_BITS, Machine, finish
 
 EFFECTS_PROMISE = "each effect applies once, and only to the state that its command ran on"

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from aegis_replication._core.protocol.wire import REFUSED
 from aegis_replication._core.sharding.shard_machine import shard_state_of
+from aegis_replication._keys.indexes.marks import Registration
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.simulation.checkers.model import Answer, failure_answer
 from aegis_replication.simulation.checkers.transactions import Items, ShardModel, TransactionLedger, batch_of
@@ -31,7 +32,6 @@ from aegis_replication.state_machine.index_commands import (
     state_of,
     status_keys_of,
 )
-from aegis_replication.state_machine.index_marks import Registration
 from aegis_replication.state_machine.message import contains, prefix_end
 
 INDEX: Final = (b"user/", b"copy")

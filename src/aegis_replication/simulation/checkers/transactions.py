@@ -24,6 +24,8 @@ from aegis_replication._core.transactions.commands import (
     format_id,
     place_of,
 )
+from aegis_replication._keys.coordination.merging import merged_id
+from aegis_replication._keys.machine import make_history_id
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.shard.map import Strategy, token_of
 from aegis_replication.simulation.checkers.model import (
@@ -34,10 +36,8 @@ from aegis_replication.simulation.checkers.model import (
     failure_answer,
 )
 from aegis_replication.state_machine import commands
-from aegis_replication.state_machine._coordination.merging import merged_id
 from aegis_replication.state_machine.base import Machine
 from aegis_replication.state_machine.coordination import Track
-from aegis_replication.state_machine.key_value import make_history_id
 from aegis_replication.state_machine.message import Span, contains
 
 Items: TypeAlias = dict[bytes, tuple[bytes, int]]

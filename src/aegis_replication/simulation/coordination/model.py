@@ -8,6 +8,8 @@ from aegis_replication._core.protocol.wire import LEASE_NOT_FOUND, REFUSED
 from aegis_replication._core.sharding.merge_machine import TakeOver
 from aegis_replication._core.sharding.shard_machine import Split
 from aegis_replication._core.transactions.commands import Prepare
+from aegis_replication._keys.coordination.merging import ROWS_MULTIPLE
+from aegis_replication._keys.machine import make_history_id
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.log import FORMAT_EFFECTS, Entry
 from aegis_replication.simulation.checkers.model import Answer, _matches_expectation, entry_decoder, failure_answer
@@ -21,9 +23,7 @@ from aegis_replication.simulation.checkers.transactions import (
     locked_answer,
 )
 from aegis_replication.state_machine import commands
-from aegis_replication.state_machine._coordination.merging import ROWS_MULTIPLE
 from aegis_replication.state_machine.coordination import Annul, Grant, LimitHistory, Renew, Revoke, Tick, Track
-from aegis_replication.state_machine.key_value import make_history_id
 
 OVERDUE_MS: Final = 1
 

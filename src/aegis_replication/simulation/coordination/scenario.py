@@ -7,6 +7,7 @@ from random import Random
 from typing import Any, Final
 
 from aegis_replication._core.replica.replica import Replica
+from aegis_replication._keys.machine import key_value_of
 from aegis_replication.errors import CorruptRecord, InvariantBroken
 from aegis_replication.log import FORMAT_COORDINATION
 from aegis_replication.simulation import backups
@@ -23,7 +24,6 @@ from aegis_replication.simulation.subject import KeyValueSubject
 from aegis_replication.state_machine.base import Failure, Machine
 from aegis_replication.state_machine.commands import encode_query
 from aegis_replication.state_machine.coordination import Changes
-from aegis_replication.state_machine.key_value import key_value_of
 
 _COUNTED: Final = (*watcher.FAULT_COUNTERS, *holder.FAULT_COUNTERS)
 _WATCHER_COUNT: Final = 2

@@ -9,10 +9,10 @@ import msgspec
 from aegis_replication._core.protocol.replies import Reply
 from aegis_replication._core.replica.calls import Calls
 from aegis_replication._core.replica.replica import Replica
+from aegis_replication._keys.instances.messages import Effect, SoleEffect
 from aegis_replication.simulation.cluster import Cluster
 from aegis_replication.simulation.faults.injector import Injector
 from aegis_replication.simulation.host import Host
-from aegis_replication.state_machine._instances.messages import Effect, SoleEffect
 from aegis_replication.state_machine.commands import encode_command
 
 FAULT_COUNTERS: Final = ("draft_forgotten", "resent_call_forgotten", "effect_repeated", "effects_staged")

@@ -13,18 +13,18 @@ from aegis_replication._core.replica.downtime import Reading
 from aegis_replication._core.replica.reads import Reads
 from aegis_replication._core.replica.ticking import Ticker
 from aegis_replication._core.transactions.participant import Participant
+from aegis_replication._keys.coordination.commands import TrackingCommands
+from aegis_replication._keys.coordination.history import History
+from aegis_replication._keys.coordination.items import expiry_of
+from aegis_replication._keys.coordination.queries import TrackingQueries
+from aegis_replication._keys.coordination.state import TrackedState
+from aegis_replication._keys.coordination.trimmed import Trimmed
+from aegis_replication._keys.footprints import LockSet
+from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication.simulation.mutants.mutant import MutantGroup, around, instead, replaced
-from aegis_replication.state_machine._coordination.commands import TrackingCommands
-from aegis_replication.state_machine._coordination.history import History
-from aegis_replication.state_machine._coordination.items import expiry_of
-from aegis_replication.state_machine._coordination.queries import TrackingQueries
-from aegis_replication.state_machine._coordination.state import TrackedState
-from aegis_replication.state_machine._coordination.trimmed import Trimmed
 from aegis_replication.state_machine.base import LEASE_NOT_FOUND, Failure, Steps
 from aegis_replication.state_machine.commands import Store, encode_query
 from aegis_replication.state_machine.coordination import DELETE, Changes, Renew, Tick
-from aegis_replication.state_machine.footprints import LockSet
-from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.message import Footprint
 
 _POLL_PREFIX = encode_query(Changes(b"", None, 1))[:2]  # the length of the array, and the tag

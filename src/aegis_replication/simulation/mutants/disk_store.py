@@ -6,7 +6,7 @@ from typing import Any
 from aegis_replication._base.ids import GroupId
 from aegis_replication._core.consensus.replica_state import ReplicaState
 from aegis_replication.simulation.mutants.mutant import MutantGroup, instead, replaced
-from aegis_replication.state_machine._references import Layers, Reference
+from aegis_replication.state_machine.references import Layers, Reference
 from aegis_replication.state_machine.store import Row
 from aegis_replication.storage._disk_store import tables
 from aegis_replication.storage._disk_store.disk_store import DiskStore

@@ -8,8 +8,10 @@ from msgspec.structs import replace
 from aegis_replication._core.sharding import resolver
 from aegis_replication._core.transactions.commands import Prepare
 from aegis_replication._core.transactions.participant import Participant
+from aegis_replication._keys import machine as key_value
+from aegis_replication._keys.indexes.marks import IndexMarks, Registration
 from aegis_replication.simulation.mutants.mutant import MutantGroup, around, instead, replaced
-from aegis_replication.state_machine import index_commands, key_value
+from aegis_replication.state_machine import index_commands
 from aegis_replication.state_machine.base import Steps
 from aegis_replication.state_machine.index_commands import (
     SEALED,
@@ -20,7 +22,6 @@ from aegis_replication.state_machine.index_commands import (
     UnsealIndex,
     state_of,
 )
-from aegis_replication.state_machine.index_marks import IndexMarks, Registration
 
 bugs = MutantGroup(shards=3, scenario="indexes")
 

@@ -8,11 +8,11 @@ from msgspec.structs import replace
 from aegis_replication._core.consensus.messages import Blocked
 from aegis_replication._core.consensus.replica_state import ReplicaState
 from aegis_replication._core.replica.replica import Replica
+from aegis_replication._keys.instances.encoded import EncodedInstance
+from aegis_replication._keys.instances.messages import EditItems, Effect
+from aegis_replication._keys.instances.state import Instances
+from aegis_replication._keys.instances.table import InstanceTable
 from aegis_replication.simulation.mutants.mutant import MutantGroup, instead, replaced
-from aegis_replication.state_machine._instances.encoded import EncodedInstance
-from aegis_replication.state_machine._instances.messages import EditItems, Effect
-from aegis_replication.state_machine._instances.state import Instances
-from aegis_replication.state_machine._instances.table import InstanceTable
 
 bugs = MutantGroup(scenario="instances")
 

@@ -5,9 +5,9 @@ from typing import Any
 
 from aegis_replication._core.replica.claims import Claims
 from aegis_replication._core.replica.outages import Outages
+from aegis_replication._keys import queues
+from aegis_replication._keys.queues import JobScan
 from aegis_replication.simulation.mutants.mutant import MutantGroup, around, instead
-from aegis_replication.state_machine import queues
-from aegis_replication.state_machine.queues import JobScan
 
 bugs = MutantGroup(scenario="queue")
 

@@ -12,6 +12,8 @@ from aegis_replication._core.transactions.commands import Commit, Vote
 from aegis_replication._core.transactions.intents import Intent, Intents
 from aegis_replication._core.transactions.participant import Participant
 from aegis_replication._core.transactions.reservations import Reservations
+from aegis_replication._keys.footprints import LockSet
+from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication.simulation.mutants.mutant import MutantGroup, instead
 from aegis_replication.state_machine.commands import (
     Batch,
@@ -22,8 +24,6 @@ from aegis_replication.state_machine.commands import (
     Summarize,
     encode_query,
 )
-from aegis_replication.state_machine.footprints import LockSet
-from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.message import NO_KEYS
 
 bugs = MutantGroup(scenario="ranges")

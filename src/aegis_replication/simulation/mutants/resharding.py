@@ -15,13 +15,13 @@ from aegis_replication._core.sharding.merger import Merger
 from aegis_replication._core.sharding.replica import ShardReplica
 from aegis_replication._core.sharding.saved_catalog import SavedCatalog
 from aegis_replication._core.sharding.shard_machine import WAS_SPLIT, ShardState, Split
+from aegis_replication._keys.coordination.history import History
+from aegis_replication._keys.coordination.merging import Merging
+from aegis_replication._keys.coordination.state import LeaseTable
 from aegis_replication.log import FORMAT_SHARDING
 from aegis_replication.shard.catalog import Catalog
 from aegis_replication.simulation.mutants.mutant import MutantGroup, around, instead, replaced
 from aegis_replication.simulation.mutants.shards import catalog_not_saved
-from aegis_replication.state_machine._coordination.history import History
-from aegis_replication.state_machine._coordination.merging import Merging
-from aegis_replication.state_machine._coordination.state import LeaseTable
 from aegis_replication.state_machine.base import Steps
 from aegis_replication.state_machine.sessions import SessionMachine
 

@@ -13,12 +13,12 @@ from aegis_replication._core.replica.restoring import MachineStart
 from aegis_replication._core.replica.snapshot_flow import SnapshotFlow
 from aegis_replication._core.replica.snapshot_sending import SnapshotSending, _Transfer
 from aegis_replication._core.replica.snapshots import Snapshots
+from aegis_replication._keys.store.frozen_map import FrozenMap
 from aegis_replication.errors import CorruptRecord, DiskFull
 from aegis_replication.log import NOTHING, Entry, EntryId, RecoveredGroup, ReplicatedLog, SnapshotMeta
 from aegis_replication.log.damage import Stage
 from aegis_replication.simulation.mutants.mutant import MutantGroup, around, instead
 from aegis_replication.state_machine.base import Machine
-from aegis_replication.state_machine.frozen_map import FrozenMap
 from aegis_replication.storage import records as record_format
 from aegis_replication.storage import recovery, wal_opening
 from aegis_replication.storage.files import Files

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from typing import Any
 
+from aegis_replication._classes.member_programs import MemberPrograms
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.sharding import admission, move_targets
 from aegis_replication._core.sharding.resolver import Resolver
@@ -12,14 +13,13 @@ from aegis_replication._core.transactions.coordinator import Coordinator
 from aegis_replication._core.transactions.intents import Intent, Intents
 from aegis_replication._core.transactions.lock_waits import LockWaits, Waiter
 from aegis_replication._core.transactions.participant import Participant
+from aegis_replication._keys.footprints import LockSet
+from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication.log import Entry
 from aegis_replication.simulation.mutants.mutant import MutantGroup, around, instead, replaced
 from aegis_replication.simulation.shards.transaction_clients import ScriptedClient
 from aegis_replication.simulation.workload import Pending
-from aegis_replication.state_machine._user.member_programs import MemberPrograms
 from aegis_replication.state_machine.base import Steps
-from aegis_replication.state_machine.footprints import LockSet
-from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.message import Footprint
 from aegis_replication.state_machine.sessions import WINDOW, SessionMachine
 

@@ -6,6 +6,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from aegis_replication._base.ids import CATALOG_GROUP, GroupId, NodeId
+from aegis_replication._classes.member_programs import MemberPrograms
 from aegis_replication._core.consensus.bootstrap import Bootstrap
 from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.replica.downtime import Downtime
@@ -17,7 +18,6 @@ from aegis_replication._core.sharding.specs import ShardOptions
 from aegis_replication.log import RecoveredGroup
 from aegis_replication.simulation.checkers.machines import CheckedMachine
 from aegis_replication.simulation.host import Host
-from aegis_replication.state_machine._user.member_programs import MemberPrograms
 from aegis_replication.state_machine.base import Machine
 
 

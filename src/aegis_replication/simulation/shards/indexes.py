@@ -5,6 +5,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from aegis_replication._core.protocol import wire
+from aegis_replication._keys.indexes.marks import UNSEALED_MS
 from aegis_replication.errors import InvariantBroken, Unavailable
 from aegis_replication.shard.reports import Settle
 from aegis_replication.simulation.checkers.indexes import INDEX, STATUS_KEYS, IndexModel, serial_items
@@ -15,7 +16,6 @@ from aegis_replication.simulation.shards.index_clients import RECORD_KEYS, Index
 from aegis_replication.simulation.shards.transaction_clients import Script
 from aegis_replication.simulation.shards.transactions import TransactionRun
 from aegis_replication.state_machine.index_commands import has_seal
-from aegis_replication.state_machine.index_marks import UNSEALED_MS
 
 _DELAY_MAX_MS: Final = 1.5 * UNSEALED_MS  # so that an announcement can arrive after the next seal
 _PROGRESS_TIMEOUT_MS: Final = 5.0 * UNSEALED_MS

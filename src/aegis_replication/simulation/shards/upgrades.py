@@ -4,17 +4,17 @@ from random import Random
 from typing import Any
 
 from aegis_replication._base.ids import GroupId, NodeId
+from aegis_replication._classes.member_programs import describe_commands
 from aegis_replication._core.protocol.management import MoveReplica
 from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication._core.transactions.commands import Commit, Prepare, Resolution
+from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication.errors import InvalidCommand, InvariantBroken
 from aegis_replication.log import FORMAT_HIGHEST, Entry
 from aegis_replication.simulation.checkers.machines import CheckedMachine
 from aegis_replication.simulation.operator import Task
 from aegis_replication.simulation.shards.cluster import ShardedCluster, order
-from aegis_replication.state_machine._user.member_programs import describe_commands
 from aegis_replication.state_machine.base import Machine, Steps
-from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
 
 _NewCommand = Prepare | Commit | Resolution

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from aegis_replication._base.ids import GroupId
 from aegis_replication.errors import CorruptRecord
-from aegis_replication.state_machine._references import Reference, decode_reference
+from aegis_replication.state_machine.references import Reference, decode_reference
 from aegis_replication.storage._disk_store import tables
 from aegis_replication.storage._disk_store.engine import Engine, Write
 from aegis_replication.storage._disk_store.tables import Header

@@ -13,7 +13,7 @@ import msgspec
 
 from aegis_replication.errors import CorruptRecord
 from aegis_replication.shard.map import token_of
-from aegis_replication.state_machine._references import Layers, Reference
+from aegis_replication.state_machine.references import Layers, Reference
 from aegis_replication.state_machine.store import ROW_OVERHEAD_BYTES, Row, Stored, in_pieces
 from aegis_replication.storage._disk_store.engine import AFTER_ALL_KEYS, Engine, Write
 

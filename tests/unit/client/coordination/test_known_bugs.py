@@ -6,8 +6,8 @@ from unittest.mock import patch
 import pytest
 
 import aegis_replication as aegis
-from aegis_replication.state_machine import key_value
-from aegis_replication.state_machine._coordination import state
+from aegis_replication._keys import machine as key_value
+from aegis_replication._keys.coordination import state
 from aegis_replication.state_machine.commands import Store
 from aegis_replication.state_machine.coordination import Compact, Grant
 from tests.support import variants

@@ -9,8 +9,8 @@ import aegis_replication as aegis
 from aegis_replication._client.coordination import lock, lock_reads
 from aegis_replication._client.sharding.topology import Topology
 from aegis_replication._core.protocol import wire
+from aegis_replication._keys.coordination import arrivals
 from aegis_replication.cluster import Cluster
-from aegis_replication.state_machine._coordination import arrivals
 from aegis_replication.state_machine.coordination import Revoke, SelectLock
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run

@@ -12,7 +12,7 @@ import aegis_replication as aegis
 from aegis_replication import Client, Cluster, LocalCluster
 from aegis_replication._client.rpc.local_ports import LocalDialer
 from aegis_replication._client.rpc.replicas import Replicas
-from aegis_replication.state_machine._coordination.trimmed import Trimmed
+from aegis_replication._keys.coordination.trimmed import Trimmed
 from aegis_replication.state_machine.coordination import LimitHistory
 from tests.support import variants
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401

@@ -6,9 +6,9 @@ from aegis_replication._client.rpc.calls import explain_old_node, final_error
 from aegis_replication._core.consensus.cluster_settings import ClusterSettings
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.admin import ChangeSettings, Transfer
+from aegis_replication._keys.queues import Claim
 from aegis_replication.errors import ChangeRefused, InvalidCommand
 from aegis_replication.state_machine.commands import Get
-from aegis_replication.state_machine.queues import Claim
 
 CLAIM = Claim(b"owner", b"a", b"b", 1, 1000)
 SETTINGS = ChangeSettings(ClusterSettings())

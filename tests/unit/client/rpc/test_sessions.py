@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 from aegis_replication._client.rpc.session import Session
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.wire import Request
+from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication.errors import InvalidCommand, OutcomeUnknown, Unavailable
-from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import WINDOW, SessionMachine
 from tests.support.fake_nodes import Answer, Connection, FakeCluster
 from tests.support.variants import long

@@ -15,7 +15,7 @@ from aegis_replication._client.transactions.confirmation import Confirmation
 from aegis_replication._core.auth import permissions
 from aegis_replication._core.replica.reads import Reads
 from aegis_replication._core.replica.replica import Replica
-from aegis_replication.state_machine._lookups import GetWithTerm, ItemsWithTerm
+from aegis_replication._keys.indexes.lookups import GetWithTerm, ItemsWithTerm
 from aegis_replication.state_machine.commands import Batch
 from aegis_replication.transport.memory import MemoryPeerTransport
 from tests.support import variants

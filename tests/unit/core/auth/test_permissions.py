@@ -15,11 +15,11 @@ from aegis_replication._core.protocol.admin import Members, SetLease, Transfer
 from aegis_replication._core.protocol.management import Describe, Rebalance
 from aegis_replication._core.transactions import commands as tx
 from aegis_replication._core.transactions.reservations import Reserve
-from aegis_replication.state_machine import _lookups
+from aegis_replication._keys.indexes import lookups
+from aegis_replication._keys.queues import Claim
 from aegis_replication.state_machine import commands as kv
 from aegis_replication.state_machine import coordination as co
 from aegis_replication.state_machine import index_commands as ix
-from aegis_replication.state_machine.queues import Claim
 from tests.support import variants
 
 SHOP = Rights("shop", [Role("read", b"r"), Role("write", b"w"), Role("admin", b"a")])
@@ -53,13 +53,13 @@ def reads(key: bytes) -> list[Any]:
     return [
         kv.Get(key),
         ix.ReadMarks(key, b"index"),
-        _lookups.Join(key, b"r", kv.Range(b"r", b"s")),
-        _lookups.Join(b"r", key, kv.Range(b"r", b"s")),
-        _lookups.Join(b"r", b"r", ranges[0]),
-        _lookups.RangeWithRevision(ranges[0]),
-        _lookups.GetWithTerm((key,)),
-        _lookups.GetIfUnchanged((key,), (b"r", b"s"), 0, 0, True),
-        _lookups.GetIfUnchanged((), (key, kv.prefix_end(key)), 0, 0, True),
+        lookups.Join(key, b"r", kv.Range(b"r", b"s")),
+        lookups.Join(b"r", key, kv.Range(b"r", b"s")),
+        lookups.Join(b"r", b"r", ranges[0]),
+        lookups.RangeWithRevision(ranges[0]),
+        lookups.GetWithTerm((key,)),
+        lookups.GetIfUnchanged((key,), (b"r", b"s"), 0, 0, True),
+        lookups.GetIfUnchanged((), (key, kv.prefix_end(key)), 0, 0, True),
         co.AsOf(1, 1, kv.GetMany((key,))),
         kv.GetMany((b"r", key)),
         *ranges,
@@ -71,7 +71,7 @@ def reads(key: bytes) -> list[Any]:
 def test_permission_tests_cover_every_command_and_query() -> None:
     assert {*map(type, writes(b"k")), kv.Batch, *get_args(kv.Guard)} == {*get_args(kv.Command)}
     without_keys = {kv.Stats, co.TrackingStats, co.Leases, co.LeaseKeys}
-    assert {*map(type, reads(b"k")), *without_keys} == {*get_args(kv.Query | _lookups.LookupQuery | co.TrackingQuery)}
+    assert {*map(type, reads(b"k")), *without_keys} == {*get_args(kv.Query | lookups.LookupQuery | co.TrackingQuery)}
 
 
 @pytest.mark.parametrize("kind", [each for each in get_args(ix.AnyIndexGuard) if each is not ix.CheckMarks])

@@ -9,11 +9,11 @@ from aegis_replication import LocalCluster
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.replica import claims
 from aegis_replication._core.transactions.reservations import Reserve
+from aegis_replication._keys import queues
+from aegis_replication._keys.queues import Claim
 from aegis_replication.log import FORMAT_QUEUES
 from aegis_replication.state_machine import commands as kv
-from aegis_replication.state_machine import queues
 from aegis_replication.state_machine.message import Footprint
-from aegis_replication.state_machine.queues import Claim
 from tests.support import variants
 from tests.support.claims import Cluster, claim, job
 from tests.support.sharded_engines import SHARD, ShardedEngines

@@ -14,11 +14,11 @@ from aegis_replication._core.replica.commands import format_refusal
 from aegis_replication._core.replica.events import PeerConnected, Persisted
 from aegis_replication._core.replica.spec import GroupSpec, ReplicaLimits
 from aegis_replication._core.transactions.commands import Commit, Prepare, transaction_id
+from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication.log import ENTRY_FORMATS, FORMAT_HIGHEST, NOTHING, HardState, RecoveredGroup
 from aegis_replication.state_machine import commands as kv
 from aegis_replication.state_machine import coordination as co
 from aegis_replication.state_machine.index_commands import SealWithMarks
-from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
 from tests.support import variants
 from tests.support.engines import GROUP, Engines

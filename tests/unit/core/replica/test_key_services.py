@@ -5,8 +5,8 @@ import pytest
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.admin import Transfer, encode_admin
 from aegis_replication._core.transactions.lock_waits import Waiter
+from aegis_replication._keys.footprints import LockSet
 from aegis_replication.state_machine.commands import NO_SESSION, Put, encode_command
-from aegis_replication.state_machine.footprints import LockSet
 from tests.support.engines import Engines
 
 DELAY_MS = 7  # less than the heartbeat interval, so that no other timer is due first

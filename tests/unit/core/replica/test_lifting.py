@@ -7,10 +7,10 @@ from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.management import SplitShard
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding.catalog_machine import shard_machine
+from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication.errors import InvalidCommand
 from aegis_replication.log import FORMAT_HIGHEST, Kind
 from aegis_replication.state_machine.commands import NO_SESSION, Lift, encode_command
-from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
 from tests.support import variants
 from tests.support.sharded_engines import SHARD, ShardedEngines, put_body

@@ -13,9 +13,10 @@ from aegis_replication._core.engine.engine import ReplicationEngine
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.replica.events import ChunkStored, PeerConnected, Persisted, Received, Requested, Ticked
 from aegis_replication._core.replica.spec import GroupSpec, ReplicaLimits
+from aegis_replication._keys import machine as key_value
+from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication.errors import CorruptRecord
 from aegis_replication.log import NOTHING, Entry, EntryId, HardState, Kind, RecoveredGroup, SnapshotMeta, make_entry
-from aegis_replication.state_machine import key_value
 from aegis_replication.state_machine.base import Machine
 from aegis_replication.state_machine.commands import (
     NO_SESSION,
@@ -27,7 +28,6 @@ from aegis_replication.state_machine.commands import (
     join_commands,
 )
 from aegis_replication.state_machine.durable_sessions import DurableSessionMachine
-from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
 
 AT = EntryId(1, 100)

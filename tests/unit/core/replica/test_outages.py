@@ -4,9 +4,9 @@ import pytest
 
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.replica.effects import Effects
+from aegis_replication._keys.queues import Claim
 from aegis_replication.log import FORMAT_QUEUES
 from aegis_replication.state_machine import commands as kv
-from aegis_replication.state_machine.queues import Claim
 from tests.support import variants
 from tests.support.claims import Cluster, claim, job
 from tests.support.sharded_engines import SHARD, ShardedEngines

@@ -6,13 +6,13 @@ from random import Random
 import pytest
 
 from aegis_replication._core.replica.restoring import restore_machine
+from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication.errors import StorageError
 from aegis_replication.log import NOTHING, Entry, EntryId, HardState, Kind, RecoveredGroup, SnapshotMeta, make_entry
 from aegis_replication.simulation.disk import SimulatedDisk
 from aegis_replication.simulation.own_disk import KeyValueOnDisk, own_disk
 from aegis_replication.state_machine import commands
 from aegis_replication.state_machine.durable_sessions import DurableSessionMachine
-from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
 
 

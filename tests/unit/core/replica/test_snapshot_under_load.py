@@ -1,7 +1,7 @@
 """A replica takes snapshots even if its queue of committed entries never runs empty."""
 
 from aegis_replication._core.replica.spec import ReplicaLimits
-from aegis_replication.state_machine.key_value import KeyValueMachine
+from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
 from tests.support.engines import Engines
 

@@ -14,10 +14,10 @@ from aegis_replication._core.coordination.client.feed import Feed
 from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication._core.sharding.merge_machine import Freeze
 from aegis_replication._core.sharding.shard_machine import Split
+from aegis_replication._keys.coordination import ancestry, merging, queries
 from aegis_replication.errors import Compacted, InvalidCommand
 from aegis_replication.log import FORMAT_HIGHEST, FORMAT_SHARDING
 from aegis_replication.shard.map import Shard, token_of
-from aegis_replication.state_machine._coordination import ancestry, merging, queries
 from aegis_replication.state_machine.base import COMPACTED, Failure
 from aegis_replication.state_machine.commands import Batch, GetMany, Lift, Put, encode_command, encode_query
 from aegis_replication.state_machine.coordination import AsOf, LimitHistory, Select, Track

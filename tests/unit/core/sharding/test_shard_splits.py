@@ -10,8 +10,8 @@ from aegis_replication._core.replica.effects import SaveSnapshot
 from aegis_replication._core.replica.events import Received, SnapshotFailed, SnapshotSaved
 from aegis_replication._core.sharding import splits
 from aegis_replication._core.sharding.shard_machine import Release, Split
+from aegis_replication._keys.store.divided_rows import LoadedPiece
 from aegis_replication.shard.reports import PrepareSplit
-from aegis_replication.state_machine._divided_rows import LoadedPiece
 from aegis_replication.state_machine.commands import Get, encode_command, encode_query
 from tests.support import variants
 from tests.support.sharded_engines import SHARD, ShardedEngines, put_body

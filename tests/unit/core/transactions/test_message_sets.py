@@ -16,13 +16,13 @@ from aegis_replication._core.transactions.commands import IGNORING_LOCKS, Defer,
 from aegis_replication._core.transactions.intents import Intent, Intents
 from aegis_replication._core.transactions.lock_waits import LockWaits
 from aegis_replication._core.transactions.message_sets import AnyCommand, AnyQuery
+from aegis_replication._keys.footprints import locks_of
+from aegis_replication._keys.instances.messages import Effect, EffectPart
+from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication.errors import InvalidCommand
-from aegis_replication.state_machine._instances.messages import Effect, EffectPart
-from aegis_replication.state_machine._references import RowTotals
 from aegis_replication.state_machine.commands import Batch, Get, GetMany, Lift, Put, encode_command, encode_query
 from aegis_replication.state_machine.coordination import AsOf, Tick, Track
-from aegis_replication.state_machine.footprints import locks_of
-from aegis_replication.state_machine.key_value import KeyValueMachine
+from aegis_replication.state_machine.references import RowTotals
 from aegis_replication.state_machine.txn import Txn, Write
 from tests.support import variants
 

@@ -6,12 +6,14 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from aegis_replication._classes.member_programs import describe_commands
 from aegis_replication._client.rpc.writer import outcome_of
 from aegis_replication._client.transactions import commits
 from aegis_replication._client.transactions.resolution import FORGET_SECONDS_MAX
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.transactions import lock_waits
 from aegis_replication._core.transactions.commands import Commit, Decide, Prepare, Resolve, Vote, transaction_id
+from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication._server.node.probes import lock_status
 from aegis_replication.errors import (
     Conflict,
@@ -24,9 +26,7 @@ from aegis_replication.errors import (
     Unavailable,
 )
 from aegis_replication.shard.reports import Settle
-from aegis_replication.state_machine._user.member_programs import describe_commands
 from aegis_replication.state_machine.commands import Batch, DeleteRange, Put, encode_command
-from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import WINDOW, SessionMachine
 from aegis_replication.transaction import TransactionCoordinator, Write
 from tests.support.engine_clients import story

@@ -17,6 +17,7 @@ from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication._core.consensus.follower import Follower
 from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.protocol.wire import Hello
+from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication._server.assembly import make_http_port
 from aegis_replication._server.http.answer import HttpResponse, Request
 from aegis_replication._server.http.pages import pages
@@ -28,7 +29,6 @@ from aegis_replication._server.node.probes import (
     liveness_checks,
 )
 from aegis_replication.errors import ConfigError, DiskFailed
-from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
 from aegis_replication.storage.base import Identity
 from aegis_replication.storage.memory import MemoryStorage

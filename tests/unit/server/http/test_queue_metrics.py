@@ -8,12 +8,12 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from aegis_replication import Cluster, LocalCluster
 from aegis_replication._core.replica.replica import Replica
+from aegis_replication._keys.queues import encode_job, job_key
 from aegis_replication._server.http.answer import Request
 from aegis_replication._server.http.metrics import node_metrics_page
 from aegis_replication._server.node import queue_survey
 from aegis_replication.shard.catalog import Sharding
-from aegis_replication.state_machine._queue_layout import Body
-from aegis_replication.state_machine.queues import encode_job, job_key
+from aegis_replication.state_machine.queue_layout import Body
 from tests.support import variants
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run

@@ -12,11 +12,11 @@ from aegis_replication._base.ids import DATA_GROUP
 from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication._core.engine.turn import Turn
 from aegis_replication._core.protocol.wire import Hello
+from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication._server.node import Node, NodeOptions
 from aegis_replication._server.node.metrics import node_metrics
 from aegis_replication._server.observability.metrics import MetricSample
 from aegis_replication.log import LogWrite
-from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
 from aegis_replication.storage.base import Identity
 from aegis_replication.storage.memory import MemoryStorage

@@ -7,11 +7,11 @@ import pytest
 
 from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication._core.sharding.merge_machine import Decline, Freeze, MergeProgress
+from aegis_replication._keys.instances.messages import CallInstance, DeleteInstance
 from aegis_replication._server.offline.merged_copies import MergedCopies
 from aegis_replication._server.offline.shard_states import ShardStates
 from aegis_replication.shard.catalog import Catalog, Placement, Sharding
 from aegis_replication.shard.map import Shard
-from aegis_replication.state_machine._instances.messages import CallInstance, DeleteInstance
 from aegis_replication.state_machine.base import finish
 from aegis_replication.state_machine.commands import Put
 from aegis_replication.state_machine.coordination import Track

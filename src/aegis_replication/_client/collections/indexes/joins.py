@@ -23,14 +23,6 @@ from aegis_replication._client.sharding.layouts import Layout
 from aegis_replication._client.spans import covered, cursor_after, range_query, resumed
 from aegis_replication._core.consensus.peer_info import JOINS_RECORDS
 from aegis_replication.errors import InvalidCommand, InvalidValue, PermissionDenied
-from aegis_replication.state_machine._lookup_queries import (
-    DOUBTED_MAX,
-    GetIfUnchanged,
-    Join,
-    Joined,
-    JoinedRow,
-    RangeWithRevision,
-)
 from aegis_replication.state_machine.commands import (
     KEYS_PER_REPLY_MAX,
     REPLY_BYTES_MAX,
@@ -39,6 +31,14 @@ from aegis_replication.state_machine.commands import (
     KeyValue,
     Page,
     Range,
+)
+from aegis_replication.state_machine.lookup_queries import (
+    DOUBTED_MAX,
+    GetIfUnchanged,
+    Join,
+    Joined,
+    JoinedRow,
+    RangeWithRevision,
 )
 from aegis_replication.state_machine.message import Message
 

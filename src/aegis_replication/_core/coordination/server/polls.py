@@ -11,8 +11,8 @@ from msgspec.structs import replace
 from sortedcontainers import SortedList  # type: ignore[import-untyped]
 
 from aegis_replication._core.protocol.replies import Caller
-from aegis_replication.state_machine._coordination.history import History
-from aegis_replication.state_machine._coordination.trimmed import has_key_in
+from aegis_replication._keys.coordination.history import History
+from aegis_replication._keys.coordination.trimmed import has_key_in
 from aegis_replication.state_machine.commands import encode_query, prefix_end
 from aegis_replication.state_machine.coordination import Changes
 

@@ -1,0 +1,389 @@
+"""The attributes of a user's class: how each is decoded, tracked during a command, and compared with its bytes."""
+
+from collections.abc import Callable, Generator, Iterator
+from functools import partial
+from itertools import islice
+from operator import setitem
+from typing import Any, TypeAlias, TypeVar
+
+from aegis_replication._base.interruptions import raise_unless_repeated
+from aegis_replication._classes.api import StateMachine, resolve_type_hints
+from aegis_replication._classes.fields import (
+    format_field_paths,
+    join_container,
+    split_container,
+    unknown_fields,
+)
+from aegis_replication._classes.journal import (
+    ABSENT,
+    Journal,
+    TrackedDict,
+    TrackedDictOfMutables,
+    warn_of_unpreserved_type,
+)
+from aegis_replication._classes.meanings import meanings_of
+from aegis_replication._classes.newer_fields import NewerFields
+from aegis_replication._classes.shapes import (
+    StateCodec,
+    Unsupported,
+    is_dict_only_as_container,
+    key_and_value,
+    without_aliases,
+)
+from aegis_replication._keys.instances.classes import Unreadable
+from aegis_replication._keys.instances.encoded import (
+    EncodedInstance,
+    Items,
+    Value,
+    as_bytes,
+    parts_of,
+    split_items,
+)
+from aegis_replication._keys.instances.messages import AnyEdit, Edit, EditItems, Meanings
+from aegis_replication._keys.instances.patches import Patch, make_patch
+from aegis_replication.errors import InvalidArgument
+from aegis_replication.state_machine.base import STEP_KEYS
+
+T = TypeVar("T")
+
+
+class _Attribute:
+    """The common part of both kinds of attribute."""
+
+    is_watched = False
+    """Whether the journal must hear of each read, because the value can change without being set."""
+
+    is_plain = False
+    """Whether `may_need_rewrite` is always False."""
+
+    def __init__(self, name: str, hint: Any, where: str, journal: Journal) -> None:
+        self.name, self.where, self._journal = name, where, journal
+        self.meanings: Meanings = meanings_of(hint, where)
+
+    def _read(self, decode: Callable[[Any], T], data: Any) -> T:
+        """Return `decode(data)`. Raises Unreadable for any error, since users' code runs in it."""
+        try:
+            return decode(data)
+        except Exception as error:
+            raise_unless_repeated(error, decode, data)
+            raise Unreadable(
+                f"this node's class can't read the stored {self.where} ({type(error).__name__}: {error}): deploy a "
+                "version that can"
+            ) from None
+
+
+class ValueAttribute(_Attribute):
+    """An attribute other than a plain dict, which is handled as a whole."""
+
+    def __init__(self, name: str, hint: Any, where: str, journal: Journal) -> None:
+        self._codec = StateCodec(hint)
+        super().__init__(name, hint, where, journal)
+        self.is_watched = self._codec.shape.mutable
+        self._may_be_pairs = is_dict_only_as_container(hint)  # such as `dict | None`, which was a plain dict once
+        self.is_plain = not (self._may_be_pairs or self._codec.shape.has_factories)
+
+    def normalized(self, value: Any) -> Any:
+        """Return a value as it would come back from a snapshot."""
+        return self._codec.normalized(value)
+
+    def encode(self, value: Any) -> Value:
+        """Return a value as bytes."""
+        return self._codec.encode(value)
+
+    def decode(self, stored: Value) -> Generator[int, None, Any]:
+        """Return the value of stored bytes. Raises Unreadable."""
+        yield from ()
+        return self.decode_whole(stored)
+
+    def decode_whole(self, stored: Value) -> Any:
+        """Do as `decode` in one step."""
+        data = stored if type(stored) is bytes else as_bytes(stored)
+        if self._may_be_pairs and _is_array(data):
+            data = self._read(lambda pairs: _as_map(split_items(pairs)), data)
+        return self._read(self._codec.decode_for_state, data)
+
+    def may_need_rewrite(self, stored: Value) -> bool:
+        """Return whether `reconcile` must be called."""
+        return self._codec.shape.has_factories or (self._may_be_pairs and _is_array(as_bytes(stored)))
+
+    def reconcile(self, value: Any, encoded: EncodedInstance) -> Generator[int, None, Value | None]:
+        """Return what must be stored so that each load gives `value`; None if the stored bytes do that."""
+        yield from ()
+        stored = as_bytes(encoded.values[self.name])
+        data = _as_map(split_items(stored)) if self._may_be_pairs and _is_array(stored) else stored
+        known = self._read(self._codec.encode_checked, value)
+        merged = NewerFields().merge(self._codec.form, data, known, known, "")
+        return None if merged == stored else merged
+
+    def touch(self, state: dict[str, Any]) -> None:
+        """Tell the journal how to put back the value, which may change from now on."""
+        name, journal = self.name, self._journal
+        before = state[name]
+        if not self.is_watched:
+            journal.attributes[name] = (
+                partial(setitem, state, name, before),
+                partial(self._settle, state, before),
+                before,
+            )
+            return
+        encoded = self._codec.encode(before)
+        journal.attributes[name] = (
+            lambda: state.__setitem__(name, self._codec.decode_for_state(encoded)),
+            lambda: self._settle(state, before, encoded),
+            encoded,
+        )
+
+    def _settle(self, state: dict[str, Any], before: Any, encoded: bytes | None = None) -> bool:
+        """Replace a changed value by what would come back from a snapshot; returns whether it was changed."""
+        value = state[self.name]
+        try:
+            if encoded is None and value is before:
+                return False
+            state[self.name] = self._codec.normalized(value)  # always, as an unequal value may have equal bytes
+            if value is before and self._codec.encode(value) == encoded:
+                return False
+        except TypeError as error:
+            raise TypeError(f"{self.where}: {error}") from None
+        if state[self.name] is not value:  # otherwise it is a number or a string, which keeps its type
+            warn_of_unpreserved_type(self.where, value, has_parts=self._codec.shape.has_parts)
+        return True
+
+    def find_change(self, value: Any, encoded: EncodedInstance, newer: NewerFields) -> AnyEdit | None:
+        """Return how the running command, which has touched the attribute, has changed it to `value`, or None."""
+        codec = self._codec
+        if codec.exact_type is not None:  # it has no fields to keep, and reads back as it was stored
+            stored, new = as_bytes(encoded.values[self.name]), codec.encode(value)
+            return None if new == stored else Edit(self.name, make_patch(stored, new))
+        before = self._journal.attributes[self.name][2]
+        known, new = before if self.is_watched else codec.encode(before), codec.encode(value)
+        if new == known and not (codec.form and self._journal.is_settled):
+            return None
+        stored = as_bytes(encoded.values[self.name])
+        new = _to_store(codec, stored, known, new, newer, self.where)
+        return None if new == stored else Edit(self.name, make_patch(stored, new))
+
+
+class DictAttribute(_Attribute):
+    """A dict attribute, which is handled key by key."""
+
+    def __init__(self, name: str, hint: Any, where: str, journal: Journal, key: Any, value: Any) -> None:
+        self._keys = StateCodec(key)
+        self._values = StateCodec(value, beside_set=self._keys.shape.has_set)
+        self._pairs = StateCodec(list[tuple[key, value]])
+        super().__init__(name, hint, where, journal)
+        self._dict_class = TrackedDictOfMutables if self._values.shape.mutable else TrackedDict
+        self._has_plain_keys = key in (str, bytes, int)  # each has one encoding in every version of the class
+
+    def normalized(self, value: Any) -> TrackedDict:
+        """Return a dict as it would come back from a snapshot. Raises TypeError if it is not of its type."""
+        if not isinstance(value, dict):
+            raise TypeError(f"{self.where}: expected a dict, got {type(value).__name__}")
+        try:
+            items = {self._keys.normalized(key): self._values.normalized(each) for key, each in dict.items(value)}
+        except TypeError as error:
+            raise TypeError(f"{self.where}: {error}") from None
+        tracked = self._dict_class(items, self.where, self._keys, self._values, self._journal)
+        for key in () if self._has_plain_keys else items:
+            tracked.require_findable(key)
+        return tracked
+
+    def encode(self, value: TrackedDict) -> Items:
+        """Return the items of a dict as bytes."""
+        return dict(self._encode_items(value))
+
+    def _encode_items(self, value: TrackedDict) -> Iterator[tuple[bytes, bytes]]:
+        """Iterate over the encoded keys and values of a dict."""
+        return zip(map(self._keys.encode, dict.keys(value)), map(self._values.encode, dict.values(value)), strict=True)
+
+    def decode(self, stored: Value) -> Generator[int, None, TrackedDict]:
+        """Return the dict of stored items, in steps. Raises Unreadable."""
+        items = self._dict_class({}, self.where, self._keys, self._values, self._journal)
+
+        def add(pairs: bytes) -> None:
+            """Add decoded pairs to the dict, which hashes their keys."""
+            dict.update(items, self._pairs.decode_for_state(pairs))
+
+        if isinstance(stored, bytes) and _is_array(stored):
+            self._read(add, stored)
+            return items
+        for count, part in enumerate(
+            parts_of(self._read(_items_of_map, stored) if isinstance(stored, bytes) else stored)
+        ):
+            if count:
+                yield STEP_KEYS
+            self._read(add, part)
+        return items
+
+    def update(self, value: TrackedDict, stored: Items, change: EditItems) -> Iterator[int]:
+        """Repeat a change of the stored items in a decoded dict, in steps. Raises Unreadable."""
+        keys, values = self._keys.decode_for_state, self._values.decode_for_state
+        value.insertions = None
+        for key in change.removed:
+            self._read(lambda data: dict.pop(value, keys(data), None), key)
+        for count, (key, _) in enumerate(change.written, 1):
+            self._read(lambda data: dict.__setitem__(value, keys(data), values(stored[data])), key)
+            if not count % STEP_KEYS:
+                yield STEP_KEYS
+
+    def may_need_rewrite(self, stored: Value) -> bool:
+        """Return whether `reconcile` must be called."""
+        return not self._has_plain_keys or self._values.shape.has_factories or _is_map(stored)
+
+    def reconcile(self, value: TrackedDict, encoded: EncodedInstance) -> Generator[int, None, Value | None]:
+        """Return the items that must be stored so that each load gives `value`, under keys as this class encodes them.
+
+        Return None if the stored ones do that. Raises Unreadable if the keys would lose something.
+        """
+        found = encoded.values[self.name]
+        is_map = _is_map(found)
+        stored = _items_of_map(as_bytes(found)) if is_map else encoded.items_of(self.name)
+        if len(stored) != len(value):
+            raise Unreadable(f"this node's class reads several stored keys of {self.where} as one: restore their type")
+        items: Items = {}
+        pairs, is_same = zip(stored.items(), dict.items(value), strict=True), not is_map
+        for count, ((stored_key, data), item) in enumerate(pairs, 1):
+            key = self._read(self._keys.encode_checked, item[0])
+            known = self._read(self._values.encode_checked, item[1]) if self._values.shape.has_factories else data
+            if key != stored_key and (lost := unknown_fields(self._keys.form, stored_key, f"{self.where}[key]")):
+                raise Unreadable(f"this node's class lacks the stored field {format_field_paths(lost)}: add it")
+            items[key] = NewerFields().merge(self._values.form, data, known, known, "") if known != data else data
+            is_same = is_same and key == stored_key and items[key] == data
+            if not count % STEP_KEYS:
+                yield STEP_KEYS
+        return None if is_same else items
+
+    def touch(self, state: dict[str, Any]) -> None:
+        """Tell the journal how to put back the whole dict, which may be replaced from now on."""
+        name = self.name
+        before = state[name]
+
+        def settle() -> bool:
+            """If the command has replaced the dict, check and track the new one. Return whether it has."""
+            if state[name] is before:
+                return False
+            warn_of_unpreserved_type(self.where, state[name], has_parts=self._values.shape.mutable)
+            state[name] = self.normalized(state[name])
+            return True
+
+        self._journal.attributes[name] = partial(setitem, state, name, before), settle, before
+
+    def find_change(self, value: TrackedDict, encoded: EncodedInstance, newer: NewerFields) -> AnyEdit | None:
+        """Return how the running command has changed the attribute to `value`, or None."""
+        touched = self._journal.attributes.get(self.name)
+        if touched is not None and touched[2] is not value:
+            change = self._compare_all(value, encoded.items_of(self.name), newer)
+        else:
+            change = self._compare_touched(value, encoded.items_of(self.name), newer)
+        return change if change.removed or change.written else None
+
+    def _compare_touched(self, value: TrackedDict, stored: Items, newer: NewerFields) -> EditItems:
+        """Return the change of the keys that the journal has recorded."""
+        encode_key, encode, form = self._keys.encode, self._values.encode, self._values.form
+        removed: list[bytes] = []
+        written: list[tuple[bytes, Patch]] = []
+        for key, record in value.undo_records.items():
+            if key in value.removed_keys:
+                removed.append(encode_key(value.removed_keys[key]))
+            elif record is not ABSENT:
+                new, known = encode(dict.__getitem__(value, key)), value.encoded(record)
+                if new == known and not (form and self._journal.is_settled):
+                    continue
+                old = stored[data := encode_key(value.stored_key(key))]
+                if form:
+                    new = _to_store(self._values, old, known, new, newer, f"{self.where}[*]")
+                if new != old:
+                    written.append((data, make_patch(old, new)))
+        # A dict keeps the order of insertion, so the keys that are new, or were removed and put back, are its last.
+        if count := len(value) - len(stored) + len(removed):
+            last = [(encode_key(key), encode(each)) for key, each in islice(reversed(dict.items(value)), count)]
+            written += [(key, self._merged(stored.get(key), new, newer)) for key, new in reversed(last)]
+        return self._edit(stored, removed, written, newer) if removed else EditItems(self.name, removed, written)
+
+    def _compare_all(self, value: TrackedDict, stored: Items, newer: NewerFields) -> EditItems:
+        """Return the change from the stored items to another dict."""
+        written, kept = list[tuple[bytes, Patch]](), set[bytes]()
+        remaining, is_in_order = iter(stored), True
+        for key, new in self._encode_items(value):
+            old = stored.get(key)
+            merged = self._merged(old, new, newer)
+            is_in_order = is_in_order and old is not None and key in remaining  # which consumes it up to that key
+            if not is_in_order or old is None:
+                written.append((key, merged))
+                continue
+            kept.add(key)
+            if merged != old:
+                written.append((key, make_patch(old, merged)))
+        return self._edit(stored, [key for key in stored if key not in kept], written, newer)
+
+    def _merged(self, stored: bytes | None, new: bytes, newer: NewerFields) -> bytes:
+        """Return a value with the unknown fields of the one that its key had, if any."""
+        form = self._values.form
+        if not form or stored == new:
+            return new
+        if stored is None:
+            newer.note_added(form)
+            return new
+        known = self._values.encode(self._values.decode_for_state(stored))
+        return newer.merge(form, stored, known, new, f"{self.where}[*]")
+
+    def _edit(
+        self, stored: Items, removed: list[bytes], written: list[tuple[bytes, Patch]], newer: NewerFields
+    ) -> EditItems:
+        """Return a change of this attribute, and note the values that it removes for good."""
+        if removed and self._values.form:
+            for key in set(removed).difference([key for key, _ in written]):
+                newer.note_removed(self._values.form, stored[key], f"{self.where}[*]")
+        return EditItems(self.name, removed, written)
+
+
+Attribute: TypeAlias = ValueAttribute | DictAttribute
+
+
+def attributes_of(cls: type[StateMachine], journal: Journal) -> dict[str, Attribute]:
+    """Return the attributes of a class in alphabetical order. Raises InvalidArgument for one that can't be stored."""
+    hints = resolve_type_hints(cls, cls.__qualname__)
+    found: dict[str, Attribute] = {}
+    for name in sorted(cls._aegis_attributes):
+        common = name, hints[name], f"{cls.__name__}.{name}", journal
+        try:
+            pair = key_and_value(hints[name]) or key_and_value(without_aliases(hints[name]))
+            found[name] = DictAttribute(*common, *pair) if pair else ValueAttribute(*common)
+        except Unsupported as error:
+            raise InvalidArgument(f"{cls.__qualname__}.{name} {error}") from None
+    return found
+
+
+def _to_store(codec: StateCodec, stored: bytes, known: bytes, new: bytes, newer: NewerFields, path: str) -> bytes:
+    """Return the bytes to store for a value that a command has used; see `NewerFields` for the three versions.
+
+    An unchanged value gets the defaults of its new fields, because the command may have assigned just those.
+    """
+    if new != known:
+        return newer.merge(codec.form, stored, known, new, path) if codec.form else new
+    if stored == known or unknown_fields(codec.form, stored, path):
+        return stored
+    codec.decode(new)  # raises if a default has the wrong type
+    return new
+
+
+def _is_array(data: bytes) -> bool:
+    """Return whether `data` encodes an array."""
+    return 0x90 <= data[0] <= 0x9F or data[0] in (0xDC, 0xDD)
+
+
+def _is_map(stored: Value) -> bool:
+    """Return whether a readable dict attribute is stored as a map, and not as pairs."""
+    return isinstance(stored, bytes) and not _is_array(stored)
+
+
+def _items_of_map(data: bytes) -> Items:
+    """Return the items of an encoded map. Raises TypeError for any other value."""
+    is_map, parts = split_container(data)
+    if not is_map:
+        raise TypeError("it is no dict")
+    return dict(zip(map(bytes, parts[::2]), map(bytes, parts[1::2]), strict=True))
+
+
+def _as_map(items: Items) -> bytes:
+    """Return items as an encoded map."""
+    return join_container(True, [part for item in items.items() for part in item])

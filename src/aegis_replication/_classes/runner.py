@@ -1,0 +1,425 @@
+"""The runner of a user's class: it decodes instances, runs methods on them, and finds the changes of a command."""
+
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import Context
+from copy import copy
+from functools import partial
+from inspect import getattr_static, signature
+from typing import Any, Final, NamedTuple, Union
+
+import msgspec
+
+from aegis_replication._base.interruptions import (
+    can_be_interrupted,
+    is_same_kind,
+    raise_unless_repeated,
+    report_to_program,
+)
+from aegis_replication._classes.api import (
+    COMMAND_KIND,
+    MARK,
+    QUERY_KIND,
+    REPLICATION_ATTRIBUTE,
+    Method,
+    ReplicationState,
+    StateMachine,
+    method_name_in,
+    method_of,
+    names_arguments,
+    set_state,
+)
+from aegis_replication._classes.attributes import (
+    Attribute,
+    DictAttribute,
+    ValueAttribute,
+    attributes_of,
+)
+from aegis_replication._classes.containers import copy_defaults, find_unpreserved_type, in_order, instead_of
+from aegis_replication._classes.failures import (
+    Trial,
+    confirm_failure,
+    failure_from_exception,
+)
+from aegis_replication._classes.fields import format_field_paths
+from aegis_replication._classes.journal import LOG, CallMode, Journal, TrackedDictOfMutables
+from aegis_replication._classes.newer_fields import NewerFields
+from aegis_replication._classes.shapes import shape_of_call
+from aegis_replication._keys.instances.classes import IS_OTHER_THREAD, NEEDS_NODE, Draft, Instance, Unreadable
+from aegis_replication._keys.instances.encoded import CALLS_TOKEN, EncodedInstance, Value, parts_of
+from aegis_replication._keys.instances.messages import AnyEdit, Change, EditItems, Meanings, Replace
+from aegis_replication.errors import InvalidArgument, InvalidCommand
+from aegis_replication.state_machine.base import INVALID, STEP_KEYS, Failure
+from aegis_replication.state_machine.commands import encode_query
+from aegis_replication.state_machine.misdirected import misdirected
+
+UPDATE_NODES_FIRST_ADVICE: Final = "update the nodes before their callers"
+
+READ_ONLY: Final = ReplicationState(Journal(), frozenset(), lambda name: None)
+
+
+class _Target(NamedTuple):
+    """The method that runs one type of decoded calls."""
+
+    method: Method
+    attribute: str  # the method's name in the class
+    bound: Callable[..., Any]
+    arguments_of: Callable[[Any], tuple[Any, ...]]
+
+
+class _Raised(NamedTuple):
+    """The outcome of a query that has raised."""
+
+    error: BaseException
+
+
+class ClassRunner:
+    """The InstanceClass for a user's class. One object runs all calls, with each instance as its `__dict__`.
+
+    `model` is a class, or an object in the initial state. Raises InvalidArgument if it can't be replicated.
+    """
+
+    def __init__(self, model: type[StateMachine] | StateMachine) -> None:
+        model = instantiate(model) if isinstance(model, type) else model
+        self.cls, self.kind = type(model), type(model).__name__
+        self._journal = Journal()
+        self._before: Instance | None = None  # while a command runs, a shallow copy of its instance before it
+        self._attributes = attributes_of(self.cls, self._journal)
+        self.meanings: Meanings = {
+            path: each for attribute in self._attributes.values() for path, each in attribute.meanings.items()
+        }
+        initial = {name: _initial_value(model, each) for name, each in self._attributes.items()}
+        self._initial = EncodedInstance(
+            0, 0, {name: self._attributes[name].encode(each) for name, each in initial.items()}
+        )
+        # What the `__dict__` of each instance has besides its state.
+        self._constants = {name: each for name, each in vars(model).items() if name not in self._attributes}
+        self._constants[REPLICATION_ATTRIBUTE] = self._replication_state(self._attributes)
+        # Whether loading an instance with all attributes never changes what is stored.
+        self._is_plain = all(each.is_plain for each in self._attributes.values())
+        self._has_dict_of_mutables = TrackedDictOfMutables in map(type, initial.values())
+        self._object = object.__new__(self.cls)
+        methods = _marked_methods(self.cls)
+        self.commands = [each for each in methods.values() if each.kind == COMMAND_KIND]
+        if not self.commands:
+            raise InvalidArgument(f"{self.kind} has no @command: nothing could ever change its state")
+        self._methods = {(each.kind, each.name): each for each in methods.values()}
+        self._targets = {
+            kind: _Target(each, name, getattr(self._object, name), _make_argument_getter(each))
+            for name, each in methods.items()
+            for kind in (each.arguments, each.named_arguments)
+        }
+        self._decoders = {kind: _make_decoders(self._methods_of(kind)) for kind in (COMMAND_KIND, QUERY_KIND)}
+
+    def _methods_of(self, kind: str) -> list[Method]:
+        """Return the commands or the queries."""
+        return [each for each in self._methods.values() if each.kind == kind]
+
+    def _replication_state(self, attributes: dict[str, Attribute]) -> ReplicationState:
+        """Return the ReplicationState of instances whose values these attributes handle."""
+        watched = frozenset(name for name, each in attributes.items() if each.is_watched)
+        return ReplicationState(self._journal, watched, partial(self._on_touch, attributes))
+
+    def _on_touch(self, attributes: dict[str, Attribute], name: str) -> None:
+        """Have the journal remember attribute `name`, which may change from now on."""
+        if name not in self._journal.attributes:
+            state = self._object.__dict__
+            # A command may already have set it through `vars(self)`, which the journal doesn't notice.
+            value, state[name] = state.get(name), (self._before or state)[name]
+            try:
+                attributes[name].touch(state)
+            finally:
+                state[name] = value
+
+    # --- instances ---
+
+    def decode(self, encoded: EncodedInstance) -> Generator[int, None, Instance]:
+        """Decode an instance in steps. An attribute that it lacks gets the initial value. Raises Unreadable."""
+        instance, stored = {**self._constants, "clock_ms": encoded.clock_ms}, encoded.values
+        for name, attribute in self._attributes.items():
+            value = stored[name] if name in stored else self._initial.values[name]
+            if isinstance(attribute, ValueAttribute):
+                instance[name] = attribute.decode_whole(value)
+            else:
+                instance[name] = yield from attribute.decode(value)
+        return instance
+
+    def update(self, view: Instance, encoded: EncodedInstance, changes: Sequence[Change]) -> Iterator[int]:
+        """Repeat in `view` the changes that `encoded` has just had, in steps. Raises Unreadable."""
+        view["clock_ms"] = encoded.clock_ms
+        replaced = {each.attribute for each in changes if type(each) is not EditItems}
+        for change in changes:
+            name = change.attribute
+            if (attribute := self._attributes.get(name)) is None:
+                continue
+            if isinstance(change, EditItems) and isinstance(attribute, DictAttribute) and name not in replaced:
+                yield from attribute.update(view[name], encoded.items_of(name), change)
+            else:
+                view[name] = yield from attribute.decode(encoded.values[name])
+
+    def make_draft(self, encoded: EncodedInstance, index: int) -> Generator[int, None, Draft]:
+        """Return a draft that takes over `encoded` and its view, in steps. Raises Unreadable."""
+        draft = Draft(encoded.view or (yield from self.decode(encoded)), encoded, index, [])
+        if not (self._is_plain and encoded.token > CALLS_TOKEN and encoded.values.keys() >= self._attributes.keys()):
+            # After logged calls, the replicas' bytes may differ, so the first effect holds all of them.
+            yield from self._reconcile(
+                draft, self._attributes, [*encoded.values] if encoded.token == CALLS_TOKEN else []
+            )
+        return draft
+
+    def _reconcile(self, draft: Draft, attributes: dict[str, Attribute], rewritten: list[str]) -> Iterator[int]:
+        """Store in a draft what loading has added or converted. Log that, and `rewritten`, with its next effect."""
+        encoded = draft.encoded
+        for name, attribute in attributes.items():
+            value: Value | None = None
+            if name not in encoded.values:
+                is_own = attribute is self._attributes[name]
+                value = copy(self._initial.values[name]) if is_own else attribute.encode(draft.instance[name])
+            elif attribute.may_need_rewrite(encoded.values[name]):
+                value = yield from attribute.reconcile(draft.instance[name], encoded)
+            if value is not None:
+                encoded.set(name, value)
+                rewritten.append(name)
+        for name in dict.fromkeys(rewritten):
+            draft.unlogged.append(Replace(name, parts := list[bytes]()))
+            for part in parts_of(encoded.values[name]):
+                if parts:
+                    yield STEP_KEYS
+                parts.append(part)
+
+    # --- calls ---
+
+    def decode_command(self, call: bytes) -> Any:
+        """Return an encoded call of a command for `run_command`. Raises InvalidCommand."""
+        return self._decode_call(COMMAND_KIND, call)
+
+    def _decode_call(self, kind: str, call: bytes) -> Any:
+        """Return a call of a command or query decoded. Raises InvalidCommand unless all of it can be read."""
+        decode = self._decoders[kind][names_arguments(call)]
+        try:
+            decoded = decode(call)
+            if decoded is None:
+                raise InvalidCommand(f"not a {kind} of {self.kind}: nil")
+            why = self._targets[type(decoded)].method.has_records and self.explain_unknown_fields(decoded, call)
+        except InvalidCommand:
+            raise
+        except Exception as error:  # of a user's types, too
+            raise_unless_repeated(error, decode, call)
+            raise InvalidCommand(self._explain_bad_call(kind, call, error)) from None
+        if why:
+            raise InvalidCommand(f"{why}: {UPDATE_NODES_FIRST_ADVICE}")
+        return decoded
+
+    def _explain_bad_call(self, kind: str, call: bytes, error: Exception) -> str:
+        """Say why a call can't be decoded."""
+        name = method_name_in(call)
+        if (kind, name) in self._methods:
+            return f"this node's {self.kind}.{name} can't take these arguments ({error}): {UPDATE_NODES_FIRST_ADVICE}"
+        known = [each.arguments for each in self._methods_of(kind)]
+        why = misdirected(call if name is None else encode_query([name]), known, self.kind)
+        return why or f"not a {kind} of {self.kind}: {error}"
+
+    def explain_unknown_fields(self, decoded: Any, call: bytes | msgspec.Raw) -> str:
+        """Name the fields in the arguments of an encoded call that `decoded` has lost; "" if there are none."""
+        target = self._targets.get(type(decoded))
+        if target is None or not (target.method.has_records and (lost := target.method.unknown_fields(decoded, call))):
+            return ""
+        return f"this node's {self.kind}.{target.method.name} takes no field {format_field_paths(lost)}"
+
+    # --- commands ---
+
+    def run_command(self, draft: Draft, command: Any) -> tuple[Any, list[AnyEdit]]:
+        """Run a command on `draft.instance`. Return its result or a Failure, and the changes for `draft.encoded`.
+
+        Raises Unreadable if a failed command can't be undone. The draft is then unusable.
+        """
+        set_state(self._object, draft.instance)
+        draft.instance["index"] = draft.index
+        try:
+            outcome = self._attempt(command), self._find_changes(draft, self._attributes)
+        except KeyboardInterrupt:  # meant for the program, not raised by the command
+            raise
+        except BaseException as error:
+            # The SystemExit of a signal handler must end the program. Its other exceptions just fail the call.
+            decode = (lambda: command) if isinstance(error, SystemExit) else None
+            return self._fail(draft, self._attributes, error, decode)
+        self._journal.end()
+        return outcome
+
+    def _attempt(self, command: Any) -> Any:
+        """Run a command and return its result. Its changes stay in the journal."""
+        method, _, bound, arguments_of = self._targets[type(command)]
+        state = self._object.__dict__
+        self._before = before = state.copy()
+        self._journal.mode = CallMode.COMMAND
+        try:
+            result = method.answer(Context().run(bound, *arguments_of(command)))
+        finally:
+            for name in self._attributes:
+                if state.get(name) is not before[name]:
+                    before[REPLICATION_ATTRIBUTE].on_touch(name)
+            self._before = None
+        self._journal.settle()  # after `answer` has copied the result, which may be a part of the state
+        return result
+
+    def _find_changes(self, draft: Draft, attributes: dict[str, Attribute]) -> list[AnyEdit]:
+        """Return the changes that the journal has recorded. Raises TypeError if they would lose stored fields."""
+        changes: list[AnyEdit] = []
+        newer, touched, instance = NewerFields(), self._journal.attributes, draft.instance
+        for name, attribute in attributes.items():
+            is_used = name in touched or (type(attribute) is DictAttribute and instance[name].undo_records)
+            if is_used and (change := attribute.find_change(instance[name], draft.encoded, newer)) is not None:
+                changes.append(change)
+        newer.require_kept()
+        return changes
+
+    def _fail(
+        self, draft: Draft, attributes: dict[str, Attribute], error: BaseException, decode: Callable[[], Any] | None
+    ) -> tuple[Failure, list[AnyEdit]]:
+        """Undo a command that has raised, which may reorder dicts. With `decode`, check that the error is its own."""
+        first = Trial(error, self._journal.removals())
+        with self._undoing():
+            changes = self._find_changes(draft, attributes)
+        if decode is None or not can_be_interrupted():
+            return failure_from_exception(error), changes
+        return confirm_failure(self._journal, first, lambda: self._attempt(decode())), changes
+
+    @contextmanager
+    def _undoing(self) -> Iterator[None]:
+        """Undo the running method, and end the journal after the block.
+
+        Raises Unreadable if that fails, for example because a `__post_init__` rejects a value that it had accepted.
+        """
+        try:
+            self._journal.undo()
+            yield
+        except Exception as error:
+            raise Unreadable(f"this node's {self.kind} can no longer read a stored value ({error!r})") from None
+        finally:
+            self._journal.end()
+
+    # --- queries ---
+
+    def run_query(self, instance: Instance, index: int, call: bytes) -> Any:
+        """Return the result of an encoded query on `instance`, or a Failure. Raises Unreadable likewise."""
+        if IS_OTHER_THREAD.get()():
+            return self._query_copy(instance, index, call)
+        try:
+            asked = self._decode_call(QUERY_KIND, call)
+        except InvalidCommand as error:
+            return Failure(INVALID, str(error))
+        set_state(self._object, instance)
+        instance["index"] = index
+        result = self._query(asked)
+        return self._answer_failed_query(result, call) if type(result) is _Raised else result
+
+    def _query(self, asked: Any) -> Any:
+        """Return the result of a query, or a _Raised if it raises or changes the state."""
+        method, _, bound, arguments_of = self._targets[type(asked)]
+        journal = self._journal
+        journal.mode = CallMode.QUERY
+        try:
+            result = method.answer(Context().run(bound, *arguments_of(asked)))
+            journal.require_unchanged(method.name)
+        except BaseException as error:
+            with self._undoing():
+                if isinstance(error, KeyboardInterrupt):
+                    raise
+                return _Raised(error)
+        return result
+
+    def _answer_failed_query(self, first: _Raised, call: bytes) -> Any:
+        """Return the answer to a query that has raised. If a signal handler may have done that, the query runs again.
+
+        A query need not be deterministic and leaves the state intact. So an exception that doesn't recur is only
+        reported, unless it is meant to end the program.
+        """
+        decode = partial(self._decoders[QUERY_KIND][names_arguments(call)], call)
+        outcome = self._query(decode()) if can_be_interrupted() else first
+        if type(outcome) is _Raised and is_same_kind(outcome.error, first.error):
+            return failure_from_exception(outcome.error)
+        errors = [first.error, outcome.error] if type(outcome) is _Raised else [first.error]
+        if type(outcome) is _Raised:  # a third run tells which of the two was interrupted
+            outcome = self._query(decode())
+        for error in errors:
+            if type(outcome) is not _Raised or not is_same_kind(outcome.error, error):
+                if not isinstance(error, Exception):
+                    raise error
+                LOG.warning("a query of %s raised %r, but not when it was run again", self.kind, error)
+                report_to_program(error, f"a query of {self.kind} was interrupted")
+        return failure_from_exception(outcome.error) if type(outcome) is _Raised else outcome
+
+    def _query_copy(self, instance: Instance, index: int, call: bytes) -> Any:
+        """Run a query on a read-only copy of an instance. Raises its errors. NEEDS_NODE: it needs the journal."""
+        asked = self._decoders[QUERY_KIND][names_arguments(call)](call)
+        target = self._targets.get(type(asked))
+        # Only the journal notices that a query changes a value in place.
+        has_mutables = self._has_dict_of_mutables or instance[REPLICATION_ATTRIBUTE].mutable_attributes
+        if target is None or has_mutables or target.method.has_records:
+            return NEEDS_NODE
+        twin = object.__new__(self.cls)
+        set_state(twin, {**instance, "index": index, REPLICATION_ATTRIBUTE: READ_ONLY})
+        return target.method.answer(getattr(twin, target.attribute)(*target.arguments_of(asked)))
+
+
+def _initial_value(model: StateMachine, attribute: Attribute) -> Any:
+    """Return the value of an attribute of a new object. Raises InvalidArgument if it can't be stored."""
+    where = f"{type(model).__qualname__}.{attribute.name}"
+    if attribute.name not in vars(model):
+        raise InvalidArgument(f"{where} has no value: set it in __init__ or in the class body")
+    if lost := find_unpreserved_type(value := vars(model)[attribute.name]):
+        raise InvalidArgument(
+            f"{where} is initialized with a {lost}, whose type a snapshot doesn't preserve: {instead_of(lost)}"
+        )
+    try:
+        return attribute.normalized(value)
+    except TypeError as error:
+        raise InvalidArgument(f"{where} has an initial value that doesn't match its type: {error}") from None
+
+
+def _make_decoders(methods: list[Method]) -> tuple[Callable[[bytes], Any], ...]:
+    """Return the decoders for the calls of `methods`: with arguments by position, and by name."""
+    unions = [each.arguments for each in methods], [each.named_arguments for each in methods]
+    return tuple(msgspec.msgpack.Decoder(Union[(*types, None)]).decode for types in unions)
+
+
+def _make_argument_getter(method: Method) -> Callable[[Any], tuple[Any, ...]]:
+    """Return a function that returns the arguments of a call, with ordered sets and without shared defaults."""
+    shape = shape_of_call(method.arguments)
+
+    def arguments_of(call: Any) -> tuple[Any, ...]:
+        """Return the arguments as the method receives them."""
+        if shape.shared_default_ids:
+            call = copy_defaults(call, shape.shared_default_ids)
+        return msgspec.structs.astuple(in_order(call) if shape.has_text_set else call)
+
+    return arguments_of if shape.shared_default_ids or shape.has_text_set else msgspec.structs.astuple
+
+
+def _marked_methods(cls: type) -> dict[str, Method]:
+    """Return the methods of a class that are marked @command or @query, by name."""
+    found: dict[str, Method] = {}
+    first_names: dict[tuple[str, str], str] = {}
+    for name in dir(cls):
+        function = getattr_static(cls, name)
+        if callable(function) and hasattr(function, MARK):
+            found[name] = method = method_of(function)
+            first = first_names.setdefault((method.kind, method.name), name)
+            if found[first] is not method:
+                raise InvalidArgument(
+                    f"{cls.__qualname__}.{first} and {name} are both functions named {method.name}, and a call names "
+                    "its function: give each its own __name__, or use functools.wraps in their decorator"
+                )
+    return found
+
+
+def instantiate(cls: type[StateMachine]) -> StateMachine:
+    """Make an instance of a user's class. Raises InvalidArgument if its `__init__` needs arguments."""
+    try:
+        signature(cls).bind()
+    except TypeError as error:
+        raise InvalidArgument(
+            f"{cls.__qualname__}: {error}: every node creates its own instance, so all parameters of __init__ need "
+            "defaults"
+        ) from None
+    return cls()

@@ -1,0 +1,75 @@
+"""The interface through which the tables of instances, and a leader, use a user's class."""
+
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextvars import ContextVar
+from typing import Any, Final, Protocol, TypeAlias
+
+import msgspec
+
+from aegis_replication._keys.instances.encoded import EncodedInstance
+from aegis_replication._keys.instances.messages import AnyEdit, Change, Meanings
+from aegis_replication.errors import AegisError
+from aegis_replication.state_machine.base import REFUSED, Failure
+
+IS_OTHER_THREAD = ContextVar[Callable[[], bool]]("aegis_is_other_thread", default=bool)
+"""Returns True for a query outside the node's thread. It must not write, even while the journal is that of a command.
+
+It isn't a flag, because the node inherits the context of a call that the query or a signal handler makes.
+"""
+
+NEEDS_NODE: Final = Failure(REFUSED, "not answered locally")
+"""The answer to a query on a caller's thread, if only the node's thread can run it."""
+
+
+class Unreadable(AegisError):
+    """The error for an instance that this node's class can't read. Its text names the attribute and the cause."""
+
+
+Instance: TypeAlias = dict[str, Any]
+"""The decoded state of one instance: the `__dict__` of an object of the class."""
+
+
+class Draft(msgspec.Struct):
+    """An instance on which commands run before their effects are applied."""
+
+    instance: Instance
+    encoded: EncodedInstance  # the same state as bytes, from which the next effect is the difference
+    index: int  # the number of its last command
+    unlogged: list[Change]  # what loading has changed in `encoded`, such as the initial values of new attributes
+
+
+class InstanceClass(Protocol):
+    """Decodes the instances of one class, and runs its methods."""
+
+    kind: str
+    """The name of the class."""
+
+    meanings: Meanings
+    """The meanings of the enum values and positions in its attributes."""
+
+    def decode(self, encoded: EncodedInstance) -> Generator[int, None, Instance]:
+        """Decode an instance in steps. An attribute that it lacks gets the initial value. Raises Unreadable."""
+
+    def update(self, view: Instance, encoded: EncodedInstance, changes: Sequence[Change]) -> Iterator[int]:
+        """Repeat in `view` the changes that `encoded` has just had, in steps. Raises Unreadable."""
+
+    def make_draft(self, encoded: EncodedInstance, index: int) -> Generator[int, None, Draft]:
+        """Return a draft that takes over `encoded` and its view, in steps. Raises Unreadable."""
+
+    def decode_command(self, call: bytes) -> Any:
+        """Return an encoded call of a command for `run_command`. Raises InvalidCommand."""
+
+    def run_command(self, draft: Draft, command: Any) -> tuple[Any, list[AnyEdit]]:
+        """Run a command on `draft.instance`. Return its result or a Failure, and the changes for `draft.encoded`.
+
+        Raises Unreadable if a failed command can't be undone. The draft is then unusable.
+        """
+
+    def make_replay_draft(self, encoded: EncodedInstance, index: int) -> Generator[int, None, Draft]:
+        """Do as `make_draft` for `replay`."""
+
+    def replay(self, draft: Draft, call: Any) -> tuple[Any, list[AnyEdit]]:
+        """Do as `run_command` for a logged call, which every replica runs. Raises IncompatibleVersion."""
+
+    def run_query(self, instance: Instance, index: int, call: bytes) -> Any:
+        """Return the result of an encoded query on `instance`, or a Failure. Raises Unreadable likewise."""

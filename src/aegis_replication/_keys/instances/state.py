@@ -1,0 +1,325 @@
+"""The instances of all classes in one group: the handlers of their messages, and their snapshots."""
+
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from functools import lru_cache
+from itertools import chain
+from typing import Any, Final, Protocol, TypeAlias
+
+import msgspec
+
+from aegis_replication._keys.instances import snapshots
+from aegis_replication._keys.instances.classes import (
+    IS_OTHER_THREAD,
+    NEEDS_NODE,
+    Instance,
+    InstanceClass,
+    Unreadable,
+)
+from aegis_replication._keys.instances.encoded import ABSENT_TOKEN, CALLS_TOKEN, EncodedInstance
+from aegis_replication._keys.instances.logged_calls import run_logged_call
+from aegis_replication._keys.instances.messages import (
+    CallInstance,
+    DeleteInstance,
+    Effect,
+    EffectPart,
+    InstanceCommand,
+    ListInstances,
+    QueryInstance,
+)
+from aegis_replication._keys.instances.table import InstanceTable, ResidencyLimits
+from aegis_replication._keys.snapshot_formats import SnapshotFormat
+from aegis_replication.errors import IncompatibleVersion
+from aegis_replication.log import FORMAT_EFFECTS
+from aegis_replication.state_machine.base import (
+    FAILED,
+    INVALID,
+    REFUSED,
+    SESSION_EXPIRED,
+    Failure,
+    Steps,
+    finish,
+    first_step,
+)
+from aegis_replication.state_machine.commands import Page
+from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES
+from aegis_replication.state_machine.store import Cut, OrderedStore
+
+STALE_EFFECT: Final = Failure(REFUSED, "the instance has changed since the leader ran this command: send it again")
+CALL_AFTER_SWITCH: Final = Failure(REFUSED, "the entry format has changed since this call was admitted: send it again")
+
+_RESULT_LOST: Final = Failure(SESSION_EXPIRED, "the result of this command was lost in a recovery")
+_DECODED_ROWS_MAX: Final = 32
+_HEAD_DECODER: Final = msgspec.msgpack.Decoder(tuple[str, int, int, int])  # kind, format, tables, staged parts
+_SCALAR_HEADERS: Final = frozenset((*range(0x80), 0xC0, 0xC2, 0xC3, *range(0xCC, 0xD4), *range(0xE0, 0x100)))
+"""The first bytes of msgpack's integers, nil and booleans."""
+
+_decode_scalar = msgspec.msgpack.Decoder(int | bool | None).decode
+_decode_effect = msgspec.msgpack.Decoder(Effect).decode
+
+Tables: TypeAlias = dict[str, InstanceTable]
+
+
+class Owner(Protocol):
+    """The part of a machine that its instances use."""
+
+    store: OrderedStore
+    now_ms: int  # of the entry that is being applied
+    entry_format: int
+
+
+class Instances:
+    """A table for each class that has instances in this group."""
+
+    def __init__(self, owner: Owner) -> None:
+        self._owner = owner
+        self.classes: Mapping[str, InstanceClass] = {}
+        self.tables: Tables = {}  # Invariant: between commands, no table is empty.
+        self.staged: list[bytes] = []  # the first parts of an effect that is larger than an entry
+        # Whether a snapshot with deferred calls needs their class. An offline tool keeps them deferred.
+        self.requires_classes = False
+        # Whether logged calls are kept for the node that restores the next snapshot. Only for an offline recovery.
+        self.defers_commands = False
+        self.is_sole = False  # whether the only class is the group's `state_machine`
+        self.has_run_calls = False  # whether this process has run a logged call
+        self.refused_count = 0  # of the stale effects that this process has met
+        self.residency = ResidencyLimits()
+        self._is_comparing = False
+        # Queries can't make an instance resident. Their cache is keyed by the row's bytes, so it is never stale.
+        self._decode_row: Any = lru_cache(_DECODED_ROWS_MAX)(_decode_row)
+
+    def counts(self) -> dict[str, int]:
+        """Return the number of instances by class name, assuming that all deferred commands succeed."""
+        counts = {}
+        for name, table in sorted(self.tables.items()):
+            exists = {command.key: not isinstance(command, DeleteInstance) for _, command in table.deferred_commands}
+            counts[name] = len(table.rows) + sum(exists[key] - bool(table.rows.get(key)) for key in exists)
+        return counts
+
+    # --- commands ---
+
+    def command_handlers(self) -> dict[type, Callable[[Any], Any]]:
+        """Return the handler of each command."""
+        return {
+            **dict.fromkeys((Effect, CallInstance, DeleteInstance), self.apply),
+            EffectPart: self.stage,
+        }
+
+    def apply(self, command: InstanceCommand | Effect) -> Any:
+        """Apply a command, and return its result or Steps. Raises IncompatibleVersion for a call that can't be run."""
+        table = self.tables.get(command.class_name)
+        if (
+            isinstance(command, Effect)
+            and table is not None
+            and not table.deferred_commands
+            and table.apply_short(command)
+        ):
+            return _result_of(command)
+        return first_step(self._apply(command))
+
+    def _apply(self, command: InstanceCommand | Effect) -> Steps:
+        """Apply a command in steps."""
+        name = command.class_name
+        if self.is_sole and name not in self.classes:
+            raise IncompatibleVersion(f"the log holds a command of {name}: start this node with that state machine")
+        if type(command) is CallInstance:
+            if self._owner.entry_format >= FORMAT_EFFECTS:
+                return CALL_AFTER_SWITCH
+            if name not in self.classes and not self.defers_commands:
+                raise IncompatibleVersion(f"the log holds a call of {name}, and {explain_missing('this node', name)}")
+        table = self.tables.get(name) or self.add_table(name)
+        if self.defers_commands and (table.deferred_commands or type(command) is CallInstance):
+            if isinstance(command, Effect) and command.base not in _tokens_after_deferred(table, command.key):
+                return STALE_EFFECT  # any other result would make its session skip the effect of the next attempt
+            table.deferred_commands.append((self._owner.now_ms, command))
+            return _RESULT_LOST
+        result = yield from self._apply_to(table, self._owner.now_ms, command)
+        if (type(command) is DeleteInstance or type(result) is Failure) and table.is_empty:
+            self.replace_tables(self.tables)
+        return result
+
+    def _apply_to(self, table: InstanceTable, now_ms: int, command: InstanceCommand | Effect) -> Steps:
+        """Apply a command to the table of its class, and return the result."""
+        if isinstance(command, Effect):
+            if not (yield from table.apply(command)):
+                self.refused_count += 1
+                return STALE_EFFECT
+            return _result_of(command)
+        if isinstance(command, DeleteInstance):
+            return table.delete(command.key)
+        self.has_run_calls = True
+        return (yield from run_logged_call(table, command.key, command.call, now_ms))
+
+    def stage(self, part: EffectPart) -> Any:
+        """Keep a part of an effect. After the last one, apply the effect and return its result."""
+        if part.number > len(self.staged):
+            self.refused_count += 1
+            return STALE_EFFECT
+        self.staged[part.number :] = [part.data]
+        if not part.is_last:
+            return None
+        data, self.staged = b"".join(self.staged), []
+        return self.apply(_decode_effect(data))
+
+    def add_table(self, name: str) -> InstanceTable:
+        """Add an empty table for a class, and return it."""
+        table = self.tables[name] = self.new_table(name)
+        return table
+
+    def new_table(self, name: str) -> InstanceTable:
+        """Return an empty table on a sibling of the keys' store."""
+        return InstanceTable(self._owner.store.open_sibling(), self.classes.get(name), self.residency)
+
+    def replace_tables(self, tables: Tables) -> None:
+        """Replace all tables with those of `tables` that aren't empty, and release the stores of all others."""
+        self.tables = {name: table for name, table in tables.items() if not table.is_empty}
+        self._owner.store.keep_siblings([table.rows for table in self.tables.values()])
+
+    # --- queries ---
+
+    def query_handlers(self) -> dict[type, Callable[[Any], Any]]:
+        """Return the handler of each query."""
+        return {
+            QueryInstance: lambda query: self.answer(query.class_name, query.key, query.call),
+            ListInstances: self._list_keys,
+        }
+
+    def _list_keys(self, query: ListInstances) -> Page | Failure:
+        """Return a page of the keys of a class's instances."""
+        if (table := self.tables.get(query.class_name)) is not None:
+            return table.list_keys(query)
+        if query.class_name not in self.classes:  # which is more likely a mistake than a class without instances
+            return Failure(INVALID, explain_missing("the node that was asked", query.class_name))
+        return Page((), None)
+
+    def answer(self, name: str, key: bytes, call: bytes) -> Any:
+        """Return the result of a query on an instance, or a Failure."""
+        cls, table = self.classes.get(name), self.tables.get(name)
+        if cls is None:
+            return Failure(INVALID, explain_missing("the node that was asked", name))
+        if table is not None and table.conflict:
+            return Failure(INVALID, table.conflict)
+        item = None if table is None else table.rows.get(key)
+        stored = None if table is None or item is None or item[0] else table.active.get(key) or table.oversized[key]
+        try:
+            if stored is None:
+                return cls.run_query(self._decode_row(cls, item[0] if item else b""), item[1] if item else 0, call)
+            if stored.view is None:
+                if IS_OTHER_THREAD.get()():
+                    return NEEDS_NODE
+                stored.view = finish(cls.decode(stored))
+            return cls.run_query(stored.view, item[1] if item else 0, call)
+        except Unreadable as error:
+            self._decode_row.cache_clear()
+            if stored is not None:
+                stored.view = None
+            return Failure(INVALID, str(error))
+
+    # --- snapshots and splits ---
+
+    def freeze(self) -> Iterator[bytes]:
+        """Return the pieces of all tables as of this call."""
+        freeze = snapshots.comparable_table if self._is_comparing else snapshots.freeze_table
+        return _with_head([freeze(*each) for each in sorted(self.tables.items())], self.staged.copy())
+
+    def freeze_for_comparison(self, freeze: Callable[[], Iterator[bytes]]) -> Iterator[bytes]:
+        """Call a machine's `freeze` so that it returns the tables in the form in which replicas compare them."""
+        self._is_comparing = True
+        try:
+            return freeze()
+        finally:
+            self._is_comparing = False
+
+    def read_tables(self, stream: Iterator[bytes]) -> Generator[None, None, tuple[Tables, list[bytes], bytes]]:
+        """Read the pieces of `freeze`, if there are any. Return the tables, the staged parts, and the next piece."""
+        tables: Tables = {}
+        first = next(stream, b"")
+        if not is_head(first):
+            return tables, [], first
+        _, _, table_count, staged_count = _HEAD_DECODER.decode(first)
+        for _ in range(table_count):
+            head = snapshots.decode_head(next(stream, b""))
+            table = tables[head.class_name] = self.new_table(head.class_name)
+            for _step in chain(
+                snapshots.restore_table(table, head, stream), self._run_deferred(head.class_name, table)
+            ):
+                yield
+        staged = [msgspec.msgpack.decode(next(stream, b""), type=bytes) for _ in range(staged_count)]
+        return tables, staged, next(stream, b"")
+
+    def _run_deferred(self, name: str, table: InstanceTable) -> Iterator[int]:
+        """Apply and remove the deferred commands of a table, in steps. Raises IncompatibleVersion without the class."""
+        if table.cls is None:
+            if table.deferred_commands and self.requires_classes:
+                raise IncompatibleVersion(f"a snapshot holds calls of {name}, and {explain_missing('this node', name)}")
+            return
+        for count, (now_ms, command) in enumerate(table.deferred_commands, 1):
+            yield from self._apply_to(table, now_ms, command)
+            if not count % 100:
+                yield count
+        table.deferred_commands = []
+
+    def split_off(self, cut: Cut) -> Steps:
+        """Remove the instances that `cut` moves, and return them as the pieces of `freeze`."""
+        moved: list[Iterable[bytes]] = []
+        for name, table in sorted(self.tables.items()):
+            if pieces := (yield from snapshots.split_table(name, table, cut)):
+                moved.append(pieces)
+        self.replace_tables(self.tables)
+        self.staged = []
+        return list(_with_head(moved, []))
+
+    def absorb(self, donor: "Instances") -> Steps:
+        """Add the instances of a shard that merges into this one, in steps."""
+        for name, source in sorted(donor.tables.items()):
+            yield from (self.tables.get(name) or self.add_table(name)).absorb(source)
+
+
+def _result_of(effect: Effect) -> Any:
+    """Return the result of an applied effect. It stays encoded, unless it is a scalar, which sessions needn't weigh."""
+    if effect.outcome[0] in _SCALAR_HEADERS:
+        return _decode_scalar(effect.outcome)
+    result = msgspec.Raw(effect.outcome)
+    return Failure(FAILED, result) if effect.has_failed else result
+
+
+def _tokens_after_deferred(table: InstanceTable, key: bytes) -> tuple[int, ...]:
+    """Return the tokens that an instance may have once the deferred commands of its table are applied."""
+    last = next((command for _, command in reversed(table.deferred_commands) if command.key == key), None)
+    if last is None:
+        return (table.find(key)[0].token,)
+    if isinstance(last, Effect):
+        return (last.token,)
+    return (ABSENT_TOKEN,) if isinstance(last, DeleteInstance) else (CALLS_TOKEN, ABSENT_TOKEN)  # the call may fail
+
+
+def _decode_row(cls: InstanceClass, row: bytes) -> Instance:
+    """Return the instance in a row; for b"", one in the initial state. Raises Unreadable."""
+    instance: Instance = finish(
+        cls.decode(EncodedInstance.from_row(row) if row else EncodedInstance(ABSENT_TOKEN, 0, {}))
+    )
+    return instance
+
+
+def explain_missing(node: str, name: str) -> str:
+    """Return the message that `node` was started without the class `name`."""
+    name = name[:100]
+    return f"{node} has no class {name}: start every node with machines=[{name}] or --machine MODULE:{name}"
+
+
+def _encode_head(table_count: int, staged_count: int) -> bytes:
+    """Return the piece that precedes the tables."""
+    return msgspec.msgpack.encode((KEYS_AND_VALUES, SnapshotFormat.INSTANCES, table_count, staged_count))
+
+
+_HEAD_PREFIX: Final = _encode_head(0, 0)[:-2]
+
+
+def is_head(piece: bytes) -> bool:
+    """Return whether `piece` is the one that precedes the tables."""
+    return piece[: len(_HEAD_PREFIX)] == _HEAD_PREFIX
+
+
+def _with_head(tables: list[Iterable[bytes]], staged: list[bytes]) -> Iterator[bytes]:
+    """Return the pieces of `tables` and the staged parts after their common head; no pieces if there are neither."""
+    head = [_encode_head(len(tables), len(staged))] if tables or staged else []
+    return chain(head, *tables, map(msgspec.msgpack.encode, staged))

@@ -1,0 +1,1 @@
+"""The ordered store in memory with its containers, and the adapters and interfaces for other stores."""

@@ -1,1 +1,0 @@
-"""Replication of users' classes: `StateMachine`, `@command` and `@query`."""
