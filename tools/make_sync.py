@@ -26,7 +26,7 @@ FILES = {
         ("MembersClient", "_client.admin.members"),
         ("UsersClient", "_client.admin.users"),
         ("BackupClient", "_client.admin.backup"),
-        ("InstancesClient", "_client.instances"),
+        ("InstancesClient", "_client.classes.instances"),
         ("Client", "_client.client"),
         ("connect", "_client.client"),
     ),

@@ -31,8 +31,8 @@ _HOMES = {
     "WriteLevel": "_base.options",
     "ObjectLevel": "_base.options",
     "WriteBatch": "_client.batch",
-    "InstanceProxy": "_client.machines",
-    "MachineProxy": "_client.machines",
+    "InstanceProxy": "_client.classes.proxies",
+    "MachineProxy": "_client.classes.proxies",
     "ObjectHandle": "_client.objects.handle",
     # typed values
     "Collection": "_client.collections.collection",

@@ -14,7 +14,7 @@ from aegis_replication._base.forks import call_after_fork, notice_fork, used_aft
 from aegis_replication._base.ids import DATA_GROUP, NodeId, Term
 from aegis_replication._classes.api import COMMAND_KIND, QUERY_KIND, call
 from aegis_replication._client.arguments import TIMEOUT_SECONDS, seconds_of
-from aegis_replication._client.machines import marked_method
+from aegis_replication._client.classes.proxies import marked_method
 from aegis_replication._client.rpc.calls import describe, final_error, why_leaderless
 from aegis_replication._client.rpc.local_ports import CLIENT_HELLO
 from aegis_replication._core.consensus.changes import MemberChange

@@ -123,6 +123,7 @@ MOVED_MODULES: Final = {
     "client.links": "_client.rpc.links",
     "client.local_ports": "_client.rpc.local_ports",
     "client.locators": "_client.rpc.locators",
+    "client.machines": "_client.classes.proxies",
     "client.members": "_client.admin.members",
     "client.merging": "_client.sharding.merging",
     "client.object_calls": "_client.objects.calls",

@@ -35,12 +35,12 @@ from aegis_replication._client.arguments import (
     whole,
 )
 from aegis_replication._client.batch import WriteBatch
+from aegis_replication._client.classes.instances import InstancesClient
 from aegis_replication._client.closing import finish_claims, finish_sweeps
 from aegis_replication._client.collections.generics import K, T
 from aegis_replication._client.coordination.calls import CoordinationClient
 from aegis_replication._client.counters import write_counters
 from aegis_replication._client.guards import Guards, LeaseLike, Ttl, ttl_ms_of
-from aegis_replication._client.instances import InstancesClient
 from aegis_replication._client.objects.signatures import Kind
 from aegis_replication._client.rpc.calls import describe
 from aegis_replication._client.rpc.channel import SocketChannel

@@ -22,7 +22,7 @@ from aegis_replication._base.loop_thread import LoopThread
 from aegis_replication._base.short_paths import move_to_loop, running_loop
 from aegis_replication._classes.journal import ReadOnly
 from aegis_replication._client.arguments import seconds_of
-from aegis_replication._client.instances import InstancesClient
+from aegis_replication._client.classes.instances import InstancesClient
 from aegis_replication._client.rpc.groups import key_values
 from aegis_replication._client.rpc.levels import READ_OPTIONS, ReadOptions
 from aegis_replication._client.sharding.shards import KeyQuery

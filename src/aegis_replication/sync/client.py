@@ -13,15 +13,16 @@ from aegis_replication._base.loop_thread import BackgroundThreadProxy
 from aegis_replication._base.options import ObjectLevel, ReadLevel, ReadReplica, WriteLevel
 from aegis_replication._classes.api import StateMachine
 from aegis_replication._classes.signatures import BlockingProxy, MethodCall, R
-from aegis_replication._client import client, instances
+from aegis_replication._client import client
 from aegis_replication._client.admin import backup, members, users
 from aegis_replication._client.admin.backup import BACKUP_SECONDS
 from aegis_replication._client.admin.members import OnProgress
 from aegis_replication._client.arguments import LEADER, TIMEOUT_SECONDS, Result, Text
+from aegis_replication._client.classes import instances
+from aegis_replication._client.classes.proxies import M
 from aegis_replication._client.client import Names, NamesAndTypes
 from aegis_replication._client.collections.generics import K, T
 from aegis_replication._client.guards import LeaseLike, Ttl
-from aegis_replication._client.machines import M
 from aegis_replication._client.objects.signatures import Kind
 from aegis_replication._client.rpc.statuses import NodeStatus
 from aegis_replication._client.transactions.attempt import Found

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast, overload  # noqa:
 
 from aegis_replication._base.loop_thread import LoopThread
 from aegis_replication._base.options import ObjectLevel
-from aegis_replication._client.machines import M
+from aegis_replication._client.classes.proxies import M
 from aegis_replication.sync._object_methods import K_co, Kind, ObjectMethods
 from aegis_replication.sync._twin import Twin
 

@@ -16,7 +16,14 @@ from aegis_replication._classes.api import (
 from aegis_replication._classes.signatures import AsyncProxy, MethodCall, R
 from aegis_replication._client.arguments import LEADER, Text, key_range, page_limit, seconds_until
 from aegis_replication._client.base import ClientBase
-from aegis_replication._client.machines import InstanceProxy, M, MachineProxy, class_name_of, class_of, marked_method
+from aegis_replication._client.classes.proxies import (
+    InstanceProxy,
+    M,
+    MachineProxy,
+    class_name_of,
+    class_of,
+    marked_method,
+)
 from aegis_replication._client.rpc.cancelled_writes import unknown_if_interrupted
 from aegis_replication._client.rpc.levels import ReadOptions, read_options
 from aegis_replication._client.sharding.key_router import scan_range
