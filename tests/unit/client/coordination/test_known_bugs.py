@@ -116,7 +116,7 @@ def test_work_of_ending_a_lease_does_not_grow_with_other_keys(with_client):
         for size in (20, 200):
             await asyncio.gather(*[db.put(str(number), "v", ttl=60) for number in range(size)])
             await db.put("b", "v")  # lets the session forget the results of those puts
-            with executed_lines("state_machine") as lines:
+            with executed_lines("_keys") as lines:
                 async with db.lease() as lease:
                     await db.put("a", "v", lease=lease)
             counts.append(lines.count)

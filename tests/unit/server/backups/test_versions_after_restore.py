@@ -71,7 +71,7 @@ def test_restores_keep_backed_up_versions_and_never_reuse_later_ones(tmp_path, s
 @pytest.mark.long
 def test_versions_jump_forward_after_restoring_an_older_backup_and_splitting(tmp_path):
     async def main():
-        await restore(Path(__file__).parents[2] / "golden" / "shards-2.backup", tmp_path, "r1")
+        await restore(Path(__file__).parents[3] / "golden" / "shards-2.backup", tmp_path, "r1")
 
         async with started(tmp_path, "r1") as db:
             await at_rest(db)

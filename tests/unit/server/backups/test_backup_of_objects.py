@@ -13,7 +13,7 @@ from tests.support.stored_shards import _quick_disks  # noqa: F401
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
 
-GOLDEN = Path(__file__).parents[2] / "golden" / "objects-3.backup"
+GOLDEN = Path(__file__).parents[3] / "golden" / "objects-3.backup"
 
 
 async def take_backup(file, **options):

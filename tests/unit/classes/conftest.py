@@ -1,4 +1,4 @@
-"""Fixtures for the state machine tests: replicas whose log holds effects, and ones whose log holds calls."""
+"""Fixtures for the tests of classes: replicas whose log holds effects, and ones whose log holds calls."""
 
 import pytest
 

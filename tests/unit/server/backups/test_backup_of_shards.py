@@ -362,7 +362,7 @@ def test_golden_backup_is_restored(tmp_path):
     """`take_backup` wrote the file. Every later release must restore it."""
 
     async def main():
-        await restore(Path(__file__).parents[2] / "golden" / "shards-2.backup", tmp_path, "r1")
+        await restore(Path(__file__).parents[3] / "golden" / "shards-2.backup", tmp_path, "r1")
 
         async with started(tmp_path, "r1") as db:
             assert await contents(db) == KEYS

@@ -16,7 +16,7 @@ from tests.support.stored_shards import KEYS, _quick_disks, at_rest, contents, f
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
 
-GOLDEN = Path(__file__).parents[2] / "golden"
+GOLDEN = Path(__file__).parents[3] / "golden"
 NAMES = ("r1", "r2", "r3", "r4")
 
 
