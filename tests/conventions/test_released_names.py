@@ -137,6 +137,21 @@ def test_old_import_path_gives_same_module_as_new_path():
         assert module.__spec__.name == f"aegis_replication.{new}"
 
 
+def test_each_documented_old_path_has_a_stub_that_names_its_new_path():
+    stubs = ROOT / "stubs" / "aegis_replication"
+    texts = {
+        ".".join(path.relative_to(stubs).with_suffix("").parts).removesuffix(".__init__"): path.read_text("utf-8")
+        for path in stubs.rglob("*.pyi")
+    }
+
+    documented = {path for name in NAMES for cut in range(4) if is_moved(path := name.rsplit(".", cut)[0])}
+
+    assert documented - texts.keys() == {"state_machine.key_value"}  # its stub lies in src/
+    for old, text in texts.items():
+        new = f"aegis_replication.{MOVED_PACKAGES[old]}" if old in MOVED_PACKAGES else resolve(old).__name__
+        assert text == f"from {new} import *\n"
+
+
 @pytest.mark.parametrize("path", ["consensus.never_released", "client.rpc"])
 def test_old_package_has_no_unknown_module_and_no_new_subpackage(path):
     with pytest.raises(ModuleNotFoundError):

@@ -1,15 +1,19 @@
 """`mypy --strict` and pyright accept the examples and the manual's snippets, and reject each line of misuses.py."""
 
+import inspect
 import json
 import os
 import re
 import subprocess
 import sys
 import textwrap
+import zipfile
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
+
+from tests.support.public_api import resolve
 
 pytestmark = pytest.mark.long
 
@@ -27,24 +31,25 @@ class Finding(NamedTuple):
     message: str
 
 
-def run(*arguments: str | Path) -> str:
+def run(*arguments: str | Path, cwd: Path) -> str:
     """Run a checker, and return its output. Exit status 1 means that it found errors."""
     environment = os.environ | {"PYRIGHT_PYTHON_IGNORE_WARNINGS": "1"}  # turns off the online check for updates
     ended = subprocess.run(
-        [sys.executable, "-m", *arguments], cwd=ROOT, env=environment, capture_output=True, text=True, check=False
+        [sys.executable, "-m", *arguments], cwd=cwd, env=environment, capture_output=True, text=True, check=False
     )
     assert ended.returncode in (0, 1), ended.stdout + ended.stderr
     return ended.stdout
 
 
-def mypy(paths: list[Path]) -> list[Finding]:
-    output = run("mypy", "--strict", "--output=json", *paths)
+def mypy(paths: list[Path], cwd: Path = ROOT) -> list[Finding]:
+    output = run("mypy", "--strict", "--output=json", *paths, cwd=cwd)
     rows = [json.loads(line) for line in output.splitlines() if line]
-    return [Finding(ROOT / row["file"], row["line"], row["message"]) for row in rows if row["severity"] == "error"]
+    return [Finding(cwd / row["file"], row["line"], row["message"]) for row in rows if row["severity"] == "error"]
 
 
-def pyright(paths: list[Path]) -> list[Finding]:
-    rows = json.loads(run("pyright", "--outputjson", "--pythonpath", sys.executable, *paths))["generalDiagnostics"]
+def pyright(paths: list[Path], cwd: Path = ROOT) -> list[Finding]:
+    output = run("pyright", "--outputjson", "--pythonpath", sys.executable, *paths, cwd=cwd)
+    rows = json.loads(output)["generalDiagnostics"]
     errors = [row for row in rows if row["severity"] == "error"]
     return [Finding(Path(row["file"]), row["range"]["start"]["line"] + 1, row["message"]) for row in errors]
 
@@ -88,3 +93,30 @@ def test_examples_snippets_and_correct_uses_are_accepted(findings: list[Finding]
     errors = [f"{path}:{line}: {message}" for path, line, message in findings if path != MISUSES]
 
     assert not errors, "\n".join(errors)
+
+
+def released_imports() -> str:
+    """Return a program that imports each released module, and each released name of a module."""
+    lines = []
+    for number, name in enumerate((ROOT / "tests" / "golden" / "released-names.txt").read_text("utf-8").split()):
+        module, _, member = f"aegis_replication.{name}".rpartition(".")
+        if inspect.ismodule(resolve(name)):
+            lines.append(f"import {module}.{member} as name_{number}\n")
+        elif "." not in name or inspect.ismodule(resolve(name.rpartition(".")[0])):
+            lines.append(f"from {module} import {member} as name_{number}\n")
+    return "".join(lines)
+
+
+@pytest.mark.linux  # it imports the gRPC transport
+@pytest.mark.parametrize("checker", [mypy, pyright])
+def test_type_checkers_find_every_released_name_in_the_wheel(checker, tmp_path: Path) -> None:
+    pytest.importorskip(checker.__name__, reason="needs the dependency group `dev`")
+    run("hatchling", "build", "--target", "wheel", "--directory", tmp_path, cwd=ROOT)
+    with zipfile.ZipFile(next(tmp_path.glob("*.whl"))) as wheel:
+        wheel.extractall(tmp_path)
+    program = tmp_path / "program.py"
+    program.write_text(released_imports(), encoding="utf-8")
+
+    found = checker([program], cwd=tmp_path)
+
+    assert [each.message for each in found if each.path == program] == []

@@ -6,6 +6,10 @@ effect on the real one.
 
 An old module path gives the same module object as its new path. An old package is a stand-in that forwards attribute
 lookups, because its modules may now lie in several packages. New code uses neither.
+
+Type checkers can't follow an alias. For them, the wheel has a stub at each old path that a release has documented, and
+at those of release 0.3.0. The stubs lie in stubs/, so that the source tree shows no old package. Only that of
+`state_machine.key_value`, which the manual still names, lies in the tree, where an editable install has it too.
 """
 
 import sys

@@ -1,0 +1,1 @@
+from aegis_replication.transport.certificates import *

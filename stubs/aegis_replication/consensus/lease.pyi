@@ -1,0 +1,1 @@
+from aegis_replication._core.consensus.leader_lease import *

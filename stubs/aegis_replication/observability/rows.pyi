@@ -1,0 +1,1 @@
+from aegis_replication._server.observability.rows import *

@@ -1,0 +1,1 @@
+from aegis_replication._keys.store.memory import *
