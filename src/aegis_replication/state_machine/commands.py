@@ -5,6 +5,7 @@ it asked. Tags are part of the format forever: never reuse one.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain
 from typing import Any, TypeAlias
 
 import msgspec
@@ -14,6 +15,7 @@ from aegis_replication._base.ids import SessionId
 from aegis_replication.errors import InvalidArgument, InvalidCommand, LimitExceeded
 from aegis_replication.log import FORMAT_COORDINATION, FORMAT_EFFECTS, FORMAT_LOWEST
 from aegis_replication.state_machine.index_commands import AnyIndexGuard, FlagStatus, Indexed, ReadMarks, is_status_key
+from aegis_replication.state_machine.job_keys import are_moved_jobs, is_job_key
 from aegis_replication.state_machine.limits import (
     INTEGER_HIGHEST,
     INTEGER_LOWEST,
@@ -134,6 +136,11 @@ class MachineStats(_Result, frozen=True):
 # --- commands -------------------------------------------------------------------------------------------------------
 
 
+def _is_no_status_key(self: Any) -> bool:
+    """Return whether the command's `key` holds data. The status of an index must still change without room."""
+    return not is_status_key(self.key)
+
+
 class Put(Message, frozen=True, tag=1):
     """Set `key` to `value`. Result: the key's new version."""
 
@@ -141,6 +148,7 @@ class Put(Message, frozen=True, tag=1):
     value: bytes
 
     result = int
+    adds_data = property(_is_no_status_key)
     footprint = writes_key
 
     def validate(self, limits: KeyValueLimits) -> None:
@@ -154,6 +162,7 @@ class Delete(Message, frozen=True, tag=2):
     key: bytes
 
     result = int
+    adds_data = False
     footprint = writes_key
     validate = check_key
 
@@ -164,6 +173,7 @@ class Take(Message, frozen=True, tag=3):
     key: bytes
 
     result = Item | None
+    adds_data = False
     footprint = writes_key
     validate = check_key
 
@@ -182,6 +192,12 @@ class CompareAndSet(Message, frozen=True, tag=4):
     result = Swap
     footprint = writes_key
 
+    @property
+    def adds_data(self) -> bool:
+        """Whether the command writes a value, other than to renew the claim of a job."""
+        is_renewal = self.expect_version and is_job_key(self.key)
+        return self.value is not None and not is_renewal and _is_no_status_key(self)
+
     def validate(self, limits: KeyValueLimits) -> None:
         """Check the sizes and the comparison."""
         limits.check(self.key, self.value)
@@ -198,6 +214,7 @@ class Increment(Message, frozen=True, tag=5):
     by: int = 1
 
     result = int
+    adds_data = property(_is_no_status_key)
     footprint = writes_key
 
     def validate(self, limits: KeyValueLimits) -> None:
@@ -215,6 +232,7 @@ class DeleteRange(Message, frozen=True, tag=6):
     limit: int = 0
 
     result = int
+    adds_data = False
 
     def footprint(self) -> Footprint:
         """Return the range, as written, unless it is empty."""
@@ -239,6 +257,7 @@ class Store(Message, frozen=True, tag=17):
     ttl_ms: int = 0
 
     result = int
+    adds_data = property(_is_no_status_key)
     needs_tracking = True
     footprint = writes_key
 
@@ -259,6 +278,7 @@ class CompareAndStore(Message, frozen=True, tag=18):
     ttl_ms: int = 0
 
     result = Swap
+    adds_data = property(_is_no_status_key)
     needs_tracking = True
     footprint = writes_key
 
@@ -283,6 +303,7 @@ class Rewrite(Message, frozen=True, tag=88):
     ttl_ms: int = 0
 
     result = Swap
+    adds_data = property(_is_no_status_key)
     needs_tracking = True
     format_lowest = FORMAT_EFFECTS
     footprint = writes_key
@@ -302,6 +323,7 @@ class Touch(Message, frozen=True, tag=19):
     ttl_ms: int
 
     result = int
+    adds_data = False
     needs_tracking = True
     footprint = writes_key
 
@@ -327,6 +349,7 @@ class CheckRange(Message, frozen=True, tag=50):
     newest: int
 
     result = Swap
+    adds_data = False
     format_lowest = FORMAT_COORDINATION
     footprint = reads_range
 
@@ -344,6 +367,7 @@ class MarkRevision(Message, frozen=True, tag=51):
     end: bytes | None
 
     result = tuple[int, int]
+    adds_data = False
     needs_tracking = True
     footprint = reads_range
     validate = accept_any
@@ -357,6 +381,7 @@ class Priority(Message, frozen=True, tag=52):
     owner: int
 
     result = None
+    adds_data = False
     format_lowest = FORMAT_COORDINATION
     footprint = no_keys  # the machine ignores this operation
     validate = accept_any  # priorities don't affect correctness
@@ -396,6 +421,17 @@ class Batch(Message, frozen=True, tag=7):
     conditions: tuple[Condition, ...] = ()
 
     result = BatchResult
+
+    @property
+    def adds_data(self) -> bool:
+        """Whether any operation adds data, other than to move a job within its queue."""
+        adding = [operation.footprint().written for operation in self.operations if operation.adds_data]
+        removed = (
+            operation.key
+            for operation in self.operations
+            if type(operation) is Delete or (type(operation) is CompareAndSet and operation.value is None)
+        )
+        return not (all(adding) and are_moved_jobs([*chain(*adding)], removed))
 
     @property
     def needs_tracking(self) -> bool:

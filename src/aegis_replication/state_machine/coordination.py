@@ -217,6 +217,7 @@ class Renew(Message, frozen=True, tag=21):
     owner: bytes = ANY_OWNER
 
     result = list[int]
+    adds_data = False
     needs_tracking = True
     footprint = no_keys
 
@@ -234,6 +235,7 @@ class Revoke(Message, frozen=True, tag=22):
     owner: bytes = ANY_OWNER
 
     result = bool
+    adds_data = False
     needs_tracking = True
     footprint = no_keys  # attaching a key authorized its deletion, and the handler checks locks itself
 
@@ -257,6 +259,7 @@ class Compact(Message, frozen=True, tag=23):
     revision: int
 
     result = int
+    adds_data = False
     needs_tracking = True
     footprint = no_keys
 
@@ -272,6 +275,7 @@ class LimitHistory(Message, frozen=True, tag=24):
     bytes_max: int = 0
 
     result = int
+    adds_data = False
     needs_tracking = True
     footprint = no_keys
 

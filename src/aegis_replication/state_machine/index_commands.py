@@ -85,6 +85,7 @@ class Indexed(Message, frozen=True, tag=70):
     names: tuple[bytes, ...]
 
     result = None
+    adds_data = False
     format_lowest = FORMAT_INDEXES
     footprint = writes_key
     validate = accept_any  # the batch's write of the key is validated
@@ -96,6 +97,7 @@ class FlagStatus(Message, frozen=True, tag=71):
     key: bytes
 
     result = None
+    adds_data = False
     format_lowest = FORMAT_INDEXES
     footprint = writes_key
     validate = check_key
@@ -131,6 +133,7 @@ class IndexGuard(Message, frozen=True):
     name: bytes
 
     result = bool
+    adds_data = False
     format_lowest = FORMAT_INDEXES
     footprint = _writes_marks
     validate = _check_index
@@ -158,6 +161,7 @@ class ClearMarks(IndexGuard, frozen=True, tag=74):
     kept: tuple[bytes, ...] = ()
 
     result, footprint, validate = bool, _writes_marks, _check_index
+    adds_data = False
 
 
 class CheckMarks(IndexGuard, frozen=True, tag=75):
@@ -166,6 +170,7 @@ class CheckMarks(IndexGuard, frozen=True, tag=75):
     sequence: int
 
     result, footprint, validate = bool, _reads_records, _check_index
+    adds_data = False
 
 
 class SealIndex(IndexGuard, frozen=True, tag=76):
@@ -182,6 +187,7 @@ class SealWithMarks(SealIndex, frozen=True, tag=89):
     sequence: int
 
     result, footprint, validate = bool, SealIndex.footprint, _check_index
+    adds_data = False
     format_lowest = FORMAT_EFFECTS
 
 
@@ -191,6 +197,7 @@ class UnsealIndex(IndexGuard, frozen=True, tag=77):
     request: int
 
     result, footprint, validate = bool, _writes_marks, _check_index
+    adds_data = False
 
 
 AnyIndexGuard: TypeAlias = (

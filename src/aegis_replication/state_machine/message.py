@@ -43,6 +43,12 @@ class Message(StrictArray, frozen=True):
     decode_result: ClassVar[Callable[[bytes], Any]]
     """Decodes the body of an OK reply. Derived from `result`."""
 
+    adds_data: ClassVar[Any] = True
+    """Whether a group without room refuses this command. May be a property.
+
+    A command that only removes or renews must set this to False. A subclass that adds fields doesn't inherit that.
+    """
+
     needs_tracking: ClassVar[Any] = False
     """Whether a leader must turn tracking on before it logs this command. A command with parts defines a property."""
 
@@ -60,6 +66,8 @@ class Message(StrictArray, frozen=True):
         missing = [name for name in ("result", "footprint", "validate") if name not in declared]
         if missing and (Message in cls.__bases__ or declared["__slots__"]):
             raise TypeError(f"{cls.__name__} is a command or query, so it must define: {', '.join(missing)}")
+        if declared["__slots__"] and "adds_data" not in declared:
+            cls.adds_data = True
         if cls.needs_tracking is True:
             cls.format_lowest = max(cls.format_lowest, FORMAT_COORDINATION)
         cls.decode_result = msgspec.msgpack.Decoder(cls.result).decode
@@ -78,6 +86,11 @@ class Message(StrictArray, frozen=True):
 
     # Names of earlier releases.
     needs_new_format = property(lambda self: self.format_lowest > FORMAT_LOWEST and not self.needs_tracking)
+
+
+def adds_data(command: object) -> bool:
+    """Return whether a group without room refuses a decoded command. Those of users' machines can't be judged."""
+    return isinstance(command, Message) and command.adds_data
 
 
 def no_keys(self: Any) -> Footprint:

@@ -120,6 +120,7 @@ class Claim(Message, frozen=True, tag=64):
     wait_ms: int = 0
 
     result = Claimed
+    adds_data = False
     format_lowest = FORMAT_QUEUES
 
     def footprint(self) -> Footprint:

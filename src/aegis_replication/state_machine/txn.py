@@ -114,6 +114,11 @@ class Txn(Message, frozen=True, tag=29):
     obeys_locks = False  # only shards have locks, and they refuse a Txn at once
 
     @property
+    def adds_data(self) -> bool:
+        """Whether any branch writes a value."""
+        return any(isinstance(step, Write) and step.value is not None for step in self.steps)
+
+    @property
     def is_read_only(self) -> bool:
         """Whether no branch writes."""
         return all(isinstance(step, If | Read) for step in self.steps)

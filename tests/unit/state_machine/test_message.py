@@ -1,4 +1,6 @@
-"""A command declares its footprint, limits and result, and routing, locks and permissions follow the declaration."""
+"""A command declares its footprint, limits, result and growth, and routing, locks and permissions follow from these."""
+
+from typing import get_args
 
 import msgspec
 import pytest
@@ -8,13 +10,16 @@ from aegis_replication._core.auth.permissions import _missing_role_for_keys
 from aegis_replication._core.auth.rights import Rights
 from aegis_replication._core.auth.rules import Role
 from aegis_replication._core.sharding.catalog_machine import shard_machine
-from aegis_replication._core.transactions.commands import Prepare
+from aegis_replication._core.transactions.commands import Commit, Prepare
 from aegis_replication._core.transactions.intents import Intent, Intents
+from aegis_replication._core.transactions.message_sets import AnyCommand
 from aegis_replication._keys.footprints import locks_of
 from aegis_replication.errors import InvalidCommand
 from aegis_replication.shard.map import Shard, ShardMap
-from aegis_replication.state_machine.commands import Batch, Count, Put, Stats, decode_result
-from aegis_replication.state_machine.message import Footprint, Message
+from aegis_replication.state_machine.commands import Batch, CompareAndSet, Count, Delete, Put, Stats, decode_result
+from aegis_replication.state_machine.index_commands import status_keys_of
+from aegis_replication.state_machine.message import Footprint, Message, adds_data
+from aegis_replication.state_machine.txn import ALWAYS, Remove, Txn, Write
 
 DECLARED = {
     "result": bool,
@@ -105,3 +110,53 @@ def test_a_command_with_parts_needs_the_highest_entry_format_among_them():
     parts = [(), (Put(b"a", b""),), (Put(b"a", b""), newest)]
 
     assert [Prepare(b"id", Batch(each)).format_lowest for each in parts] == [1, 1, 4]
+
+
+@pytest.mark.parametrize("base", [Message, Put, Delete])
+def test_a_command_adds_data_unless_it_declares_otherwise(base):
+    assert adds_data(define(DECLARED, base)(*[b"a"] * (2 + len(base.__struct_fields__))))
+    assert define(DECLARED | {"adds_data": False}, base).adds_data is False
+
+
+def test_only_commands_that_remove_renew_or_check_never_add_data():
+    harmless = {kind.__name__ for kind in get_args(AnyCommand) if kind.adds_data is False}
+
+    assert harmless == {
+        *("Delete", "Take", "DeleteRange", "Touch", "CheckRange", "MarkRevision", "Priority", "Claim"),
+        *("Renew", "Revoke", "Annul", "Compact", "LimitHistory", "Resolve", "Forget", "Decide"),
+        *("Indexed", "FlagStatus", "RegisterIndex", "UnregisterIndex", "ClearMarks", "CheckMarks"),
+        *("SealIndex", "SealWithMarks", "UnsealIndex", "CallInstance", "DeleteInstance"),
+    }
+
+
+JOB, LATER_JOB, JOB_ID = (b"queues/{mail}/" + each for each in (b"job/1", b"job/2", b"id/a"))
+KEYLESS = define(DECLARED | {"footprint": lambda self: Footprint()})(b"", b"")
+
+
+@pytest.mark.parametrize(
+    ("operations", "expected"),
+    [
+        pytest.param([], False, id="nothing"),
+        pytest.param([Delete(b"a"), CompareAndSet(b"b", None, b"old")], False, id="deletes"),
+        pytest.param([Delete(b"a"), Put(b"b", b"")], True, id="put"),
+        pytest.param([CompareAndSet(b"b", b"", expect_version=1)], True, id="swap"),
+        pytest.param([Delete(JOB), Copy(b"a", b"b")], True, id="undeclared"),
+        pytest.param([Delete(JOB), KEYLESS], True, id="undeclared without keys"),
+        pytest.param([Put(status_keys_of(b"users/", b"email")[0], b"")], False, id="status of an index"),
+        pytest.param([CompareAndSet(JOB, b"", expect_version=1)], False, id="renewed claim"),
+        pytest.param([CompareAndSet(JOB, b"", expect_version=0)], True, id="new job"),
+        pytest.param([Delete(JOB), Put(LATER_JOB, b""), Put(JOB_ID, b"")], False, id="moved job"),
+        pytest.param([Delete(JOB), Put(LATER_JOB, b""), Put(JOB, b"")], True, id="doubled job"),
+    ],
+)
+def test_a_batch_and_a_transaction_add_data_if_an_operation_does(operations, expected):
+    batch = Batch(tuple(operations))
+
+    assert [adds_data(each) for each in (batch, Prepare(b"id", batch), Commit(b"id", batch, (2,)))] == [expected] * 3
+
+
+def test_a_txn_adds_data_if_it_writes_a_value():
+    harmless = (Remove(ALWAYS, b"a", b"b"), Write(ALWAYS, b"a", None))
+
+    assert not adds_data(Txn(harmless))
+    assert adds_data(Txn((*harmless, Write(ALWAYS, b"a", b""))))

@@ -27,7 +27,6 @@ from aegis_replication._core.replica.comparison import DISK_STEP_COST, DigestRat
 from aegis_replication._core.replica.downtime import Downtime
 from aegis_replication._core.replica.effects import ConfigurationChanged, Effects
 from aegis_replication._core.replica.events import Requested, SnapshotSaved
-from aegis_replication._core.replica.growth import adds_data
 from aegis_replication._core.replica.intake import COMMAND_BYTES_MAX
 from aegis_replication._core.replica.key_services import KeyServices
 from aegis_replication._core.replica.lifting import lift_revision
@@ -51,6 +50,7 @@ from aegis_replication.errors import (
 )
 from aegis_replication.log import FORMAT_EFFECTS, NOTHING
 from aegis_replication.state_machine.commands import encode_query
+from aegis_replication.state_machine.message import adds_data
 
 _RECONNECT_MS: Final = 5_000.0
 

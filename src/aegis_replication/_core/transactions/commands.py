@@ -72,6 +72,7 @@ class Prepare(Message, frozen=True, tag=8):
     abort_after_ms: Annotated[int, msgspec.Meta(ge=1, le=ABORT_AFTER_MS_MAX)] = ABORT_AFTER_MS
 
     result = Vote
+    adds_data = property(attrgetter("part.adds_data"))
     needs_tracking = property(attrgetter("part.needs_tracking"))
     format_lowest = property(attrgetter("part.format_lowest"))
     footprint = _footprint_of_part
@@ -86,6 +87,7 @@ class Commit(Message, frozen=True, tag=9):
     others: Annotated[tuple[GroupId, ...], msgspec.Meta(min_length=1)]
 
     result = Vote
+    adds_data = property(attrgetter("part.adds_data"))
     needs_tracking = property(attrgetter("part.needs_tracking"))
     format_lowest = property(attrgetter("part.format_lowest"))
     footprint = _footprint_of_part
@@ -115,6 +117,7 @@ class Resolve(Message, frozen=True, tag=10):
     items: Annotated[tuple[tuple[TransactionId, bool], ...], _ITEM_LIMIT]
 
     result = int
+    adds_data = False  # its Prepare was judged
     footprint = no_keys  # each Prepare has already authorized and locked those that are written
     validate = accept_any  # decoding has checked the number of items
 
@@ -125,6 +128,7 @@ class Forget(Message, frozen=True, tag=11):
     items: Annotated[tuple[tuple[TransactionId, GroupId], ...], _ITEM_LIMIT]
 
     result = None
+    adds_data = False
     footprint = no_keys  # only commit records change
     validate = accept_any  # decoding has checked the number of items
 
@@ -138,6 +142,7 @@ class Decide(Message, frozen=True, tag=12):
     items: Annotated[tuple[tuple[TransactionId, GroupId], ...], _ITEM_LIMIT]
 
     result = list[bool]
+    adds_data = False
     footprint = no_keys  # only sessions change
     validate = accept_any  # decoding has checked the number of items
 

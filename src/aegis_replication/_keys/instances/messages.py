@@ -38,6 +38,7 @@ class CallInstance(Message, frozen=True, tag=60):
     call: bytes  # encodes [method name, arguments...], or {"": method name, parameter: argument...}
 
     result = msgspec.Raw
+    adds_data = False  # the leader judges its effect instead
     format_lowest = FORMAT_COORDINATION
     footprint = writes_key
     validate = check_key  # the leader checks the call against the class
@@ -50,6 +51,7 @@ class DeleteInstance(Message, frozen=True, tag=61):
     key: bytes
 
     result = bool
+    adds_data = False
     format_lowest = FORMAT_COORDINATION
     footprint = writes_key
     validate = check_key

@@ -1,6 +1,7 @@
 """Tests of what a cluster takes and refuses while its nodes lack room."""
 
 import asyncio
+from functools import partial
 
 import msgspec
 import pytest
@@ -10,6 +11,7 @@ from aegis_replication import LocalCluster
 from aegis_replication._server.node.room_watch import RoomWatch
 from aegis_replication.crdt import ORSet
 from aegis_replication.errors import DiskFull
+from aegis_replication.state_machine.txn import ALWAYS, Remove, Txn, Write
 from tests.support import variants
 from tests.support.queue_stories import _nodes_in_virtual_time, _virtual_wall_clock  # noqa: F401
 from tests.support.virtual_time import run
@@ -53,8 +55,8 @@ class Room:
         await asyncio.sleep(1.1)  # of virtual time, in which all nodes measure
 
 
-def in_cluster(test):
-    """Run `test` with a Room in virtual time, with and without shards."""
+def in_cluster(test, layouts=(None, 2)):
+    """Run `test` with a Room in virtual time, by default with and without shards."""
 
     async def main(shards, monkeypatch):
         made: list[Room] = []
@@ -65,7 +67,7 @@ def in_cluster(test):
             made.append(Room(cluster))
             await test(made[0])
 
-    @pytest.mark.parametrize("shards", [None, 2])
+    @pytest.mark.parametrize("shards", layouts)
     def run_test(shards, monkeypatch):
         run(main(shards, monkeypatch))
 
@@ -309,3 +311,15 @@ async def test_members_change_without_room(room):
 def test_open_rejects_invalid_memory_bytes(tmp_path, memory_bytes, shared):
     with pytest.raises(aegis.ConfigError, match="give a whole number of bytes"):
         aegis.open(tmp_path, shared=shared, memory_bytes=memory_bytes)
+
+
+@partial(in_cluster, layouts=[None])
+async def test_txn_of_the_gateway_is_refused_only_if_it_writes_a_value(room):
+    await room.db.put("old", "value")
+    await room.set(-1)
+
+    with pytest.raises(DiskFull):
+        await room.db._write(Txn((Write(ALWAYS, b"new", b"value"),)), None, REFUSED_SECONDS)
+    await room.db._write(Txn((Remove(ALWAYS, b"old", None),)), None, None)
+
+    assert await room.db.count() == 0
