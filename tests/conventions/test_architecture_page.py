@@ -37,6 +37,14 @@ def test_documented_layers_match_import_contracts() -> None:
     assert drawn[1] == layers(), f"copy this into docs/architecture.md:\n{layers()}"
 
 
+def test_table_of_packages_lists_every_layer() -> None:
+    table = PAGE.partition("| Package | Contents |")[2].partition("\n\n")[0]
+
+    listed = re.findall(r"`(\w+)`", " ".join(re.findall(r"^\| ([^|]+)", table, re.MULTILINE)))
+
+    assert sorted(listed) == sorted(re.findall(r"\w+", layers()))
+
+
 def test_every_name_on_the_page_exists() -> None:
     names = set(re.findall(r"`([a-z_]+(?:\.\w+)+)`", PAGE))
 
