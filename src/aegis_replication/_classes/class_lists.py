@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from typing import Final, TypeAlias
 
 from aegis_replication._classes.api import StateMachine
-from aegis_replication._classes.replaying import ReplayingRunner
+from aegis_replication._classes.legacy.replaying import ReplayingRunner
 from aegis_replication.errors import ConfigError
 
 CLASSES_MAX: Final = 64

@@ -8,7 +8,7 @@ from aegis_replication._classes.class_lists import CLASSES_MAX as CLASSES_MAX
 from aegis_replication._classes.class_lists import NAME_BYTES_MAX as NAME_BYTES_MAX
 from aegis_replication._classes.class_lists import Classes as Classes
 from aegis_replication._classes.class_lists import check_classes as check_classes
-from aegis_replication._classes.replaying import ReplayingRunner
+from aegis_replication._classes.legacy.replaying import ReplayingRunner
 from aegis_replication._keys.machine import key_value_of
 from aegis_replication.state_machine.base import Machine
 

@@ -8,10 +8,10 @@ from typing import Any, Final
 import msgspec
 
 from aegis_replication._classes.api import REPLICATION_ATTRIBUTE, StateMachine, set_state
-from aegis_replication._classes.replaying import ReplayingRunner
+from aegis_replication._classes.legacy.replaying import ReplayingRunner
 from aegis_replication._classes.runner import READ_ONLY, instantiate
 from aegis_replication._keys.instances.encoded import CALLS_TOKEN, EncodedInstance
-from aegis_replication._keys.instances.logged_calls import run_logged_call
+from aegis_replication._keys.instances.legacy import run_logged_call
 from aegis_replication._keys.instances.messages import SOLE_KEY, SoleCall, SoleEffect, SoleEffectPart
 from aegis_replication._keys.instances.snapshots import named_parts, restore_values
 from aegis_replication._keys.instances.state import CALL_AFTER_SWITCH, Instances

@@ -31,8 +31,8 @@ from aegis_replication._classes.fields import (
     strip_unknown_fields,
 )
 from aegis_replication._classes.instance_classes import runners_of
+from aegis_replication._classes.legacy.replaying import ReplayingRunner
 from aegis_replication._classes.machine import UserMachine, user_machine_of
-from aegis_replication._classes.replaying import ReplayingRunner
 from aegis_replication._classes.runner import UPDATE_NODES_FIRST_ADVICE
 from aegis_replication._classes.type_forms import TypeForm, form_of, type_from_form
 from aegis_replication._keys.instances.messages import CallInstance, InstanceCommand

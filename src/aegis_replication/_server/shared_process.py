@@ -20,7 +20,7 @@ from aegis_replication._base.forks import close_file_on_fork
 from aegis_replication._base.paths import IDENTITY_NAME, has_identity, storage_errors
 from aegis_replication._base.shared_files import SharedFiles, open_unlinked
 from aegis_replication._classes.api import StateMachine
-from aegis_replication._classes.replaying import ReplayingRunner
+from aegis_replication._classes.legacy.replaying import ReplayingRunner
 from aegis_replication._client.sharing.dialer import other_owner_error
 from aegis_replication._client.sharing.launch import LOCK_DESCRIPTOR, REPORT_DESCRIPTOR
 from aegis_replication._client.sharing.succession import Order

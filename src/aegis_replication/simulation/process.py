@@ -18,7 +18,7 @@ from aegis_replication._core.replica.events import (
     Requested,
     SnapshotsDropped,
 )
-from aegis_replication._server.runtime.backup_work import BackupWork
+from aegis_replication._server.runtime.legacy import BackupWork
 from aegis_replication._server.runtime.snapshot_work import SnapshotWork
 from aegis_replication._server.runtime.store_work import StoreDelays
 from aegis_replication._server.runtime.turn_driver import TurnDriver

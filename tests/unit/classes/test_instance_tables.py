@@ -9,8 +9,8 @@ import pytest
 import aegis_replication as aegis
 from aegis_replication._classes import member_programs
 from aegis_replication._classes.attributes import DictAttribute
+from aegis_replication._classes.legacy.replaying import ReplayingRunner
 from aegis_replication._classes.member_programs import MemberPrograms, describe_commands
-from aegis_replication._classes.replaying import ReplayingRunner
 from aegis_replication._core.sharding.shard_machine import Split
 from aegis_replication._keys.instances.encoded import EncodedInstance
 from aegis_replication._keys.instances.messages import CallInstance, DeleteInstance

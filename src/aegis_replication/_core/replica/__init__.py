@@ -10,9 +10,10 @@ Reading order:
 3. `intake`, `commands`: the write path, from backpressure through batching and applying to the reply.
 4. `reads`: the read path, from confirmation to the answer.
 5. `snapshot_flow`, `snapshots`, `checkpoints`, `snapshot_sending`, `restoring`: saving, sending and loading state.
-6. `services`, `administration`, `backups`: requests to the leader that are neither commands nor queries.
+6. `services`, `administration`: requests to the leader that are neither commands nor queries.
 7. `key_services`, `ticking`, `watches`, `claims`, `outages`, `downtime`: what only a group that holds keys has.
 8. `comparison`, `lifting`: the detection of diverged replicas, and versions after a restore.
+9. `legacy`: what only older entry formats and older clients need.
 
 Invariants:
 

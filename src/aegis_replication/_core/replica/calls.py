@@ -344,7 +344,7 @@ class Calls:
             yield _WAIT
         self._forget_finished()
 
-    # --- before FORMAT_EFFECTS; see `logged_calls` ---
+    # --- before FORMAT_EFFECTS; see `_keys.instances.legacy` ---
 
     def _log_call(self, call: _Call) -> list[Reply]:
         """Log the call itself, or return its refusal. Raises InvalidCommand if some member couldn't read it."""

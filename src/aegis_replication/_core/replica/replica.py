@@ -19,7 +19,6 @@ from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import Caller, Reply, reply_invalid, reply_with
 from aegis_replication._core.replica.administration import Administration
-from aegis_replication._core.replica.backups import Backups
 from aegis_replication._core.replica.calls import Calls
 from aegis_replication._core.replica.checkpoints import Checkpoints, install_store
 from aegis_replication._core.replica.commands import Commands
@@ -29,6 +28,7 @@ from aegis_replication._core.replica.effects import ConfigurationChanged, Effect
 from aegis_replication._core.replica.events import Requested, SnapshotSaved
 from aegis_replication._core.replica.intake import COMMAND_BYTES_MAX
 from aegis_replication._core.replica.key_services import KeyServices
+from aegis_replication._core.replica.legacy.backups import Backups
 from aegis_replication._core.replica.lifting import lift_revision
 from aegis_replication._core.replica.reads import Reads
 from aegis_replication._core.replica.reclaiming import Reclaiming

@@ -16,7 +16,7 @@ from aegis_replication._keys.instances.classes import (
     Unreadable,
 )
 from aegis_replication._keys.instances.encoded import ABSENT_TOKEN, CALLS_TOKEN, EncodedInstance
-from aegis_replication._keys.instances.logged_calls import run_logged_call
+from aegis_replication._keys.instances.legacy import run_logged_call
 from aegis_replication._keys.instances.messages import (
     CallInstance,
     DeleteInstance,

@@ -65,7 +65,7 @@ from aegis_replication._server.node.startup import (
 from aegis_replication._server.node.turn_host import TurnHost
 from aegis_replication._server.observability.activity import NodeActivity
 from aegis_replication._server.observability.early_warnings import EarlyWarnings
-from aegis_replication._server.runtime.backup_work import BackupWork
+from aegis_replication._server.runtime.legacy import BackupWork
 from aegis_replication._server.runtime.snapshot_work import SnapshotWork
 from aegis_replication._server.runtime.store_work import StoreDelays
 from aegis_replication._server.runtime.turn_driver import TurnDriver

@@ -11,8 +11,8 @@ import msgspec
 
 from aegis_replication._base.ids import LogIndex
 from aegis_replication._classes.api import StateMachine
+from aegis_replication._classes.legacy.replaying import ReplayingRunner
 from aegis_replication._classes.machine import user_machine_of
-from aegis_replication._classes.replaying import ReplayingRunner
 from aegis_replication._core.protocol.wire import FAILED, INVALID, REFUSED
 from aegis_replication._keys.instances.classes import Draft
 from aegis_replication._keys.instances.encoded import ABSENT_TOKEN, CALLS_TOKEN, EncodedInstance, as_bytes

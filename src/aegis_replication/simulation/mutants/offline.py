@@ -4,8 +4,8 @@ from typing import Any
 
 from aegis_replication._core.consensus.configuration import Configuration
 from aegis_replication._core.engine.backups import FrozenBackups, FrozenGroup
-from aegis_replication._core.replica.backups import Backups
 from aegis_replication._core.replica.commands import Commands
+from aegis_replication._core.replica.legacy.backups import Backups
 from aegis_replication._server.offline import recovering, restoring, shard_states
 from aegis_replication.log import NOTHING, EntryId, RecoveredGroup
 from aegis_replication.simulation.mutants.mutant import MutantGroup, instead

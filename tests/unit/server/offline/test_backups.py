@@ -13,7 +13,7 @@ from aegis_replication._server.local import LocalCluster
 from aegis_replication._server.local import open as open_database
 from aegis_replication._server.offline import recovering
 from aegis_replication._server.offline.restoring import restore
-from aegis_replication._server.runtime import backup_work
+from aegis_replication._server.runtime import legacy as backup_work
 from aegis_replication.errors import (
     CorruptRecord,
     DirectoryInUse,

@@ -4,7 +4,7 @@ import asyncio
 from unittest.mock import Mock
 
 from aegis_replication._core.protocol import wire
-from aegis_replication._server.runtime.backup_work import HOLDS_MAX, IDLE_TIMEOUT_SECONDS, BackupWork
+from aegis_replication._server.runtime.legacy import HOLDS_MAX, IDLE_TIMEOUT_SECONDS, BackupWork
 from aegis_replication.log import EntryId
 from aegis_replication.storage.base import Identity
 from aegis_replication.storage.memory import MemoryStorage

@@ -1,4 +1,4 @@
-"""The part of a class's runner that only entry formats before FORMAT_EFFECTS need; see `logged_calls`."""
+"""The part of a class's runner that only entry formats before FORMAT_EFFECTS need."""
 
 from collections.abc import Generator
 from contextlib import suppress
