@@ -196,7 +196,8 @@ class LocalReads(InstancesClient):
 
 def _query_from_other_thread(node: Node, turn: int, replica: Replica, query: bytes) -> Any:
     """Run the query of a user's class while the next turn waits. Return a Failure if that isn't possible now."""
-    if replica.calls is None or node.query_lock.locked():  # this thread may hold it, if a signal handler is calling
+    # This thread may hold the lock, if a signal handler is calling.
+    if replica.class_services.calls is None or node.query_lock.locked():
         return NEEDS_NODE
     context, thread = Context(), get_ident()
     context.run(IS_OTHER_THREAD.set, lambda: get_ident() == thread)

@@ -95,7 +95,8 @@ class Turn:
     def _is_entry_due(self, group: GroupId) -> bool:
         """Return whether a group has run enough commands of users' classes for an entry, and can propose it."""
         replica = self.engine.replicas.get(group)
-        return replica is not None and replica.calls is not None and replica.calls.is_entry_due
+        calls = None if replica is None else replica.class_services.calls
+        return calls is not None and calls.is_entry_due
 
     def redirect_pending_requests(self, why: str) -> None:
         """Ask clients to resend their pending reads, their held commands, and what the engine hasn't received yet."""
@@ -107,7 +108,7 @@ class Turn:
         self.from_clients = []
         for replica in self.engine.replicas.values():
             held = [] if replica.key_services is None else replica.key_services.drop_held(replies)
-            held = held if replica.calls is None else [*held, *replica.calls.take_all()]
+            held = [*held, *replica.class_services.take_all()]
             replies += [reply_with(caller, wire.DROPPED, why) for caller in (*replica.reads.drop_all(), *held)]
         self._host.send_replies(replies)
 

@@ -9,13 +9,12 @@ once for each session and sequence. This module merely avoids making effects tha
 """
 
 from collections import deque
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
 from typing import Any, Final, Protocol, TypeAlias
 
 import msgspec
 
 from aegis_replication._base.ids import GroupId, NodeId, SessionId
-from aegis_replication._classes.member_programs import MemberPrograms
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import Caller, Reply, reply_invalid, reply_with
@@ -53,6 +52,9 @@ _WAIT: Final = 0
 _Work: TypeAlias = Iterator[int | Reply]
 """The steps of a call. A reply refuses the call, and is its last step."""
 
+LogCall: TypeAlias = Callable[[SessionCommand[InstanceCommand], Caller], list[Reply]]
+"""Takes over a call in a group whose entry format has no effects. Returns its refusal, or raises InvalidCommand."""
+
 _Address: TypeAlias = tuple[str, bytes]  # a class name and a key
 
 _split_command = msgspec.msgpack.Decoder(tuple[bytes, int, int, msgspec.Raw]).decode
@@ -66,16 +68,12 @@ class Leader(Protocol):
     raft: Raft
     machine: Machine
     commands: Commands
-    programs: MemberPrograms
     now_ms: float
     wall_ms: int
     shortage: str
 
     def refuse_growth(self, caller: Caller) -> Reply:
         """Return the refusal of a command that would add data during a `shortage`."""
-
-    def admit(self, body: bytes, caller: Caller, replies: list[Reply], *, is_urgent: bool = False) -> None:
-        """Queue a checked command for the log, or refuse it."""
 
 
 class _Call(msgspec.Struct, gc=False):
@@ -101,9 +99,12 @@ class _Logged(msgspec.Struct, gc=False):
 class Calls:
     """The calls of users' classes on one replica while it leads. `sole` names the group's `state_machine`, if any."""
 
-    def __init__(self, leader: Leader, instances: Instances, limits: ReplicaLimits, sole: str = "") -> None:
+    def __init__(
+        self, leader: Leader, instances: Instances, limits: ReplicaLimits, log_call: LogCall, sole: str
+    ) -> None:
         self._leader, self.instances, self._limits, self.sole = leader, instances, limits, sole
         self._intake, self._sessions = leader.commands.intake, sessions_of(leader.machine)
+        self._log_call = log_call
         self._effect_type = SoleEffect if sole else Effect
         self.part_bytes = limits.frame_bytes  # a larger effect is logged in parts of this size
         self._waiting: deque[_Call] = deque()
@@ -135,7 +136,6 @@ class Calls:
         """Run a client's command, or queue it behind others. Raises InvalidCommand."""
         session, sequence, floor, message = command
         if self.sole:
-            self._leader.programs.require_same_machine()
             encoded = message.call if type(message) is SoleCall else bytes(_split_command(body)[3])
             message = CallInstance(self.sole, SOLE_KEY, encoded)
         call = _Call(session, sequence, floor, message, len(body), caller)
@@ -209,7 +209,7 @@ class Calls:
         raft, message = self._leader.raft, call.message
         while raft.configurations.current.format < FORMAT_EFFECTS:
             if raft.next_format < FORMAT_EFFECTS:
-                yield from self._log_call(call)
+                yield from self._log_call(SessionCommand(call.session, call.sequence, call.floor, message), call.caller)
                 return
             yield _WAIT
         if not self._is_current:
@@ -343,12 +343,3 @@ class Calls:
         while self._leader.commands.applied < last_index:
             yield _WAIT
         self._forget_finished()
-
-    # --- before FORMAT_EFFECTS; see `_keys.instances.legacy` ---
-
-    def _log_call(self, call: _Call) -> list[Reply]:
-        """Log the call itself, or return its refusal. Raises InvalidCommand if some member couldn't read it."""
-        leader, replies = self._leader, list[Reply]()
-        command = leader.programs.complete_call(call.message, leader.node)
-        leader.admit(encode_command(call.session, call.sequence, call.floor, command), call.caller, replies)
-        return replies

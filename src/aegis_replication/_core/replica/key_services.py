@@ -6,8 +6,8 @@ from typing import Any, Final, Protocol, TypeAlias
 
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import Caller, Reply, reply_with
-from aegis_replication._core.replica.calls import Calls
 from aegis_replication._core.replica.claims import Claims
+from aegis_replication._core.replica.class_services import ClassServices
 from aegis_replication._core.replica.commands import format_refusal
 from aegis_replication._core.replica.effects import Effects
 from aegis_replication._core.replica.outages import Outages
@@ -59,8 +59,8 @@ class Owner(ReplicaView, Protocol):
 class KeyServices:
     """The features of keys in one replica. The replica calls it for new commands, after entries, and after reads."""
 
-    def __init__(self, replica: Owner, machine: KeyValueMachine, calls: Calls) -> None:
-        self._replica, self.machine, self._calls = replica, machine, calls
+    def __init__(self, replica: Owner, machine: KeyValueMachine, classes: ClassServices) -> None:
+        self._replica, self.machine, self._classes = replica, machine, classes
         self.waits = LockWaits(machine.intents) if isinstance(machine, Participant) else None  # only shards have locks
         self.ticker = Ticker(replica, machine)
         self.watches = Watches(replica, machine, self.ticker)
@@ -96,7 +96,7 @@ class KeyServices:
         if type(message) is Claim:
             self.claims.hold_back(command, body, caller, replies)
         elif type(message) in _INSTANCE_COMMANDS:  # no transaction can reserve an instance
-            self._calls.add(command, body, caller, replies)
+            self._classes.add_call(command, body, caller, replies)
         elif not (self.reservations.active and self.reservations.hold_back(command, body, caller, replies)):
             replica.admit(body, caller, replies, is_urgent=type(message) is Renew)
 
@@ -149,7 +149,7 @@ class KeyServices:
     def fail_pending(self, replies: list[Reply]) -> Sequence[Caller]:
         """Remove the requests that wait on this leader, and return their callers. None of them has had an effect."""
         waiters = [waiter for queue in self._queues for waiter in queue.take_all()]
-        return [*self.reservations.fail_pending(replies), *(each.caller for each in waiters), *self._calls.take_all()]
+        return [*self.reservations.fail_pending(replies), *(each.caller for each in waiters), *self._classes.take_all()]
 
     def drop_held(self, replies: list[Reply]) -> Sequence[Caller]:
         """Like `fail_pending`, but also keep the commands that are on their way through the log from waiting later."""

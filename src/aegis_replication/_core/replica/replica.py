@@ -3,12 +3,10 @@
 from contextlib import suppress
 from math import inf
 from random import Random
-from typing import Any, Final
+from typing import Any, cast
 
 from aegis_replication._base.ids import GroupId, LogIndex, NodeId, Term
 from aegis_replication._base.renamed import Renamed
-from aegis_replication._classes.machine import user_machine_of
-from aegis_replication._classes.member_programs import MemberPrograms
 from aegis_replication._core.auth.changes import AccessChanges
 from aegis_replication._core.consensus.bootstrap import Bootstrap
 from aegis_replication._core.consensus.configuration import Configuration
@@ -19,9 +17,9 @@ from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import Caller, Reply, reply_invalid, reply_with
 from aegis_replication._core.replica.administration import Administration
-from aegis_replication._core.replica.calls import Calls
 from aegis_replication._core.replica.checkpoints import Checkpoints, install_store
-from aegis_replication._core.replica.commands import Commands
+from aegis_replication._core.replica.class_services import ClassServices
+from aegis_replication._core.replica.commands import Commands, ProposalCounts
 from aegis_replication._core.replica.comparison import DISK_STEP_COST, DigestRateLimiter, StateComparison
 from aegis_replication._core.replica.downtime import Downtime
 from aegis_replication._core.replica.effects import ConfigurationChanged, Effects
@@ -48,11 +46,9 @@ from aegis_replication.errors import (
     InvalidCommand,
     LimitExceeded,
 )
-from aegis_replication.log import FORMAT_EFFECTS, NOTHING
+from aegis_replication.log import NOTHING
 from aegis_replication.state_machine.commands import encode_query
 from aegis_replication.state_machine.message import adds_data
-
-_RECONNECT_MS: Final = 5_000.0
 
 
 class Replica:
@@ -110,11 +106,6 @@ class Replica:
         # The configuration in force, and the members of all configurations, when `collect` was called last.
         self._configuration: Configuration | None = None
         self._members: frozenset[NodeId] | None = None
-        self.programs = MemberPrograms(self.machine)
-        # Whether most members replicate another machine, so that this replica doesn't lead.
-        self._has_machine_mismatch = False
-        # For how long, and until when, commands have last blocked this node; and the members to report that to.
-        self._blocked, self._uninformed = (0, -inf), set[NodeId]()
         self.on_introduction(node, spec.peer_info)
         self.reads = Reads(self.raft, self.machine, spec.limits, self.store)
         # Why this node's disk takes no writes of clients; "" while it does.
@@ -139,7 +130,7 @@ class Replica:
             snapshots=self.snapshots,
             comparison=self.comparison,
         )
-        self.intake, self.proposals = self.commands.intake, self.commands.proposals
+        self.intake = self.commands.intake
         self.snapshot_flow = SnapshotFlow(
             self.raft,
             self.machine,
@@ -150,27 +141,34 @@ class Replica:
             restoring=start.restoring,
         )
         self.stalls = StallDetector(self.raft, self.commands, self.snapshot_flow)
-        self.administration = Administration(self.raft, addresses)
-        self.backups = Backups(self.raft, self.snapshots)
+        self.class_services = ClassServices(self, command_limits)
         key_value = key_value_of(self.machine)
-        self.key_services: KeyServices | None = None
-        self.calls: Calls | None = None  # None if the machine can't hold users' classes
-        if key_value is not None:
-            self.calls = Calls(self, key_value.instances, command_limits)
-            self.key_services = KeyServices(self, key_value, self.calls)
-        elif (sole := user_machine_of(self.machine)) is not None:
-            self.calls = Calls(self, sole.instances, command_limits, sole.kind)
-            self.raft.switch_format_early()  # the first format would log calls, which needn't be deterministic
+        self.key_services = None if key_value is None else KeyServices(self, key_value, self.class_services)
         self.reclaiming = Reclaiming(self.snapshot_flow, self.key_services.ticker if self.key_services else None)
         # The service for each kind of request, in polling order.
         self._services: dict[int, Service] = {
-            wire.BACKUP: self.backups,
+            wire.BACKUP: Backups(self.raft, self.snapshots),
             wire.ACCESS: AccessChanges(self.raft),
-            wire.ADMIN: self.administration,
+            wire.ADMIN: Administration(self.raft, addresses),
             **(self.key_services.services if self.key_services else {}),
         }
         # The kinds whose service may have pending requests. The other services aren't polled.
         self._pending_kinds: set[int] = set()
+
+    @property
+    def administration(self) -> Administration:
+        """The service for ADMIN requests."""
+        return cast(Administration, self._services[wire.ADMIN])
+
+    @property
+    def backups(self) -> Backups:
+        """The service for the BACKUP requests of older clients."""
+        return cast(Backups, self._services[wire.BACKUP])
+
+    @property
+    def proposals(self) -> ProposalCounts:
+        """The counts of this replica's commands, for metrics."""
+        return self.commands.proposals
 
     @property
     def applied(self) -> LogIndex:
@@ -220,20 +218,9 @@ class Replica:
     def tick(self, now_ms: float, wall_ms: int) -> None:
         """Set the time of this turn, and run Raft's timers. This precedes the turn's other events."""
         self.now_ms, self.wall_ms = now_ms, wall_ms
-        if self.calls is not None and self.calls.ran_ms is not None and now_ms > self.calls.ran_ms:
-            self._note_duration(now_ms - self.calls.ran_ms)
-            self.calls.ran_ms = None
+        if self.class_services.is_active:
+            self.class_services.tick(now_ms)
         self.raft.tick(now_ms)
-
-    def _note_duration(self, duration_ms: float) -> None:
-        """If a turn with users' commands has lasted long enough for an election, have all members wait longer."""
-        raft = self.raft
-        if duration_ms > raft.config.election_timeout_min_ms and len(raft.configuration.members) > 1:
-            raft.on_blocked(duration_ms, self.now_ms)
-            self._blocked, self._uninformed = (
-                (int(duration_ms), self.now_ms),
-                set(raft.configuration.members) - {self.node},
-            )
 
     def on_request(self, event: Requested, effects: Effects) -> None:
         """Check a client's request and keep it for `collect`, or refuse it at once."""
@@ -270,18 +257,17 @@ class Replica:
         try:
             command = self.machine.check(body)
         except InvalidCommand as error:
-            raise InvalidCommand(self.programs.explain_unknown_command(body, self.node) or str(error)) from None
+            why = self.class_services.programs.explain_unknown_command(body, self.node)
+            raise InvalidCommand(why or str(error)) from None
         if self.full:
             self.proposals.refused += 1
             replies.append(self._disk_full_reply(caller))
         elif self.shortage and adds_data(command.body):
             replies.append(self.refuse_growth(caller))
         elif self.key_services is not None:
-            self.key_services.admit(command, self.programs.complete(body), caller, replies)
-        elif self.calls is not None and command.body is not None:
-            self.calls.add(command, body, caller, replies)
+            self.key_services.admit(command, self.class_services.programs.complete(body), caller, replies)
         else:
-            self.admit(self.programs.complete(body), caller, replies)
+            self.class_services.admit(command, body, caller, replies)
 
     def admit(self, body: bytes, caller: Caller, replies: list[Reply], *, is_urgent: bool = False) -> None:
         """Queue a checked command for the next entry, or refuse it. An urgent one may use the intake's reserve."""
@@ -320,8 +306,7 @@ class Replica:
         if type(message) is StateWanted or type(message) is StateDigest:
             self.comparison.on_message(source, message, effects)
         elif type(message) is Blocked:
-            if source in self.raft.configuration.members:
-                self.raft.on_blocked(message.duration_ms, self.now_ms)
+            self.class_services.on_blocked(source, message)
         elif type(message) is SnapshotPending:
             if source == self.raft.leader and message.error:
                 self.stalls.on_error(f"its leader {source} can't save a snapshot for it: {message.error}")
@@ -335,19 +320,7 @@ class Replica:
         self.raft.on_introduction(node, introduction)
         self.has_new_members = True
         if node != self.node and node in self.raft.configuration.members:
-            self.programs.record_member_program(node, introduction.commands)
-            if self.now_ms - self._blocked[1] < _RECONNECT_MS:  # the block has broken the previous connection
-                self._uninformed.add(node)
-            self._compare_machines()
-
-    def _compare_machines(self) -> None:
-        """Decline leadership while most members replicate a different state machine than this node."""
-        mistake = self.programs.explain_own_wrong_machine()
-        if mistake and not self._has_machine_mismatch:
-            self.raft.halt(mistake, since="replicates another state machine than most members")
-        elif self._has_machine_mismatch and not mistake and not self.halted and self.snapshot_flow.restoring is None:
-            self.raft.resume_candidacy()
-        self._has_machine_mismatch = bool(mistake)
+            self.class_services.on_introduction(node, introduction)
 
     def hand_over(self, unreachable: frozenset[NodeId] = frozenset()) -> None:
         """Start a leadership transfer if this replica leads and another one is eligible."""
@@ -367,8 +340,7 @@ class Replica:
         if was_full or not self.full:
             return
         self.commands.refuse_waiting(self._disk_full_reply, effects)
-        if self.calls is not None:
-            effects.replies.extend(map(self._disk_full_reply, self.calls.take_all()))
+        effects.replies.extend(map(self._disk_full_reply, self.class_services.take_all()))
         if self.snapshots.applied_bytes:
             self.snapshot_flow.save(effects)
 
@@ -419,7 +391,7 @@ class Replica:
 
         This runs several times for every request, so each step is called only if it has work.
         """
-        raft, commands, reads = self.raft, self.commands, self.reads
+        raft, commands, reads, classes = self.raft, self.commands, self.reads, self.class_services
         # These come before Raft's output is taken, so that new entries and the question for reads leave with it.
         if self.intake.commands or self.intake.has_cached_capacity:
             self.intake.has_cached_capacity = False  # entries may be committed or applied before the next command
@@ -437,9 +409,8 @@ class Replica:
             commands.unapplied += output.committed
         for target, message in output.messages:
             effects.messages.append((target, self.group, message))
-        if self._uninformed:
-            effects.messages += [(each, self.group, Blocked(self._blocked[0])) for each in sorted(self._uninformed)]
-            self._uninformed = set()
+        if classes.uninformed:
+            classes.report_block(effects)
         if output.write is not None:
             effects.writes.append(output.write)
             commands.write_in_flight = output.write.number
@@ -459,26 +430,14 @@ class Replica:
         configurations = raft.configurations
         if configurations.members is not self._members or configurations.current is not self._configuration:
             self._report_members(effects)
-        if self.snapshots.last_logged_call:
-            self._discard_logged_calls()
         if self.key_services is not None:
             self.key_services.after_apply(effects)
-        calls = self.calls
-        if calls is not None and calls.is_busy and raft.is_leader:
-            calls.advance(effects.replies)
+        has_ready_calls = classes.is_active and classes.after_apply(effects.replies)
         if reads.count or reads.unfinished:
             self._serve_reads(output, effects)
         if configurations.current.needs_lift and self._lift_revision(effects):
             return True
-        return (calls is not None and calls.is_ready) or self._has_more()
-
-    def _discard_logged_calls(self) -> None:
-        """Replace the calls in the log by a snapshot after the switch to effects, so that no later class runs them."""
-        snapshots = self.snapshots
-        if self.applied >= snapshots.last_logged_call and not snapshots.is_saving and self.calls is not None:
-            index, snapshots.last_logged_call = snapshots.last_logged_call, 0
-            if self.calls.instances.has_run_calls or snapshots.newest is not None:
-                snapshots.discard_for_good(index)
+        return has_ready_calls or self._has_more()
 
     def _lift_revision(self, effects: Effects) -> bool:
         """Append the revision lift if this replica can do so now, and return whether it did."""
@@ -524,12 +483,7 @@ class Replica:
         configuration = configurations.current
         if configuration is not self._configuration:
             self._configuration = configuration
-            self.programs.set_members(configuration.members)
-            for node in configuration.members & self.raft.peer_infos.keys() - {self.node}:
-                self.programs.record_member_program(node, self.raft.peer_infos[node].commands)
-            self._compare_machines()
-            if configuration.format >= FORMAT_EFFECTS and self.calls is not None and self.calls.instances.classes:
-                self.snapshots.find_logged_calls()
+            self.class_services.on_configuration(configuration)
             effects.configurations.append(
                 ConfigurationChanged(self.group, self.raft.configuration_index, configuration)
             )
@@ -586,8 +540,8 @@ class Replica:
         replies.extend(self.not_leader(caller) for caller in self.reads.drop_leader_reads())
         if self.key_services is not None:
             replies.extend(map(self.not_leader, self.key_services.fail_pending(replies)))
-        elif self.calls is not None:
-            replies.extend(map(self.not_leader, self.calls.take_all()))
+        else:
+            replies.extend(map(self.not_leader, self.class_services.take_all()))
         self.sending.stop()
 
     def close(self, effects: Effects) -> None:
@@ -609,6 +563,8 @@ class Replica:
         return leader, address
 
     # Names of earlier releases.
+    calls = property(lambda self: self.class_services.calls)
+    programs = property(lambda self: self.class_services.programs)
     reservations = property(lambda self: self.key_services and self.key_services.reservations)
     ticker = property(lambda self: self.key_services and self.key_services.ticker)
     waits = property(lambda self: self.key_services and self.key_services.waits)

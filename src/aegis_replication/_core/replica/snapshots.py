@@ -1,7 +1,6 @@
 """A replica's local snapshots: when one is due, and how much of the log is kept after it (Raft §7)."""
 
 from collections.abc import Iterator
-from itertools import takewhile
 from typing import ClassVar, Final
 
 from aegis_replication._base.ids import GroupId, LogIndex
@@ -10,7 +9,7 @@ from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.replica.effects import Effects, SaveSnapshot
 from aegis_replication._core.replica.events import SnapshotSaved
 from aegis_replication.errors import CorruptRecord
-from aegis_replication.log import FORMAT_EFFECTS, Entry, Kind, RecoveredGroup, SnapshotMeta
+from aegis_replication.log import Entry, RecoveredGroup, SnapshotMeta
 from aegis_replication.state_machine.base import DurableMachine, Machine
 
 HELD_LOG_FACTOR: Final = 8
@@ -42,10 +41,8 @@ class Snapshots:
         self.applied_bytes = sum(len(entry.frame) for entry in recovered.entries)
         self._has_tried = False  # whether this process has saved or received a snapshot, or has failed to save one
         self._was_overdue = False  # spares `is_overdue` another pass over the log
-        # The last entry that may hold a call of a user's class, from the switch to effects until it is applied; else 0.
-        self.last_logged_call: LogIndex = 0
         # No entry up to this one is kept for followers once a snapshot covers it.
-        self._unwanted: LogIndex = 0
+        self.unwanted: LogIndex = 0
         # The index and the size of a snapshot after `newest` that the host has only measured, for lack of space.
         self.refused: tuple[LogIndex, int] | None = None
 
@@ -117,24 +114,15 @@ class Snapshots:
         if not self.request_checkpoint():
             self.needs_checkpoint = True
 
-    def find_logged_calls(self) -> None:
-        """Set `last_logged_call`. The formats of entries never fall, so the older ones are the first in the log."""
-        log = self._raft.log
-        older = takewhile(
-            lambda entry: entry.format < FORMAT_EFFECTS, map(log.get, range(log.first, log.last_index + 1))
-        )
-        last = max((entry.index for entry in older if entry.kind == Kind.COMMANDS), default=0)
-        self.last_logged_call = last if last > self._unwanted else 0
-
     def discard_for_good(self, index: LogIndex) -> None:
         """Discard the log up to `index` as soon as a snapshot covers it, and make one due if none does."""
-        self._unwanted = index
+        self.unwanted = index
         self.discard_log(index)
 
     @property
     def is_discarding(self) -> bool:
         """Whether the log still holds entries that `discard_for_good` has named."""
-        return self._raft.log.first <= self._unwanted
+        return self._raft.log.first <= self.unwanted
 
     def discard_state(self) -> None:
         """Discard the rows for which `damage` is set."""
@@ -248,7 +236,7 @@ class Snapshots:
         """Make `meta` the newest snapshot, and let Raft compact the log before it."""
         self.newest, self.size_bytes, self.planned, self._has_tried = meta, size_bytes, None, True
         self.refused = None
-        self._raft.on_snapshot_saved(meta, max(self._first_to_keep(meta.index), self._unwanted + 1))
+        self._raft.on_snapshot_saved(meta, max(self._first_to_keep(meta.index), self.unwanted + 1))
 
     def _first_to_keep(self, index: LogIndex) -> LogIndex:
         """Return the first entry to keep after a snapshot at `index`."""

@@ -34,10 +34,10 @@ def find_missing(replica: Replica, target: PeerInfo) -> str:
     configuration = replica.raft.configuration
     if target.format_highest < configuration.format:  # an earlier release may have switched before the cluster did
         return f"entry format {configuration.format}"
-    descriptions = replica.programs.descriptions_of(configuration.voters)
+    descriptions = replica.class_services.programs.descriptions_of(configuration.voters)
     if target.commands in descriptions or (program := decode_program(target.commands)) is None:
         return ""
-    unused_tags = replica.programs.tags_above_format(configuration.format)
+    unused_tags = replica.class_services.programs.tags_above_format(configuration.format)
     # Any node can apply effects, but it needs a class to run logged calls.
     classes = merging_state_of(replica.machine).instances.tables if configuration.format < FORMAT_EFFECTS else {}
     missing = [

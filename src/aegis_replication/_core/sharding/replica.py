@@ -141,7 +141,7 @@ class ShardReplica(Replica):
             effects.replies.append(reply_with(caller, *WAS_SPLIT))
             return
         if isinstance(body, Resolution):  # it names no keys, so it is carried out
-            command = self.programs.complete(command)
+            command = self.class_services.programs.complete(command)
         elif body is not None:
             command = encode_command(session, sequence, floor, Outdated())
         self.admit(command, caller, effects.replies)

@@ -150,7 +150,7 @@ def replica_status(replica: Replica) -> GroupStatus:
     raft, waits = replica.raft, replica.key_services.waits if replica.key_services else None
     keys = key_value_of(replica.machine)
     return GroupStatus(
-        machine=replica.programs.kind,
+        machine=replica.class_services.programs.kind,
         role=raft.role,
         term=raft.term,
         leader=raft.leader,

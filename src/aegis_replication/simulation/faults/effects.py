@@ -38,8 +38,9 @@ class EffectFaults(Injector):
         """Inject one fault into each leader that has effects on their way."""
         for host in self._cluster.hosts.values():
             for replica in host.engine.replicas.values() if host.is_up else ():
-                if replica.raft.is_leader and replica.calls is not None and replica.calls.is_busy:
-                    self._cluster.faults[self._inject(host, replica, replica.calls)] += 1
+                calls = replica.class_services.calls
+                if replica.raft.is_leader and calls is not None and calls.is_busy:
+                    self._cluster.faults[self._inject(host, replica, calls)] += 1
         self.begin()
 
     def _inject(self, host: Host, replica: Replica, calls: Calls) -> str:

@@ -35,7 +35,7 @@ class CheckedEngine(ShardedEngine):
         watched = replace(spec, machine=self._make_machine(self.node, group))
         replica = self.opened_replicas[group] = super()._make_replica(group, watched, bootstrap_guard)
         if spec.peer_info.commands and isinstance(watched.machine, CheckedMachine):
-            replica.programs = MemberPrograms(watched.machine.inner)
+            replica.class_services.programs = MemberPrograms(watched.machine.inner)
         return replica
 
     def _after_collect(self, collected: Mapping[GroupId, Replica], effects: Effects) -> None:

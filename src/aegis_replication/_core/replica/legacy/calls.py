@@ -1,0 +1,60 @@
+"""A replica's part in logged calls, which entry formats before FORMAT_EFFECTS (9) have in place of effects.
+
+The leader logs the calls themselves until its group has switched. Each replica then discards them from its log.
+"""
+
+from itertools import takewhile
+from typing import Protocol
+
+from aegis_replication._base.ids import LogIndex, NodeId
+from aegis_replication._classes.member_programs import MemberPrograms
+from aegis_replication._core.consensus.raft import Raft
+from aegis_replication._core.protocol.replies import Caller, Reply
+from aegis_replication._core.replica.commands import Commands
+from aegis_replication._core.replica.snapshots import Snapshots
+from aegis_replication._keys.instances.messages import InstanceCommand
+from aegis_replication._keys.instances.state import Instances
+from aegis_replication.log import FORMAT_EFFECTS, Kind
+from aegis_replication.state_machine.base import SessionCommand
+from aegis_replication.state_machine.commands import encode_command
+
+
+class Owner(Protocol):
+    """The part of a Replica that its logged calls use."""
+
+    node: NodeId
+    raft: Raft
+    commands: Commands
+    snapshots: Snapshots
+
+    def admit(self, body: bytes, caller: Caller, replies: list[Reply], *, is_urgent: bool = False) -> None:
+        """Queue a checked command for the log, or refuse it."""
+
+
+def log_call(
+    leader: Owner, programs: MemberPrograms, call: SessionCommand[InstanceCommand], caller: Caller
+) -> list[Reply]:
+    """Log the call itself, or return its refusal. Raises InvalidCommand if some member couldn't read it."""
+    session, sequence, floor, message = call
+    command, replies = programs.complete_call(message, leader.node), list[Reply]()
+    leader.admit(encode_command(session, sequence, floor, command), caller, replies)
+    return replies
+
+
+def find_last_call(replica: Owner) -> LogIndex:
+    """Return the last entry that may hold a call, and that `discard_calls` hasn't named yet; 0 if there is none."""
+    log = replica.raft.log
+    # The formats of entries never fall, so the older ones are the first in the log.
+    older = takewhile(lambda entry: entry.format < FORMAT_EFFECTS, map(log.get, range(log.first, log.last_index + 1)))
+    last = max((entry.index for entry in older if entry.kind == Kind.COMMANDS), default=0)
+    return last if last > replica.snapshots.unwanted else 0
+
+
+def discard_calls(replica: Owner, instances: Instances, last: LogIndex) -> bool:
+    """Replace the calls up to entry `last` by a snapshot, so that no later class runs them. False: try again later."""
+    snapshots = replica.snapshots
+    if replica.commands.applied < last or snapshots.is_saving:
+        return False
+    if instances.has_run_calls or snapshots.newest is not None:
+        snapshots.discard_for_good(last)
+    return True
