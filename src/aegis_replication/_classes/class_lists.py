@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from typing import Final, TypeAlias
 
 from aegis_replication._classes.api import StateMachine
-from aegis_replication._classes.legacy.replaying import ReplayingRunner
+from aegis_replication._classes.runner import ClassRunner
 from aegis_replication.errors import ConfigError
 
 CLASSES_MAX: Final = 64
@@ -33,5 +33,5 @@ def check_classes(machines: object, setting: str = "machines") -> Classes:
     if len(by_name) > CLASSES_MAX or len("".join(by_name).encode()) > NAME_BYTES_MAX:
         raise ConfigError(f"{setting}: give at most {CLASSES_MAX} classes, with {NAME_BYTES_MAX:,} bytes of names")
     for cls in by_name.values():
-        ReplayingRunner(cls)
+        ClassRunner(cls)
     return tuple(by_name.values())

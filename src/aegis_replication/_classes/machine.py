@@ -8,13 +8,11 @@ from typing import Any, Final
 import msgspec
 
 from aegis_replication._classes.api import REPLICATION_ATTRIBUTE, StateMachine, set_state
-from aegis_replication._classes.legacy.replaying import ReplayingRunner
-from aegis_replication._classes.runner import READ_ONLY, instantiate
+from aegis_replication._classes.runner import READ_ONLY, ClassRunner, instantiate
 from aegis_replication._keys.instances.encoded import CALLS_TOKEN, EncodedInstance
-from aegis_replication._keys.instances.legacy import run_logged_call
-from aegis_replication._keys.instances.messages import SOLE_KEY, SoleCall, SoleEffect, SoleEffectPart
+from aegis_replication._keys.instances.messages import CALL_AFTER_SWITCH, SOLE_KEY, SoleCall, SoleEffect, SoleEffectPart
 from aegis_replication._keys.instances.snapshots import named_parts, restore_values
-from aegis_replication._keys.instances.state import CALL_AFTER_SWITCH, Instances
+from aegis_replication._keys.instances.state import Instances
 from aegis_replication._keys.instances.table import ResidencyLimits
 from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication._keys.store.memory import MemoryStore
@@ -63,9 +61,7 @@ class UserMachine(MachineBase):
     The program may keep `machine` and read its attributes. They show the state that this replica has applied.
     """
 
-    def __init__(
-        self, machine: StateMachine, make_runner: Callable[[StateMachine], ReplayingRunner] = ReplayingRunner
-    ) -> None:
+    def __init__(self, machine: StateMachine, make_runner: Callable[[StateMachine], ClassRunner] = ClassRunner) -> None:
         self.kind, self.machine = type(machine).__name__, machine
         if REPLICATION_ATTRIBUTE in machine.__dict__:
             raise InvalidArgument(f"this {self.kind} is already replicated: give each node its own instance")
@@ -76,7 +72,7 @@ class UserMachine(MachineBase):
         self.instances.classes, self.instances.residency = {self.kind: self.runner}, _ALWAYS_DECODED
         self.instances.is_sole = True
         self.handlers: Mapping[type, Callable[[Any], Any]] = {
-            **{method.arguments: self._run_logged_call for method in self.runner.commands},
+            **{method.arguments: self._apply_call for method in self.runner.commands},
             SoleCall: lambda call: CALL_AFTER_SWITCH,
             SoleEffect: lambda effect: self._show_after(self.instances.apply(effect)),
             SoleEffectPart: lambda part: self._show_after(self.instances.stage(part)),
@@ -94,13 +90,13 @@ class UserMachine(MachineBase):
         if isinstance(command, SoleEffect | SoleEffectPart):
             raise InvalidCommand("only a leader logs an effect: call a command of the class")
 
-    def _run_logged_call(self, call: Any) -> Any:
-        """Run a call that the log holds, and return its result. The calls of one entry share their `index`."""
+    def _apply_call(self, call: Any) -> Any:
+        """Hand a call over to `legacy`, and return its result. The calls of one entry share their `index`."""
         if self.entry_format >= FORMAT_EFFECTS:
             return CALL_AFTER_SWITCH
-        self.instances.has_run_calls = True
         table = self.instances.tables[self.kind]
-        return self._show_after(finish(run_logged_call(table, SOLE_KEY, call, self.now_ms, self._entry_index)))
+        steps = self.instances.legacy.run(table, SOLE_KEY, call, self.now_ms, self._entry_index)
+        return self._show_after(finish(steps))
 
     def _show_after(self, result: Any) -> Any:
         """Let `machine` show the state once a command has ended, and return the command's result or Steps."""

@@ -31,12 +31,9 @@ from aegis_replication._classes.fields import (
     strip_unknown_fields,
 )
 from aegis_replication._classes.instance_classes import runners_of
-from aegis_replication._classes.legacy.replaying import ReplayingRunner
 from aegis_replication._classes.machine import UserMachine, user_machine_of
-from aegis_replication._classes.runner import UPDATE_NODES_FIRST_ADVICE
+from aegis_replication._classes.runner import UPDATE_NODES_FIRST_ADVICE, ClassRunner
 from aegis_replication._classes.type_forms import TypeForm, form_of, type_from_form
-from aegis_replication._keys.instances.messages import CallInstance, InstanceCommand
-from aegis_replication._keys.instances.state import explain_missing
 from aegis_replication.errors import UNDECODABLE, InvalidCommand
 from aegis_replication.state_machine.base import COMPARABLE_FORMAT, Machine, MachineBase, wrapped_by
 from aegis_replication.state_machine.sessions import SessionMachine
@@ -53,8 +50,6 @@ _COMMAND_DECODER: Final = msgspec.msgpack.Decoder(tuple[bytes, int, int, msgspec
 _PARTS_DECODER: msgspec.msgpack.Decoder[list[msgspec.Raw]] = msgspec.msgpack.Decoder(list[msgspec.Raw])
 _NIL: Final = b"\xc0"
 _CLASSES_DECODER: Final = msgspec.msgpack.Decoder(dict[str, bytes])
-_NO_SESSION_PREFIX: Final = _encode((b"", 0, 0, None)).removesuffix(_NIL)
-"""The bytes that precede the body of a command without a session."""
 
 ArgumentComparer: TypeAlias = Callable[[int, msgspec.Raw, bytes], bool]
 """A predicate: whether another program decodes the argument at a position to the value that the caller meant."""
@@ -140,7 +135,7 @@ def state_format(machine: Machine) -> int:
 class _LoggedCalls(MachineBase):
     """The calls of a user's class that a log may hold, as a machine that can only decode them."""
 
-    def __init__(self, runner: ReplayingRunner) -> None:
+    def __init__(self, runner: ClassRunner) -> None:
         self.kind, self.runner = runner.kind, runner
         self.handlers = {method.arguments: self.check for method in runner.commands}
 
@@ -148,7 +143,7 @@ class _LoggedCalls(MachineBase):
         """Check nothing: decoding has checked the types."""
 
 
-def _machine_of_calls(runner: ReplayingRunner) -> Machine:
+def _machine_of_calls(runner: ClassRunner) -> Machine:
     """Return a machine that reads the logged calls of a class."""
     calls: Any = _LoggedCalls(runner)
     return SessionMachine(calls)
@@ -191,6 +186,13 @@ class Program:
         self.commands = {command.tag: command for command in commands}
         # Decoders for single parameters, by the command's tag and the parameter's position. Made when they are needed.
         self._decoders: dict[tuple[str | int, int], msgspec.msgpack.Decoder[Any]] = {}
+
+    def find_missing_command(self, other: "Program", unused_tags: Collection[str | int] = ()) -> str:
+        """Name a command of `other` that this program lacks, or return ""."""
+        for tag, command in other.commands.items():
+            if tag not in self.commands and tag not in unused_tags:
+                return f"the command {other.kind}.{command.name}"
+        return ""
 
     def find_obstacle(
         self, asked: Command, arguments: Sequence[msgspec.Raw], is_same: ArgumentComparer | None = None
@@ -379,28 +381,6 @@ class MemberPrograms:
                 "value, or correct the default or the annotation. Nothing was done"
             ) from None
         return msgspec.Raw(strip_unknown_fields(parameter.form, encoded))  # such as those of a subclass
-
-    def complete_call(self, asked: InstanceCommand, leader: NodeId) -> Any:
-        """Return a call of a user's class, or a deletion, as a log without effects holds it; see `complete`.
-
-        Raises InvalidCommand if the call is malformed, or if a member lacks the class or can't read the call.
-        """
-        name, is_sole = asked.class_name, self._runner is not None
-        versions = self if is_sole else self._classes.get(name)
-        if versions is None or versions._runner is None:
-            raise InvalidCommand(f"{explain_missing(leader, name)}. Nothing was done")
-        for node, program in () if is_sole else self._differing_programs.items():
-            if program is not None and name not in program.classes:
-                raise InvalidCommand(f"{explain_missing(node, name)}. Nothing was done")
-        if not isinstance(asked, CallInstance):
-            return asked
-        command = _NO_SESSION_PREFIX + versions._runner.by_position(asked.call)
-        try:
-            versions._machine.check(command)
-        except InvalidCommand as error:
-            raise InvalidCommand(versions.explain_unknown_command(command, leader) or str(error)) from None
-        call = versions.complete(command).removeprefix(_NO_SESSION_PREFIX)
-        return msgspec.Raw(call) if is_sole else CallInstance(name, asked.key, call)
 
     def descriptions_of(self, members: Collection[NodeId]) -> set[bytes]:
         """Return this node's description, and the last one of each of `members`, even if it is disconnected."""

@@ -43,6 +43,7 @@ from aegis_replication._classes.failures import (
 )
 from aegis_replication._classes.fields import format_field_paths
 from aegis_replication._classes.journal import LOG, CallMode, Journal, TrackedDictOfMutables
+from aegis_replication._classes.legacy.replaying import prepare_replay
 from aegis_replication._classes.newer_fields import NewerFields
 from aegis_replication._classes.shapes import shape_of_call
 from aegis_replication._keys.instances.classes import IS_OTHER_THREAD, NEEDS_NODE, Draft, Instance, Unreadable
@@ -110,6 +111,7 @@ class ClassRunner:
             for kind in (each.arguments, each.named_arguments)
         }
         self._decoders = {kind: _make_decoders(self._methods_of(kind)) for kind in (COMMAND_KIND, QUERY_KIND)}
+        self.replayer = prepare_replay(self)
 
     def _methods_of(self, kind: str) -> list[Method]:
         """Return the commands or the queries."""

@@ -20,7 +20,7 @@ from aegis_replication._base.forks import close_file_on_fork
 from aegis_replication._base.paths import IDENTITY_NAME, has_identity, storage_errors
 from aegis_replication._base.shared_files import SharedFiles, open_unlinked
 from aegis_replication._classes.api import StateMachine
-from aegis_replication._classes.legacy.replaying import ReplayingRunner
+from aegis_replication._classes.runner import ClassRunner
 from aegis_replication._client.sharing.dialer import other_owner_error
 from aegis_replication._client.sharing.launch import LOCK_DESCRIPTOR, REPORT_DESCRIPTOR
 from aegis_replication._client.sharing.succession import Order
@@ -113,7 +113,7 @@ def _import_class(place: ClassPlace) -> type[StateMachine]:
         raise ConfigError(f"{module} has no StateMachine {name}")
     if is_on_path and place.folder != (folder := folder_of(module)):
         raise ConfigError(f"sys.path leads to {folder} instead of {place.folder}: remove that copy of {module}")
-    ReplayingRunner(found)  # raises InvalidArgument unless the class can be replicated
+    ClassRunner(found)  # raises InvalidArgument unless the class can be replicated
     return found
 
 

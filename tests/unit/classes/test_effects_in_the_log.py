@@ -5,8 +5,13 @@ from msgspec.structs import replace
 
 from aegis_replication._classes.api import call
 from aegis_replication._core.sharding.shard_machine import Split
-from aegis_replication._keys.instances.messages import CallInstance, DeleteInstance, SoleEffectPart
-from aegis_replication._keys.instances.state import CALL_AFTER_SWITCH, STALE_EFFECT
+from aegis_replication._keys.instances.messages import (
+    CALL_AFTER_SWITCH,
+    STALE_EFFECT,
+    CallInstance,
+    DeleteInstance,
+    SoleEffectPart,
+)
 from aegis_replication._keys.instances.table import ResidencyLimits
 from aegis_replication.errors import IncompatibleVersion, InvalidCommand
 from aegis_replication.state_machine.commands import encode_command
@@ -103,7 +108,7 @@ def test_split_refuses_the_effect_whose_parts_it_divides():
 
 def test_offline_recovery_keeps_the_effects_after_deferred_calls_and_the_retry_of_a_stale_one():
     live, offline = EffectLab(Account), EffectLab()
-    offline.instances.defers_commands = True
+    offline.instances.legacy.defers_commands = True
     for lab in (live, offline):
         apply_command(lab.machine, None, session=(SESSION, 0, 0))
         apply_command(lab.machine, message(CallInstance, b"k", Account.deposit, 1), entry_format=Lab.entry_format)

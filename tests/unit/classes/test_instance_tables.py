@@ -9,6 +9,7 @@ import pytest
 import aegis_replication as aegis
 from aegis_replication._classes import member_programs
 from aegis_replication._classes.attributes import DictAttribute
+from aegis_replication._classes.legacy.programs import complete_call
 from aegis_replication._classes.legacy.replaying import ReplayingRunner
 from aegis_replication._classes.member_programs import MemberPrograms, describe_commands
 from aegis_replication._core.sharding.shard_machine import Split
@@ -119,7 +120,7 @@ def test_commands_replayed_without_the_class_run_at_next_restore():
     live = worked()
     offline = Lab(pieces=live.freeze())
     assert offline.freeze() == live.freeze()
-    offline.instances.defers_commands = True
+    offline.instances.legacy.defers_commands = True
 
     for lab in (live, offline):
         work(lab, seed=1, keys=[*KEYS, b"new"])
@@ -152,7 +153,7 @@ def test_added_attribute_has_its_initial_value_after_a_merge_without_the_class(n
 
 def test_restore_runs_deferred_commands_in_steps():
     offline, restored = Lab(), Lab(Account)
-    offline.instances.defers_commands = True
+    offline.instances.legacy.defers_commands = True
     for _ in range(250):
         offline.call(b"k", Account.deposit)
 
@@ -251,7 +252,7 @@ def logged(own, other, command):
     """Return `command` as a leader with the class `own` logs it while a member has the class `other`."""
     programs = MemberPrograms(Lab(own).machine)
     programs.record_member_program("n2", describe_commands(Lab(other).machine))
-    return programs.complete_call(command, "n1")
+    return complete_call(programs, command, "n1")
 
 
 @pytest.mark.parametrize("command", [message(CallInstance, b"k", Account.deposit), DeleteInstance("Account", b"k")])

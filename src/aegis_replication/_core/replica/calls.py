@@ -20,7 +20,7 @@ from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import Caller, Reply, reply_invalid, reply_with
 from aegis_replication._core.replica.commands import Commands
 from aegis_replication._core.replica.spec import ReplicaLimits
-from aegis_replication._keys.instances.classes import Draft, InstanceClass, Unreadable
+from aegis_replication._keys.instances.classes import Draft, InstanceClass, Unreadable, explain_missing
 from aegis_replication._keys.instances.encoded import ABSENT_TOKEN, CALLS_TOKEN, EncodedInstance
 from aegis_replication._keys.instances.messages import (
     SOLE_KEY,
@@ -34,7 +34,7 @@ from aegis_replication._keys.instances.messages import (
     SoleEffect,
     SoleEffectPart,
 )
-from aegis_replication._keys.instances.state import Instances, explain_missing
+from aegis_replication._keys.instances.state import Instances
 from aegis_replication._keys.machine import make_history_id
 from aegis_replication.errors import InvalidArgument, InvalidCommand
 from aegis_replication.log import FORMAT_EFFECTS

@@ -7,10 +7,9 @@ Each leader reports such nodes, so that the manager begins no move to them. Beca
 leader checks again before it adds a member.
 """
 
-from collections.abc import Collection
-
 from aegis_replication._base.ids import NodeId
-from aegis_replication._classes.member_programs import Program, decode_program
+from aegis_replication._classes.legacy.programs import find_missing_in_classes
+from aegis_replication._classes.member_programs import decode_program
 from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding.merge_machine import merging_state_of
@@ -38,34 +37,9 @@ def find_missing(replica: Replica, target: PeerInfo) -> str:
     if target.commands in descriptions or (program := decode_program(target.commands)) is None:
         return ""
     unused_tags = replica.class_services.programs.tags_above_format(configuration.format)
-    # Any node can apply effects, but it needs a class to run logged calls.
     classes = merging_state_of(replica.machine).instances.tables if configuration.format < FORMAT_EFFECTS else {}
     missing = [
-        _missing_command(program, voter, unused_tags) or _missing_in_classes(program, voter, classes)
+        program.find_missing_command(voter, unused_tags) or find_missing_in_classes(program, voter, classes)
         for voter in filter(None, map(decode_program, descriptions))
     ]
     return min(missing, default="")  # a leader logs only what all known voters read, so matching one is enough
-
-
-def _missing_command(target: Program, voter: Program, unused_tags: Collection[str | int] = ()) -> str:
-    """Name a command of `voter` that `target` lacks, or return ""."""
-    for tag, command in voter.commands.items():
-        if tag not in target.commands and tag not in unused_tags:
-            return f"the command {voter.kind}.{command.name}"
-    return ""
-
-
-def _missing_in_classes(target: Program, voter: Program, classes: Collection[str]) -> str:
-    """Name one of `classes`, or a command or parameter of one, that `voter` has and `target` lacks, or return ""."""
-    for name in sorted(voter.classes.keys() & classes):
-        if name not in target.classes:
-            return f"the class {name}"
-        found, needed = decode_program(target.classes[name]), decode_program(voter.classes[name])
-        if found is None or needed is None:
-            continue
-        if missing := _missing_command(found, needed):
-            return missing
-        for tag, command in needed.commands.items():
-            if added := command.names[len(found.commands[tag].parameters) :]:
-                return f"the parameter `{added[0]}` of {name}.{command.name}"
-    return ""

@@ -47,6 +47,10 @@ class InstanceClass(Protocol):
     meanings: Meanings
     """The meanings of the enum values and positions in its attributes."""
 
+    @property
+    def replayer(self) -> Callable[[], Any]:
+        """A function that returns the class's `legacy.Replayer`, which is only made when it is needed."""
+
     def decode(self, encoded: EncodedInstance) -> Generator[int, None, Instance]:
         """Decode an instance in steps. An attribute that it lacks gets the initial value. Raises Unreadable."""
 
@@ -65,11 +69,11 @@ class InstanceClass(Protocol):
         Raises Unreadable if a failed command can't be undone. The draft is then unusable.
         """
 
-    def make_replay_draft(self, encoded: EncodedInstance, index: int) -> Generator[int, None, Draft]:
-        """Do as `make_draft` for `replay`."""
-
-    def replay(self, draft: Draft, call: Any) -> tuple[Any, list[AnyEdit]]:
-        """Do as `run_command` for a logged call, which every replica runs. Raises IncompatibleVersion."""
-
     def run_query(self, instance: Instance, index: int, call: bytes) -> Any:
         """Return the result of an encoded query on `instance`, or a Failure. Raises Unreadable likewise."""
+
+
+def explain_missing(node: str, name: str) -> str:
+    """Return the message that `node` was started without the class `name`."""
+    name = name[:100]
+    return f"{node} has no class {name}: start every node with machines=[{name}] or --machine MODULE:{name}"

@@ -10,6 +10,7 @@ import msgspec
 from aegis_replication._keys.instances.patches import Patch
 from aegis_replication.errors import InvalidCommand
 from aegis_replication.log import FORMAT_COORDINATION, FORMAT_EFFECTS
+from aegis_replication.state_machine.base import REFUSED, Failure
 from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX, Page
 from aegis_replication.state_machine.limits import KeyValueLimits, check_between
 from aegis_replication.state_machine.message import (
@@ -22,6 +23,9 @@ from aegis_replication.state_machine.message import (
     reads_range,
     writes_key,
 )
+
+STALE_EFFECT: Final = Failure(REFUSED, "the instance has changed since the leader ran this command: send it again")
+CALL_AFTER_SWITCH: Final = Failure(REFUSED, "the entry format has changed since this call was admitted: send it again")
 
 SOLE_KEY: Final = b""
 """The key of the instance that `db.machine` addresses, and of the only one of a `state_machine`."""

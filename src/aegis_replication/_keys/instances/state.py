@@ -14,10 +14,13 @@ from aegis_replication._keys.instances.classes import (
     Instance,
     InstanceClass,
     Unreadable,
+    explain_missing,
 )
-from aegis_replication._keys.instances.encoded import ABSENT_TOKEN, CALLS_TOKEN, EncodedInstance
-from aegis_replication._keys.instances.legacy import run_logged_call
+from aegis_replication._keys.instances.encoded import ABSENT_TOKEN, EncodedInstance
+from aegis_replication._keys.instances.legacy import LoggedCalls, defer
 from aegis_replication._keys.instances.messages import (
+    CALL_AFTER_SWITCH,
+    STALE_EFFECT,
     CallInstance,
     DeleteInstance,
     Effect,
@@ -33,8 +36,6 @@ from aegis_replication.log import FORMAT_EFFECTS
 from aegis_replication.state_machine.base import (
     FAILED,
     INVALID,
-    REFUSED,
-    SESSION_EXPIRED,
     Failure,
     Steps,
     finish,
@@ -44,10 +45,6 @@ from aegis_replication.state_machine.commands import Page
 from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES
 from aegis_replication.state_machine.store import Cut, OrderedStore
 
-STALE_EFFECT: Final = Failure(REFUSED, "the instance has changed since the leader ran this command: send it again")
-CALL_AFTER_SWITCH: Final = Failure(REFUSED, "the entry format has changed since this call was admitted: send it again")
-
-_RESULT_LOST: Final = Failure(SESSION_EXPIRED, "the result of this command was lost in a recovery")
 _DECODED_ROWS_MAX: Final = 32
 _HEAD_DECODER: Final = msgspec.msgpack.Decoder(tuple[str, int, int, int])  # kind, format, tables, staged parts
 _SCALAR_HEADERS: Final = frozenset((*range(0x80), 0xC0, 0xC2, 0xC3, *range(0xCC, 0xD4), *range(0xE0, 0x100)))
@@ -75,12 +72,8 @@ class Instances:
         self.classes: Mapping[str, InstanceClass] = {}
         self.tables: Tables = {}  # Invariant: between commands, no table is empty.
         self.staged: list[bytes] = []  # the first parts of an effect that is larger than an entry
-        # Whether a snapshot with deferred calls needs their class. An offline tool keeps them deferred.
-        self.requires_classes = False
-        # Whether logged calls are kept for the node that restores the next snapshot. Only for an offline recovery.
-        self.defers_commands = False
+        self.legacy = LoggedCalls()
         self.is_sole = False  # whether the only class is the group's `state_machine`
-        self.has_run_calls = False  # whether this process has run a logged call
         self.refused_count = 0  # of the stale effects that this process has met
         self.residency = ResidencyLimits()
         self._is_comparing = False
@@ -124,14 +117,10 @@ class Instances:
         if type(command) is CallInstance:
             if self._owner.entry_format >= FORMAT_EFFECTS:
                 return CALL_AFTER_SWITCH
-            if name not in self.classes and not self.defers_commands:
-                raise IncompatibleVersion(f"the log holds a call of {name}, and {explain_missing('this node', name)}")
+            self.legacy.require_class(name, self.classes)
         table = self.tables.get(name) or self.add_table(name)
-        if self.defers_commands and (table.deferred_commands or type(command) is CallInstance):
-            if isinstance(command, Effect) and command.base not in _tokens_after_deferred(table, command.key):
-                return STALE_EFFECT  # any other result would make its session skip the effect of the next attempt
-            table.deferred_commands.append((self._owner.now_ms, command))
-            return _RESULT_LOST
+        if self.legacy.defers_commands and (table.deferred_commands or type(command) is CallInstance):
+            return defer(table, self._owner.now_ms, command)
         result = yield from self._apply_to(table, self._owner.now_ms, command)
         if (type(command) is DeleteInstance or type(result) is Failure) and table.is_empty:
             self.replace_tables(self.tables)
@@ -146,8 +135,7 @@ class Instances:
             return _result_of(command)
         if isinstance(command, DeleteInstance):
             return table.delete(command.key)
-        self.has_run_calls = True
-        return (yield from run_logged_call(table, command.key, command.call, now_ms))
+        return (yield from self.legacy.run(table, command.key, command.call, now_ms))
 
     def stage(self, part: EffectPart) -> Any:
         """Keep a part of an effect. After the last one, apply the effect and return its result."""
@@ -239,24 +227,11 @@ class Instances:
         for _ in range(table_count):
             head = snapshots.decode_head(next(stream, b""))
             table = tables[head.class_name] = self.new_table(head.class_name)
-            for _step in chain(
-                snapshots.restore_table(table, head, stream), self._run_deferred(head.class_name, table)
-            ):
+            deferred = self.legacy.run_deferred(head.class_name, table, self._apply_to)
+            for _step in chain(snapshots.restore_table(table, head, stream), deferred):
                 yield
         staged = [msgspec.msgpack.decode(next(stream, b""), type=bytes) for _ in range(staged_count)]
         return tables, staged, next(stream, b"")
-
-    def _run_deferred(self, name: str, table: InstanceTable) -> Iterator[int]:
-        """Apply and remove the deferred commands of a table, in steps. Raises IncompatibleVersion without the class."""
-        if table.cls is None:
-            if table.deferred_commands and self.requires_classes:
-                raise IncompatibleVersion(f"a snapshot holds calls of {name}, and {explain_missing('this node', name)}")
-            return
-        for count, (now_ms, command) in enumerate(table.deferred_commands, 1):
-            yield from self._apply_to(table, now_ms, command)
-            if not count % 100:
-                yield count
-        table.deferred_commands = []
 
     def split_off(self, cut: Cut) -> Steps:
         """Remove the instances that `cut` moves, and return them as the pieces of `freeze`."""
@@ -282,28 +257,12 @@ def _result_of(effect: Effect) -> Any:
     return Failure(FAILED, result) if effect.has_failed else result
 
 
-def _tokens_after_deferred(table: InstanceTable, key: bytes) -> tuple[int, ...]:
-    """Return the tokens that an instance may have once the deferred commands of its table are applied."""
-    last = next((command for _, command in reversed(table.deferred_commands) if command.key == key), None)
-    if last is None:
-        return (table.find(key)[0].token,)
-    if isinstance(last, Effect):
-        return (last.token,)
-    return (ABSENT_TOKEN,) if isinstance(last, DeleteInstance) else (CALLS_TOKEN, ABSENT_TOKEN)  # the call may fail
-
-
 def _decode_row(cls: InstanceClass, row: bytes) -> Instance:
     """Return the instance in a row; for b"", one in the initial state. Raises Unreadable."""
     instance: Instance = finish(
         cls.decode(EncodedInstance.from_row(row) if row else EncodedInstance(ABSENT_TOKEN, 0, {}))
     )
     return instance
-
-
-def explain_missing(node: str, name: str) -> str:
-    """Return the message that `node` was started without the class `name`."""
-    name = name[:100]
-    return f"{node} has no class {name}: start every node with machines=[{name}] or --machine MODULE:{name}"
 
 
 def _encode_head(table_count: int, staged_count: int) -> bytes:

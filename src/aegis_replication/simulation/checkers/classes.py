@@ -11,8 +11,8 @@ import msgspec
 
 from aegis_replication._base.ids import LogIndex
 from aegis_replication._classes.api import StateMachine
-from aegis_replication._classes.legacy.replaying import ReplayingRunner
 from aegis_replication._classes.machine import user_machine_of
+from aegis_replication._classes.runner import ClassRunner
 from aegis_replication._core.protocol.wire import FAILED, INVALID, REFUSED
 from aegis_replication._keys.instances.classes import Draft
 from aegis_replication._keys.instances.encoded import ABSENT_TOKEN, CALLS_TOKEN, EncodedInstance, as_bytes
@@ -59,7 +59,7 @@ class Run(NamedTuple):
     answer: Answer
 
 
-class RecordingRunner(ReplayingRunner):
+class RecordingRunner(ClassRunner):
     """The runner of a simulated replica. It notes each run in `runs`, under the token of its effect.
 
     It also calls `on_run` with each command that it has run.
@@ -172,7 +172,7 @@ class UserModel(SessionModel):
         draft = self._runner.draft_of(
             self._state._replace(number=self._entry.index, clock_ms=self._stamp >> STAMP_LOGICAL_BITS)
         )
-        result, _ = self._runner.replay(draft, body)
+        result, _ = self._runner.replayer().replay(draft, body)
         self._state = self._runner.state_of(draft)
         return to_model_answer(result)
 

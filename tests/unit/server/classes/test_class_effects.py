@@ -1,15 +1,17 @@
 """The leader runs a command once, and all replicas apply its effect."""
 
 import asyncio
+from unittest.mock import patch
 from uuid import uuid4
 
 import pytest
 
 import aegis_replication as aegis
+from aegis_replication._classes.legacy.replaying import ReplayingRunner
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._keys.instances.messages import Effect, EffectPart, Replace, SoleEffect, SoleEffectPart
 from aegis_replication.errors import CommandFailed, InvalidCommand
-from tests.support.class_deploys import NODES, effects_in_parts_of, replicating
+from tests.support.class_deploys import LOGGED_CALLS, NODES, Nodes, effects_in_parts_of, replicating
 from tests.support.stored_shards import _quick_disks  # noqa: F401
 from tests.support.variants import long, quick
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
@@ -173,12 +175,28 @@ def test_object_that_is_passed_as_state_machine_shows_the_state_on_every_node():
     run(main())
 
 
+@in_each_way
+@pytest.mark.parametrize(("options", "count"), [({}, 0), (LOGGED_CALLS, 3)], ids=["effects", "logged_calls"])
+def test_only_a_cluster_of_an_older_format_makes_replaying_runners(tmp_path, way, options, count):
+    async def main():
+        async with Nodes(tmp_path, **replicating(way, Notes), **options) as nodes:
+            db = await nodes.lead("n1")
+            for _ in range(2):
+                await db.machine(Notes).write(0)
+            await asyncio.sleep(1)
+
+    with patch.object(ReplayingRunner, "__init__", autospec=True, side_effect=ReplayingRunner.__init__) as make:
+        run(main())
+
+    assert make.call_count == count
+
+
 def test_first_proposal_of_a_new_raft_node_is_not_run_again_at_the_next_start(tmp_path):
     async def main():
         async with aegis.RaftNode(aegis.RaftConfig(node_id=1, peers=[1]), tmp_path, state_machine=Notes) as node:
             await node.wait_leader()
             word = await node.propose(Notes.write)
-            assert not node.node.replica().calls.instances.has_run_calls
+            assert not node.node.replica().calls.instances.legacy.has_run
         async with aegis.RaftNode(aegis.RaftConfig(node_id=1, peers=[1]), tmp_path, state_machine=Notes) as node:
             await node.wait_leader()
             assert (await node.read(Notes.read), runs) == ((1, word), [word])

@@ -7,6 +7,7 @@ from itertools import takewhile
 from typing import Protocol
 
 from aegis_replication._base.ids import LogIndex, NodeId
+from aegis_replication._classes.legacy.programs import complete_call
 from aegis_replication._classes.member_programs import MemberPrograms
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.protocol.replies import Caller, Reply
@@ -36,7 +37,7 @@ def log_call(
 ) -> list[Reply]:
     """Log the call itself, or return its refusal. Raises InvalidCommand if some member couldn't read it."""
     session, sequence, floor, message = call
-    command, replies = programs.complete_call(message, leader.node), list[Reply]()
+    command, replies = complete_call(programs, message, leader.node), list[Reply]()
     leader.admit(encode_command(session, sequence, floor, command), caller, replies)
     return replies
 
@@ -55,6 +56,6 @@ def discard_calls(replica: Owner, instances: Instances, last: LogIndex) -> bool:
     snapshots = replica.snapshots
     if replica.commands.applied < last or snapshots.is_saving:
         return False
-    if instances.has_run_calls or snapshots.newest is not None:
+    if instances.legacy.has_run or snapshots.newest is not None:
         snapshots.discard_for_good(last)
     return True
