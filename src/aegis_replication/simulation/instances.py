@@ -20,13 +20,8 @@ from aegis_replication._keys.instances.messages import (
 from aegis_replication._keys.instances.table import ResidencyLimits
 from aegis_replication.config.classes import import_class
 from aegis_replication.errors import InvariantBroken
-from aegis_replication.simulation.checkers.classes import (
-    ABSENT,
-    EFFECTS_PROMISE,
-    StagedEffect,
-    State,
-    require_stored,
-)
+from aegis_replication.simulation.checkers.class_runs import ABSENT, EFFECTS_PROMISE, State
+from aegis_replication.simulation.checkers.classes import StagedEffect, require_stored
 from aegis_replication.simulation.checkers.model import Answer, SessionModel, entry_decoder
 from aegis_replication.simulation.checkers.transactions import Resharding, ShardModel, TransactionLedger
 from aegis_replication.simulation.driver import Options

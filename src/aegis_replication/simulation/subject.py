@@ -14,7 +14,8 @@ from aegis_replication._classes.machine import UserMachine
 from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication.config.classes import import_class
 from aegis_replication.errors import InvalidArgument, InvariantBroken, LimitExceeded
-from aegis_replication.simulation.checkers.classes import RecordingRunner, Run, UserModel
+from aegis_replication.simulation.checkers.class_runs import RecordingRunner, Run
+from aegis_replication.simulation.checkers.classes import UserModel
 from aegis_replication.simulation.checkers.model import KeyValueModel, SessionModel
 from aegis_replication.simulation.own_disk import KeyValueOnDisk
 from aegis_replication.simulation.workload import Ask, Client, KeyValueWorkload
