@@ -23,14 +23,14 @@ from aegis_replication._keys.instances.table import InstanceTable
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.log import FORMAT_EFFECTS, Entry
 from aegis_replication.simulation.checkers.class_runs import ABSENT, EFFECTS_PROMISE, RecordingRunner, State
+from aegis_replication.simulation.checkers.legacy import after_call
 from aegis_replication.simulation.checkers.model import (
     Answer,
     SessionModel,
     entry_decoder,
     failure_answer,
-    to_model_answer,
 )
-from aegis_replication.state_machine.base import STAMP_LOGICAL_BITS, Machine
+from aegis_replication.state_machine.base import Machine
 
 
 class StagedEffect:
@@ -85,7 +85,7 @@ class UserModel(SessionModel):
         return answers
 
     def execute(self, body: Any) -> Answer:
-        """Apply an effect or a logged call, and return its result."""
+        """Apply an effect, or hand a call over to `legacy`. Return its result."""
         if body is None:
             return failure_answer(INVALID)
         if isinstance(body, EffectPart) and (body := self._staged.add(body)) is None:
@@ -95,12 +95,8 @@ class UserModel(SessionModel):
             return answer
         if self._entry.format >= FORMAT_EFFECTS:
             return failure_answer(REFUSED)
-        draft = self._runner.draft_of(
-            self._state._replace(number=self._entry.index, clock_ms=self._stamp >> STAMP_LOGICAL_BITS)
-        )
-        result, _ = self._runner.replayer().replay(draft, body)
-        self._state = self._runner.state_of(draft)
-        return to_model_answer(result)
+        self._state, answer = after_call(self._runner, self._state, body, self._entry.index, self._stamp)
+        return answer
 
     def on_state(self, index: int, machine: Machine) -> None:
         """Check the state of a replica that has just applied the newest entry."""
