@@ -1,6 +1,6 @@
 """Backups taken during faults, and the restore of the newest one into a new cluster at the end of a run."""
 
-from contextlib import suppress
+from abc import ABC, abstractmethod
 from random import Random
 from typing import Final
 
@@ -26,18 +26,18 @@ from aegis_replication.simulation.faults.disaster_recovery import (
 from aegis_replication.simulation.operator import OperatorRequest, RawRequest, Task
 from aegis_replication.simulation.subject import Workload
 from aegis_replication.state_machine import commands
-from aegis_replication.storage.backup_file import BackupHead, BackupWriter, CorruptBackup
+from aegis_replication.storage.backup_file import BackupHead, BackupWriter
 from aegis_replication.storage.output_file import Draft
 
 FAULT_COUNTERS: Final = ("backup_taken", "backup_restored", "backup_abandoned")
 
 _BACKUP_PATH: Final = f"{ROOT}/cluster.backup"
-_BACKUP_GAP_MS_MAX: Final = 300.0  # at most, between two backups
+BACKUP_GAP_MS_MAX: Final = 300.0  # at most, between two backups
 _ABANDONED_SHARE: Final = 0.1
 
 
-class BackupClient:
-    """Takes backups repeatedly, as a client of release 0.2.0 does, and keeps the newest on its own disk."""
+class BackupClient(ABC):
+    """Takes backups repeatedly, and keeps the newest on its own disk."""
 
     def __init__(self, cluster: Cluster, random: Random) -> None:
         self._cluster, self._random = cluster, random
@@ -54,7 +54,7 @@ class BackupClient:
 
     def begin(self) -> None:
         """Schedule the first backup."""
-        self._cluster.clock.after(_BACKUP_GAP_MS_MAX * self._random.random(), self._plan_next_backup)
+        self._cluster.clock.after(BACKUP_GAP_MS_MAX * self._random.random(), self._plan_next_backup)
 
     def end(self) -> None:
         """Start no further backups."""
@@ -84,39 +84,9 @@ class BackupClient:
             self._operator.target = asked
             self._ask_for_backup()
 
+    @abstractmethod
     def _ask_for_backup(self) -> None:
-        self._send_backup_request(b"")
-
-    def _send_backup_request(self, body: bytes) -> None:
-        self._operator.do(Task([RawRequest(wire.BACKUP, body)], self._on_answer, must=False))
-
-    def _on_answer(self, question: RawRequest, done: bool) -> None:
-        if done and not question.body:
-            snapshot = EntryId(*self._operator.answer)
-            self._check_backup(snapshot)
-            self._backup_header = None
-            self._send_backup_request(wire.encode_backup_read(snapshot, 0))
-        elif done and self._store_chunk(wire.decode_backup_read(question.body)[0]):
-            return
-        else:  # the request timed out, or the snapshot is gone
-            self._cluster.clock.after(_BACKUP_GAP_MS_MAX * self._random.random(), self._plan_next_backup)
-
-    def _store_chunk(self, snapshot: EntryId) -> bool:
-        """Write the received chunk and request the next. Return False if the backup has ended or failed."""
-        total, data, cluster, node = self._operator.answer
-        head = BackupHead(cluster, node, GROUP, snapshot.term, snapshot.index, 0, total, __version__)
-        if not data or self._backup_header not in (None, head):
-            return False
-        if self._backup_header is None or self._draft is None:
-            self._begin_file(head)
-        self._backup_writer.append(data)
-        self._offset += len(data)
-        if self._offset < total:
-            self._send_backup_request(wire.encode_backup_read(snapshot, self._offset))
-            return True
-        with suppress(CorruptBackup):  # the leader's snapshot is corrupt; the next backup uses another
-            self._finish_file()
-        return False
+        """Send the first request of a backup."""
 
     def _begin_file(self, head: BackupHead) -> None:
         if self._draft is not None:
@@ -189,7 +159,7 @@ class FrozenBackupClient(BackupClient):
             else:
                 self._ask(Release(self._number))
             return
-        cluster.clock.after(_BACKUP_GAP_MS_MAX * random.random(), self._plan_next_backup)
+        cluster.clock.after(BACKUP_GAP_MS_MAX * random.random(), self._plan_next_backup)
 
     def _store(self, first: Chunk) -> bool:
         """Write the chunks of a reply, and return whether more follow."""

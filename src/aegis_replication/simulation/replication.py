@@ -21,6 +21,7 @@ from aegis_replication.simulation.faults import (
 from aegis_replication.simulation.faults.nemesis import Nemesis
 from aegis_replication.simulation.faults.timing import ClockPlan, draw_clock_plan, with_follower_reads
 from aegis_replication.simulation.faults.upgrades import RollingUpgrade, UpgradePlan, draw_upgrade_plan
+from aegis_replication.simulation.legacy import SnapshotBackupClient
 from aegis_replication.simulation.plan import FAULT_COUNTERS as PLANNED
 from aegis_replication.simulation.plan import draw_plan
 from aegis_replication.simulation.subject import KeyValueSubject, Subject, Workload, find_subject
@@ -105,7 +106,7 @@ class ReplicationRun(Run):
         self.upgrades = RollingUpgrade(self.cluster, upgrade_plan, self.cluster.clock.random("upgrades"))
         are_backed_up = not variant and plan.groups == 1 and Random(f"{seed}/away").random() < 0.15
         is_frozen = Random(f"{seed}/frozen").random() < 0.6
-        client_type = backups.FrozenBackupClient if is_frozen else backups.BackupClient
+        client_type = backups.FrozenBackupClient if is_frozen else SnapshotBackupClient
         self.backup_client = client_type(self.cluster, self.cluster.clock.random("clerk")) if are_backed_up else None
         choose = with_follower_reads(self.workload.choose, self.clocks.reads_elsewhere)
         for index in range(1, plan.clients + 1):

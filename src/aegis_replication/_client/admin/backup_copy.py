@@ -13,13 +13,13 @@ from aegis_replication._base.ids import DATA_GROUP
 from aegis_replication._base.typed_decoders import decoder_of
 from aegis_replication._client.admin.file_work import in_thread
 from aegis_replication._client.admin.frozen_copy import RETRY_SECONDS, TRANSIENT_ERRORS, FrozenCopy
+from aegis_replication._client.admin.legacy import copy_snapshot
 from aegis_replication._client.admin.object_backup import ObjectBackup, fetch_objects
 from aegis_replication._client.admin.shard_backup import ShardBackup
 from aegis_replication._client.base import ClientBase
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.backup_head import BackupHead, OnBackup
 from aegis_replication.errors import CommandFailed, DeadlineExceeded, DiskFull, InvalidCommand, StorageError
-from aegis_replication.log import EntryId
 from aegis_replication.shard.backups import Freeze, Part
 from aegis_replication.storage.backup_file import BackupWriter, CorruptBackup, backup_draft
 from aegis_replication.storage.snapshot_writing import writing_snapshot
@@ -27,8 +27,6 @@ from aegis_replication.storage.snapshot_writing import writing_snapshot
 _TIMED_OUT: Final = "the backup timed out: give a longer timeout"
 _WHAT: Final = "make a backup"
 _decode_parts = decoder_of(tuple[Part], "malformed reply to a backup request")
-_decode_snapshot_id = decoder_of(tuple[int, int], "malformed reply to a backup request")
-_decode_chunk = decoder_of(tuple[int, bytes, str, str], "malformed chunk of a backup")
 
 
 class BackupCopy:
@@ -67,7 +65,7 @@ class BackupCopy:
             try:
                 head = await self._copy_state(objects, file, deadline, on_progress)
             except InvalidCommand:  # the leader runs release 0.2.0 or earlier
-                head = await self._copy_snapshot(objects, file, deadline, on_progress)
+                head = await copy_snapshot(self._ask_leader, objects, file, deadline, on_progress)
             if head is None:
                 continue
             try:
@@ -119,29 +117,6 @@ class BackupCopy:
             await attempt.release()
         await asyncio.sleep(RETRY_SECONDS)
         return None
-
-    async def _copy_snapshot(
-        self, objects: ObjectBackup, file: BackupWriter, deadline: float, on_progress: OnBackup | None
-    ) -> BackupHead | None:
-        """Have the leader save a snapshot, and copy that to `file`. None if it is gone, or another node leads."""
-        _, reply = await self._ask_leader(wire.BACKUP, b"", deadline)
-        snapshot = EntryId(*_decode_snapshot_id(reply))
-        head: BackupHead | None = None
-        offset = 0
-        while head is None or offset < head.snapshot_bytes:
-            _, reply = await self._ask_leader(wire.BACKUP, wire.encode_backup_read(snapshot, offset), deadline)
-            total, data, cluster, node = _decode_chunk(reply)
-            if not data or (head is not None and (total, node) != (head.snapshot_bytes, head.node)):
-                return None
-            if head is None:
-                now_ms = time.time_ns() // 1_000_000
-                head = BackupHead(cluster, node, DATA_GROUP, snapshot.term, snapshot.index, now_ms, total, __version__)
-                await in_thread(file.begin, objects.describe(head))
-            await in_thread(file.append, data)
-            offset += len(data)
-            if on_progress is not None:
-                on_progress(offset, total)
-        return head
 
     async def _ask_leader(self, kind: int, body: bytes, deadline: float) -> tuple[str, bytes]:
         """Send the leader a request, and return the address of the node that answers, and the body of its answer."""

@@ -12,7 +12,6 @@ import msgspec
 
 from aegis_replication._base.ids import OWN_GROUP, GroupId, NodeId
 from aegis_replication._base.interruptions import raise_unless_repeated
-from aegis_replication._base.typed_decoders import decoder_of
 from aegis_replication._core.consensus.cluster_settings import ClusterSettings
 from aegis_replication._core.consensus.messages import (
     AppendEntries,
@@ -607,22 +606,6 @@ def decode_read(body: bytes) -> tuple[int, bytes]:
 
 
 BACKUP_DONE: Final = _ENCODER.encode("done")  # the body of a BACKUP that reports a successful backup
-
-
-def encode_backup_read(snapshot: EntryId, offset: int) -> bytes:
-    """Return the body of a BACKUP that asks for a part of a snapshot's file. An empty body asks for a new snapshot."""
-    return _ENCODER.encode((snapshot.term, snapshot.index, offset))
-
-
-def decode_backup_read(body: bytes) -> tuple[EntryId, int]:
-    """Return which snapshot a BACKUP asks for, and from which byte on. Raises ProtocolError for anything else."""
-    term, index, offset = _decode_backup_read(body)
-    if min(term, index, offset) < 0 or max(term, index, offset) >= 1 << 63:
-        raise ProtocolError(f"invalid backup request for snapshot {term}:{index} from byte {offset}")
-    return EntryId(term, index), offset
-
-
-_decode_backup_read: Final = decoder_of(tuple[int, int, int], "malformed request for a backup")
 
 
 def encode_reply(number: int, status: int, body: bytes) -> bytes:

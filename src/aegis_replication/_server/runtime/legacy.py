@@ -13,6 +13,7 @@ import msgspec
 from aegis_replication._base.clock import now_seconds
 from aegis_replication._base.ids import GroupId
 from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.legacy import decode_backup_read
 from aegis_replication.errors import DiskFailed, ProtocolError
 from aegis_replication.log import EntryId
 from aegis_replication.storage.base import Storage
@@ -50,7 +51,7 @@ class BackupWork:
         node doesn't have the snapshot, or if that ends after entry `index_max`.
         """
         try:
-            snapshot, offset = wire.decode_backup_read(body)
+            snapshot, offset = decode_backup_read(body)
             file = self._pin_snapshot(group, snapshot) if snapshot.index <= index_max else None
             found = (0, b"") if file is None else (file.size, file.read(offset, self._chunk_bytes))
         except ProtocolError as error:

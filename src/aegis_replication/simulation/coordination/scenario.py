@@ -10,7 +10,6 @@ from aegis_replication._core.replica.replica import Replica
 from aegis_replication._keys.machine import key_value_of
 from aegis_replication.errors import CorruptRecord, InvariantBroken
 from aegis_replication.log import FORMAT_COORDINATION
-from aegis_replication.simulation import backups
 from aegis_replication.simulation.checkers.model import SessionModel
 from aegis_replication.simulation.checkers.transactions import TransactionLedger
 from aegis_replication.simulation.cluster import Cluster
@@ -18,6 +17,7 @@ from aegis_replication.simulation.coordination import downtime, holder, watcher
 from aegis_replication.simulation.coordination.client import CoordinatingClient
 from aegis_replication.simulation.coordination.model import OVERDUE_MS, CoordinationModel
 from aegis_replication.simulation.driver import Options
+from aegis_replication.simulation.legacy import SnapshotBackupClient
 from aegis_replication.simulation.replication import ReplicationRun
 from aegis_replication.simulation.shards.transactions import TransactionRun
 from aegis_replication.simulation.subject import KeyValueSubject
@@ -165,7 +165,7 @@ class CoordinationRun(ReplicationRun):
         timeout_ms = 2.0 * self.plan.config().election_timeout_min_ms
         self._coordination = _CoordinationClients(cluster, TransactionLedger(), timeout_ms)
         if self.backup_client is None and self.variant is None and self.plan.groups == 1 and random.random() < 0.4:
-            self.backup_client = backups.BackupClient(cluster, random)
+            self.backup_client = SnapshotBackupClient(cluster, random)
 
     def heal(self) -> None:
         """Heal the cluster. If all its nodes are upgraded, check that the clients make progress."""

@@ -16,6 +16,7 @@ from aegis_replication._client.rpc.timeouts import LEADER_TIMEOUT_MIN_SECONDS
 from aegis_replication._client.rpc.tokens import new_token
 from aegis_replication._core.consensus.peer_info import CHECKS_ACCESS
 from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.legacy import encode_backup_read
 from aegis_replication._server.local import LocalCluster
 from aegis_replication._server.node.guard import WRONG_TOKENS_MAX
 from aegis_replication._server.offline.recovering import recover_as_sole_voter
@@ -302,7 +303,7 @@ async def test_joining_node_serves_no_data_before_it_has_access_rules(monkeypatc
         await root.add_node(node.id, "n2.invalid:1", voter=False)
         await asyncio.sleep(1)
 
-        file = wire.encode_backup_read(node.replica().snapshots.newest.id, 0)
+        file = encode_backup_read(node.replica().snapshots.newest.id, 0)
         read = wire.encode_read(wire.ANY_AGE_MS, encode_query(Get(b"k")))
         await send(cluster, node.id, (wire.BACKUP, file), (wire.READ, read))
         await asyncio.sleep(1)

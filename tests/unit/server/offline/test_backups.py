@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from aegis_replication._client.admin import backup_copy as client_backup
+from aegis_replication._client.admin import legacy as old_backup
 from aegis_replication._core.consensus.configuration import decode_configuration
 from aegis_replication._core.engine.backups import FrozenBackups
 from aegis_replication._server.local import LocalCluster
@@ -149,8 +149,8 @@ def old_nodes(monkeypatch):
 
 @pytest.mark.usefixtures("old_nodes")
 async def test_backup_does_not_take_dropped_snapshots_for_damage(tmp_path, monkeypatch):
-    decode, dropped = client_backup._decode_chunk, [(0, b"", "", "n1")] * 2
-    monkeypatch.setattr(client_backup, "_decode_chunk", lambda reply: dropped.pop() if dropped else decode(reply))
+    decode, dropped = old_backup._decode_chunk, [(0, b"", "", "n1")] * 2
+    monkeypatch.setattr(old_backup, "_decode_chunk", lambda reply: dropped.pop() if dropped else decode(reply))
 
     async with LocalCluster(1) as cluster:
         head = await cluster.client(timeout=60.0).backup(tmp_path / "made.backup")

@@ -3,7 +3,7 @@
 import asyncio
 from unittest.mock import Mock
 
-from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.legacy import encode_backup_read
 from aegis_replication._server.runtime.legacy import HOLDS_MAX, IDLE_TIMEOUT_SECONDS, BackupWork
 from aegis_replication.log import EntryId
 from aegis_replication.storage.base import Identity
@@ -17,7 +17,7 @@ def read_snapshots(loop, indexes):
     snapshots = Mock(hold=lambda group, snapshot: files[snapshot.index])
     work = BackupWork(MemoryStorage(Identity("tests", "n1", 1)), loop, lambda group: snapshots, clock=lambda: 0.0)
     for index in indexes:
-        work.answer(1, 1, wire.encode_backup_read(EntryId(1, index), 0))
+        work.answer(1, 1, encode_backup_read(EntryId(1, index), 0))
     return work, files
 
 
@@ -44,7 +44,7 @@ def test_snapshot_is_released_after_a_backup_that_took_longer_than_the_idle_time
         work = BackupWork(storage, loop, lambda group: snapshots, clock=loop.time)
 
         for offset in range(file.size):
-            work.answer(1, 1, wire.encode_backup_read(EntryId(1, 5), offset))
+            work.answer(1, 1, encode_backup_read(EntryId(1, 5), offset))
             await asyncio.sleep(0.4 * IDLE_TIMEOUT_SECONDS)
         file.close.assert_not_called()
 
