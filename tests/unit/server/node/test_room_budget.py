@@ -5,7 +5,8 @@ import asyncio
 import pytest
 
 from aegis_replication import LocalCluster
-from aegis_replication._server.node.room_budget import MIB, MemoryBudget, store_need, with_log_reserve
+from aegis_replication._server.node.room_budget import MIB, MemoryBudget, holdings_of, store_need, with_log_reserve
+from aegis_replication._server.node.room_watch import RoomWatch
 from aegis_replication._server.observability.memory_limit import MemoryUse
 from aegis_replication.errors import DiskFull
 from aegis_replication.storage.files import RealFiles
@@ -76,6 +77,39 @@ async def refuse_and_save(tmp_path, monkeypatch):
         await db.put("more", "x")
         await asyncio.sleep(3)
         assert begun
+
+
+@pytest.mark.parametrize(("ttl", "copies"), [(None, 1), (3_600, 2)])
+def test_next_snapshot_needs_room_for_a_second_copy_of_new_values_only_with_a_history(ttl, copies):
+    async def main():
+        async with LocalCluster(1, seed=1) as cluster:
+            db, (node,) = cluster.client(), cluster.nodes.values()
+            await db.put("first", "value", ttl=ttl)  # a ttl starts the history
+
+            await db.put("large", bytes(100_000))
+
+            assert holdings_of(node.engine).snapshot_bytes // 100_000 == copies
+
+    run(main())
+
+
+def test_scarce_room_is_measured_right_after_a_snapshot(monkeypatch):
+    async def main():
+        async with LocalCluster(1, seed=1, snapshot_threshold=20) as cluster:
+            db, (node,) = cluster.client(), cluster.nodes.values()
+            snapshots = node.replica().snapshots
+            monkeypatch.setattr(RoomWatch, "_memory_rooms", lambda *_: [(9 * MIB if snapshots.newest else MIB, "")])
+            while node.status_report().room_bytes != MIB:  # noqa: ASYNC110  # the next measurement is a second away
+                await asyncio.sleep(0.01)
+
+            for _ in range(20):
+                await db.put("key", "value")
+            await asyncio.sleep(0.2)
+
+            assert snapshots.newest
+            assert node.status_report().room_bytes == 9 * MIB
+
+    run(main())
 
 
 def test_small_store_keeps_room_to_be_rewritten_whole():
