@@ -67,7 +67,7 @@ DEPLOYS = {  # the class before, the class after, and the call that is made befo
 }
 
 
-@pytest.mark.long
+@pytest.mark.promise("No change of a replicated class")
 @in_each_way
 @pytest.mark.parametrize("deploy", DEPLOYS)
 def test_deploy_keeps_the_state_after_a_stop_and_after_a_crash(tmp_path, way, deploy):
@@ -87,7 +87,6 @@ def test_deploy_keeps_the_state_after_a_stop_and_after_a_crash(tmp_path, way, de
     run(main())
 
 
-@pytest.mark.long
 @in_one_way_unless_long
 def test_rollback_of_a_broken_release_finds_the_state(tmp_path, way):
     good, broken = account(), account("self.balance -= amuont")
@@ -117,7 +116,6 @@ def test_concurrent_commands_see_different_indexes(way):
     run(main())
 
 
-@pytest.mark.long
 @in_one_way_unless_long
 @pytest.mark.parametrize(
     "alias",
@@ -143,7 +141,6 @@ def test_alias_of_a_dict_type_reads_the_same_data(tmp_path, way, alias):
     run(main())
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("way", ["machines", *long("disk")])
 @pytest.mark.parametrize(
     "check", ["assert self.amount > 0", *long("1 // self.amount", "range(1, 2).index(self.amount)")]
@@ -176,7 +173,6 @@ def test_instance_that_a_new_check_rejects_fails_only_its_own_calls(tmp_path, wa
     run(main())
 
 
-@pytest.mark.long
 @in_each_way
 def test_start_runs_no_command(tmp_path, way):
     """So a command that never ends can't block a restart."""
@@ -193,7 +189,6 @@ def test_start_runs_no_command(tmp_path, way):
     assert new.pay.__globals__["runs"] == []
 
 
-@pytest.mark.long
 @in_one_way_unless_long
 def test_replicas_stay_equal_if_a_new_enum_member_changes_an_initial_value(tmp_path, way):
     old, new = (
@@ -217,7 +212,6 @@ def test_replicas_stay_equal_if_a_new_enum_member_changes_an_initial_value(tmp_p
     run(main())
 
 
-@pytest.mark.long
 @in_each_way
 def test_arguments_reach_their_parameters_while_versions_with_other_orders_run(tmp_path, way):
     body = "self.balance = 100 * amount + tip"
@@ -240,7 +234,6 @@ def test_arguments_reach_their_parameters_while_versions_with_other_orders_run(t
     run(main())
 
 
-@pytest.mark.long
 @in_one_way_unless_long
 def test_rolling_rollback_of_an_unused_parameter_stops_no_node(tmp_path, way):
     old, new = account(), account(parameters="amount: int, tip: int = 0, note: str = ''")
@@ -255,7 +248,6 @@ def test_rolling_rollback_of_an_unused_parameter_stops_no_node(tmp_path, way):
     run(main())
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("store", ["memory", *long("disk")])
 def test_node_without_the_class_splits_merges_and_backs_up_its_instances(tmp_path, store):
     cls, keys = account(), "abcdefgh"
@@ -281,7 +273,6 @@ def test_node_without_the_class_splits_merges_and_backs_up_its_instances(tmp_pat
     run(main())
 
 
-@pytest.mark.long
 def test_follower_without_the_class_replicates_its_instances(tmp_path):
     cls = account()
 
@@ -315,7 +306,6 @@ def test_shard_of_large_instances_is_split_by_its_size():
 # --- the switch from logged calls to effects ---
 
 
-@pytest.mark.long
 @in_one_way_unless_long
 @pytest.mark.parametrize("stop", ["at once", "after a query", "after a command"])
 def test_class_may_change_after_one_start_with_the_new_entry_format(tmp_path, way, stop):
@@ -333,7 +323,6 @@ def test_class_may_change_after_one_start_with_the_new_entry_format(tmp_path, wa
     run(main())
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("way", ["machines", *long("state_machine", "disk", "shards")])
 def test_class_may_change_after_a_rolling_switch_to_the_new_entry_format(tmp_path, way):
     old, new = account(), account("self.balance = 0")
@@ -353,7 +342,6 @@ def test_class_may_change_after_a_rolling_switch_to_the_new_entry_format(tmp_pat
     run(main())
 
 
-@pytest.mark.long
 @in_each_way
 def test_member_that_is_added_after_the_switch_runs_no_logged_call(tmp_path, way):
     old, new = account(), account("self.balance = 0")

@@ -74,7 +74,7 @@ def in_cluster(test, layouts=(None, 2)):
     return run_test
 
 
-@pytest.mark.long
+@pytest.mark.promise("A cluster that runs out of disk space or memory")
 @in_cluster
 async def test_writes_are_refused_with_the_missing_amount_until_there_is_room(room):
     await room.set(-1)
@@ -86,7 +86,6 @@ async def test_writes_are_refused_with_the_missing_amount_until_there_is_room(ro
     await room.db.put("key", "taken")
 
 
-@pytest.mark.long
 @in_cluster
 async def test_status_shows_the_room_and_what_is_missing(room):
     await room.set(-5)
@@ -96,7 +95,7 @@ async def test_status_shows_the_room_and_what_is_missing(room):
     assert {(report.room_bytes, report.why_full) for report in reports} == {(-5, "7 MiB are missing")}
 
 
-@pytest.mark.long
+@pytest.mark.promise("A cluster that runs out of disk space or memory")
 @in_cluster
 async def test_transaction_that_reads_and_deletes_needs_no_room(room):
     keys = [f"key/{number}" for number in range(8)]
@@ -112,7 +111,6 @@ async def test_transaction_that_reads_and_deletes_needs_no_room(room):
     assert await room.db.count(prefix="key/") == 0
 
 
-@pytest.mark.long
 @in_cluster
 async def test_indexed_records_are_found_and_deleted_without_room(room):
     users = room.db.collection(
@@ -129,7 +127,6 @@ async def test_indexed_records_are_found_and_deleted_without_room(room):
     assert await users.count(city="York") == 0
 
 
-@variants.quick("2")
 @in_cluster
 async def test_queue_is_drained_without_room(room):
     queue = room.db.queue("mail", str)
@@ -144,7 +141,6 @@ async def test_queue_is_drained_without_room(room):
     await (await queue.get()).ack()
 
 
-@pytest.mark.long
 @in_cluster
 async def test_job_that_stores_data_waits_for_room_without_using_its_attempts(room):
     queue = room.db.queue("mail", str, attempts=1)
@@ -160,7 +156,6 @@ async def test_job_that_stores_data_waits_for_room_without_using_its_attempts(ro
     assert (await queue.get(timeout=5)).attempt == 1
 
 
-@pytest.mark.long
 @in_cluster
 async def test_job_that_encloses_a_refused_job_or_takes_a_lock_keeps_its_attempt(room):
     outer, inner = room.db.queue("outer", str, attempts=1), room.db.queue("inner", str)
@@ -181,7 +176,6 @@ async def test_job_that_encloses_a_refused_job_or_takes_a_lock_keeps_its_attempt
     assert (await outer.get(timeout=5)).attempt == 1
 
 
-@pytest.mark.long
 @in_cluster
 async def test_lock_that_times_out_names_the_missing_room(room):
     await room.set(-1)
@@ -192,7 +186,6 @@ async def test_lock_that_times_out_names_the_missing_room(room):
                 pass
 
 
-@pytest.mark.long
 @in_cluster
 async def test_lock_blames_its_holder_once_room_has_returned(room):
     async def wait_for_lock():
@@ -209,7 +202,6 @@ async def test_lock_blames_its_holder_once_room_has_returned(room):
             await waiter
 
 
-@pytest.mark.long
 @in_cluster
 async def test_deletes_pass_the_writes_of_their_client_that_wait_for_room(room):
     await room.set(-1)
@@ -222,7 +214,6 @@ async def test_deletes_pass_the_writes_of_their_client_that_wait_for_room(room):
     assert sorted(await asyncio.gather(*waiting)) == list(range(1, 1101))
 
 
-@pytest.mark.long
 @in_cluster
 async def test_acknowledgement_cannot_add_more_jobs_than_it_removes_without_room(room):
     queue = room.db.queue("pages", str)
@@ -237,7 +228,6 @@ async def test_acknowledgement_cannot_add_more_jobs_than_it_removes_without_room
         await tx.commit()
 
 
-@pytest.mark.long
 @in_cluster
 async def test_lock_is_renewed_and_released_and_a_key_expires_without_room(room):
     await room.db.put("brief", "value", ttl=4)
@@ -251,7 +241,6 @@ async def test_lock_is_renewed_and_released_and_a_key_expires_without_room(room)
         pass
 
 
-@pytest.mark.long
 @in_cluster
 async def test_call_of_a_class_is_refused_only_if_it_grows_the_instance(room):
     seats = room.cluster.client(timeout=REFUSED_SECONDS).machine(Seats)
@@ -266,7 +255,6 @@ async def test_call_of_a_class_is_refused_only_if_it_grows_the_instance(room):
     assert await seats.booked() == ["1B"]
 
 
-@pytest.mark.long
 @in_cluster
 async def test_crdt_takes_only_removals_without_room_and_saves_a_snapshot_after_them(room):
     cart = room.cluster.client(timeout=REFUSED_SECONDS).crdt("cart", ORSet)
@@ -281,7 +269,6 @@ async def test_crdt_takes_only_removals_without_room_and_saves_a_snapshot_after_
     assert all(node.engine.objects.log.next_bytes < 1_000 for node in room.cluster.nodes.values())
 
 
-@pytest.mark.long
 @in_cluster
 async def test_history_releases_deleted_values_without_room(room):
     await room.db.put("tracked", "value", ttl=3600)
@@ -295,7 +282,6 @@ async def test_history_releases_deleted_values_without_room(room):
     assert max(replica.snapshots.file_bytes for replica in replicas) < 50_000
 
 
-@pytest.mark.long
 @in_cluster
 async def test_members_change_without_room(room):
     await room.set(-1)
