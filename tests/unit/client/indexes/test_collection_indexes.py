@@ -108,7 +108,7 @@ def interrupt(step: aegis.IndexProgress) -> None:
 # --- writes ---
 
 
-@pytest.mark.long
+@pytest.mark.promise("A record and its indexes change together")
 async def test_a_duplicate_is_refused_with_the_index_and_the_other_key(users: Users) -> None:
     await users.put("ada", User("a@x"))
 
@@ -128,7 +128,7 @@ async def test_none_is_indexed_and_not_unique(users: Users) -> None:
     assert await found(users, city="York", age=Interval(end=99)) == ["bob"]
 
 
-@pytest.mark.long
+@pytest.mark.promise("A record and its indexes change together")
 async def test_every_write_returns_its_usual_result_and_leaves_no_stale_entry(db: aegis.Client, users: Users) -> None:
     keys = await fill(users, 7)
 
@@ -372,7 +372,7 @@ async def test_a_page_has_a_record_that_moves_between_shards(users: Users, monke
     assert [await found(users, city="York") for _ in range(8)] == [["ada"]] * 8
 
 
-@pytest.mark.long
+@pytest.mark.promise("A lookup by a unique value sees every earlier write")
 async def test_a_unique_value_that_changes_its_owner_is_always_found(db: Any, users: Users, monkeypatch: Any) -> None:
     async def hand_over(tx: aegis.Transaction) -> None:
         await users.within(tx).delete("ada")
@@ -380,7 +380,16 @@ async def test_a_unique_value_that_changes_its_owner_is_always_found(db: Any, us
 
     await users.put("ada", User("a@x"))
     await users.find(email="a@x")
-    before_records_are_read(monkeypatch, lambda: db.transact(hand_over))
+    get_entry, pending = lookups.LookupReads.get_entry, [hand_over]
+
+    async def hand_over_after_the_entry(live: Any, key: bytes) -> Any:
+        entry = await get_entry(live, key)
+        if pending:
+            await db.transact(pending.pop())
+        return entry
+
+    monkeypatch.setattr(lookups.LookupReads, "get_entry", hand_over_after_the_entry)
+    monkeypatch.setattr(lookups, "read_joined", AsyncMock(return_value=None))
 
     assert await found(users, email="a@x") == ["bob"]
 
