@@ -267,6 +267,7 @@ def test_node_cannot_replace_two_voters_at_once() -> None:
         raft.propose_change(Replace("c", "x"))
 
 
+@pytest.mark.promise("You can add, remove and replace any node")
 def test_a_change_that_would_leave_no_majority_alive_is_refused() -> None:
     """Thesis §4.2: availability; with c silent, removing b leaves nobody to commit it."""
     raft = replicating()

@@ -21,6 +21,7 @@ def test_an_acknowledged_write_survives_the_crash_of_its_leader() -> None:
     assert cluster.get("k") == b"1"
 
 
+@pytest.mark.promise("An acknowledged write survives")
 def test_acknowledged_write_survives_power_loss_on_all_nodes() -> None:
     cluster = Cluster(3, seed=2)
     cluster.put("k", "1")
@@ -32,7 +33,7 @@ def test_acknowledged_write_survives_power_loss_on_all_nodes() -> None:
     assert cluster.get("k") == b"1"
 
 
-@pytest.mark.long
+@pytest.mark.promise("By default, a read sees every write")
 def test_a_leader_in_a_minority_answers_no_read() -> None:
     """Raft §8: what it holds may be old."""
     cluster = Cluster(3, seed=3)
@@ -138,7 +139,7 @@ def test_snapshot_replaces_isolated_leaders_longer_uncommitted_log() -> None:
     assert cluster.get("k") == b"14"
 
 
-@pytest.mark.long
+@pytest.mark.promise("A node survives a crash at any instant")
 def test_failed_flush_stops_only_the_affected_node() -> None:
     cluster = Cluster(3, seed=8)
     unlucky = cluster.leader()
@@ -163,7 +164,7 @@ def test_leader_with_stalled_disk_loses_leadership() -> None:
     assert cluster.leader() != slow
 
 
-@pytest.mark.long
+@pytest.mark.promise("Damaged data is detected")
 def test_node_with_corrupt_disk_refuses_to_start_and_changes_nothing() -> None:
     cluster = Cluster(3, seed=10)
     for number in range(10):
@@ -238,7 +239,7 @@ def test_a_partial_partition_leaves_a_steady_leader() -> None:
     assert max(host.replica(1).raft.term for host in cluster.hosts.values()) <= terms + 2
 
 
-@pytest.mark.long
+@pytest.mark.promise("An acknowledged write survives")
 def test_even_partition_commits_no_write() -> None:
     cluster = Cluster(4, seed=14)
     cluster.put("k", "1")

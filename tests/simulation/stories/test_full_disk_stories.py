@@ -18,7 +18,7 @@ def write_until_refused(cluster: Cluster) -> int:
     raise AssertionError("500 writes were taken on full disks")
 
 
-@pytest.mark.long
+@pytest.mark.promise("Its node then loses no data")
 def test_full_disks_still_serve_reads_and_recover_without_restart() -> None:
     cluster = Cluster(3, seed=11, segment_bytes=SEGMENT_BYTES)
     cluster.put("first", "1")
@@ -54,6 +54,7 @@ def test_leader_with_full_disk_transfers_leadership() -> None:
     assert cluster.hosts[full].is_up
 
 
+@pytest.mark.promise("Its node then loses no data")
 def test_a_node_starts_on_a_full_disk_and_still_votes() -> None:
     """Nodes with full disks elect a leader: there is space for the term, the vote and the term's first entry."""
     cluster = Cluster(3, seed=13, segment_bytes=SEGMENT_BYTES)

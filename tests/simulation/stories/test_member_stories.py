@@ -128,7 +128,7 @@ def test_leader_removed_while_partitioned_steps_down_after_heal() -> None:
     cluster.check()
 
 
-@pytest.mark.long
+@pytest.mark.promise("A cluster rejects a node that could corrupt its data")
 def test_wiped_voter_does_not_count_towards_majority() -> None:
     """A bug of other systems: with one voter down, a wiped voter and the third must not form a majority."""
     cluster = Cluster(3, seed=6)

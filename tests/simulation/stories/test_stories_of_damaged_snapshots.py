@@ -45,6 +45,7 @@ def lacks_state(cluster: Cluster, node: str) -> bool:
     return cluster.hosts[node].replica(1).raft.repair.lacks_state
 
 
+@pytest.mark.promise("Damaged data is detected")
 @variants.quick("trailer")
 @pytest.mark.parametrize("at", [0.0, 0.02, 0.5, 0.999], ids=["magic", "head", "piece", "trailer"])
 def test_node_with_damaged_snapshot_gets_state_from_leader(at: float) -> None:

@@ -77,7 +77,7 @@ def test_leader_paused_with_pending_follower_reads_serves_no_stale_read() -> Non
     assert cluster.get("k", at=follower, anywhere=True) == b"new"
 
 
-@pytest.mark.long
+@pytest.mark.promise("By default, a read sees every write")
 def test_partitioned_follower_serves_no_linearizable_read() -> None:
     cluster = Cluster(3, seed=14, config=CONFIG)
     cluster.put("k", "old")

@@ -152,7 +152,8 @@ def test_instances_do_not_share_mutable_defaults() -> None:
 # --- all or nothing ---
 
 
-@pytest.mark.long
+@pytest.mark.promise("A write is atomic")
+@variants.quick("effects-set item", "effects-value in place")
 @pytest.mark.parametrize("way", sorted(WAYS))
 def test_command_that_raises_is_rolled_back(node: Node, way: str) -> None:
     before = {name: copy.deepcopy(node.user.__dict__[name]) for name in Store._aegis_attributes}

@@ -170,7 +170,7 @@ def test_first_read_after_a_restart_finds_no_key_of_an_ended_lease(options):
     run(main())
 
 
-@pytest.mark.long
+@pytest.mark.promise("A dead process's leases and locks end after their ttl")
 @LAYOUTS
 @pytest.mark.parametrize("step", [0, HOUR])
 def test_live_holder_keeps_its_lock_through_restarts(machine, options, step):

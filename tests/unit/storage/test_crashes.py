@@ -303,6 +303,7 @@ def live_and_die(life: Life, steps: int, cut_at: int, losing: Losing) -> None:
     life.check(life.lab.start())
 
 
+@pytest.mark.promise("A node survives a crash at any instant")
 @quick("1")
 @pytest.mark.parametrize("seed", [*range(2), *long(*range(2, 12))])
 def test_power_cut_at_any_point_loses_no_acknowledged_write(seed: int) -> None:

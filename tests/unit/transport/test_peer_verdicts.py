@@ -83,6 +83,7 @@ async def test_set_peers_disconnects_peer_that_node_now_rejects(sandbox: Any, mo
     assert transport.accepted == {}
 
 
+@pytest.mark.promise("A cluster rejects a node that could corrupt its data")
 async def test_duplicate_process_of_a_connected_node_is_refused(sandbox: Any) -> None:
     """With two processes on copies of one directory, each would lose the writes that the other acknowledged."""
     transport = await sandbox.peers_port()

@@ -92,6 +92,7 @@ async def test_only_the_last_change_of_a_multi_page_revision_ends_it(cluster: Lo
         assert [each.ends_revision for each in await take(changes, 4)] == [False, False, False, True]
 
 
+@pytest.mark.promise("A watch never skips a change silently")
 @story()
 async def test_compaction_ends_a_watch_but_not_a_mirror(cluster: LocalCluster, db: Client) -> None:
     topology = await db._topology("limit")
@@ -174,7 +175,7 @@ async def test_wait_for_overdue_keys_ends_one_timeout_after_the_last_progress(
     assert now() == pytest.approx(stalls_at + 1, abs=0.1)
 
 
-@pytest.mark.long
+@pytest.mark.promise("Leaving a `with` block releases its lock or lease")
 @story(3)
 async def test_lock_survives_a_failover_but_raises_lease_lost_in_an_outage(cluster: LocalCluster, db: Client) -> None:
     with pytest.raises(aegis.LeaseLost, match="no renewal"):  # noqa: PT012

@@ -74,7 +74,7 @@ BYPASSES = {
 }
 
 
-@pytest.mark.long
+@pytest.mark.promise("A lookup also finds records")
 @pytest.mark.parametrize("bypass", BYPASSES.values(), ids=BYPASSES)
 async def test_a_bypassing_write_is_found_and_keeps_its_unique_value(db: Any, users: Any, bypass: Any) -> None:
     await users.put("bob", User("b@x"))
@@ -329,7 +329,7 @@ async def test_a_build_repeats_a_step_while_the_shards_change(db: Any, monkeypat
     assert await states(db, users) == {SEALED}
 
 
-@pytest.mark.long
+@pytest.mark.promise("A lookup also finds records")
 async def test_too_many_marks_raise_until_the_next_build(db: Any, users: Any, old: Any, monkeypatch: Any) -> None:
     monkeypatch.setattr(index_marks, "KEYS_MAX", 4)
     monkeypatch.setattr(marked, "RECORDS_MAX", 20)

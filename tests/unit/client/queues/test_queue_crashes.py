@@ -9,6 +9,7 @@ import pytest
 from aegis_replication import LocalCluster, NodeFailed, sync
 from aegis_replication._client.queues import suspects
 from aegis_replication.state_machine.limits import KeyValueLimits
+from tests.support import variants
 from tests.support.interruptions import SteppedThreads
 from tests.support.queue_stories import LAYOUTS, _nodes_in_virtual_time, _virtual_wall_clock, story  # noqa: F401
 from tests.support.virtual_time import run
@@ -60,7 +61,8 @@ async def run_process(cluster, done, *, attempts, crash_seconds, queue_count, cl
     return crashed.is_set()
 
 
-@pytest.mark.long
+@pytest.mark.promise("A job that crashes its process")
+@variants.quick("defaults", "two attempts")
 @pytest.mark.parametrize(
     ("attempts", "crash_seconds", "queue_count", "client_count", "broken"),
     [

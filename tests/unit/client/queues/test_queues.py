@@ -168,6 +168,7 @@ async def test_transactions_that_only_enqueue_do_not_conflict(cluster, db):
     assert await drain(queue) == [1, 2]
 
 
+@pytest.mark.promise("A job's database writes happen exactly once")
 @variants.quick("hash")
 @story(layouts=LAYOUTS)
 async def test_worker_whose_claim_was_taken_over_commits_nothing(cluster, db):

@@ -78,7 +78,7 @@ async def test_call_waits_until_the_nodes_know_their_shards(cluster: FakeShards,
     assert await db.put("k", "1") == 1
 
 
-@pytest.mark.long
+@pytest.mark.promise("If a shard loses its majority")
 @story
 async def test_leaderless_shard_does_not_block_other_shards(cluster: FakeShards, db: Client) -> None:
     stuck, other = cluster.key_in(2), cluster.key_in(5)

@@ -42,6 +42,7 @@ def fail(kind, *_):
     raise kind("own")
 
 
+@pytest.mark.promise("What the function of `transact` returns or raises")
 @variants.quick("SystemExit")
 @pytest.mark.parametrize("kind", ERRORS)
 def test_exception_after_outdated_reads_runs_the_function_again(db, kind):

@@ -114,7 +114,7 @@ async def expect_conflict(tx, match="keys from"):
         await tx.commit()
 
 
-@pytest.mark.long
+@pytest.mark.promise("Transactions are strictly serializable")
 @story
 async def test_phantom_in_an_empty_shard_is_a_conflict(cluster, db):
     await db.put(cluster.a, "1")
@@ -185,7 +185,7 @@ async def while_delayed(cluster, kind, first, second):
     return has_waited, (await asyncio.gather(*tasks))[1]
 
 
-@pytest.mark.long
+@pytest.mark.promise("Transactions are strictly serializable")
 @story
 async def test_prepared_range_check_blocks_inserts(cluster, db):
     await (tx := db.transaction()).count(prefix="k")
@@ -211,7 +211,7 @@ async def test_delete_range_waits_for_an_unresolved_committed_insert(cluster, db
     assert await while_delayed(cluster, Resolve, fill(db, cluster.a, cluster.c), deletion) == (True, 2)
 
 
-@pytest.mark.long
+@pytest.mark.promise("A `scan`, `count` or `get_many` reads each shard at a different moment")
 @story
 async def test_snapshot_shows_all_of_a_half_resolved_transaction(cluster, db):
     async def count():

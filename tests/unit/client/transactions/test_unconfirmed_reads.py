@@ -140,7 +140,7 @@ CONFIRMED_BY_A_READ += [write_through_the_client, suppressed_write_after_rollbac
 INDEXED = [indexed_update, indexed_deletion, failed_comparison, lookup_in_transact, lookups]
 
 
-@pytest.mark.long
+@pytest.mark.promise("What the function of `transact` returns or raises")
 @pytest.mark.parametrize("check", [*CONFIRMED_BY_A_READ, written_value, read_in_a_block, *INDEXED])
 def test_outcome_never_depends_on_a_stale_read(check):
     with_replaced_leader(check)

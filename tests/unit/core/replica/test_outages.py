@@ -60,6 +60,7 @@ def cluster():
     return cluster
 
 
+@pytest.mark.promise("A single outage of the cluster doesn't cost a worker its job")
 @variants.quick("fill_disks")
 @pytest.mark.parametrize("outage", [freeze, partition, fill_disks, pause_for_backup])
 def test_a_claim_lapses_one_visibility_after_an_outage(cluster, outage):

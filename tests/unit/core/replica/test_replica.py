@@ -187,6 +187,7 @@ def test_uncommitted_bytes_limit_still_admits_one_large_command() -> None:
     assert cluster.answer(after)[0] == wire.OK
 
 
+@pytest.mark.promise("An overloaded leader refuses writes")
 def test_leader_bounds_uncommitted_bytes_while_followers_hang() -> None:
     cluster = Engines(max_uncommitted_bytes=5000, check_quorum=False)
     leader = cluster.elect()
@@ -236,6 +237,7 @@ def test_earlier_terms_entries_count_towards_uncommitted_bytes_limit() -> None:
     assert raft.log.uncommitted_bytes + cluster.replica(leader).intake.size_bytes < 5200
 
 
+@pytest.mark.promise("An overloaded leader refuses writes")
 def test_unapplied_bytes_limit_returns_overloaded_until_entries_are_applied() -> None:
     cluster = Engines(max_unapplied_bytes=2000)
     leader = cluster.elect()
@@ -299,6 +301,7 @@ def test_oversized_key_error_reports_size_and_limit(cluster: Engines) -> None:
     assert cluster.answer(request) == (wire.LIMIT_EXCEEDED, ["a key", 70_000, 65_536, "bytes"])
 
 
+@pytest.mark.promise("An error tells you whether the write may have happened")
 def test_deposed_leader_reports_unknown_outcome_for_pending_write(cluster: Engines) -> None:
     old = cluster.leader
     cluster.cut = {old}

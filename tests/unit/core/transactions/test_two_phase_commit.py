@@ -87,7 +87,7 @@ async def test_cross_shard_batch_returns_same_results_as_single_shard(cluster, d
     assert (await values(db, a, b, c), await db.count()) == ([b"x", None, b"5"], 2)
 
 
-@pytest.mark.long
+@pytest.mark.promise("Transactions are strictly serializable")
 @story
 async def test_a_conflict_in_any_shard_writes_nothing(cluster, db):
     keys = cluster.a, cluster.b, cluster.c
@@ -329,7 +329,7 @@ async def test_commits_beyond_the_limit_wait_before_they_lock(cluster, db):
 # --- settling ---
 
 
-@pytest.mark.long
+@pytest.mark.promise("A batch or transaction takes effect in all its shards or in none")
 @story
 async def test_leaders_resolve_abandoned_transactions_in_background(cluster, db):
     for kind, state, value in ((Commit, "prepared", None), (Resolve, "committed", b"1")):

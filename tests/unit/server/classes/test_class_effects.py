@@ -56,7 +56,7 @@ async def states(cluster):
     return found
 
 
-@pytest.mark.long
+@pytest.mark.promise("No change of a replicated class")
 @in_each_way
 def test_command_runs_once_and_all_replicas_have_its_random_result(way):
     async def main():
