@@ -68,7 +68,7 @@ CASES = [case for case in product(OPERATIONS, ("memory", "disk")) if case != ("n
 SAME_ON_DISK = ("node", "leader transfer", "user", "object", "lease", "lock", "semaphore")
 if "REPETITIONS" not in os.environ:
     CASES = [(name, store) for name, store in CASES if store == "memory" or name not in SAME_ON_DISK]
-QUICK_CASES = [("open and close", "disk"), ("queue", "memory")]
+QUICK_CASES = [("open and close", "disk"), ("queue", "memory"), ("lock", "memory")]
 
 
 @pytest.fixture(autouse=True)
