@@ -75,6 +75,8 @@ def apply_recipe(package):
     insert(frames, FORMAT, before="ENTRY_FORMATS = {")
     insert(frames, '    FORMAT_APPEND: "appends",\n', before='}\n"""The entry formats')
     insert(package / "log/__init__.py", '    "FORMAT_APPEND": "log.frames",\n', before='    "FORMAT_HIGHEST"')
+    insert(package / "log/__init__.pyi", "    FORMAT_APPEND,\n", before="    FORMAT_COORDINATION,")
+    insert(package / "log/__init__.pyi", '    "FORMAT_APPEND",\n', before='    "FORMAT_COORDINATION",')
     insert(commands, "FORMAT_APPEND, ", before="FORMAT_COORDINATION, ")
     insert(commands, DECLARATION, before="Operation: TypeAlias")
     insert(commands, "Append | ", before="Put | Delete | Take")

@@ -12,12 +12,13 @@ import re
 import subprocess
 import sys
 from importlib import import_module
+from importlib.util import module_from_spec
 from pathlib import Path
 
 import pytest
 
 from aegis_replication import crdt
-from aegis_replication._base.aliases import MOVED_MODULES, MOVED_PACKAGES, is_moved
+from aegis_replication._base.aliases import MOVED_MODULES, MOVED_PACKAGES, AliasImporter, is_moved
 from aegis_replication.errors import NotLeader
 from aegis_replication.simulation import Cluster
 from aegis_replication.simulation.cluster import GROUP
@@ -163,6 +164,8 @@ def test_old_paths_work_as_attributes_and_with_python_m():
         "import aegis_replication as aegis, runpy\n"
         "assert aegis.client.transactions.Transaction is aegis.Transaction\n"
         "assert aegis._client.transactions.__path__\n"
+        "assert aegis.state_machine.key_value.KeyValueMachine\n"
+        "assert not hasattr(aegis.state_machine, 'never_released')\n"
         "from aegis_replication.node import Node, clock\n"
         "assert 'LoadPlan' in runpy.run_module('aegis_replication.bench.load')"
     )
@@ -170,6 +173,16 @@ def test_old_paths_work_as_attributes_and_with_python_m():
     ran = subprocess.run([sys.executable, "-W", "error", "-c", program], capture_output=True, text=True)
 
     assert ran.returncode == 0, ran.stderr
+
+
+def test_module_that_a_waiting_thread_gets_for_an_old_path_has_the_moved_names(monkeypatch):
+    name = "aegis_replication.state_machine.key_value"
+    spec = AliasImporter().find_spec(name, None)
+    monkeypatch.setitem(sys.modules, name, first := module_from_spec(spec))
+
+    spec.loader.exec_module(first)
+
+    assert first.KeyValueMachine is sys.modules[name].KeyValueMachine
 
 
 def paths_in(*patterns):

@@ -42,7 +42,9 @@ class AliasImporter:
         if old in MOVED_PACKAGES:
             vars(module)["__getattr__"] = partial(_package_attribute, old)
         else:
-            sys.modules[module.__name__] = import_module(_PACKAGE_PREFIX + _new_module_path(old))
+            sys.modules[module.__name__] = moved = import_module(_PACKAGE_PREFIX + _new_module_path(old))
+            # A thread that has waited for this import still holds `module`.
+            vars(module)["__getattr__"] = partial(getattr, moved)
 
     def get_code(self, name: str) -> CodeType:
         """Return the code of a moved module, for `python -m`."""
@@ -54,6 +56,17 @@ class AliasImporter:
 def install_alias_importer() -> None:
     """Put the finder first, so that a leftover `__pycache__` of an old package isn't taken for a namespace package."""
     sys.meta_path.insert(0, AliasImporter())
+
+
+def serve_moved_attributes(package: str) -> None:
+    """Make the modules that have left the package with the full name `package` its attributes at their first use."""
+
+    def attribute(name: str) -> ModuleType:
+        if not is_moved(f"{package}.{name}".removeprefix(_PACKAGE_PREFIX)):
+            raise AttributeError(f"module {package!r} has no attribute {name!r}")
+        return import_module(f"{package}.{name}")
+
+    vars(sys.modules[package])["__getattr__"] = attribute
 
 
 def is_moved(path: str) -> bool:
@@ -121,6 +134,7 @@ MOVED_MODULES: Final = {
     "client.endpoints": "_client.rpc.endpoints",
     "client.exchange": "_client.rpc.exchange",
     "client.groups": "_client.rpc.groups",
+    "client.instances": "_client.classes.instances",
     "client.layouts": "_client.sharding.layouts",
     "client.leadership": "_client.rpc.leadership",
     "client.levels": "_client.rpc.levels",

@@ -14,7 +14,7 @@ Reading order:
 7. `member_programs`: the comparison of the machines that the members of a group run.
 8. `legacy`: the entry formats before effects, in which each replica runs each call.
 
-Invariants:
+Invariants, from entry format 9 on:
 
 - A command that raises leaves the stored state of its instance unchanged. A query changes nothing.
 - A method's exception fails its call, and never stops a node.

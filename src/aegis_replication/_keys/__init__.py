@@ -16,7 +16,7 @@ Invariants:
 
 - A command that fails changes nothing. But before any command runs, the keys that it would use expire if they are due.
 - All writes of a command get the same version, and versions only rise.
-- A message touches no key outside its footprint.
+- An operation of a batch touches no key outside its footprint. A command that does, like Revoke, checks locks itself.
 - Both stores give the same results, and the same bytes in a full snapshot.
-- Nothing here needs a user's class, except to answer a query of it.
+- From entry format 9 on, nothing here needs a user's class, except to answer a query of it.
 """

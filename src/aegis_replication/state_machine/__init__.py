@@ -11,6 +11,7 @@ Reading order:
 4. `message`, `limits`, `job_keys`: what each command and query of keys declares.
 5. `commands`, `coordination`, `txn`, `queue_layout`, `index_commands`, `lookup_queries`: those commands and queries.
 6. `store`, `references`: the contract between the key-value machine and the store that holds its keys.
+7. `compat`: the commands of the Rust crate, translated into ours.
 
 Invariants:
 
@@ -20,3 +21,7 @@ Invariants:
 - Long commands, snapshots and restores run in bounded steps, so that heartbeats continue.
 - A released message never gains a field, and its tag is never reused.
 """
+
+from aegis_replication._base.aliases import serve_moved_attributes
+
+serve_moved_attributes(__name__)
