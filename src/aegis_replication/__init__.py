@@ -86,6 +86,8 @@ _HOMES = {
     "StateMachine": "_classes.api",
     "command": "_classes.api",
     "query": "_classes.api",
+    "PerReplica": "config.per_replica",
+    "ReplicaInfo": "config.per_replica",
     # Raft itself
     "RaftConfig": "_core.consensus.config",
     "RaftNode": "raft",

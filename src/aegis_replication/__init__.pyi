@@ -72,6 +72,8 @@ from aegis_replication._server.local import restore as restore
 from aegis_replication.cluster import Cluster as Cluster
 from aegis_replication.config import NodeConfig as NodeConfig
 from aegis_replication.config import load_config as load_config
+from aegis_replication.config.per_replica import PerReplica as PerReplica
+from aegis_replication.config.per_replica import ReplicaInfo as ReplicaInfo
 from aegis_replication.crdt import GCounter as GCounter
 from aegis_replication.crdt import LWWRegister as LWWRegister
 from aegis_replication.crdt import ORSet as ORSet

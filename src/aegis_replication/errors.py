@@ -145,6 +145,8 @@ class TransactionEnded(InvalidArgument):
 class CommandFailed(AegisError):
     """A command or query of your StateMachine class raised an exception. The state is unchanged.
 
+    With your own machine: it has returned a `Failure`, or its `query` has raised.
+
     `kind` is the name of the exception's type, `message` its text.
     """
 
@@ -411,6 +413,8 @@ class IncompatibleVersion(AegisError):
 
 class UnreadableResult(IncompatibleVersion, TypeError):
     """A method of your class has run, but the caller's version of the class can't decode its result.
+
+    With your own machine: its result is too large, or msgpack can't hold it.
 
     `is_applied` is true for a command, which must not be repeated, and false for a query. This error is also a
     TypeError.

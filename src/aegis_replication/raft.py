@@ -15,6 +15,7 @@ from aegis_replication._base.ids import DATA_GROUP, NodeId, Term
 from aegis_replication._classes.api import COMMAND_KIND, QUERY_KIND, call
 from aegis_replication._client.arguments import TIMEOUT_SECONDS, seconds_of
 from aegis_replication._client.classes.proxies import marked_method
+from aegis_replication._client.own_calls import own_call
 from aegis_replication._client.rpc.calls import describe, final_error, why_leaderless
 from aegis_replication._client.rpc.local_ports import CLIENT_HELLO
 from aegis_replication._core.consensus.changes import MemberChange
@@ -58,6 +59,7 @@ from aegis_replication.state_machine.commands import (
     encode_query,
     encoded_text,
 )
+from aegis_replication.state_machine.own import own_machine_of
 from aegis_replication.transport.base import PeerTransport
 from aegis_replication.transport.client_connection import ClientConnection
 from aegis_replication.transport.kinds import TransportKind
@@ -277,6 +279,8 @@ class RaftNode:
     async def _call(self, kind: int, asked: Any, seconds: float) -> bytes:
         """Send this node one command or query, and return the body of its OK reply."""
         what = describe(asked)
+        if self._is_running and own_machine_of(self.node.replica().machine) is not None:
+            asked = own_call(asked)
         try:
             body = encode_command(NO_SESSION, 0, 0, asked) if kind == wire.COMMAND else encode_query(asked)
         except (TypeError, ValueError, OverflowError) as error:

@@ -14,7 +14,7 @@ from aegis_replication._keys.instances.messages import CALL_AFTER_SWITCH, SOLE_K
 from aegis_replication._keys.instances.snapshots import named_parts, restore_values
 from aegis_replication._keys.instances.state import Instances
 from aegis_replication._keys.instances.table import ResidencyLimits
-from aegis_replication._keys.machine import KeyValueMachine
+from aegis_replication._keys.machine import KeyValueMachine, key_value_of
 from aegis_replication._keys.store.memory import MemoryStore
 from aegis_replication.errors import IncompatibleVersion, InvalidArgument, InvalidCommand, ProtocolError, WrongIdentity
 from aegis_replication.log import FORMAT_EFFECTS, FORMAT_LOWEST, Entry
@@ -30,6 +30,7 @@ from aegis_replication.state_machine.base import (
     with_defaults,
 )
 from aegis_replication.state_machine.durable_sessions import DurableSessionMachine
+from aegis_replication.state_machine.own import OwnMachine
 from aegis_replication.state_machine.sessions import SessionMachine
 from aegis_replication.state_machine.store import OrderedStore
 
@@ -188,12 +189,21 @@ def machine_for(machine: Any = None) -> Machine:
         return SessionMachine(UserMachine(machine))
     contract = contract_of(machine)
     if contract is DurableCommandMachine:
-        return DurableSessionMachine(machine)
+        return DurableSessionMachine(_guarded(machine))
     if contract is CommandMachine:
-        return SessionMachine(machine)
+        return SessionMachine(_guarded(machine))
+    if isinstance(machine, SessionMachine):  # the program has added the sessions itself
+        machine.inner = _guarded(machine.inner)
     if contract is Machine:
         whole: Machine = machine
         return whole
     raise InvalidArgument(
-        f"{machine!r} is not a state machine: derive from StateMachine, or omit it for a key-value store"
+        f"{machine!r} is not a state machine: derive from StateMachine, give an object with `handlers`, or omit it for "
+        "a key-value store"
     )
+
+
+def _guarded(machine: Any) -> Any:
+    """Return `machine` within an OwnMachine, unless it is one of this package's machines or wraps one."""
+    is_ours = isinstance(machine, OwnMachine) or key_value_of(machine) is not None or user_machine_of(machine)
+    return machine if is_ours else OwnMachine(machine)

@@ -13,7 +13,7 @@ from functools import partial
 from importlib import import_module
 from pathlib import Path
 from random import Random
-from typing import Any, Final, Protocol, TypeAlias
+from typing import Final, Protocol, TypeAlias
 
 import msgspec
 
@@ -21,7 +21,6 @@ from aegis_replication._base import shared_files
 from aegis_replication._base.ids import DATA_GROUP, NodeId
 from aegis_replication._classes.api import StateMachine
 from aegis_replication._classes.instance_classes import check_classes, classes_of, with_classes
-from aegis_replication._classes.machine import machine_for
 from aegis_replication._classes.member_programs import describe_commands
 from aegis_replication._client.client import TcpDialer
 from aegis_replication._client.rpc.local_ports import LocalPort
@@ -30,6 +29,8 @@ from aegis_replication._core.auth.rules import digest_of
 from aegis_replication._core.consensus.peer_info import SINGLE_GROUP, PeerInfo
 from aegis_replication._core.protocol import wire
 from aegis_replication._server.conversion import settle_interrupted
+from aegis_replication._server.machines import MachineLike as MachineLike
+from aegis_replication._server.machines import make_machine, make_replica_machine, require_no_machine_files
 from aegis_replication._server.node import Node, NodeOptions
 from aegis_replication._server.node.cluster_kind import greet_cluster
 from aegis_replication._server.node.metrics import node_metrics
@@ -37,11 +38,12 @@ from aegis_replication._server.node.startup import bootstrap_settings, check_sto
 from aegis_replication._server.observability.early_warnings import EarlyWarnings
 from aegis_replication._server.observability.memory_limit import MemoryLimit
 from aegis_replication._server.observability.metrics import MetricSample
-from aegis_replication.config.classes import import_classes
+from aegis_replication.config.classes import import_classes, import_state_machine
+from aegis_replication.config.per_replica import PerReplica
 from aegis_replication.config.remembered import directory_of, stored_identity, with_stored_names
 from aegis_replication.config.settings import ARGUMENT, NodeConfig
 from aegis_replication.errors import ConfigError, StorageError
-from aegis_replication.state_machine.base import CommandMachine, DurableCommandMachine, Machine, contract_of
+from aegis_replication.state_machine.base import Machine
 from aegis_replication.storage.base import FORMAT_FIRST, FORMAT_SHARDED, Identity, Storage
 from aegis_replication.storage.directory import DirectoryStorage, check_identity, has_identity, holds_data
 from aegis_replication.storage.memory import MemoryStorage
@@ -62,9 +64,6 @@ PEER_QUEUE_BYTES: Final = wire.limits_for(None).frame_bytes
 
 StorageLike: TypeAlias = Storage | str | os.PathLike[str] | None
 """A directory, a Storage, or None (also "memory") to keep all in memory, for as long as the node lives."""
-
-MachineLike: TypeAlias = Any
-"""None for keys and values, a StateMachine class, or what else `machine_for` takes."""
 
 
 class LocalPorts(dict[str, LocalPort]):
@@ -93,6 +92,8 @@ def checked_parts(config: NodeConfig, parts: NodeParts) -> NodeParts:
     storage = config.node.data if parts.storage is None else parts.storage
     check_store(config.storage.store, (), has_directory=storage != "memory")
     classes = check_classes(parts.machines) or import_classes(config.node.machines)
+    if parts.state_machine is None and config.node.state_machine:
+        parts = msgspec.structs.replace(parts, state_machine=import_state_machine(config.node.state_machine))
     is_sharded = bool(config.shard_settings().given)
     if is_sharded and not parts.allows_shards:
         raise ConfigError(
@@ -150,8 +151,9 @@ async def build_node(config: NodeConfig, parts: NodeParts, opened: contextlib.Ex
     if config.cluster.join and (is_new or not config.names_cluster):
         hello = await _wait_for_cluster(config, parts)
         config, is_sharded = config.with_value("cluster.name", hello.cluster, "cluster.join"), hello.is_sharded
-    machine = with_classes(_make_machine(parts.state_machine), parts.machines)
-    opened.callback(close_machines, [machine])
+    given = parts.state_machine
+    # A machine that is refused leaves no new directory, unless it needs one to be made.
+    machine = None if isinstance(given, PerReplica) else with_classes(make_machine(given), parts.machines)
     storage = open_storage(parts.storage, config.cluster.name, config.node_id, joins=parts.joins, is_sharded=is_sharded)
     opened.callback(storage.close)
     settle_interrupted(storage)
@@ -160,6 +162,11 @@ async def build_node(config: NodeConfig, parts: NodeParts, opened: contextlib.Ex
             f"{parts.storage} holds shards of keys and values: use aegis.open() without state_machine, or use another "
             "directory"
         )
+    if machine is None:
+        machine = make_replica_machine(given, storage, DATA_GROUP)
+    else:
+        require_no_machine_files(storage)
+    opened.callback(close_machines, [machine])
     client_port, peer_port = ports or await _bind_ports(config, parts, opened)
     config = config.listening_at(
         clients=client_port.number if client_port else 0, peers=peer_port.number if peer_port else 0
@@ -309,13 +316,6 @@ async def _wait_for_cluster(config: NodeConfig, parts: NodeParts) -> wire.Hello:
     if hello.is_sharded and not parts.allows_shards:
         raise ConfigError(f"the cluster {hello.cluster!r} has shards: join it with open(), without state_machine")
     return hello
-
-
-def _make_machine(given: MachineLike) -> Machine:
-    """Return the machine for one start, made from a class, a function or an instance."""
-    is_factory = callable(given) and not (isinstance(given, type) and issubclass(given, StateMachine))
-    has_handlers = contract_of(given) in (CommandMachine, DurableCommandMachine)
-    return machine_for(given() if is_factory and not has_handlers else given)
 
 
 def _make_peer_transport(config: NodeConfig, parts: NodeParts, own: wire.Hello, port: Port | None) -> PeerTransport:

@@ -96,6 +96,7 @@ def start(
     shards: ShardCount | None = None,
     strategy: Literal["hash", "range"] | None = None,
     machine: Annotated[list[str] | None, Parameter(negative=())] = None,
+    state_machine: str | None = None,
     host: str | None = None,
     zone: str | None = None,
     http: str | None = None,
@@ -152,6 +153,9 @@ def start(
     machine
         A StateMachine class to replicate in addition to the keys, as package.module:Class or path/to/file.py:Class.
         Repeat the option for more classes, and use the same classes on all nodes.
+    state_machine
+        Your own machine, to replicate instead of keys and values: a function that takes the replica and returns the
+        machine, as package.module:factory or path/to/file.py:factory. Use the same on all nodes, and at every start.
     host
         The host label of this node. The replicas of a shard are spread over different hosts. Default: the machine's
         host name.

@@ -1,4 +1,4 @@
-"""Importing the StateMachine classes that a setting or a flag names."""
+"""Importing the StateMachine classes and the machine's factory that a setting or a flag names."""
 
 import os
 import sys
@@ -10,6 +10,7 @@ from types import ModuleType
 
 from aegis_replication._classes.api import StateMachine
 from aegis_replication._classes.instance_classes import Classes, check_classes
+from aegis_replication.config.per_replica import PerReplica
 from aegis_replication.errors import ConfigError, InvalidArgument
 
 
@@ -26,19 +27,39 @@ def import_class(spec: str) -> type[StateMachine]:
 
     Raises InvalidArgument if `spec` doesn't name a StateMachine.
     """
+    found = _import_named(spec, "a class as package.module:Class or path/to/file.py:Class")
+    if not isinstance(found, type) or not issubclass(found, StateMachine):
+        where, _, name = spec.rpartition(":")
+        raise InvalidArgument(f"machine {spec!r}: {where} has no StateMachine {name!r}")
+    return found
+
+
+def import_state_machine(spec: str) -> PerReplica | type[StateMachine]:
+    """Return the `state_machine` that the setting `node.state_machine` names. Raises ConfigError."""
+    try:
+        found = _import_named(spec, "a function as package.module:factory or path/to/file.py:factory")
+    except InvalidArgument as error:
+        raise ConfigError(str(error)) from error
+    if isinstance(found, PerReplica) or (isinstance(found, type) and issubclass(found, StateMachine)):
+        return found
+    if not callable(found):
+        where, _, name = spec.rpartition(":")
+        raise ConfigError(f"machine {spec!r}: {where} has no function {name!r} that makes the machine of a replica")
+    return PerReplica(found)
+
+
+def _import_named(spec: str, form: str) -> object:
+    """Return the object that `spec` names, or None if its module lacks it. `form` describes a valid `spec`."""
     where, _, name = spec.rpartition(":")
     if not where or not name:
-        raise InvalidArgument(f"machine {spec!r}: name a class as package.module:Class or path/to/file.py:Class")
+        raise InvalidArgument(f"machine {spec!r}: name {form}")
     try:
         module = _run_file(spec, Path(where)) if where.endswith(".py") else _import(where)
     except InvalidArgument:
         raise
     except Exception as error:  # whatever the user's module raises while it is imported
         raise InvalidArgument(f"machine {spec!r}: {where} can't be imported: {error!r}") from error
-    found = getattr(module, name, None)
-    if not isinstance(found, type) or not issubclass(found, StateMachine):
-        raise InvalidArgument(f"machine {spec!r}: {where} has no StateMachine {name!r}")
-    return found
+    return getattr(module, name, None)
 
 
 def _import(name: str) -> ModuleType:

@@ -130,6 +130,13 @@ class NodeSection(_Section, frozen=True):
             examples=["['shop:Inventory']"],
         ),
     ] = ()
+    state_machine: Annotated[
+        str,
+        _meta(
+            "the function that makes your own machine for a replica, as module:factory; empty: keys and values",
+            examples=["'bank:accounts'"],
+        ),
+    ] = ""
     learner: Annotated[bool, _meta("whether the node joins as a permanent learner instead of a voter")] = False
     loop: Annotated[
         Literal["auto", "uvloop", "asyncio"],

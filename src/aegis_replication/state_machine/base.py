@@ -40,6 +40,12 @@ COMPACTED: Final = 19
 LEASE_NOT_FOUND: Final = 20
 """The command attaches a key to a lease that has ended or was never granted. Nothing was changed."""
 
+UNSENDABLE: Final = 21
+"""An own machine has carried out the command or query, but its result can't be sent.
+
+The detail is the name of the command, or "" for a query, and the reason.
+"""
+
 STAMP_LOGICAL_BITS: Final = 16
 """A stamp holds a time in ms, shifted left by this many bits, and a counter in the low bits."""
 
@@ -152,7 +158,10 @@ class CommandMachine(Protocol):
         """Return the answer to an encoded query, or a Failure. Changes nothing."""
 
     def freeze(self) -> Iterator[bytes]:
-        """Return a consistent snapshot of the state, as pieces that are built on demand."""
+        """Return the state as it is at this call, as pieces. They are read later, while commands change the state.
+
+        So copy the state before returning. The pieces of a generator function are instead read at once.
+        """
 
     def restore(self, pieces: Iterable[bytes]) -> None:
         """Replace the state with the one that `freeze` wrote. If the method raises, the state must be unchanged."""
@@ -183,9 +192,10 @@ class DurableCommandMachine(Protocol):
         """Return the answer to an encoded query, or a Failure. Changes nothing."""
 
     def freeze(self) -> Iterator[bytes]:
-        """Return a consistent snapshot of the state, as pieces that are built on demand.
+        """Return the state as it is at this call, without the sessions, as pieces that are built on demand.
 
-        The copy leaves out the sessions. It shows the state as of this call while entries change it.
+        They are read later, while entries change the state, so begin a read transaction before returning. The pieces
+        of a generator function are instead read at once, into memory.
         """
 
     def open(self) -> tuple[int, int]:
@@ -209,12 +219,16 @@ class DurableCommandMachine(Protocol):
     def sync(self, term: int, index: int) -> None:
         """Make all committed transactions durable, and advance to this position, which has no further effects."""
 
-    def restore_at(self, pieces: Iterable[bytes], term: int, index: int, rows: SessionRows) -> None:
+    def restore_at(self, pieces: Iterable[bytes], term: int, index: int, rows: SessionRows) -> Iterator[None] | None:
         """Durably and atomically replace the state with the output of `freeze`, these session rows and this position.
 
         If the method raises or the process crashes, the state must be unchanged.
+
+        To keep the node responsive, write a generator that yields after each piece. No other method is called until
+        it ends, or until the node closes it, which raises GeneratorExit at the `yield`.
         """
         _require_override(self, pieces, "restore_at")
+        return None
 
     def close(self) -> None:
         """Release the storage."""
@@ -252,6 +266,9 @@ class MachineBase:
 
     comparable_format = 0
     """A number that changes with the way in which this machine's `comparable_pieces` writes its state."""
+
+    takes_checkpoints = False
+    """Whether this DurableMachine has `checkpoint`, which then replaces `freeze` in the snapshots that stay local."""
 
     with_records: Mapping[type, Any] = MappingProxyType({})
     """Unused. Release 0.2.0 has this attribute."""

@@ -5,22 +5,39 @@ So a crash undoes all three together, and the log restores them together (thesis
 """
 
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator
-from typing import Any, TypeAlias, cast
+from collections.abc import Generator, Iterable, Iterator
+from itertools import chain
+from types import GeneratorType
+from typing import Any, Final, TypeAlias, cast
 
 import msgspec
 
 from aegis_replication._base.ids import SessionId
-from aegis_replication.errors import UNDECODABLE, StorageError
+from aegis_replication.errors import UNDECODABLE, CorruptRecord, InvalidArgument, StorageError
 from aegis_replication.log import NOTHING, Entry, EntryId
-from aegis_replication.state_machine.base import CommandMachine, DurableCommandMachine, SessionRows, Steps
-from aegis_replication.state_machine.sessions import IDLE_MS, SESSIONS_MAX, SessionMachine, read_session, write_session
+from aegis_replication.state_machine.base import (
+    REFUSED,
+    CommandMachine,
+    DurableCommandMachine,
+    Failure,
+    SessionRows,
+    Steps,
+)
+from aegis_replication.state_machine.sessions import (
+    IDLE_MS,
+    SESSIONS_MAX,
+    SessionMachine,
+    checkpoint_head,
+    read_session,
+    write_session,
+)
 
 _Row: TypeAlias = tuple[int, int, bytes]
 """A stored session: the stamp of its last use, its rank among the sessions used at that stamp, and the session."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _ROW_DECODER: msgspec.msgpack.Decoder[_Row] = msgspec.msgpack.Decoder(_Row)
+_RESTORING_FAILURE: Final = Failure(REFUSED, "this node is loading a snapshot: try again, or use another node")
 
 
 class DurableSessionMachine(SessionMachine):
@@ -34,12 +51,23 @@ class DurableSessionMachine(SessionMachine):
         self._stored_sessions: set[SessionId] = set()
         # Whether `close` and `open` do nothing, while a node that has applied no entry restarts with this machine.
         self.is_kept_open = False
+        self._is_open = False
+        # The remaining steps of the machine's `restore_at`. Until they end, its state may be half replaced.
+        self._restoring: Generator[Any, None, Any] | None = None
 
     def open(self) -> EntryId:
         """Load the state and its sessions from the disk, and return the last entry in it."""
         if self.is_kept_open:
             return NOTHING
-        term, index = self.own.open()
+        position = self.own.open()
+        self._is_open = True
+        try:
+            term, index = position
+        except (TypeError, ValueError):
+            raise InvalidArgument(
+                f"`open` of the {self.inner.kind} machine returned {position!r:.80}: return the stored term and index, "
+                "or (0, 0) for a new state"
+            ) from None
         try:
             rows = [(*_ROW_DECODER.decode(row), name) for name, row in self.own.sessions()]
             rows.sort(key=lambda row: row[:2])
@@ -83,27 +111,56 @@ class DurableSessionMachine(SessionMachine):
         """Make all entries up to `position` durable."""
         self.own.sync(position.term, position.index)
 
+    def checkpoint(self) -> Iterator[bytes]:
+        """Return the pieces of a snapshot that only refers to the machine's storage, as of the last `sync`."""
+        return iter([checkpoint_head(self.inner.kind)])
+
+    def query(self, query: bytes) -> Any:
+        """Return the answer to an encoded query, or a Failure. Changes nothing."""
+        return self.inner.query(query) if self._restoring is None else _RESTORING_FAILURE
+
     def restore_at(self, pieces: Iterable[bytes], position: EntryId) -> None:
         """Replace state, sessions and position by a snapshot's: durably, and as one."""
+        for _ in self.restore_at_in_steps(pieces, position):
+            pass
+
+    def restore_at_in_steps(self, pieces: Iterable[bytes], position: EntryId) -> Iterator[None]:
+        """Do as `restore_at` in the steps of the wrapped machine. Raises CorruptRecord for a checkpoint."""
 
         def restore_own(stream: Iterator[bytes], sessions: OrderedDict[SessionId, Any]) -> Iterator[None]:
-            """Restore the machine with the rows of all sessions, in one step."""
+            """Restore the machine with the rows of all sessions."""
             rows: SessionRows = {
                 name: _encode((session.used, rank, write_session(session)))
                 for rank, (name, session) in enumerate(sessions.items())
             }
-            self.own.restore_at(stream, position.term, position.index, rows)
-            return iter(())
+            steps = self.own.restore_at(stream, position.term, position.index, rows)
+            if isinstance(steps, GeneratorType):
+                self._restoring = steps
+                for _ in steps:
+                    yield
+                self._restoring = None
 
-        for _ in self._restore_in_steps(pieces, restore_own):
-            pass
+        self._abandon_restore()
+        stream = iter(pieces)
+        if (head := next(stream, b"")) == checkpoint_head(self.inner.kind):
+            files = f"the files of the {self.inner.kind} machine"
+            raise CorruptRecord(files, 0, f"its state at entry {position.index}", "an older or empty state")
+        yield from self._restore_in_steps(chain([head], stream), restore_own)
         self._stored_sessions = set(self._sessions)
+
+    def _abandon_restore(self) -> None:
+        """Let the wrapped machine undo a restore that will not be finished."""
+        steps, self._restoring = self._restoring, None
+        if steps is not None:
+            steps.close()
 
     def restore(self, pieces: Iterable[bytes]) -> None:
         """Refuse to restore a state without its position: see `restore_at`."""
         raise AssertionError("a state with its own storage must be restored with a position: use restore_at")
 
     def close(self) -> None:
-        """Close the storage of the wrapped machine."""
-        if not self.is_kept_open:
+        """Close the storage of the wrapped machine, if it is open."""
+        if self._is_open and not self.is_kept_open:
+            self._is_open = False
+            self._abandon_restore()
             self.own.close()

@@ -10,6 +10,25 @@ from aegis_replication.errors import UNDECODABLE
 KEYS_AND_VALUES: Final = "key-value"
 """The kind of the machine that holds keys and values."""
 
+OWN_CALL_TAG: Final = "@"
+"""The tag of a call for a program's own machine. No method of a class can have this name."""
+
+
+def explain_own_machine(kind: str) -> str:
+    """Explain that a request about keys or classes has reached a program's own machine of `kind`."""
+    return (
+        f"this cluster replicates {kind or 'a state machine'}; it has no keys and values: send it its own commands "
+        "and queries, by db.call(command) and db.query(query)"
+    )
+
+
+def explain_no_own_machine(kind: str) -> str:
+    """Explain that a call for a program's own machine has reached a machine of `kind`."""
+    return (
+        f"this cluster replicates {'keys and values' if kind == KEYS_AND_VALUES else kind}, and no machine that takes "
+        "structs: start its nodes with --state-machine or state_machine=, or check the address"
+    )
+
 
 def misdirected(asked: bytes, known: Iterable[Any], kind: str) -> str:
     """Explain why a machine of `kind`, which reads the messages `known`, can't have the command or query `asked`.
@@ -17,11 +36,13 @@ def misdirected(asked: bytes, known: Iterable[Any], kind: str) -> str:
     Returns "" if the machine has it, or if `asked` is malformed, so that nothing can be said.
     """
     try:
-        tag = _tag_of(asked)
+        tag = tag_of(asked)
     except UNDECODABLE:
         return ""
     if tag in [each.__struct_config__.tag for each in known]:
         return ""
+    if tag == OWN_CALL_TAG:
+        return explain_no_own_machine(kind)
     if kind == KEYS_AND_VALUES:
         if not isinstance(tag, str):
             return ""
@@ -39,7 +60,7 @@ def misdirected(asked: bytes, known: Iterable[Any], kind: str) -> str:
     return ""
 
 
-def _tag_of(asked: bytes) -> Any:
+def tag_of(asked: bytes) -> Any:
     """Return the tag of an encoded message; for a call of a user's class in any form, the name of its method."""
     match msgspec.msgpack.decode(asked):
         case ["*", bytes(call)]:  # a SoleCall

@@ -38,6 +38,7 @@ from aegis_replication.state_machine.commands import SESSION_BYTES, BatchResult,
 from aegis_replication.state_machine.misdirected import misdirected
 
 FORMAT_VERSION: Final = 1
+_FORMAT_OF_CHECKPOINTS: Final = 2  # a head alone, whose sessions and state are in the machine's own storage
 
 WINDOW: Final = 1_024
 """How far a sequence may be above the lowest one that its client still waits for. No session keeps more results."""
@@ -109,6 +110,11 @@ def machine_of(piece: bytes) -> tuple[str, int]:
 def head_without_sessions(kind: str) -> bytes:
     """Return the piece that precedes the state of a wrapped machine of this kind if there are no sessions."""
     return _ENCODER.encode(_Head(kind, FORMAT_VERSION, 0, 0))
+
+
+def checkpoint_head(kind: str) -> bytes:
+    """Return the only piece of a checkpoint of a machine with its own storage."""
+    return _ENCODER.encode(_Head(kind, _FORMAT_OF_CHECKPOINTS, 0, 0))
 
 
 def insert_after_sessions(pieces: Iterator[bytes], inserted: bytes) -> Iterator[bytes]:

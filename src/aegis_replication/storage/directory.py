@@ -46,6 +46,7 @@ log = logging.getLogger("aegis.storage")
 LOCK_NAME: Final = "lock"
 LOG_NAME: Final = "log"
 SNAPSHOTS_NAME: Final = "snapshots"
+MACHINES_NAME: Final = "machines"  # has a directory for each replica of a PerReplica machine
 QUARANTINE_DIRECTORY_PREFIX: Final = "set-aside-"
 FOREIGN_PREFIXES: Final = (QUARANTINE_DIRECTORY_PREFIX, "lost+found")
 """The names that aren't the node's, in a subdirectory that is a volume of its own."""

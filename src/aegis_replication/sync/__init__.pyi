@@ -65,11 +65,13 @@ from aegis_replication import OutcomeUnknown as OutcomeUnknown
 from aegis_replication import Overloaded as Overloaded
 from aegis_replication import Page as Page
 from aegis_replication import PermissionDenied as PermissionDenied
+from aegis_replication import PerReplica as PerReplica
 from aegis_replication import QueueStats as QueueStats
 from aegis_replication import RaftConfig as RaftConfig
 from aegis_replication import ReadLevel as ReadLevel
 from aegis_replication import Refused as Refused
 from aegis_replication import RendezvousHash as RendezvousHash
+from aegis_replication import ReplicaInfo as ReplicaInfo
 from aegis_replication import Retryable as Retryable
 from aegis_replication import Settled as Settled
 from aegis_replication import Sharding as Sharding

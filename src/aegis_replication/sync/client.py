@@ -7,6 +7,8 @@ import os
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Self, cast, overload
 
+import msgspec
+
 import aegis_replication
 from aegis_replication._base.ids import GroupId, NodeId
 from aegis_replication._base.loop_thread import BackgroundThreadProxy
@@ -373,15 +375,37 @@ class InstancesClient(GeneratedTwin):
         """
         return cast("BlockingProxy[M]", MachineProxy.around(self._inner.machine(cls), self._thread))
 
-    def call(self, method: MethodCall[Any, ..., R, Any], *args: Any, timeout: float | None = None, **kwargs: Any) -> R:
-        """Run a @command of a replicated StateMachine class, and return its result.
+    @overload
+    def call(self, method: msgspec.Struct, *, timeout: float | None = None) -> Any: ...
+
+    @overload
+    def call(
+        self, method: MethodCall[Any, ..., R, Any], *args: Any, timeout: float | None = None, **kwargs: Any
+    ) -> R: ...
+
+    def call(self, method: Any, *args: Any, timeout: float | None = None, **kwargs: Any) -> Any:
+        """Run a @command of a replicated StateMachine class, or a command of your own machine, and return its result.
 
             is_reserved = db.call(Inventory.reserve, "teapot", 3)  # or db.machine(Inventory).reserve(...)
+            balance = db.call(Deposit("ada", 100))  # a struct, for your own machine
 
-        If the command raises, the state is unchanged and CommandFailed is raised.
+        The command takes effect once, even if the client has to send it again. If it raises, or your own machine
+        returns a `Failure`, the state is unchanged and CommandFailed is raised.
         """
         return self._thread.call_short(self._inner.call(method, *args, timeout=timeout, **kwargs))
 
+    @overload
+    def query(
+        self,
+        method: msgspec.Struct,
+        *,
+        consistency: ReadLevel | None = None,
+        replica: ReadReplica = LEADER,
+        max_staleness: float | None = None,
+        timeout: float | None = None,
+    ) -> Any: ...
+
+    @overload
     def query(
         self,
         method: MethodCall[Any, ..., R, Any],
@@ -391,10 +415,22 @@ class InstancesClient(GeneratedTwin):
         max_staleness: float | None = None,
         timeout: float | None = None,
         **kwargs: Any,
-    ) -> R:
-        """Run a @query of a replicated StateMachine class, and return its result.
+    ) -> R: ...
+
+    def query(
+        self,
+        method: Any,
+        *args: Any,
+        consistency: ReadLevel | None = None,
+        replica: ReadReplica = LEADER,
+        max_staleness: float | None = None,
+        timeout: float | None = None,
+        **kwargs: Any,
+    ) -> Any:
+        """Run a @query of a replicated StateMachine class, or a query of your own machine, and return its result.
 
             count = db.query(Inventory.available, "teapot")  # or db.machine(Inventory).available(...)
+            balance = db.query(Balance("ada"))  # a struct, for your own machine
 
         The options are those of `get`. Raises CommandFailed if the query raised.
         """

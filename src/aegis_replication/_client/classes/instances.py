@@ -1,8 +1,10 @@
-"""The methods of Client that call replicated classes and their instances."""
+"""The methods of Client that call replicated classes, their instances, and a program's own machine."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
-from typing import Any, cast
+from typing import Any, cast, overload
+
+import msgspec
 
 from aegis_replication._base.options import ReadLevel, ReadReplica, WriteLevel
 from aegis_replication._base.short_paths import move_to_loop
@@ -24,8 +26,9 @@ from aegis_replication._client.classes.proxies import (
     class_of,
     marked_method,
 )
+from aegis_replication._client.own_calls import own_call, own_result
 from aegis_replication._client.rpc.cancelled_writes import unknown_if_interrupted
-from aegis_replication._client.rpc.levels import ReadOptions, read_options
+from aegis_replication._client.rpc.levels import QUORUM, ReadOptions, read_options
 from aegis_replication._client.sharding.key_router import scan_range
 from aegis_replication._core.consensus.peer_info import READS_NAMED_ARGUMENTS
 from aegis_replication._keys.instances.messages import (
@@ -38,6 +41,7 @@ from aegis_replication._keys.instances.messages import (
 )
 from aegis_replication.errors import InvalidCommand
 from aegis_replication.state_machine.commands import Range, encode_query, text_key
+from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES, explain_no_own_machine
 
 
 class InstancesClient(ClientBase):
@@ -113,17 +117,42 @@ class InstancesClient(ClientBase):
         command, query = partial(self._run, cls, COMMAND_KIND), partial(self._run, cls, QUERY_KIND)
         return cast("AsyncProxy[M]", MachineProxy(cls, command, query))
 
+    @overload
+    async def call(self, method: msgspec.Struct, *, timeout: float | None = None) -> Any: ...
+
+    @overload
     async def call(
         self, method: MethodCall[Any, ..., R, Any], *args: Any, timeout: float | None = None, **kwargs: Any
-    ) -> R:
-        """Run a @command of a replicated StateMachine class, and return its result.
+    ) -> R: ...
+
+    async def call(self, method: Any, *args: Any, timeout: float | None = None, **kwargs: Any) -> Any:
+        """Run a @command of a replicated StateMachine class, or a command of your own machine, and return its result.
 
             is_reserved = await db.call(Inventory.reserve, "teapot", 3)  # or db.machine(Inventory).reserve(...)
+            balance = await db.call(Deposit("ada", 100))  # a struct, for your own machine
 
-        If the command raises, the state is unchanged and CommandFailed is raised.
+        The command takes effect once, even if the client has to send it again. If it raises, or your own machine
+        returns a `Failure`, the state is unchanged and CommandFailed is raised.
         """
-        return cast(R, await self._run(None, COMMAND_KIND, method, *args, timeout=timeout, **kwargs))
+        if not isinstance(method, msgspec.Struct):
+            return await self._run(None, COMMAND_KIND, method, *args, timeout=timeout, **kwargs)
+        request, name = own_call(method, *args, **kwargs), type(method).__name__
+        # The level "all" waits by means of a query on keys.
+        body = await self._write(request, QUORUM, await self._seconds_for_own(name, timeout), name=name)
+        return own_result(method, body, is_command=True)
 
+    @overload
+    async def query(
+        self,
+        method: msgspec.Struct,
+        *,
+        consistency: ReadLevel | None = None,
+        replica: ReadReplica = LEADER,
+        max_staleness: float | None = None,
+        timeout: float | None = None,
+    ) -> Any: ...
+
+    @overload
     async def query(
         self,
         method: MethodCall[Any, ..., R, Any],
@@ -133,15 +162,40 @@ class InstancesClient(ClientBase):
         max_staleness: float | None = None,
         timeout: float | None = None,
         **kwargs: Any,
-    ) -> R:
-        """Run a @query of a replicated StateMachine class, and return its result.
+    ) -> R: ...
+
+    async def query(
+        self,
+        method: Any,
+        *args: Any,
+        consistency: ReadLevel | None = None,
+        replica: ReadReplica = LEADER,
+        max_staleness: float | None = None,
+        timeout: float | None = None,
+        **kwargs: Any,
+    ) -> Any:
+        """Run a @query of a replicated StateMachine class, or a query of your own machine, and return its result.
 
             count = await db.query(Inventory.available, "teapot")  # or db.machine(Inventory).available(...)
+            balance = await db.query(Balance("ada"))  # a struct, for your own machine
 
         The options are those of `get`. Raises CommandFailed if the query raised.
         """
-        kwargs.update(consistency=consistency, replica=replica, max_staleness=max_staleness)
-        return cast(R, await self._run(None, QUERY_KIND, method, *args, timeout=timeout, **kwargs))
+        if not isinstance(method, msgspec.Struct):
+            kwargs.update(consistency=consistency, replica=replica, max_staleness=max_staleness)
+            return await self._run(None, QUERY_KIND, method, *args, timeout=timeout, **kwargs)
+        request, name = own_call(method, *args, **kwargs), type(method).__name__
+        options, seconds = read_options(consistency, replica, max_staleness), await self._seconds_for_own(name, timeout)
+        await move_to_loop()
+        body = await self._unsharded.read(request, options, seconds, name, is_raw=True)
+        return own_result(method, body, is_command=False)
+
+    async def _seconds_for_own(self, name: str, timeout: float | None) -> float:
+        """Return the time that is left for the call `name` of an own machine, once the cluster is known."""
+        _, seconds = await self._route(name, timeout)
+        if self._routes.map is not None:
+            raise InvalidCommand(f"{name}: {explain_no_own_machine(KEYS_AND_VALUES)}")
+        return seconds
 
     def _run(
         self, cls: type | None, kind: str, method: Any, /, *args: Any, timeout: float | None = None, **kwargs: Any

@@ -45,6 +45,7 @@ from aegis_replication.errors import (
     ProtocolError,
     Unauthenticated,
     Unavailable,
+    UnreadableResult,
     WrongObjectType,
 )
 from aegis_replication.state_machine.commands import SESSION_BYTES, DeleteRange, Get, Operation, encode_command, keys_of
@@ -232,6 +233,13 @@ def _denied(detail: Any) -> AegisError:
     return ForeignSession(text, prefix) if 0 < len(prefix) < SESSION_BYTES else PermissionDenied(text)
 
 
+def _unsendable(detail: Any) -> AegisError:
+    """Return the error for an UNSENDABLE reply."""
+    command, why = msgspec.convert(detail, tuple[str, str])
+    cure = "Let the machine return a smaller result, or one that msgpack can hold"
+    return UnreadableResult(command or "of the machine", why, is_applied=bool(command), cure=cure)
+
+
 _ERRORS: dict[int, Callable[[Any], AegisError]] = {
     wire.INVALID: lambda detail: InvalidCommand(str(detail)),
     wire.FAILED: lambda detail: CommandFailed(str(detail[0]), str(detail[1])),  # the type and text of an exception
@@ -243,6 +251,7 @@ _ERRORS: dict[int, Callable[[Any], AegisError]] = {
     wire.CHANGE_REFUSED: lambda detail: refusal(str(detail[0]), str(detail[1])),
     wire.LIMIT_EXCEEDED: _too_large,
     wire.NOT_AN_INTEGER: lambda detail: NotAnInteger(str(detail)),
+    wire.UNSENDABLE: _unsendable,
 }
 
 

@@ -105,6 +105,8 @@ def wishes_of(
     if others := sorted(key.rpartition(".")[2] for key in given.keys() - _SHARED_SETTINGS - {"node.data"}):
         raise not_shared_error(others[0])
     classes = {cls.__name__: _place_of(cls) for cls in machines}
+    if state_machine and not isinstance(state_machine, type):
+        raise not_shared_error("a state_machine that isn't a StateMachine class")
     if state_machine:
         classes[SOLE_CLASS] = _place_of(state_machine)
     settings = {key: given[key] for key in given.keys() & _SHARED_SETTINGS}

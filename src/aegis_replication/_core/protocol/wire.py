@@ -560,12 +560,13 @@ UNCONFIRMED_MS: Final = 2**32 - 2  # the leader answers alone; earlier releases 
     OUTDATED,  # text; the shard has split since: had no effect, nor had an earlier attempt in the same session
     COMPACTED,  # [text, floor]; the history doesn't hold the requested revision: had no effect
     LEASE_NOT_FOUND,  # text; the lease has ended or was never granted: had no effect
-) = range(21)
+    UNSENDABLE,  # [command's name or "", text]; an own machine has run the request, but its result can't be sent
+) = range(22)
 
 _STATUS_NAMES: Final = (
     *("OK", "NOT_LEADER", "OVERLOADED", "INVALID", "FAILED", "SESSION_EXPIRED", "DROPPED", "UNKNOWN"),
     *("NOT_AN_INTEGER", "REFUSED", "CHANGE_REFUSED", "DISK_FULL", "LIMIT_EXCEEDED", "MOVED", "UNAUTHENTICATED"),
-    *("DENIED", "WRONG_TYPE", "BEHIND", "OUTDATED", "COMPACTED", "LEASE_NOT_FOUND"),
+    *("DENIED", "WRONG_TYPE", "BEHIND", "OUTDATED", "COMPACTED", "LEASE_NOT_FOUND", "UNSENDABLE"),
 )
 
 

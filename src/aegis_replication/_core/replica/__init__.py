@@ -9,7 +9,8 @@ Reading order:
 2. `replica`: the dispatch of requests, and the order of the steps in `collect`.
 3. `intake`, `commands`: the write path, from backpressure through batching and applying to the reply.
 4. `reads`: the read path, from confirmation to the answer.
-5. `snapshot_flow`, `snapshots`, `checkpoints`, `snapshot_sending`, `restoring`: saving, sending and loading state.
+5. `snapshot_flow`, `snapshots`, `checkpoints`, `own_checkpoints`, `snapshot_sending`, `restoring`: saving, sending and
+   loading state.
 6. `services`, `administration`: requests to the leader that are neither commands nor queries.
 7. `key_services`, `ticking`, `watches`, `claims`, `outages`, `downtime`: what only a group that holds keys has.
 8. `class_services`, `calls`: users' classes, and the programs that the members run.

@@ -23,6 +23,7 @@ from aegis_replication._keys.instances.messages import InstanceCommand
 from aegis_replication._keys.machine import key_value_of
 from aegis_replication.log import FORMAT_EFFECTS
 from aegis_replication.state_machine.base import SessionCommand
+from aegis_replication.state_machine.own import own_machine_of
 
 _RECONNECT_MS: Final = 5_000.0
 
@@ -39,6 +40,7 @@ class ClassServices:
     def __init__(self, replica: Owner, limits: ReplicaLimits) -> None:
         self._replica = replica
         self.programs = MemberPrograms(replica.machine)
+        self.own_machine = own_machine_of(replica.machine)  # None unless the handlers are a program's own
         # Whether most members replicate another machine, so that this replica doesn't lead.
         self._has_machine_mismatch = False
         # For how long, and until when, commands have last blocked this node; and the members to report that to.

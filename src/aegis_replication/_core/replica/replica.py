@@ -28,6 +28,7 @@ from aegis_replication._core.replica.intake import COMMAND_BYTES_MAX
 from aegis_replication._core.replica.key_services import KeyServices
 from aegis_replication._core.replica.legacy.backups import Backups
 from aegis_replication._core.replica.lifting import lift_revision
+from aegis_replication._core.replica.own_checkpoints import OwnCheckpoints
 from aegis_replication._core.replica.reads import Reads
 from aegis_replication._core.replica.reclaiming import Reclaiming
 from aegis_replication._core.replica.restoring import MachineStart, restore_machine
@@ -47,6 +48,7 @@ from aegis_replication.errors import (
     LimitExceeded,
 )
 from aegis_replication.log import NOTHING
+from aegis_replication.state_machine.base import with_defaults
 from aegis_replication.state_machine.commands import encode_query
 from aegis_replication.state_machine.message import adds_data
 
@@ -113,7 +115,8 @@ class Replica:
         # Why this group takes no more data, and what this node itself lacks; each "" while there is room.
         self.shortage = self.own_shortage = ""
         if self.store is None:
-            self.snapshots = Snapshots(group, self.raft, spec.recovered, spec.snapshot_bytes)
+            kind = OwnCheckpoints if with_defaults(self.machine).takes_checkpoints else Snapshots
+            self.snapshots = kind(group, self.raft, spec.recovered, spec.snapshot_bytes)
             command_limits, step_cost = spec.limits, 1
         else:
             self.snapshots = Checkpoints(group, self.raft, spec.recovered, self.store)
@@ -254,6 +257,8 @@ class Replica:
 
     def _take_command(self, body: bytes, caller: Caller, replies: list[Reply]) -> None:
         """Check a new command and admit it. Raises InvalidCommand if some member couldn't read it."""
+        if (own := self.class_services.own_machine) is not None:
+            body = own.unwrap(body)
         try:
             command = self.machine.check(body)
         except InvalidCommand as error:

@@ -96,8 +96,10 @@ def restore_machine(
 
 
 def load_snapshot(machine: Machine, pieces: Iterable[bytes], meta: SnapshotMeta) -> Iterator[None]:
-    """Load a snapshot into a machine, one piece per step. A machine with its own storage loads it in one step."""
-    if isinstance(machine, DurableMachine):
+    """Load a snapshot into a machine, in as many steps as the machine takes."""
+    if restore := getattr(machine, "restore_at_in_steps", None):
+        yield from restore(pieces, meta.id)
+    elif isinstance(machine, DurableMachine):
         machine.restore_at(pieces, meta.id)
     else:
         yield from restore_in_steps(machine, pieces)

@@ -175,8 +175,14 @@ class Snapshots:
         if isinstance(machine, DurableMachine):
             machine.sync(self.saving.id)  # durable before the entries that it came from are deleted
         expected_bytes = self.next_bytes - self._bytes_after(applied)
-        request = SaveSnapshot(self._group, self.saving, machine.freeze(), expected_bytes=expected_bytes)
+        request = SaveSnapshot(
+            self._group, self.saving, self._pieces(machine, self.saving), expected_bytes=expected_bytes
+        )
         effects.snapshot_requests.append(request)
+
+    def _pieces(self, machine: Machine, meta: SnapshotMeta) -> Iterator[bytes]:
+        """Return the pieces of the snapshot `meta`, which begins now."""
+        return machine.freeze()
 
     def save_first(self, meta: SnapshotMeta, pieces: Iterator[bytes], effects: Effects) -> None:
         """Ask the host to write the pieces that a split has produced as the first snapshot of an empty replica."""

@@ -338,8 +338,10 @@ class Node:
         await self._snapshot_work.stop()  # may wait for a disk that hangs
         self._driver.log_work.close()
         self._backup_work.stop()
-        self.storage.close()
-        close_machines(self._machines.values())
+        try:
+            close_machines(self._machines.values())  # while the directory, which may hold their files, is locked
+        finally:
+            self.storage.close()
         self.notifications.streams.close()
 
     async def finish_overdue_work(self) -> None:

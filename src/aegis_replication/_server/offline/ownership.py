@@ -14,6 +14,7 @@ from aegis_replication.storage.directory import (
     IDENTITY_NAME,
     LOCK_NAME,
     LOG_NAME,
+    MACHINES_NAME,
     QUARANTINE_DIRECTORY_PREFIX,
     SNAPSHOTS_NAME,
 )
@@ -27,6 +28,7 @@ _NODE_NAMES: Final = frozenset(
         SNAPSHOTS_NAME,
         STORE_NAME,
         EXPORTS_NAME,
+        MACHINES_NAME,
         remembered.FILE_NAME,
     )
 )

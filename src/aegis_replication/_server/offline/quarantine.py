@@ -19,6 +19,7 @@ from aegis_replication.storage.directory import (
     FOREIGN_PREFIXES,
     IDENTITY_NAME,
     LOG_NAME,
+    MACHINES_NAME,
     QUARANTINE_DIRECTORY_PREFIX,
     SNAPSHOTS_NAME,
     read_identity,
@@ -59,7 +60,9 @@ def quarantine(
         lock = take_lock(files, root)
         try:
             whose = _read_identity(files, root)
-            parts = [name for name in (LOG_NAME, SNAPSHOTS_NAME, STORE_NAME, EXPORTS_NAME) if name in names]
+            parts = [
+                name for name in (LOG_NAME, SNAPSHOTS_NAME, STORE_NAME, EXPORTS_NAME, MACHINES_NAME) if name in names
+            ]
             aside = f"{root}/{_find_unfinished_quarantine(files, root, names) or QUARANTINE_DIRECTORY_PREFIX + stamp}"
             # The log's oldest segment comes first: no node starts on a log without it, whatever else was moved.
             left = [

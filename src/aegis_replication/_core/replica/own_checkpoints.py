@@ -1,0 +1,63 @@
+"""Snapshots of a replica whose machine keeps its own files in the node's data directory.
+
+Those files are the replica's state, so a snapshot needn't copy it. A checkpoint flushes them, and saves only their
+position. A full snapshot takes the place of the checkpoint only while a follower needs one.
+"""
+
+from collections.abc import Iterator
+from typing import Any
+
+from aegis_replication._base.ids import GroupId, LogIndex
+from aegis_replication._core.consensus.raft import Raft
+from aegis_replication._core.replica.events import SnapshotSaved
+from aegis_replication._core.replica.snapshots import Snapshots, first_to_keep
+from aegis_replication.log import RecoveredGroup, SnapshotMeta
+
+
+class OwnCheckpoints(Snapshots):
+    """The checkpoints and full snapshots of one group on this node. Only the newest of them is kept."""
+
+    def __init__(self, group: GroupId, raft: Raft, recovered: RecoveredGroup, initial_bytes: int = 0) -> None:
+        super().__init__(group, raft, recovered, initial_bytes)
+        self._is_full_wanted = False
+        # The last full snapshot that this process has begun. No file from an earlier start, or from a leader, is sent.
+        self._full: SnapshotMeta | None = None
+        self._is_full_saved = False
+
+    @property
+    def for_followers(self) -> SnapshotMeta | None:
+        """The newest snapshot, if it is known to be a full one."""
+        return self.newest if self._is_full_saved and self.newest == self._full else None
+
+    for_backups = for_followers
+
+    def request_full_snapshot(self) -> bool:
+        """Make the next `save` a full snapshot, unless one is being saved. Returns whether `save` should be called."""
+        self._is_full_wanted = self.saving is None or self.saving != self._full or self._is_full_saved
+        return self._is_full_wanted
+
+    def is_due(self, *, is_sending: bool) -> bool:
+        """Whether a full snapshot was requested, or a checkpoint should be taken."""
+        return (self._is_full_wanted and self.can_save) or super().is_due(is_sending=is_sending)
+
+    def _is_worthwhile(self, commands: int, log_bytes: int, snapshot_bytes: int) -> bool:
+        """Whether so much log justifies a checkpoint, whose cost doesn't depend on the size of the state."""
+        return super()._is_worthwhile(commands, log_bytes, 0)
+
+    def _pieces(self, machine: Any, meta: SnapshotMeta) -> Iterator[bytes]:
+        """Return the pieces of the requested full snapshot, or else those of a checkpoint."""
+        # A file is named after its last entry, so a checkpoint there would replace a file that is being sent.
+        if self._is_full_wanted or (self._full is not None and self._full.index == meta.index):
+            self._is_full_wanted, self._full, self._is_full_saved = False, meta, False
+            return super()._pieces(machine, meta)
+        pieces: Iterator[bytes] = machine.checkpoint()
+        return pieces
+
+    def on_saved(self, event: SnapshotSaved) -> bool:
+        """Record a saved checkpoint or full snapshot. Return whether it has become the newest."""
+        self._is_full_saved |= event.meta == self._full
+        return super().on_saved(event)
+
+    def _first_to_keep(self, index: LogIndex) -> LogIndex:
+        """Return the first entry to keep. A follower that gets the full snapshot needs all later ones."""
+        return first_to_keep(self._raft, index, self._full.index if self._full else 0)

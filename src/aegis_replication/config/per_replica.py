@@ -1,0 +1,39 @@
+"""The argument `state_machine` for a program's own machine whose files lie in the node's data directory."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from aegis_replication.errors import InvalidArgument
+
+
+@dataclass(frozen=True)
+class ReplicaInfo:
+    """The replica for which a `PerReplica` factory makes a machine.
+
+    `directory` exists, and is for this machine's files alone. It is the same at each start. `node` is the node's name.
+    """
+
+    directory: Path
+    node: str
+
+
+@dataclass(frozen=True)
+class PerReplica:
+    """A `state_machine` that gets a directory from its node. Each start calls `factory` with a `ReplicaInfo`.
+
+        def accounts(replica):
+            return Accounts(replica.directory / "accounts.db")
+
+        db = aegis.open("data", state_machine=aegis.PerReplica(accounts))
+
+    The factory returns a DurableCommandMachine that isn't open yet, or a CommandMachine. The directory lies in the
+    node's data directory; a node in memory uses a temporary one.
+    """
+
+    factory: Callable[[ReplicaInfo], Any]
+
+    def __post_init__(self) -> None:
+        if not callable(self.factory):
+            raise InvalidArgument(f"PerReplica({self.factory!r:.80}): give a function that returns a new machine")

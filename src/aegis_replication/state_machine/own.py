@@ -1,0 +1,214 @@
+"""A program's own machine: the envelope in which clients send it calls, and the wrapper that guards the node from it.
+
+A call that changes nothing can only fail. An exception in a handler, or in a method that writes, isn't caught here,
+because the machine may hold a part of the change.
+"""
+
+import inspect
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
+from types import GeneratorType
+from typing import Any, Final, Union
+
+import msgspec
+
+from aegis_replication._base.interruptions import report_to_program
+from aegis_replication.errors import UNDECODABLE, InvalidArgument, InvalidCommand
+from aegis_replication.state_machine.base import FAILED, INVALID, UNSENDABLE, Failure, MachineBase, Steps, with_defaults
+from aegis_replication.state_machine.message import Message, accept_any, no_keys
+from aegis_replication.state_machine.misdirected import OWN_CALL_TAG, explain_own_machine, tag_of
+
+RESULT_BYTES_MAX: Final = 7 * 1024 * 1024
+"""The size of the largest result. Its reply fits the lowest limit that a client may have."""
+
+_ERROR_TEXT_MAX: Final = 1_000
+_SMALL_RESULT_TYPES: Final = (int, bool, float, type(None))  # which a session keeps without counting their bytes
+_METHODS: Final = ("begin", "check", "query", "freeze", "restore")
+_DURABLE_METHODS: Final = ("open", "sessions", "commit", "sync", "restore_at", "close")
+
+
+class OwnCall(Message, frozen=True, tag=OWN_CALL_TAG):
+    """The envelope of a command or query for an own machine, whose tags may also be those of messages on keys.
+
+    The log holds only the `body`. Result: the machine's.
+    """
+
+    body: msgspec.Raw
+
+    result = msgspec.Raw
+    footprint = no_keys
+    validate = accept_any  # the machine checks the body
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_NIL: Final = b"\xc0"
+_ENVELOPE_PREFIX: Final = _encode(OwnCall(msgspec.Raw(_NIL))).removesuffix(_NIL)
+_decode_command = msgspec.msgpack.Decoder(tuple[bytes, int, int, msgspec.Raw]).decode
+
+
+class OwnMachine:
+    """A CommandMachine or DurableCommandMachine as a node sees it. Other attributes are those of the machine itself.
+
+    Raises InvalidArgument for a machine that can't work.
+    """
+
+    def __init__(self, machine: Any) -> None:
+        _check_declarations(machine)
+        self._machine, self.kind = machine, getattr(machine, "kind", "")
+        self.begin = getattr(machine, "begin", lambda entry: None)
+        self._check = getattr(machine, "check", lambda command: None)
+        # A machine may look its handlers up anew for each command.
+        self.handlers = dict.fromkeys(machine.handlers, self._run)
+        # A machine that handles some of our commands, such as Put, also gets the requests of a client's key methods.
+        self._key_tags = [kind.__struct_config__.tag for kind in machine.handlers if issubclass(kind, Message)]
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._machine, name)
+
+    # --- commands ---
+
+    def unwrap(self, command: bytes) -> bytes:
+        """Return a client's command as the log holds it. Raises InvalidCommand if it is meant for another machine."""
+        try:
+            session, sequence, floor, raw = _decode_command(command)
+            body = bytes(raw)
+            if body.startswith(_ENVELOPE_PREFIX):
+                return _encode((session, sequence, floor, msgspec.Raw(body[len(_ENVELOPE_PREFIX) :])))
+            if body == _NIL or tag_of(body) in self._key_tags:
+                return command
+        except UNDECODABLE as error:
+            raise InvalidCommand(f"not a command of this {self.kind} machine: {error}") from None
+        raise InvalidCommand(explain_own_machine(self.kind))
+
+    def check(self, command: Any) -> None:
+        """Raise InvalidCommand or LimitExceeded if the machine's `check` raises anything, or returns a Failure."""
+        try:
+            verdict = self._check(command)
+        except InvalidArgument:
+            raise
+        except Exception as error:
+            report_to_program(error, f"the check of a command of {self.kind} raised")
+            raise InvalidCommand("{}: {}".format(*_describe(error))) from None
+        if type(verdict) is Failure:
+            raise InvalidCommand(_text_of(verdict.detail))
+
+    def _run(self, command: Any) -> Any:
+        """Run the handler of a command, and return its encoded result, or its Steps."""
+        result = self._machine.handlers[type(command)](command)
+        return _encoded_at_end(result, command) if type(result) is GeneratorType else _encoded(result, command)
+
+    # --- queries and snapshots ---
+
+    def query(self, query: bytes) -> Any:
+        """Return the encoded answer to a client's query, or a Failure. Raises InvalidArgument if the machine does."""
+        if query.startswith(_ENVELOPE_PREFIX):
+            query = query[len(_ENVELOPE_PREFIX) :]
+        elif not self._key_tags:
+            return Failure(INVALID, explain_own_machine(self.kind))
+        try:
+            return _encoded(self._machine.query(query), None)
+        except InvalidArgument:
+            raise
+        except Exception as error:
+            report_to_program(error, f"a query of {self.kind} raised")
+            return Failure(FAILED, _describe(error))
+
+    def freeze(self) -> Iterator[bytes]:
+        """Return the pieces of the state as it is now. An error is raised only when they are read."""
+        return self._pieces_of("freeze")
+
+    def comparable_pieces(self) -> Iterator[bytes]:
+        """Return the pieces by which replicas are compared, as `freeze` does."""
+        own = getattr(self._machine, "comparable_pieces", None)
+        is_default = own is None or getattr(own, "__func__", None) is MachineBase.comparable_pieces
+        return self._pieces_of("freeze" if is_default else "comparable_pieces")
+
+    def _pieces_of(self, name: str) -> Iterator[bytes]:
+        """Call the machine's method `name`, and return its pieces."""
+        try:
+            method = getattr(self._machine, name)
+            pieces: Any = method()
+            if not isinstance(pieces, Iterable) or isinstance(pieces, bytes | bytearray | str):
+                raise TypeError(f"{name} must return an iterator of bytes, not {type(pieces).__name__}")
+            # A generator function has read nothing yet, so its pieces would show later entries.
+            return iter([*pieces] if inspect.isgeneratorfunction(inspect.unwrap(method)) else pieces)
+        except Exception as error:
+            return map(partial(_raise, error), [None])
+
+
+def own_machine_of(machine: object) -> OwnMachine | None:
+    """Return the OwnMachine that the sessions `machine` wrap, or None if they wrap another machine."""
+    inner = with_defaults(machine).inner
+    return inner if isinstance(inner, OwnMachine) else None
+
+
+def _check_declarations(machine: Any) -> None:
+    """Raise InvalidArgument if `machine` has handlers or methods that a node can't call."""
+    name, handlers = type(machine).__name__, machine.handlers
+    if isinstance(machine, type):
+        raise InvalidArgument(f"{machine.__name__} is a class: return an instance of it")
+    advice = f"{name}.handlers must map each type of command, a msgspec.Struct with its own tag, to a function"
+    if not isinstance(handlers, Mapping) or not all(isinstance(k, type) and callable(v) for k, v in handlers.items()):
+        raise InvalidArgument(advice)
+    try:
+        msgspec.msgpack.Decoder(Union[(*handlers, None)])
+    except TypeError as error:
+        raise InvalidArgument(f"{advice}: {error}") from None
+    functions: dict[str, Callable[..., Any] | None] = {
+        **{f"the handler of {kind.__name__}": handler for kind, handler in handlers.items()},
+        **{f"{name}.{method}": getattr(machine, method, None) for method in (*_METHODS, *_DURABLE_METHODS)},
+    }
+    for what, function in functions.items():
+        if inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function):
+            raise InvalidArgument(f"{what} is async, but a node awaits nothing of a machine: define it with plain def")
+
+
+def _encoded(result: Any, command: object) -> Any:
+    """Return the result of `command`, or of a query if that is None, in a form that can be sent.
+
+    It is encoded at once, because the next command of the entry may change the object that the handler has returned.
+    """
+    failure = _checked(result) if type(result) is Failure else None
+    try:
+        encoded = _encode(result if failure is None else failure.detail)
+        if len(encoded) > RESULT_BYTES_MAX:
+            raise ValueError(f"it has {len(encoded):,} bytes, and the limit is {RESULT_BYTES_MAX:,}")
+    except (TypeError, ValueError, OverflowError, RecursionError, msgspec.EncodeError) as error:
+        if failure is not None:  # nothing was changed
+            return Failure(FAILED, ("Failure", f"its detail can't be sent: {_text_of(error)}"))
+        return Failure(UNSENDABLE, ("" if command is None else type(command).__name__, _text_of(error)))
+    if failure is not None:
+        return Failure(failure.status, msgspec.Raw(encoded))
+    return result if type(result) in _SMALL_RESULT_TYPES else msgspec.Raw(encoded)
+
+
+def _encoded_at_end(steps: Steps, command: object) -> Steps:
+    """Run the steps of a long command, and return its result as `_encoded` does."""
+    return _encoded((yield from steps), command)
+
+
+def _checked(failure: Failure) -> Failure:
+    """Return `failure`, or one with its detail as text if a client couldn't read it."""
+    status, detail = failure
+    is_pair = isinstance(detail, tuple | list) and len(detail) == 2
+    if status in range(1, UNSENDABLE) and (status != FAILED or is_pair):
+        return failure
+    return Failure(FAILED, ("Failure", _text_of(detail)))
+
+
+def _describe(error: Exception) -> tuple[str, str]:
+    """Return the name of an exception's type, and its text."""
+    return type(error).__name__, _text_of(error)
+
+
+def _text_of(value: object) -> str:
+    """Return the start of `str(value)`, in a form that UTF-8 can hold."""
+    try:
+        return str(value)[:_ERROR_TEXT_MAX].encode(errors="replace").decode()
+    except Exception:
+        return "its text can't be made: __str__ raises"
+
+
+def _raise(error: Exception, _: None) -> bytes:
+    """Raise `error` in place of a piece."""
+    raise error
