@@ -8,14 +8,21 @@ python examples/sqlite_machine.py
 
 import asyncio
 import sqlite3
-import tempfile
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
-from aegis_replication import CommandFailed, IncompatibleVersion, InvalidCommand, RaftConfig, RaftNode, StorageError
+from aegis_replication import (
+    CommandFailed,
+    IncompatibleVersion,
+    InvalidCommand,
+    LocalCluster,
+    PerReplica,
+    ReplicaInfo,
+    StorageError,
+)
 from aegis_replication.log import Entry
 from aegis_replication.state_machine.base import FAILED, INVALID, DurableCommandMachine, Failure
 
@@ -75,7 +82,7 @@ class Accounts(DurableCommandMachine):
             self._db.executescript(f"begin; {_SCHEMA} pragma user_version = {VERSION}; commit;")
             term, index = self._db.execute("select term, log_index from position").fetchone()
         except sqlite3.Error as error:
-            raise StorageError(f"{self._path}: {error}: move it away, and this node starts from its snapshot") from None
+            raise StorageError(f"{self._path}: {error}: move it away, and this node loads a snapshot") from None
         return term, index
 
     def _require_known(self, version: int, what: str) -> None:
@@ -196,46 +203,26 @@ class Accounts(DurableCommandMachine):
             return Failure(INVALID, f"not a query of accounts: {error}")
 
 
-async def leader_of(nodes: list[RaftNode]) -> RaftNode:
-    """The node that leads, as soon as one does."""
-    while True:
-        for node in nodes:
-            if await node.wait_leader() == node.id:
-                return node
-        await asyncio.sleep(0.01)
+def accounts(replica: ReplicaInfo) -> Accounts:
+    """Make the machine of one node, as in `aegis node start --state-machine sqlite_machine:accounts`."""
+    return Accounts(replica.directory / "accounts.db")
 
 
 async def main() -> None:
-    with tempfile.TemporaryDirectory() as directory:
-        root = Path(directory)
-        nodes = [
-            # The function makes the machine anew at each start, on the same database.
-            RaftNode(
-                RaftConfig(number, [1, 2, 3]),
-                root / str(number),
-                state_machine=lambda number=number: Accounts(root / f"{number}.db"),
-                cluster="accounts",
-            )
-            for number in (1, 2, 3)
-        ]
-        for node in nodes:
-            await node.start()
-        leader = await leader_of(nodes)
-        print("ada has", await leader.propose(Deposit("ada", 100)))
-        print("ada has", await leader.propose(Transfer("ada", "bob", 30)))
+    async with LocalCluster(3, state_machine=PerReplica(accounts)) as cluster:
+        db = cluster.client()
+        print("ada has", await db.call(Deposit("ada", 100)))
+        print("ada has", await db.call(Transfer("ada", "bob", 30)))
         try:
-            await leader.propose(Transfer("ada", "bob", 300))
+            await db.call(Transfer("ada", "bob", 300))
         except CommandFailed as error:
             print("refused:", error)
 
-        for node in nodes:
-            await node.stop()
-        for node in nodes:
-            await node.start()
-        leader = await leader_of(nodes)
-        print("after a restart bob has", await leader.read(Balance("bob")))
-        for node in nodes:
-            await node.stop()
+        for name in ("n1", "n2", "n3"):
+            await cluster.kill(name)
+        for name in ("n1", "n2", "n3"):
+            await cluster.start(name)
+        print("after a restart bob has", await db.query(Balance("bob")))
 
 
 if __name__ == "__main__":

@@ -9,8 +9,10 @@ pytest loads this module automatically once the package is installed.
     async def test_with_five(aegis_cluster): ...
 """
 
+import tempfile
 from collections.abc import AsyncIterator, Iterator
 from importlib.util import find_spec
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -26,19 +28,34 @@ def pytest_configure(config: pytest.Config) -> None:
     )
 
 
-def check_durable_machine(make: Any, commands: Any) -> None:
-    """Check a DurableCommandMachine against its contract. Raises an AssertionError that names the violation.
+def check_machine(make: Any, commands: Any) -> None:
+    """Check your own machine, with or without storage. Raises an AssertionError that names the broken rule.
 
-        def test_accounts_keep_the_contract(tmp_path):
-            check_durable_machine(lambda name: Accounts(tmp_path / f"{name}.db"), commands)
+        def test_accounts_keep_the_contract():
+            check_machine(aegis.PerReplica(accounts), commands)
 
-    * `make(name)` returns a new, unopened machine on the storage `name`. It is called several times with the same name,
-      and each machine must see the data of its predecessor.
+    * `make` is a `PerReplica`, or a function `make(name)` that returns a new, unopened machine on the storage `name`.
+      It is called several times with the same name, and each machine must see the data of its predecessor.
     * `commands`: 24 or more commands. Each must change the state, and none may be idempotent.
     """
-    from aegis_replication.state_machine.conformance import check_durable_machine as check
+    from aegis_replication.config.per_replica import PerReplica, ReplicaInfo
+    from aegis_replication.state_machine.conformance import check_machine as check
 
-    check(make, commands)
+    if not isinstance(make, PerReplica):
+        check(make, commands)
+        return
+    with tempfile.TemporaryDirectory() as root:
+
+        def make_in_directory(name: str) -> Any:
+            Path(root, name).mkdir(exist_ok=True)
+            return make.factory(ReplicaInfo(Path(root, name), name))
+
+        check(make_in_directory, commands)
+
+
+def check_durable_machine(make: Any, commands: Any) -> None:
+    """Do the same as `check_machine`."""
+    check_machine(make, commands)
 
 
 def _marker_options(request: pytest.FixtureRequest) -> tuple[tuple[Any, ...], dict[str, Any]]:

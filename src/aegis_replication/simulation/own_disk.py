@@ -1,6 +1,6 @@
 """A key-value machine with its own simulated storage, whose unsynced transactions a power cut can undo."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple, cast
 
 from aegis_replication._keys.machine import KeyValueMachine
@@ -10,6 +10,7 @@ from aegis_replication.state_machine.base import SessionRows
 FAULT_COUNTERS = ("machine_set_back",)
 
 _UNSYNCED_COMMITS_MAX = 40  # transactions; beyond this, the oldest become durable without a sync
+_STEPS_PER_PIECE = 20  # so that a restore of a few pieces lasts for many turns
 
 
 class _State(NamedTuple):
@@ -33,6 +34,10 @@ class OwnDisk:
     @property
     def state(self) -> _State:
         return self._states[-1]
+
+    @property
+    def is_synced(self) -> bool:
+        return len(self._states) == 1
 
     def commit(self, state: _State) -> None:
         self._states.append(state)
@@ -83,6 +88,20 @@ class KeyValueOnDisk(KeyValueMachine):
 
     def close(self) -> None:
         pass
+
+
+class KeyValueInDataDirectory(KeyValueOnDisk):
+    """A KeyValueOnDisk as a `PerReplica` machine may be: it is restored in steps, and between them it has no keys."""
+
+    def restore_at(  # type: ignore[override]
+        self, pieces: Iterable[bytes], term: int, index: int, rows: SessionRows
+    ) -> Iterator[None]:
+        KeyValueMachine.restore(self, KeyValueMachine().freeze())
+        received = []
+        for piece in pieces:
+            received.append(piece)
+            yield from [None] * _STEPS_PER_PIECE
+        super().restore_at(received, term, index, rows)
 
 
 def own_disk(disk: SimulatedDisk, group: int) -> OwnDisk:

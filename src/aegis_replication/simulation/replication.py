@@ -215,4 +215,5 @@ def _draw_subject(seed: int, machine: str | None, variant: Variant | None) -> Su
     if machine is not None:
         return find_subject(machine)
     is_durable = (variant is None or variant.accepts_machine) and Random(f"{seed}/own disk").random() < 0.15
-    return KeyValueSubject(keeps_its_state=is_durable, is_bank=Random(f"{seed}/bank").random() < 0.1)
+    is_bank, is_per_replica = Random(f"{seed}/bank").random() < 0.1, Random(f"{seed}/per replica").random() < 0.5
+    return KeyValueSubject(keeps_its_state=is_durable, is_bank=is_bank, is_per_replica=is_per_replica)

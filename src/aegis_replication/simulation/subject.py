@@ -17,7 +17,7 @@ from aegis_replication.errors import InvalidArgument, InvariantBroken, LimitExce
 from aegis_replication.simulation.checkers.class_runs import RecordingRunner, Run
 from aegis_replication.simulation.checkers.classes import UserModel
 from aegis_replication.simulation.checkers.model import KeyValueModel, SessionModel
-from aegis_replication.simulation.own_disk import KeyValueOnDisk
+from aegis_replication.simulation.own_disk import KeyValueInDataDirectory, KeyValueOnDisk
 from aegis_replication.simulation.workload import Ask, Client, KeyValueWorkload
 from aegis_replication.state_machine import commands
 from aegis_replication.state_machine.base import Machine
@@ -34,12 +34,15 @@ View = dict[bytes, tuple[int, int]]
 class KeyValueSubject:
     """The key-value machine, in memory or on a disk of its own."""
 
-    def __init__(self, *, keeps_its_state: bool = False, is_bank: bool = False) -> None:
-        self._has_own_storage, self._is_bank = keeps_its_state, is_bank
+    def __init__(self, *, keeps_its_state: bool = False, is_bank: bool = False, is_per_replica: bool = False) -> None:
+        self._has_own_storage, self._is_bank, self._is_per_replica = keeps_its_state, is_bank, is_per_replica
 
     def make_machine(self, sessions_max: int, idle_ms: int) -> Machine:
         if self._has_own_storage:
-            return DurableSessionMachine(KeyValueOnDisk(), sessions_max=sessions_max, idle_ms=idle_ms)
+            own = KeyValueInDataDirectory() if self._is_per_replica else KeyValueOnDisk()
+            machine = DurableSessionMachine(own, sessions_max=sessions_max, idle_ms=idle_ms)
+            machine.takes_checkpoints = self._is_per_replica
+            return machine
         return SessionMachine(KeyValueMachine(), sessions_max=sessions_max, idle_ms=idle_ms)
 
     def make_model(self, sessions_max: int, idle_ms: int) -> SessionModel:

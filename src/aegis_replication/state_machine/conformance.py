@@ -1,22 +1,34 @@
-"""Checks that a program's DurableCommandMachine, a machine in its own storage, keeps its contract."""
+"""Checks that a program's CommandMachine or DurableCommandMachine keeps its contract."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from typing import Any, TypeAlias
+from inspect import isgeneratorfunction
+from itertools import islice
+from typing import Any, TypeAlias, cast
 
+from aegis_replication.errors import InvalidArgument
 from aegis_replication.log import NOTHING, Entry, EntryId, Kind, make_entry
-from aegis_replication.state_machine.base import DurableCommandMachine, Failure
+from aegis_replication.state_machine.base import (
+    UNSENDABLE,
+    CommandMachine,
+    DurableCommandMachine,
+    Failure,
+    contract_of,
+)
 from aegis_replication.state_machine.commands import SESSION_BYTES, encode_command, join_commands
 from aegis_replication.state_machine.durable_sessions import DurableSessionMachine
+from aegis_replication.state_machine.own import OwnMachine
+from aegis_replication.state_machine.sessions import SessionMachine
 
-Make: TypeAlias = Callable[[str], DurableCommandMachine]
-"""Makes a machine, not opened yet, on the storage of that name."""
+Make: TypeAlias = Callable[[str], Any]
+"""Makes a machine. One with storage isn't opened yet, and is on the storage of that name."""
 
 _SESSION_ID = b"s" * SESSION_BYTES
 _GROUP, _TERM = 1, 3
+_SESSION_PIECES = 2  # of a snapshot with one session, before those of the machine
 
 
-def check_durable_machine(make: Make, commands: Sequence[Any]) -> None:
+def check_machine(make: Make, commands: Sequence[Any]) -> None:
     """Raise AssertionError, naming the rule, if a machine breaks its contract.
 
     `make(name)` must return a machine, not opened yet, on the storage of that name. For the same name it is the same
@@ -26,23 +38,47 @@ def check_durable_machine(make: Make, commands: Sequence[Any]) -> None:
     entries = list(_sample_entries(commands))
     if len(entries) < 12:
         raise AssertionError(f"{len(commands)} commands are too few for the check: give 24 or more")
-    for check in (
-        _check_begins_empty,
-        _goes_on,
-        _check_entries_are_atomic,
-        _check_freeze_is_isolated,
-        _check_restore,
-        _check_sync_stores_position,
-    ):
+    contract = contract_of(make("sample"))
+    _must(contract in (CommandMachine, DurableCommandMachine), "a machine must have the attribute `handlers`")
+    checks = [_check_results, _check_determinism, _check_freeze_is_isolated, _check_pieces, _check_restore]
+    if contract is DurableCommandMachine:
+        checks[1:1] = _check_begins_empty, _goes_on, _check_entries_are_atomic
+        checks += _check_abandoned_restore, _check_sync_stores_position
+    for check in checks:
         check(make, entries)
 
 
-class _Machine(DurableSessionMachine):
-    """The machine with sessions, opened. `found` is the position that it said it was at."""
+check_durable_machine = check_machine  # the name in earlier releases
 
-    def __init__(self, own: DurableCommandMachine) -> None:
-        super().__init__(own)
+
+class _Machine(DurableSessionMachine):
+    """A machine with storage and sessions, opened. `found` is the position that it said it was at."""
+
+    def __init__(self, own: Any) -> None:
+        super().__init__(cast(DurableCommandMachine, OwnMachine(own)))
         self.found = self.open()
+
+
+class _MemoryMachine(SessionMachine):
+    """A machine without storage, with sessions, and with the methods of `_Machine` that the checks of both use."""
+
+    def restore_at(self, pieces: Iterable[bytes], position: EntryId) -> None:
+        """Replace the state."""
+        self.restore(pieces)
+
+    def close(self) -> None:
+        """Do nothing."""
+
+
+def _open(own: Any) -> Any:
+    """Return a `_Machine` or a `_MemoryMachine` for a program's machine."""
+    return _Machine(own) if hasattr(own, "commit") else _MemoryMachine(cast(CommandMachine, OwnMachine(own)))
+
+
+def _reopen(make: Make, name: str, machine: Any) -> Any:
+    """Close a machine with storage, and return its successor. Return one without storage as it is."""
+    machine.close()
+    return _Machine(make(name)) if isinstance(machine, _Machine) else machine
 
 
 def _sample_entries(commands: Sequence[Any]) -> Iterator[Entry]:
@@ -61,12 +97,12 @@ def _sample_entries(commands: Sequence[Any]) -> Iterator[Entry]:
 def _must(holds: bool, what: str) -> None:
     """Raise AssertionError with the sentence `what` of the contract unless it holds."""
     if not holds:
-        raise AssertionError(f"the DurableCommandMachine contract is violated: {what}")
+        raise AssertionError(f"the machine's contract is violated: {what}")
 
 
-def _machine_after_entries(make: Make, name: str, entries: Sequence[Entry]) -> _Machine:
+def _machine_after_entries(make: Make, name: str, entries: Sequence[Entry]) -> Any:
     """Return a machine on the storage `name` that has applied `entries`."""
-    machine = _Machine(make(name))
+    machine = _open(make(name))
     for entry in entries:
         machine.apply(entry)
     return machine
@@ -137,27 +173,71 @@ def _check_entries_are_atomic(make: Make, entries: Sequence[Entry]) -> None:
     machine.close()
 
 
+def _check_results(make: Make, entries: Sequence[Entry]) -> None:
+    """Check that a node would accept the machine, log the commands, and be able to send their results."""
+    try:
+        machine = _open(make("results"))
+        _must(bool(machine.inner.kind), "a machine must have a name in its attribute `kind`")
+        for entry in entries:
+            for command in machine._decode(entry):
+                machine.check(encode_command(*command))
+            for result in machine.apply(entry):
+                is_unsendable = type(result) is Failure and result.status == UNSENDABLE
+                _must(not is_unsendable, f"msgpack must be able to hold each result: {is_unsendable and result.detail}")
+    except InvalidArgument as error:
+        raise AssertionError(f"a node would refuse the machine, or one of the given commands: {error}") from None
+    machine.close()
+
+
+def _check_determinism(make: Make, entries: Sequence[Entry]) -> None:
+    """Check that two machines do the same with the same entries, and share nothing."""
+    first, second = _open(make("first")), _open(make("second"))
+    for entry in entries:
+        _must(
+            first.apply(entry) == second.apply(entry) and first.digest() == second.digest(),
+            f"two machines must have equal results and pieces after entry {entry.index}: a handler must use no clock, "
+            "no random numbers, and no state outside its machine",
+        )
+    first.close()
+    second.close()
+
+
 def _check_freeze_is_isolated(make: Make, entries: Sequence[Entry]) -> None:
-    """Check that a frozen copy doesn't hold what is applied while it is being pulled."""
+    """Check that frozen copies don't hold what is applied before or while they are read."""
     half = len(entries) // 2
     machine = _machine_after_entries(make, "frozen", entries[:half])
     expected = list(machine.freeze())
-    copy = machine.freeze()
-    taken = [next(copy)]
+    unread, begun = machine.freeze(), machine.freeze()
+    taken = list(islice(begun, _SESSION_PIECES + 1))
     for entry in entries[half:]:
         machine.apply(entry)
-    taken += list(copy)
-    _must(taken == expected, "a frozen copy must show the state as it was when `freeze` was called")
+    rule = (
+        "a frozen copy must show the state as it was when `freeze` was called, so `freeze` must copy the state or "
+        "begin a read transaction before it returns, which a function with `yield` doesn't"
+    )
+    _must(not isgeneratorfunction(make("sample").freeze), rule)  # a node would read all its pieces into memory
+    try:
+        _must([*unread] == [*taken, *begun] == expected, rule)
+    except RuntimeError as error:  # such as "dictionary changed size during iteration"
+        _must(False, f"{rule} ({error})")
     _must(list(machine.freeze()) != expected, "the given commands must change the state")
+    machine.close()
+
+
+def _check_pieces(make: Make, entries: Sequence[Entry]) -> None:
+    """Check that a snapshot and a backup can hold the pieces."""
+    machine = _machine_after_entries(make, "pieces", entries)
+    for piece in machine.freeze():
+        is_bytes = isinstance(piece, bytes | bytearray | memoryview)
+        _must(is_bytes and len(piece) > 0, f"each piece of `freeze` must be bytes, and not empty, unlike {piece!r:.80}")
     machine.close()
 
 
 def _check_restore(make: Make, entries: Sequence[Entry]) -> None:
     """Check that a restore replaces the whole state, and that an interrupted one changes nothing."""
-    source = _machine_after_entries(make, "source", entries)
-    pieces, position = list(source.freeze()), EntryId(_TERM, entries[-1].index)
-    digest = source.digest()
-    source.close()
+    *earlier, last = entries
+    source = _machine_after_entries(make, "source", earlier)
+    pieces, position, digest = list(source.freeze()), EntryId(_TERM, earlier[-1].index), source.digest()
     target = _machine_after_entries(make, "target", entries[:3])
     before = target.digest()
 
@@ -169,15 +249,37 @@ def _check_restore(make: Make, entries: Sequence[Entry]) -> None:
     with suppress(OSError):
         target.restore_at(broken(), position)
         _must(False, "restoring an unreadable copy must raise the read error")
-    target.close()
-    target = _Machine(make("target"))
+    target = _reopen(make, "target", target)
     _must(target.digest() == before, "a copy that can't be read must leave the state as it was")
     target.restore_at(iter(pieces), position)
     _must(target.digest() == digest, "a restored state must equal the one that was frozen")
-    target.close()
-    target = _Machine(make("target"))
-    _must(target.found == position, f"a restored state must be at {tuple(position)}, not at {tuple(target.found)}")
+    target = _reopen(make, "target", target)
+    found = getattr(target, "found", position)
+    _must(found == position, f"a restored state must be at {tuple(position)}, not at {tuple(found)}")
     _must(target.digest() == digest, "a restored state, including its sessions, must survive reopening")
+    _must(
+        target.apply(last) == source.apply(last) and target.digest() == source.digest(),
+        "a restored machine must continue as the frozen one does, so the pieces must hold the whole state",
+    )
+    source.close()
+    target.close()
+    # A replica that has fallen behind holds rows that the snapshot lacks.
+    source, target = _machine_after_entries(make, "small", entries[:3]), _machine_after_entries(make, "large", entries)
+    target.restore_at(source.freeze(), EntryId(_TERM, last.index + 1))
+    _must(target.digest() == source.digest(), "a restore must remove what the earlier state held")
+    source.close()
+    target.close()
+
+
+def _check_abandoned_restore(make: Make, entries: Sequence[Entry]) -> None:
+    """Check that a restore in steps can give way to another one."""
+    source, target = _machine_after_entries(make, "newer", entries), _Machine(make("abandoned"))
+    position = EntryId(_TERM, entries[-1].index)
+    for _ in islice(target.restore_at_in_steps(source.freeze(), position), _SESSION_PIECES):
+        pass
+    target.restore_at(source.freeze(), position)
+    _must(target.digest() == source.digest(), "a restore that the node has closed must not disturb the next one")
+    source.close()
     target.close()
 
 

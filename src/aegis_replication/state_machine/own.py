@@ -12,8 +12,8 @@ from typing import Any, Final, Union
 
 import msgspec
 
-from aegis_replication._base.interruptions import report_to_program
-from aegis_replication.errors import UNDECODABLE, InvalidArgument, InvalidCommand
+from aegis_replication._base.interruptions import raise_unless_repeated, report_to_program
+from aegis_replication.errors import UNDECODABLE, InvalidArgument, InvalidCommand, LimitExceeded
 from aegis_replication.state_machine.base import FAILED, INVALID, UNSENDABLE, Failure, MachineBase, Steps, with_defaults
 from aegis_replication.state_machine.message import Message, accept_any, no_keys
 from aegis_replication.state_machine.misdirected import OWN_CALL_TAG, explain_own_machine, tag_of
@@ -84,11 +84,13 @@ class OwnMachine:
         """Raise InvalidCommand or LimitExceeded if the machine's `check` raises anything, or returns a Failure."""
         try:
             verdict = self._check(command)
-        except InvalidArgument:
+        except LimitExceeded:
             raise
-        except Exception as error:
-            report_to_program(error, f"the check of a command of {self.kind} raised")
-            raise InvalidCommand("{}: {}".format(*_describe(error))) from None
+        except InvalidArgument as error:
+            raise InvalidCommand(_text_of(error)) from None
+        except (Exception, SystemExit) as error:
+            _pass_on_if_from_signal(error, self._check, command)
+            raise InvalidCommand(": ".join(_describe(error))) from None
         if type(verdict) is Failure:
             raise InvalidCommand(_text_of(verdict.detail))
 
@@ -100,17 +102,19 @@ class OwnMachine:
     # --- queries and snapshots ---
 
     def query(self, query: bytes) -> Any:
-        """Return the encoded answer to a client's query, or a Failure. Raises InvalidArgument if the machine does."""
+        """Return the encoded answer to a client's query, or a Failure. Raises LimitExceeded if the machine does."""
         if query.startswith(_ENVELOPE_PREFIX):
             query = query[len(_ENVELOPE_PREFIX) :]
         elif not self._key_tags:
             return Failure(INVALID, explain_own_machine(self.kind))
         try:
             return _encoded(self._machine.query(query), None)
-        except InvalidArgument:
+        except LimitExceeded:
             raise
-        except Exception as error:
-            report_to_program(error, f"a query of {self.kind} raised")
+        except InvalidArgument as error:
+            return Failure(INVALID, _text_of(error))
+        except (Exception, SystemExit) as error:
+            _pass_on_if_from_signal(error, self._machine.query, query)
             return Failure(FAILED, _describe(error))
 
     def freeze(self) -> Iterator[bytes]:
@@ -196,7 +200,15 @@ def _checked(failure: Failure) -> Failure:
     return Failure(FAILED, ("Failure", _text_of(detail)))
 
 
-def _describe(error: Exception) -> tuple[str, str]:
+def _pass_on_if_from_signal(error: BaseException, method: Callable[[Any], Any], asked: Any) -> None:
+    """Let the program see an `error` of `method(asked)` that a signal handler may have raised; see `interruptions`."""
+    if isinstance(error, SystemExit):
+        raise_unless_repeated(error, method, asked)
+    else:
+        report_to_program(error, "a call of the state machine raised")
+
+
+def _describe(error: BaseException) -> tuple[str, str]:
     """Return the name of an exception's type, and its text."""
     return type(error).__name__, _text_of(error)
 

@@ -5,7 +5,6 @@ import shutil
 import sqlite3
 from collections.abc import Callable
 from contextlib import closing
-from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
 from typing import Any
 
@@ -13,14 +12,9 @@ import pytest
 
 from aegis_replication import RaftConfig, RaftNode, StorageError
 from aegis_replication.state_machine.durable_sessions import DurableSessionMachine
+from tests.support.own_machines import bank
 
 pytestmark = pytest.mark.usefixtures("small_segments")
-
-spec = spec_from_file_location("accounts", Path(__file__).parents[3] / "examples" / "sqlite_machine.py")
-assert spec is not None
-assert spec.loader is not None
-example = module_from_spec(spec)
-spec.loader.exec_module(example)
 
 
 @pytest.fixture
@@ -41,15 +35,20 @@ def node_in(directory: Path, number: int = 1, peers: tuple[int, ...] = (), **con
     return RaftNode(
         RaftConfig(number, peers, **config),
         directory / f"log-{number}",
-        state_machine=lambda: example.Accounts(directory / f"state-{number}.db"),
+        state_machine=lambda: bank.Accounts(directory / f"state-{number}.db"),
         cluster=str(directory),
     )
+
+
+async def leader_of(nodes: list[RaftNode]) -> RaftNode:
+    await until(lambda: any(node.is_leader for node in nodes))
+    return next(node for node in nodes if node.is_leader)
 
 
 async def deposit(node: RaftNode, count: int) -> int:
     await node.wait_leader(timeout=60)
     for _ in range(count):
-        total = await node.propose(example.Deposit("ada", 1), timeout=60)
+        total = await node.propose(bank.Deposit("ada", 1), timeout=60)
     return int(total)
 
 
@@ -105,7 +104,7 @@ async def test_lagging_node_receives_and_stores_a_database_snapshot(tmp_path: Pa
     nodes = [node_in(tmp_path, each, (1, 2, 3), snapshot_threshold=20, trailing_entries=0) for each in (1, 2, 3)]
     for node in nodes:
         await node.start()
-    leader = await example.leader_of(nodes)
+    leader = await leader_of(nodes)
     behind = next(node for node in nodes if node is not leader)
     await behind.stop()
 

@@ -8,8 +8,10 @@ from random import Random
 from types import ModuleType
 from typing import Any
 
+import msgspec
 import pytest
 
+from aegis_replication import PerReplica
 from aegis_replication._classes.machine import machine_for
 from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication.errors import IncompatibleVersion, StorageError
@@ -26,7 +28,8 @@ from aegis_replication.state_machine.base import (
 )
 from aegis_replication.state_machine.durable_sessions import DurableSessionMachine
 from aegis_replication.state_machine.sessions import SessionMachine
-from aegis_replication.testing import check_durable_machine
+from aegis_replication.testing import check_durable_machine, check_machine
+from tests.support.own_machines import Add, Journal, bank, journal_with
 from tests.support.variants import long, quick
 
 INCREMENTS = [commands.Increment(b"n%d" % (number % 3), number) for number in range(1, 40)]
@@ -293,3 +296,39 @@ def test_open_raises_storage_error_for_corrupt_session_row() -> None:
 def test_durable_machine_is_recognized_by_its_methods() -> None:
     assert isinstance(machine_for(KeyValueOnDisk()), DurableMachine)
     assert not isinstance(machine_for(), DurableMachine)
+
+
+ADDS = [Add(b"%d" % number) for number in range(30)]
+
+
+def yielding_freeze(self):
+    yield from map(msgspec.msgpack.encode, self.lines)
+
+
+def forgetful_restore(self, pieces):
+    self.lines.clear()
+    self.lines += map(msgspec.msgpack.decode, pieces)
+
+
+def test_machines_with_and_without_storage_pass_the_contract_check() -> None:
+    check_machine(lambda name: Journal(), ADDS)
+    check_machine(PerReplica(bank.accounts), [bank.Deposit(f"a{number % 4}", number) for number in range(1, 30)])
+
+
+@pytest.mark.parametrize(
+    ("methods", "sentence"),
+    [
+        ({"freeze": yielding_freeze}, "as it was when `freeze` was called"),
+        ({"freeze": lambda self: map(msgspec.msgpack.encode, self.lines)}, "as it was when `freeze` was called"),
+        ({"freeze": lambda self: iter([*self.lines, b""])}, "bytes, and not empty"),
+        ({"restore": forgetful_restore}, "must leave the state as it was"),
+        ({"restore": lambda self, pieces: self.lines.extend([*map(msgspec.msgpack.decode, pieces)])}, "must equal"),
+        ({"add": lambda self, command: self.lines.append(id(self))}, "no clock"),
+        ({"add": lambda self, command: object()}, "msgpack must be able to hold"),
+        ({"check": lambda self, command: command.absent}, "would refuse .*AttributeError"),
+        ({"kind": ""}, "attribute `kind`"),
+    ],
+)
+def test_contract_check_names_the_mistake_of_a_machine_without_storage(methods: dict, sentence: str) -> None:
+    with pytest.raises(AssertionError, match=sentence):
+        check_machine(lambda name: journal_with(**methods)(), ADDS)

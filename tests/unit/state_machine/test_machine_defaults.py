@@ -49,7 +49,7 @@ def test_optional_attributes_of_a_delegating_machine_override_the_defaults():
 
     machine = machine_for(delegating)
 
-    assert machine.inner is delegating
+    assert machine.inner._machine is delegating
     assert describe_commands(machine) == describe_commands(machine_for())
     assert state_format(machine) >> 8 == 3
 

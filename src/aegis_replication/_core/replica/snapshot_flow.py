@@ -130,6 +130,8 @@ class SnapshotFlow:
         newest = self.snapshots.for_followers
         # Members whose own snapshot is damaged, and the index that the one they are sent must reach at least.
         least = dict(output.state_requests) if self._raft.is_leader else {}
+        if newest is None:  # the file of such a transfer is gone, and `on_saved` starts no second one beside it
+            self.sending.forget(set(output.snapshot_targets))
         for target in dict.fromkeys((*output.snapshot_targets, *least)):
             if newest is None or newest.index < least.get(target, 0):
                 if self._commands.applied >= least.get(target, 0) and now_ms >= self._patient_until_ms:

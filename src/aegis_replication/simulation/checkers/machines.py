@@ -10,8 +10,8 @@ from aegis_replication._base.ids import GroupId, LogIndex, NodeId
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.log import Entry, EntryId
 from aegis_replication.simulation.checkers.model import Answer, KeyValueModel, SessionModel, to_model_answer
+from aegis_replication.simulation.own_disk import KeyValueOnDisk
 from aegis_replication.state_machine.base import (
-    DurableMachine,
     Machine,
     MachineBase,
     Steps,
@@ -19,6 +19,7 @@ from aegis_replication.state_machine.base import (
     finish,
     restore_in_steps,
 )
+from aegis_replication.state_machine.durable_sessions import DurableSessionMachine
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -159,7 +160,16 @@ class CheckedMachine(MachineBase):
 class CheckedDurableMachine(CheckedMachine):
     """A CheckedMachine for a machine with its own storage."""
 
-    inner: DurableMachine
+    inner: DurableSessionMachine
+
+    def __init__(self, inner: DurableSessionMachine, node: NodeId, checker: MachineChecker) -> None:
+        super().__init__(inner, node, checker)
+        self.takes_checkpoints, self.restore_at_in_steps = inner.takes_checkpoints, inner.restore_at_in_steps
+
+    def checkpoint(self) -> Iterator[bytes]:
+        if isinstance(own := self.inner.own, KeyValueOnDisk) and not own.disk.is_synced:
+            raise InvariantBroken("a checkpoint's state is durable", f"{self._node} has not flushed its machine")
+        return self.inner.checkpoint()
 
     def open(self) -> EntryId:
         return self.inner.open()

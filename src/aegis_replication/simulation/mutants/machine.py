@@ -7,8 +7,9 @@ from aegis_replication._base.ids import LogIndex, NodeId, SessionId
 from aegis_replication._core.replica import replica
 from aegis_replication._core.replica.comparison import Comparison, StateComparison
 from aegis_replication._core.replica.effects import Effects
+from aegis_replication._core.replica.own_checkpoints import OwnCheckpoints
 from aegis_replication._core.replica.restoring import MachineStart, restore_machine
-from aegis_replication.log import NOTHING, Entry, RecoveredGroup
+from aegis_replication.log import NOTHING, Entry, EntryId, RecoveredGroup
 from aegis_replication.simulation.mutants.mutant import MutantGroup
 from aegis_replication.state_machine.base import REFUSED, DurableMachine, Failure, Steps
 from aegis_replication.state_machine.durable_sessions import DurableSessionMachine
@@ -75,6 +76,23 @@ def sessions_not_with_state(
 ) -> dict[SessionId, bytes | None]:
     """A machine on a disk of its own keeps its effects and position, and not the sessions."""
     return {}
+
+
+@bugs.instead(DurableSessionMachine, "sync")
+def checkpoint_not_flushed(machine: DurableSessionMachine, position: EntryId) -> None:
+    """The log is truncated after a checkpoint, although the machine's files aren't durable."""
+
+
+@bugs.instead(OwnCheckpoints, "request_full_snapshot")
+def follower_gets_no_state(snapshots: OwnCheckpoints) -> bool:
+    """A follower's need for the state causes only another checkpoint."""
+    return True
+
+
+@bugs.instead(DurableSessionMachine, "query")
+def read_during_restore(machine: DurableSessionMachine, query: bytes) -> Any:
+    """A machine is asked between the steps of its restore."""
+    return machine.inner.query(query)
 
 
 @bugs.around(StateComparison, "advance")
