@@ -7,9 +7,12 @@ from pathlib import Path
 import pytest
 
 import aegis_replication as aegis
+from aegis_replication.state_machine.sessions import checkpoint_head
+from tests.golden.make_machine_files import DEPOSITS
 from tests.golden.make_nodes import WRITES, Seats
 from tests.golden.make_users import ROOT, SHOP
 from tests.support import variants
+from tests.support.own_machines import bank
 
 WITH_SHARDS = ["nodes-3e86c43.tar.xz", "nodes-b60b47f1.tar.xz", "nodes-61251a93.tar.xz"]
 
@@ -46,6 +49,15 @@ async def test_unsharded_directories_of_earlier_release_stay_usable(name: str, t
     assert found == [(b"key/%02d" % number, b"value %d" % number, number + 1) for number in range(WRITES)]
     assert version == WRITES + 1
     assert counts == [WRITES, WRITES + 2]
+
+
+async def test_directory_with_the_files_of_an_own_machine_stays_usable(tmp_path: Path) -> None:
+    unpack("machines-1.tar.xz", tmp_path, "./")
+    [checkpoint] = (tmp_path / "snapshots").iterdir()
+
+    assert checkpoint_head("accounts") in checkpoint.read_bytes()
+    async with aegis.open(tmp_path, state_machine=aegis.PerReplica(bank.accounts)) as db:
+        assert await db.call(bank.Deposit("ada", 1)) == DEPOSITS + 1
 
 
 @pytest.mark.usefixtures("small_segments")

@@ -32,13 +32,13 @@ ALLOWED = {
     "_core.coordination.client": "cursors feed recipes validity",
     "_core.protocol": "admin backup_head management status wire",
     "_core.transactions": "atomic_commit commands coordinator decision_keys resolution",
-    "state_machine": "base commands coordination index_commands job_keys limits lookup_queries message queue_layout "
-    "txn",
+    "state_machine": "base commands coordination index_commands job_keys limits lookup_queries message misdirected "
+    "queue_layout txn",
     "_keys.instances": "classes encoded messages patches",
     "_classes": "api containers fields journal ordered_sets shapes signatures type_forms",
 }
 # `open` checks at once that a node can run the classes, with the code that runs them.
-ALLOWED_WITH_CLASSES = ("_classes.", "state_machine.misdirected")
+ALLOWED_WITH_CLASSES = "_classes."
 
 SHOP = """
 import aegis_replication as aegis

@@ -7,7 +7,7 @@ import msgspec
 from aegis_replication._base.interruptions import raise_unless_own
 from aegis_replication.errors import UNDECODABLE, InvalidArgument, UnreadableResult
 from aegis_replication.state_machine.commands import encode_query
-from aegis_replication.state_machine.own import OwnCall
+from aegis_replication.state_machine.message import OwnCall
 
 
 def own_call(asked: msgspec.Struct, *args: object, **kwargs: object) -> OwnCall:

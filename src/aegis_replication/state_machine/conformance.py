@@ -40,9 +40,9 @@ def check_machine(make: Make, commands: Sequence[Any]) -> None:
         raise AssertionError(f"{len(commands)} commands are too few for the check: give 24 or more")
     contract = contract_of(make("sample"))
     _must(contract in (CommandMachine, DurableCommandMachine), "a machine must have the attribute `handlers`")
-    checks = [_check_results, _check_determinism, _check_freeze_is_isolated, _check_pieces, _check_restore]
+    checks = [_check_results, _check_pieces, _check_determinism, _check_freeze_is_isolated, _check_restore]
     if contract is DurableCommandMachine:
-        checks[1:1] = _check_begins_empty, _goes_on, _check_entries_are_atomic
+        checks[2:2] = _check_begins_empty, _goes_on, _check_entries_are_atomic
         checks += _check_abandoned_restore, _check_sync_stores_position
     for check in checks:
         check(make, entries)
@@ -229,7 +229,7 @@ def _check_pieces(make: Make, entries: Sequence[Entry]) -> None:
     machine = _machine_after_entries(make, "pieces", entries)
     for piece in machine.freeze():
         is_bytes = isinstance(piece, bytes | bytearray | memoryview)
-        _must(is_bytes and len(piece) > 0, f"each piece of `freeze` must be bytes, and not empty, unlike {piece!r:.80}")
+        _must(is_bytes, f"each piece of `freeze` must be bytes, unlike {piece!r:.80}")
     machine.close()
 
 
@@ -237,7 +237,8 @@ def _check_restore(make: Make, entries: Sequence[Entry]) -> None:
     """Check that a restore replaces the whole state, and that an interrupted one changes nothing."""
     *earlier, last = entries
     source = _machine_after_entries(make, "source", earlier)
-    pieces, position, digest = list(source.freeze()), EntryId(_TERM, earlier[-1].index), source.digest()
+    pieces = [piece for piece in source.freeze() if piece]  # a snapshot's file holds no empty ones
+    position, digest = EntryId(_TERM, earlier[-1].index), source.digest()
     target = _machine_after_entries(make, "target", entries[:3])
     before = target.digest()
 

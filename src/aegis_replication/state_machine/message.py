@@ -122,6 +122,19 @@ def check_key(self: Any, limits: KeyValueLimits) -> None:
     limits.check(self.key)
 
 
+class OwnCall(Message, frozen=True, tag="@"):
+    """The envelope of a command or query for an own machine, whose tags may also be those of messages on keys.
+
+    The log holds only the `body`. No method of a class can have the tag as its name. Result: the machine's.
+    """
+
+    body: msgspec.Raw
+
+    result = msgspec.Raw
+    footprint = no_keys
+    validate = accept_any  # the machine checks the body
+
+
 def contains(span: Span, key: bytes) -> bool:
     """Return whether `key` lies in `span`."""
     return span[0] <= key and (span[1] is None or key < span[1])

@@ -6,12 +6,10 @@ from typing import Any, Final
 import msgspec
 
 from aegis_replication.errors import UNDECODABLE
+from aegis_replication.state_machine.message import OwnCall
 
 KEYS_AND_VALUES: Final = "key-value"
 """The kind of the machine that holds keys and values."""
-
-OWN_CALL_TAG: Final = "@"
-"""The tag of a call for a program's own machine. No method of a class can have this name."""
 
 
 def explain_own_machine(kind: str) -> str:
@@ -41,7 +39,7 @@ def misdirected(asked: bytes, known: Iterable[Any], kind: str) -> str:
         return ""
     if tag in [each.__struct_config__.tag for each in known]:
         return ""
-    if tag == OWN_CALL_TAG:
+    if tag == OwnCall.__struct_config__.tag:
         return explain_no_own_machine(kind)
     if kind == KEYS_AND_VALUES:
         if not isinstance(tag, str):

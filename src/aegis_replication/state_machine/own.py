@@ -1,4 +1,4 @@
-"""A program's own machine: the envelope in which clients send it calls, and the wrapper that guards the node from it.
+"""The wrapper that guards a node from a program's own machine.
 
 A call that changes nothing can only fail. An exception in a handler, or in a method that writes, isn't caught here,
 because the machine may hold a part of the change.
@@ -15,8 +15,8 @@ import msgspec
 from aegis_replication._base.interruptions import raise_unless_repeated, report_to_program
 from aegis_replication.errors import UNDECODABLE, InvalidArgument, InvalidCommand, LimitExceeded
 from aegis_replication.state_machine.base import FAILED, INVALID, UNSENDABLE, Failure, MachineBase, Steps, with_defaults
-from aegis_replication.state_machine.message import Message, accept_any, no_keys
-from aegis_replication.state_machine.misdirected import OWN_CALL_TAG, explain_own_machine, tag_of
+from aegis_replication.state_machine.message import Message, OwnCall
+from aegis_replication.state_machine.misdirected import explain_own_machine, tag_of
 
 RESULT_BYTES_MAX: Final = 7 * 1024 * 1024
 """The size of the largest result. Its reply fits the lowest limit that a client may have."""
@@ -25,19 +25,6 @@ _ERROR_TEXT_MAX: Final = 1_000
 _SMALL_RESULT_TYPES: Final = (int, bool, float, type(None))  # which a session keeps without counting their bytes
 _METHODS: Final = ("begin", "check", "query", "freeze", "restore")
 _DURABLE_METHODS: Final = ("open", "sessions", "commit", "sync", "restore_at", "close")
-
-
-class OwnCall(Message, frozen=True, tag=OWN_CALL_TAG):
-    """The envelope of a command or query for an own machine, whose tags may also be those of messages on keys.
-
-    The log holds only the `body`. Result: the machine's.
-    """
-
-    body: msgspec.Raw
-
-    result = msgspec.Raw
-    footprint = no_keys
-    validate = accept_any  # the machine checks the body
 
 
 _encode = msgspec.msgpack.Encoder().encode

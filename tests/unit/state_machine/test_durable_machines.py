@@ -320,7 +320,7 @@ def test_machines_with_and_without_storage_pass_the_contract_check() -> None:
     [
         ({"freeze": yielding_freeze}, "as it was when `freeze` was called"),
         ({"freeze": lambda self: map(msgspec.msgpack.encode, self.lines)}, "as it was when `freeze` was called"),
-        ({"freeze": lambda self: iter([*self.lines, b""])}, "bytes, and not empty"),
+        ({"freeze": lambda self: iter(["text"])}, "must be bytes"),
         ({"restore": forgetful_restore}, "must leave the state as it was"),
         ({"restore": lambda self, pieces: self.lines.extend([*map(msgspec.msgpack.decode, pieces)])}, "must equal"),
         ({"add": lambda self, command: self.lines.append(id(self))}, "no clock"),
