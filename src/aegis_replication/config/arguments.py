@@ -10,7 +10,7 @@ from msgspec.structs import asdict, replace
 
 from aegis_replication._base.ids import parse_node_id
 from aegis_replication._core.consensus.cluster_settings import checked_settings
-from aegis_replication._core.consensus.config import SETTINGS, RaftConfig
+from aegis_replication._core.consensus.config import SETTINGS, RaftConfig, duration_warnings
 from aegis_replication.config.loading import load_config
 from aegis_replication.config.options import RaftOptions
 from aegis_replication.config.paths import path_warnings
@@ -83,7 +83,7 @@ def config_from_raft(raft: RaftConfig, arguments: Arguments) -> NodeConfig:
 
 def start_warnings(config: NodeConfig) -> list[str]:
     """Return the warnings that an embedded node logs when it starts."""
-    lines = setting_warnings(config) + path_warnings(config)
+    lines = setting_warnings(config) + path_warnings(config) + duration_warnings(config.raft_config())
     if exposed := _exposed_argument(config):
         lines.append(f"insecure: {exposed}: anyone who can connect can read and write all data")
     return lines

@@ -15,6 +15,9 @@ Duration: TypeAlias = float | timedelta
 
 MEBIBYTE: Final = 1024 * 1024
 
+_TIMER_RESOLUTION_MS: Final = 1.0
+"""An event loop can't wait for less, so a shorter election timeout can end before any heartbeat is sent."""
+
 
 class InFile(NamedTuple):
     """The bounds of a setting in section [raft] of a node's configuration file, and its default where that differs."""
@@ -40,7 +43,10 @@ class RaftConfig:
     ('1', '2', '3')
 
     `peers` is a list of ids, or a mapping of ids to "host:port"; it may include this node. An election timeout given as
-    one number T stands for T to 2 T. Raises ConfigError for an invalid value.
+    one number T stands for T to 2 T. Durations are milliseconds or timedeltas, unlike the seconds of `timeout=`.
+
+    Raises ConfigError for an invalid value, such as an election timeout below 1 ms on a node with peers. A node logs a
+    warning at its start for any other duration that is too short for a configuration file.
     """
 
     node_id: NodeId
@@ -179,6 +185,8 @@ class RaftConfig:
             )
         own = _parse_node_id("node_id", node_id)
         others, addresses = _parse_peers(peers)
+        if others - {own} and low < _TIMER_RESOLUTION_MS:
+            raise ConfigError(_too_short_text("election_timeout_min", low))
         values |= {
             "node_id": own,
             "peers": tuple(sorted(others - {own})),
@@ -254,6 +262,23 @@ class RaftConfig:
 
     def __repr__(self) -> str:
         return f"RaftConfig({', '.join(f'{name}={value!r}' for name, value in self._arguments().items())})"
+
+
+def duration_warnings(config: RaftConfig) -> list[str]:
+    """Return a warning for each duration below the bounds of a configuration file. It may be meant as seconds."""
+    return [
+        _too_short_text(name.removesuffix("_ms"), value)
+        for name, setting in SETTINGS.items()
+        if setting.unit == "ms" and setting.in_file and (value := getattr(config, name)) < setting.in_file.least
+    ]
+
+
+def _too_short_text(key: str, value_ms: float) -> str:
+    """Return the message for a duration that is too short."""
+    return (
+        f"{key} = {value_ms:g} ms is too short: the unit is milliseconds, not seconds; try {1000 * value_ms:g}, or "
+        "give a timedelta"
+    )
 
 
 def _parse_node_id(key: str, value: int | str) -> NodeId:

@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+import aegis_replication as aegis
 from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication.errors import ConfigError
 from tests.support import variants
@@ -140,3 +141,33 @@ def eval_like(text: str) -> RaftConfig:
 def test_invalid_value_raises_config_error_with_suggestion(arguments: Any, message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         RaftConfig(**arguments)
+
+
+IN_SECONDS: dict[str, Any] = {"election_timeout": (0.4, 1.4), "heartbeat_interval": 0.1}
+
+
+def test_timeouts_in_seconds_are_refused_for_a_node_with_peers() -> None:
+    message = "election_timeout_min = 0.4 ms is too short: the unit is milliseconds, not seconds; try 400"
+
+    with pytest.raises(ConfigError, match=message):
+        RaftConfig(1, [2, 3], **IN_SECONDS)
+    with pytest.raises(ConfigError, match=message):
+        aegis.open(peers=["n1", "n2", "n3"], **IN_SECONDS)
+    with pytest.raises(ConfigError, match=message):
+        aegis.LocalCluster(3, **IN_SECONDS)
+
+
+@pytest.mark.parametrize("options", [IN_SECONDS, {"heartbeat_interval": 0.1}])
+async def test_short_durations_that_can_work_are_accepted_with_a_warning(
+    options: dict[str, Any], caplog: pytest.LogCaptureFixture
+) -> None:
+    async with aegis.open(**options) as db:
+        await db.put("key", "value")
+
+    assert "heartbeat_interval = 0.1 ms is too short: the unit is milliseconds, not seconds; try 100" in caplog.text
+
+
+def test_values_outside_the_bounds_of_a_file_are_accepted_if_they_can_work() -> None:
+    config = RaftConfig(1, [2], election_timeout=1, heartbeat_interval=0.5, snapshot_log_bytes=1, priority=5000)
+
+    assert (config.election_timeout_min_ms, config.snapshot_log_bytes, config.priority) == (1, 1, 5000)
