@@ -202,3 +202,20 @@ async def test_commit_callback_may_return_a_task() -> None:
     participant.handle_commit(CommitRequest("t"))
 
     assert participant.committed == {await done.get()}
+
+
+@pytest.mark.parametrize("result", [False, True, 0, 1])
+def test_validator_that_returns_a_truth_value_is_refused_and_locks_nothing(result: int) -> None:
+    participant = ParticipantHandler("stock", validate=lambda request: result)
+
+    with pytest.raises(InvalidArgument, match=f"validate returned {result}: return a reason"):
+        participant.handle_prepare(PrepareRequest("t1", ("teapot",)))
+
+    assert not participant.pending
+
+
+@pytest.mark.parametrize(("result", "vote"), [(None, True), ("", True), ("sold out", False)])
+def test_validator_votes_no_only_with_a_reason(result: str | None, vote: bool) -> None:
+    participant = ParticipantHandler("stock", validate=lambda request: result)
+
+    assert participant.handle_prepare(PrepareRequest("t1", ("teapot",))).vote is vote

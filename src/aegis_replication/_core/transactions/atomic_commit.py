@@ -19,7 +19,7 @@ from typing import Any, TypeAlias
 
 import msgspec
 
-from aegis_replication._base.arguments import several
+from aegis_replication._base.arguments import as_builtin_value, several
 from aegis_replication.errors import InvalidArgument, TransactionEnded
 
 
@@ -196,8 +196,9 @@ class TwoPhaseCommit:
 class ParticipantHandler:
     """A participant in two-phase commit. It votes, locks the keys of prepared transactions, and applies decisions.
 
-    `validate` can reject a transaction by returning a reason. Either `commit` or `abort` is called once for each
-    transaction that was prepared here. Persist `pending` and `committed`, and pass them back after a crash.
+    `validate` returns a reason to vote no, and None or "" to vote yes; a bool raises InvalidArgument. Either `commit`
+    or `abort` is called once for each transaction that was prepared here. Persist `pending` and `committed`, and pass
+    them back after a crash.
 
     Callbacks are never awaited. If one returns a coroutine, InvalidArgument is raised and the message has no effect.
     """
@@ -208,7 +209,7 @@ class ParticipantHandler:
         self,
         name: str,
         *,
-        validate: Callable[[PrepareRequest], str] | None = None,
+        validate: Callable[[PrepareRequest], str | None] | None = None,
         commit: Callable[[str], Any] | None = None,
         abort: Callable[[str], Any] | None = None,
         pending: Mapping[str, Iterable[str]] = {},
@@ -234,7 +235,7 @@ class ParticipantHandler:
         if request.transaction not in self.pending and request.transaction not in self.committed:
             taken = self.locked_keys.intersection(request.keys)
             why = f"{min(taken)!r} is held by another transaction" if taken else ""
-            why = why or self._call("validate", self._validate, request)
+            why = why or self._reason_against(request)
             if why:
                 return PrepareResponse(request.transaction, self.name, False, why)
             self.pending[request.transaction] = request.keys
@@ -266,6 +267,16 @@ class ParticipantHandler:
         if response.state in (TransactionState.ABORTING, TransactionState.ABORTED):
             return self.handle_abort(AbortRequest(response.transaction))
         return None
+
+    def _reason_against(self, request: PrepareRequest) -> Any:
+        """Return the result of `validate`. Raises InvalidArgument for a truth value, which could mean either vote."""
+        why = self._call("validate", self._validate, request)
+        if isinstance(as_builtin_value(why), int):
+            raise InvalidArgument(
+                f"participant {self.name!r}: validate returned {why!r}: return a reason such as 'sold out' to vote no, "
+                "and None to vote yes"
+            )
+        return why
 
     def _call(self, role: str, callback: Callable[[Any], Any] | None, argument: object) -> Any:
         """Return the result of `callback`, if there is one. Raises InvalidArgument if the result is a coroutine."""
