@@ -41,7 +41,7 @@ MEMBERS = ("n1", "n2", "n3")  # begin the cluster; others join it
 
 
 class Seats(aegis.StateMachine):
-    """The shared object. Its commands are deterministic, as they must be until all members have connected once."""
+    """The shared object. The leader runs each command, and the other nodes copy its changes."""
 
     taken: dict[str, str]
 

@@ -233,3 +233,14 @@ def test_copy_does_not_share_node_labels() -> None:
     ring.copy().nodes[0].labels["zone"] = "y"
 
     assert ring.nodes[0].labels == {"zone": "x"}
+
+
+@pytest.mark.parametrize("kind", [HashRing, RendezvousHash])
+def test_second_replica_takes_over_from_a_removed_node(kind: Any) -> None:
+    before = kind(nodes=[Node(f"n{each}", weight=1 + each % 3) for each in range(10)])
+    after = before.copy()
+
+    after.remove_node("n4")
+
+    survivors = [next(node for node in before.get_nodes(key, 2) if node != "n4") for key in KEYS]
+    assert [after.get_node(key) for key in KEYS] == survivors
