@@ -5,13 +5,14 @@ A frame consists of a header, a checksum of header and payload, and the payload,
 
 from enum import IntEnum
 from struct import Struct as Layout
+from struct import error as LayoutError
 from typing import NamedTuple
 from zlib import crc32
 
 import msgspec
 
 from aegis_replication._base.ids import GroupId, LogIndex, Term
-from aegis_replication.errors import IncompatibleVersion, ProtocolError
+from aegis_replication.errors import IncompatibleVersion, InvalidArgument, ProtocolError
 
 FORMAT_LOWEST = 1
 FORMAT_COORDINATION = 3  # also has the revision lift, and a split-off shard inherits the format of its parent
@@ -118,9 +119,15 @@ def make_entry(
     stamp: int = 0,
     format: int = FORMAT_LOWEST,
 ) -> Entry:
-    """Create an entry with its frame: header, checksum of header and payload, and payload."""
-    fields = _FIELDS_LAYOUT.pack(format, kind, 0, group, term, index, stamp, count, len(payload))
-    frame = b"".join((fields, _CHECKSUM_LAYOUT.pack(crc32(payload, crc32(fields))), payload))
+    """Create an entry with its frame: header, checksum of header and payload, and payload. Raises InvalidArgument."""
+    try:
+        fields = _FIELDS_LAYOUT.pack(format, kind, 0, group, term, index, stamp, count, len(payload))
+        frame = b"".join((fields, _CHECKSUM_LAYOUT.pack(crc32(payload, crc32(fields))), payload))
+    except (TypeError, LayoutError):
+        raise InvalidArgument(
+            f"can't make an entry of {group=}, {term=}, {index=}, {kind=}, {count=}, {stamp=} and a payload of type "
+            f"{type(payload).__name__}: give whole numbers from 0 that fit their fields, and bytes"
+        ) from None
     return Entry(term, index, kind, count, stamp, frame)
 
 

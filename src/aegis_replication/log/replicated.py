@@ -6,16 +6,22 @@ from collections.abc import Iterable, Sequence
 from itertools import accumulate
 from operator import attrgetter
 
+from aegis_replication._base.arguments import as_whole_number
 from aegis_replication._base.ids import GroupId, LogIndex, Term
 from aegis_replication._base.renamed import Renamed
+from aegis_replication.errors import InvalidArgument
 from aegis_replication.log.damage import DamagedEntries, Stage
-from aegis_replication.log.frames import FORMAT_LOWEST, FRAME_HEADER_BYTES, NOTHING, Entry, EntryId, make_entry
+from aegis_replication.log.frames import FORMAT_LOWEST, FRAME_HEADER_BYTES, NOTHING, Entry, EntryId, Kind, make_entry
+
+_KINDS = frozenset(Kind)
 
 
 class ReplicatedLog:
     """The in-memory log of one group since its last snapshot, with its durable index and commit index.
 
     The log does no I/O: `take_unwritten` returns the entries to write, and `on_written` records that they are durable.
+    A call that names an entry which the log doesn't hold, or would break Raft's rules for a log, raises InvalidArgument
+    and changes nothing.
     """
 
     def __init__(
@@ -33,6 +39,7 @@ class ReplicatedLog:
         self.base = base
         self.base_stamp = base_stamp
         self._entries: list[Entry] = list(entries)
+        _check_sequence(base, self._entries)
         # Indexes of the first and the last entry held. Without entries, first is last_index + 1.
         self.first: LogIndex = base.index + 1
         self.last_index: LogIndex = base.index + len(self._entries)
@@ -70,6 +77,8 @@ class ReplicatedLog:
 
     def term_at(self, index: LogIndex) -> Term | None:
         """Return the term of entry `index`; None if it was compacted or doesn't exist yet."""
+        if type(index) is not int:
+            index = _whole_number("index", index)
         if self.first <= index <= self.last_index:
             return self._entries[index - self.first].term
         return self.base.term if index == self.base.index else None
@@ -80,13 +89,26 @@ class ReplicatedLog:
 
     def get(self, index: LogIndex) -> Entry:
         """Return entry `index`, which must be in the log."""
-        assert self.first <= index <= self.last_index, f"entry {index} is not in [{self.first}, {self.last_index}]"
+        if type(index) is not int:
+            index = _whole_number("index", index)
+        if not self.first <= index <= self.last_index:
+            raise self._not_held_error(index)
         return self._entries[index - self.first]
+
+    def _not_held_error(self, index: LogIndex) -> InvalidArgument:
+        """Return the error for an index outside the log."""
+        held = f"holds the entries {self.first} to {self.last_index}" if self._entries else "is empty"
+        why = "was compacted: read it from the snapshot" if 0 < index < self.first else "doesn't exist"
+        return InvalidArgument(f"the log of group {self.group} {held}; entry {index} {why}")
 
     def bytes_between(self, after: LogIndex, last: LogIndex) -> int:
         """Return the size of the entries (after, last], excluding compacted entries."""
+        if type(after) is not int or type(last) is not int:
+            after, last = _whole_number("after", after), _whole_number("last", last)
+        if after > self.last_index or last > self.last_index:
+            raise self._not_held_error(max(after, last))
         ends, base = self._cumulative_bytes, self.base.index
-        return ends[last - base] - ends[after - base if after > base else 0]
+        return ends[last - base if last > base else 0] - ends[after - base if after > base else 0]
 
     @property
     def held_bytes(self) -> int:
@@ -100,14 +122,20 @@ class ReplicatedLog:
 
     def slice(self, first: LogIndex, after: LogIndex) -> list[Entry]:
         """Return the entries in [first, after), all of which must be in the log."""
-        assert self.first <= first, f"[{first}, {after}) starts before {self.first}"
-        assert after <= self.last_index + 1, f"[{first}, {after}) ends after {self.last_index}"
-        return self._entries[first - self.first : after - self.first]
+        if type(first) is not int or type(after) is not int:
+            first, after = _whole_number("first", first), _whole_number("after", after)
+        if first < self.first or after > self.last_index + 1:
+            raise self._not_held_error(first if first < self.first else after - 1)
+        return self._entries[first - self.first : after - self.first] if first < after else []
 
     def since(self, first: LogIndex, *, bytes_max: int, commands_max: int = 2**63) -> list[Entry]:
         """Return the entries starting at `first`, within both limits, but at least one if any exists."""
+        if type(first) is not int:
+            first = _whole_number("first", first)
         if first == self.last_index:
             return self._entries[-1:]
+        if first < self.first:
+            raise self._not_held_error(first)
         chosen: list[Entry] = []
         size = commands = 0
         for position in range(first - self.first, len(self._entries)):
@@ -138,6 +166,13 @@ class ReplicatedLog:
         self, term: Term, kind: int, payload: bytes, *, count: int = 0, stamp: int = 0, format: int = FORMAT_LOWEST
     ) -> Entry:
         """Append a leader's own new entry, whose timestamp must be later than all earlier ones (§5.3)."""
+        if type(term) is not int:
+            term = _whole_number("term", term)
+        least = (self._entries[-1].term if self._entries else self.base.term) or 1
+        if term < least:
+            raise InvalidArgument(f"term = {term}: terms begin at 1 and never fall in a log; give at least {least}")
+        if kind not in _KINDS:
+            raise InvalidArgument(f"kind = {kind!r}: give a Kind, such as Kind.COMMANDS")
         stamp = max(stamp, self.last_stamp + 1)
         entry = make_entry(
             self.group, term, self.last_index + 1, kind, payload, count=count, stamp=stamp, format=format
@@ -151,10 +186,10 @@ class ReplicatedLog:
         Only a conflict (same index, different term) truncates the log. A short, old or repeated append never does
         (§5.3).
         """
-        expected = previous.index + 1
+        last = _check_sequence(previous, entries)
+        if not self.matches(previous):
+            raise InvalidArgument(f"the log lacks entry {previous}: check `matches`, and ask for earlier entries")
         for entry in entries:
-            assert entry.index == expected, f"entry {entry.index} where {expected} must follow"
-            expected += 1
             if entry.index <= self.base.index:
                 continue
             if entry.index <= self.last_index:
@@ -162,7 +197,7 @@ class ReplicatedLog:
                     continue
                 self._truncate(entry.index)
             self._append(entry)
-        return expected - 1
+        return last
 
     def _append(self, entry: Entry) -> None:
         """Put `entry` at the end."""
@@ -172,7 +207,10 @@ class ReplicatedLog:
 
     def _truncate(self, first: LogIndex) -> None:
         """Forget the entries from `first` on: they conflict with the leader's."""
-        assert first > self.committed, f"would overwrite committed entry {first} (committed {self.committed})"
+        if first <= self.committed:
+            raise InvalidArgument(
+                f"would overwrite committed entry {first}: it is final, as are all to {self.committed}"
+            )
         del self._entries[first - self.first :]
         del self._cumulative_bytes[first - self.base.index :]
         self.last_index = first - 1
@@ -184,6 +222,8 @@ class ReplicatedLog:
 
     def commit_to(self, index: LogIndex) -> bool:
         """Advance the commit index to `index`, at most to the last entry, and return whether it advanced (§5.3)."""
+        if type(index) is not int:
+            index = _whole_number("index", index)
         if index > self.last_index:
             index = self.last_index
         if index <= self.committed:
@@ -270,7 +310,9 @@ class ReplicatedLog:
 
     def compact(self, index: LogIndex) -> None:
         """Discard the entries up to and including `index`, which a snapshot covers."""
-        assert index <= self.committed, f"would forget uncommitted entry {index} (committed {self.committed})"
+        index = _whole_number("index", index)
+        if index > self.committed:
+            raise InvalidArgument(f"would forget uncommitted entry {index}: compact at most to {self.committed}")
         gone = index - self.base.index
         if gone <= 0:
             return
@@ -284,7 +326,9 @@ class ReplicatedLog:
 
     def reset(self, base: EntryId, stamp: int) -> None:
         """Discard the whole log and restart after a snapshot whose last entry it does not contain (§7)."""
-        assert base.index > self.committed, f"snapshot {base} is behind committed {self.committed}"
+        _check_sequence(base, ())
+        if base.index <= self.committed:
+            raise InvalidArgument(f"snapshot {base} isn't ahead of committed entry {self.committed}: use `compact`")
         self._entries.clear()
         del self._cumulative_bytes[1:]
         self.base, self.base_stamp, self.first = base, stamp, base.index + 1
@@ -295,3 +339,27 @@ class ReplicatedLog:
 
     # Names of earlier releases.
     put_whole = Renamed("repair")
+
+
+def _whole_number(name: str, value: object) -> int:
+    """Return the argument `name` as an int. Raises InvalidArgument. Hot paths call this only for other types."""
+    number = as_whole_number(value)
+    if number is None:
+        raise InvalidArgument(f"{name} = {value!r}: give a whole number")
+    return number
+
+
+def _check_sequence(previous: EntryId, entries: Iterable[Entry]) -> LogIndex:
+    """Return the index at which `entries` end. Raises InvalidArgument unless they can follow `previous` in a log."""
+    if type(previous) is not EntryId:
+        raise InvalidArgument(f"{previous!r} is not the id of an entry: give EntryId(term, index)")
+    term, index = previous
+    for entry in entries:
+        if type(entry) is not Entry:
+            raise InvalidArgument(f"a {type(entry).__name__} is not an Entry: use make_entry or decode_entry")
+        if entry.index != index + 1 or entry.term < term:
+            raise InvalidArgument(
+                f"entry {entry.id} can't follow {term}:{index}: indexes must rise by one, and terms never fall"
+            )
+        term, index = entry.term, entry.index
+    return index

@@ -1,0 +1,56 @@
+"""Tests that ReplicatedLog refuses bad input with one clear error, and stays as it was."""
+
+from collections.abc import Callable
+
+import pytest
+
+from aegis_replication.errors import InvalidArgument
+from aegis_replication.log import NOTHING, Entry, EntryId, Kind, ReplicatedLog, make_entry
+
+
+def entry(term: int, index: int) -> Entry:
+    return make_entry(1, term, index, Kind.COMMANDS, b"")
+
+
+MISTAKES: list[tuple[Callable[[ReplicatedLog], object], str]] = [
+    (lambda log: log.get(5), "holds the entries 2 to 4; entry 5 doesn't exist"),
+    (lambda log: log.get(1), "entry 1 was compacted"),
+    (lambda log: log.get("2"), "index = '2': give a whole number"),
+    (lambda log: log.stamp_at(9), "entry 9 doesn't exist"),
+    (lambda log: log.term_at(2.0), "give a whole number"),
+    (lambda log: log.slice(1, 3), "entry 1 was compacted"),
+    (lambda log: log.slice(2, 9), "entry 8 doesn't exist"),
+    (lambda log: log.since(1, bytes_max=1), "entry 1 was compacted"),
+    (lambda log: log.bytes_between(2, 9), "entry 9 doesn't exist"),
+    (lambda log: log.append_new(1, Kind.COMMANDS, b""), "never fall in a log; give at least 2"),
+    (lambda log: log.append_new(2, 9, b""), "give a Kind"),
+    (lambda log: log.append_new(2, Kind.COMMANDS, "text"), "payload of type str"),
+    (lambda log: log.adopt(EntryId(2, 6), [entry(2, 7)]), "lacks entry 2:6"),
+    (lambda log: log.adopt(log.last, [entry(2, 5), entry(2, 7)]), "entry 2:7 can't follow 2:5"),
+    (lambda log: log.adopt(log.last, [entry(1, 5)]), "entry 1:5 can't follow 2:4"),
+    (lambda log: log.adopt(EntryId(2, 2), [entry(3, 3)]), "would overwrite committed entry 3"),
+    (lambda log: log.adopt(4, []), "give EntryId"),
+    (lambda log: log.adopt(log.last, [b"frame"]), "is not an Entry"),
+    (lambda log: log.commit_to(3.5), "give a whole number"),
+    (lambda log: log.compact(4), "compact at most to 3"),
+    (lambda log: log.reset(EntryId(2, 3), 0), "isn't ahead of committed entry 3"),
+    (lambda log: ReplicatedLog(1, NOTHING, [entry(1, 2)]), "entry 1:2 can't follow 0:0"),
+]
+
+
+@pytest.mark.parametrize(("mistake", "message"), MISTAKES)
+def test_mistake_is_refused_and_changes_nothing(mistake: Callable[[ReplicatedLog], object], message: str) -> None:
+    entries = [entry(2, index) for index in (2, 3, 4)]
+    log = ReplicatedLog(1, EntryId(1, 1), entries)
+    log.commit_to(3)
+
+    with pytest.raises(InvalidArgument, match=message):
+        mistake(log)
+
+    assert (log.slice(log.first, log.last_index + 1), log.committed) == (entries, 3)
+
+
+def test_range_that_ends_before_the_log_is_empty() -> None:
+    log = ReplicatedLog(1, EntryId(1, 5), [entry(1, 6), entry(1, 7)])
+
+    assert (log.slice(6, 5), log.bytes_between(0, 4)) == ([], 0)
