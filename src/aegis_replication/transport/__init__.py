@@ -8,17 +8,23 @@ from importlib import import_module
 from typing import Any
 
 _MODULE_BY_EXPORT = {
-    "PeerTransport": "base",
-    "PeerHandler": "base",
-    "ClientPort": "base",
-    "ClientHandler": "base",
-    "MemoryNetwork": "memory",
-    "MemoryPeerTransport": "memory",
-    "MemoryClientPort": "memory_clients",
-    "TcpPeerTransport": "tcp_peers",
-    "TcpClientPort": "tcp_clients",
-    "GrpcPeerTransport": "grpc.ports",
-    "GrpcClientPort": "grpc.ports",
+    "PeerTransport": "transport.base",
+    "PeerHandler": "transport.base",
+    "ClientPort": "transport.base",
+    "ClientHandler": "transport.base",
+    "MemoryNetwork": "transport.memory",
+    "MemoryPeerTransport": "transport.memory",
+    "MemoryClientPort": "transport.memory_clients",
+    "TcpPeerTransport": "transport.tcp_peers",
+    "TcpClientPort": "transport.tcp_clients",
+    "GrpcPeerTransport": "transport.grpc.ports",
+    "GrpcClientPort": "transport.grpc.ports",
+    "Hello": "_core.protocol.wire",
+    "PeerInfo": "_core.consensus.peer_info",
+    "peer_hello": "transport.peer_arguments",
+    "with_peer_info": "_core.protocol.wire",
+    "encode_message": "_core.protocol.wire",
+    "decode_message": "_core.protocol.wire",
 }
 
 __all__ = [*_MODULE_BY_EXPORT]
@@ -29,4 +35,4 @@ def __getattr__(name: str) -> Any:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     if name.startswith("Grpc"):
         import_module(f"{__name__}.kinds").require_grpc(name)
-    return getattr(import_module(f"{__name__}.{_MODULE_BY_EXPORT[name]}"), name)
+    return getattr(import_module(f"aegis_replication.{_MODULE_BY_EXPORT[name]}"), name)

@@ -1,3 +1,8 @@
+from aegis_replication._core.consensus.peer_info import PeerInfo as PeerInfo
+from aegis_replication._core.protocol.wire import Hello as Hello
+from aegis_replication._core.protocol.wire import decode_message as decode_message
+from aegis_replication._core.protocol.wire import encode_message as encode_message
+from aegis_replication._core.protocol.wire import with_peer_info as with_peer_info
 from aegis_replication.transport.base import ClientHandler as ClientHandler
 from aegis_replication.transport.base import ClientPort as ClientPort
 from aegis_replication.transport.base import PeerHandler as PeerHandler
@@ -7,5 +12,6 @@ from aegis_replication.transport.grpc.ports import GrpcPeerTransport as GrpcPeer
 from aegis_replication.transport.memory import MemoryNetwork as MemoryNetwork
 from aegis_replication.transport.memory import MemoryPeerTransport as MemoryPeerTransport
 from aegis_replication.transport.memory_clients import MemoryClientPort as MemoryClientPort
+from aegis_replication.transport.peer_arguments import peer_hello as peer_hello
 from aegis_replication.transport.tcp_clients import TcpClientPort as TcpClientPort
 from aegis_replication.transport.tcp_peers import TcpPeerTransport as TcpPeerTransport

@@ -9,10 +9,11 @@ from typing import Final
 
 import msgspec
 
-from aegis_replication._base.ids import NodeId
+from aegis_replication._base.ids import NodeId, parse_node_id
 from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.protocol.wire import LENGTH, Hello, read_peer_info, with_peer_info
 from aegis_replication.transport.base import PeerHandler
+from aegis_replication.transport.peer_arguments import check_hello, parse_peer_ids
 from aegis_replication.transport.reporting import LOG
 
 _HEAD_BYTES: Final = LENGTH.size + 1  # a packet's length and kind
@@ -22,15 +23,17 @@ _URGENT_PACKETS_MAX: Final = 10_000  # packets that may wait for one node whatev
 class MemoryNetwork:
     """An in-memory network in which the nodes of one process find each other by name, on any event loop.
 
-    Tests cut connections with `cut` and `isolate`.
+    Tests cut connections with `cut` and `isolate`. As in RaftConfig, a node's id is a name or a number; anything else
+    raises InvalidArgument.
     """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._members: dict[NodeId, MemoryPeerTransport] = {}
         self._blocked_links: set[tuple[NodeId, NodeId]] = set()  # (source, target): nothing passes
+        self._isolated_nodes: set[NodeId] = set()
 
-    def transport(self, own: Hello, peers: Collection[NodeId], *, queue_bytes: int = 0) -> "MemoryPeerTransport":
+    def transport(self, own: Hello, peers: Collection[int | str], *, queue_bytes: int = 0) -> "MemoryPeerTransport":
         """Return a transport for one node.
 
         `queue_bytes` limits the bulk packets queued for the node from each peer. It defaults to twice the maximum
@@ -38,23 +41,23 @@ class MemoryNetwork:
         """
         return MemoryPeerTransport(self, own, peers, queue_bytes=queue_bytes)
 
-    def cut(self, source: NodeId, target: NodeId, *, one_way: bool = False) -> None:
+    def cut(self, source: int | str, target: int | str, *, one_way: bool = False) -> None:
         """Block traffic from `source` to `target`, and the reverse unless `one_way`."""
+        source, target = parse_node_id(source), parse_node_id(target)
         self._blocked_links.add((source, target))
         if not one_way:
             self._blocked_links.add((target, source))
         self._refresh_reachability()
 
-    def isolate(self, node: NodeId) -> None:
-        """Block all traffic from and to `node`."""
-        for other in list(self._members):
-            if other != node:
-                self._blocked_links |= {(node, other), (other, node)}
+    def isolate(self, node: int | str) -> None:
+        """Block all traffic from and to `node`, also with nodes that start later."""
+        self._isolated_nodes.add(parse_node_id(node))
         self._refresh_reachability()
 
     def heal(self) -> None:
         """Unblock all traffic."""
         self._blocked_links.clear()
+        self._isolated_nodes.clear()
         self._refresh_reachability()
 
     def close(self) -> None:
@@ -63,9 +66,14 @@ class MemoryNetwork:
             self._members.clear()
         self._refresh_reachability()
 
-    def is_cut(self, source: NodeId, target: NodeId) -> bool:
+    def is_cut(self, source: int | str, target: int | str) -> bool:
         """Return whether traffic from `source` to `target` is blocked."""
-        return (source, target) in self._blocked_links
+        return self._blocks(parse_node_id(source), parse_node_id(target))
+
+    def _blocks(self, source: NodeId, target: NodeId) -> bool:
+        """Return what `is_cut` does, without converting the ids: this runs for each packet."""
+        is_isolated = source != target and (source in self._isolated_nodes or target in self._isolated_nodes)
+        return is_isolated or (source, target) in self._blocked_links
 
     def in_reach_of(self, source: "MemoryPeerTransport") -> dict[NodeId, "MemoryPeerTransport"]:
         """Return the running, reachable peers of `source`, including those that don't list `source` as a peer."""
@@ -77,7 +85,7 @@ class MemoryNetwork:
                 for node, member in self._members.items()
                 if node in source.peers
                 and member.own.cluster == source.own.cluster
-                and (source.own.node, node) not in self._blocked_links
+                and not self._blocks(source.own.node, node)
                 and not member.loop.is_closed()
             }
 
@@ -87,8 +95,9 @@ class MemoryNetwork:
             strangers = [member for node, member in self._members.items() if node not in target.peers]
         return [member.own for member in strangers if target in self.in_reach_of(member).values()]
 
-    def who_knows(self, node: NodeId) -> list[NodeId]:
+    def who_knows(self, node: int | str) -> list[NodeId]:
         """Return the running nodes that list `node` as a peer."""
+        node = parse_node_id(node)
         with self._lock:
             return sorted(name for name, member in self._members.items() if node in member.peers)
 
@@ -132,9 +141,12 @@ class MemoryPeerTransport:
 
     loop: asyncio.AbstractEventLoop  # where the node lives, once started
 
-    def __init__(self, network: MemoryNetwork, own: Hello, peers: Collection[NodeId], *, queue_bytes: int = 0) -> None:
+    def __init__(
+        self, network: MemoryNetwork, own: Hello, peers: Collection[int | str], *, queue_bytes: int = 0
+    ) -> None:
+        check_hello(own)
         self.own = msgspec.structs.replace(own, role="peer")
-        self.peers = frozenset(peers) - {own.node}
+        self.peers = parse_peer_ids(peers) - {own.node}
         self.counts: Counter[str] = Counter()
         self._network = network
         self._queue_bytes = queue_bytes or 2 * own.limits.packet_bytes
@@ -158,15 +170,15 @@ class MemoryPeerTransport:
         """Set the peer info that later handshakes send."""
         self.own = with_peer_info(self.own, introduction)
 
-    def set_peers(self, peers: Collection[NodeId]) -> None:
+    def set_peers(self, peers: Collection[int | str]) -> None:
         """Communicate with these peers from now on. Disconnect all others."""
-        self.peers = frozenset(peers) - {self.own.node}
+        self.peers = parse_peer_ids(peers) - {self.own.node}
         if self._handler is not None:
             self._network.join(self)
 
-    def send(self, target: NodeId, packet: bytes, *, bulk: bool) -> None:
+    def send(self, target: int | str, packet: bytes, *, bulk: bool) -> None:
         """Send one length-prefixed packet. If it can't be sent, it is dropped and counted."""
-        peer = self._reachable_peers.get(target)
+        peer = self._reachable_peers.get(target if type(target) is str else parse_node_id(target))
         if peer is None:
             self.counts["dropped_unreachable"] += 1
         elif len(packet) > min(peer.own.limits.packet_bytes, self.own.limits.packet_bytes):
@@ -176,7 +188,7 @@ class MemoryPeerTransport:
         else:
             self.counts["sent"] += 1
 
-    def send_all(self, target: NodeId, packets: Sequence[tuple[bytes, bool]]) -> None:
+    def send_all(self, target: int | str, packets: Sequence[tuple[bytes, bool]]) -> None:
         """Send several packets, each paired with its bulk flag."""
         for packet, bulk in packets:
             self.send(target, packet, bulk=bulk)
@@ -268,6 +280,6 @@ class MemoryPeerTransport:
             self._waiting_bytes.clear()
             self._is_delivery_due = False
         for source, packet in packets:
-            is_cut = self._network.is_cut(source, self.own.node) or source in self._refusal_reasons
+            is_cut = self._network._blocks(source, self.own.node) or source in self._refusal_reasons
             if self._handler is not None and not is_cut:
                 self._handler.on_peer_packet(source, packet[_HEAD_BYTES - 1], packet[_HEAD_BYTES:])

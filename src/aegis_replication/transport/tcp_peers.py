@@ -8,7 +8,7 @@ from random import Random
 import msgspec
 
 from aegis_replication._base.histogram import Histogram
-from aegis_replication._base.ids import NodeId
+from aegis_replication._base.ids import NodeId, parse_node_id
 from aegis_replication._core.consensus.peer_info import REPORTS_CONGESTION, PeerInfo
 from aegis_replication._core.protocol.wire import Hello, with_peer_info
 from aegis_replication.errors import ConfigError
@@ -20,6 +20,7 @@ from aegis_replication.transport.handshake import fit_hello
 from aegis_replication.transport.keepalive import CONGESTED_PACKET, PEER_CHECK_SECONDS
 from aegis_replication.transport.listening import Port
 from aegis_replication.transport.peer_addresses import PeerAddresses
+from aegis_replication.transport.peer_arguments import check_hello, check_packet, parse_peer_addresses
 from aegis_replication.transport.sockets import wait_for_event
 from aegis_replication.transport.tcp_links import PeerLink
 from aegis_replication.transport.tls import Credentials
@@ -45,22 +46,24 @@ class PeerStatistics(msgspec.Struct, frozen=True):
 class TcpPeerTransport(AcceptingPort):
     """A `PeerTransport` over TCP.
 
-    `own` holds the node's name, cluster, incarnation, limits and client address. `peers` maps node ids to "host:port",
-    and may include this node. `listen` is "host:port", or a port that is already bound. Unless the socket's buffer is
-    full, `send` writes the packet immediately, without waiting for the next iteration of the event loop.
+    `own` is the node's handshake, from `peer_hello`. `peers` maps node ids to "host:port", and may include this node.
+    `listen` is "host:port", or a port that is already bound. Unless the socket's buffer is full, `send` writes the
+    packet immediately, without waiting for the next iteration of the event loop.
     """
 
     def __init__(
         self,
         own: Hello,
-        peers: Mapping[NodeId, str],
+        peers: Mapping[NodeId, str] | Mapping[int, str],
         *,
         listen: str | Port,
-        random: Random,
+        random: Random | None = None,
         queue_bytes: int = 0,
         credentials: Credentials | None = None,
     ) -> None:
         """Bulk packets are dropped once `queue_bytes`, by default twice the packet limit, are queued for a peer."""
+        check_hello(own)
+        peers, random = parse_peer_addresses(peers), random or Random()
         super().__init__(msgspec.structs.replace(own, role="peer", process=random.getrandbits(63)), listen, credentials)
         self._random = random
         self._queue_bytes = queue_bytes or 2 * own.limits.packet_bytes
@@ -89,14 +92,16 @@ class TcpPeerTransport(AcceptingPort):
         for link in self._links.values():
             link.own = with_peer_info(link.own, introduction)
 
-    def set_peers(self, peers: Mapping[NodeId, str]) -> None:
+    def set_peers(self, peers: Mapping[NodeId, str] | Mapping[int, str]) -> None:
         """Communicate with these peers from now on, at these addresses ("": unknown). Disconnect all others.
 
         If an address is unknown or unreachable, the address given at the start is tried. If a peer has no address, or a
         malformed one, its connections are accepted but it isn't dialed. A malformed address is logged.
         """
         self._peers = {
-            peer: at or self._configured_addresses.get(peer, "") for peer, at in peers.items() if peer != self.own.node
+            peer: at or self._configured_addresses.get(peer, "")
+            for peer, at in parse_peer_addresses(peers).items()
+            if peer != self.own.node
         }
         if self._port is not None:
             self._sync_links_with_peers()
@@ -153,16 +158,18 @@ class TcpPeerTransport(AcceptingPort):
             return False
         return True
 
-    def send(self, target: NodeId, packet: bytes, *, bulk: bool) -> None:
-        """Send one packet, its length first. It is dropped and counted when it can't be sent."""
-        if target in self._links:
-            self._links[target].send(packet, bulk=bulk)
+    def send(self, target: int | str, packet: bytes, *, bulk: bool) -> None:
+        """Send one packet from `encode_message`. It is dropped and counted when it can't be sent."""
+        check_packet(packet)
+        link = self._links.get(target if isinstance(target, str) else parse_node_id(target))
+        if link is not None:
+            link.send(packet, bulk=bulk)
         else:
             self.counts["to_nobody"] += 1
 
-    def send_all(self, target: NodeId, packets: Sequence[tuple[bytes, bool]]) -> None:
+    def send_all(self, target: int | str, packets: Sequence[tuple[bytes, bool]]) -> None:
         """Send several packets, each paired with its bulk flag. Small packets share one write."""
-        link = self._links.get(target)
+        link = self._links.get(target if isinstance(target, str) else parse_node_id(target))
         if link is None:
             self.counts["to_nobody"] += len(packets)
         else:

@@ -186,7 +186,7 @@ class Credentials:
         """Return why a caller that claims to be `node` is refused as a peer; "" if TLS doesn't object."""
         if is_encrypted:
             return node_mismatch(certified, node or "?")
-        return "this port requires TLS: start the node with --tls-cert" if self.is_required else ""
+        return "this port requires TLS: start the node with --tls-cert (tls=)" if self.is_required else ""
 
     def client_refusal(self, certified: Certified | None, *, is_encrypted: bool, subject_error: str = "") -> str:
         """Return why a caller is refused as a client; "" if TLS doesn't object.

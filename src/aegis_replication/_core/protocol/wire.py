@@ -51,7 +51,7 @@ from aegis_replication._core.consensus.peer_info import RUNS_INSTANCES as RUNS_I
 from aegis_replication._core.consensus.peer_info import SELECTS_LOCKS as SELECTS_LOCKS
 from aegis_replication._core.consensus.peer_info import SERVES_OBJECTS as SERVES_OBJECTS
 from aegis_replication._core.consensus.peer_info import TRACKS_CHANGES as TRACKS_CHANGES
-from aegis_replication.errors import UNDECODABLE, LimitExceeded, ProtocolError
+from aegis_replication.errors import UNDECODABLE, InvalidArgument, LimitExceeded, ProtocolError
 from aegis_replication.log import FORMAT_LOWEST, FRAME_HEADER_BYTES, Entry, EntryId, decode_entry
 from aegis_replication.shard.reports import NodeMessage
 from aegis_replication.state_machine.limits import VALUE_BYTES_HIGHEST
@@ -434,8 +434,14 @@ _ENCODERS: dict[type, Callable[[GroupId, Any], bytes]] = {
 
 
 def encode_message(group: GroupId, message: PeerMessage) -> bytes:
-    """Encode a peer message as a packet with its length prefix."""
-    return _ENCODERS[type(message)](group, message)
+    """Encode a peer message as a packet with its length prefix. Raises InvalidArgument for anything else."""
+    try:
+        encode = _ENCODERS[type(message)]
+    except KeyError:
+        raise InvalidArgument(
+            f"a {type(message).__name__} is not a message between peers: give one of Raft's, such as RequestVote"
+        ) from None
+    return encode(group, message)
 
 
 def is_bulk(message: PeerMessage) -> bool:

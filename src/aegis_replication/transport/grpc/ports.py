@@ -25,7 +25,7 @@ class GrpcPeerTransport(TcpPeerTransport):
 
     kind = "both"
 
-    def __init__(self, own: Hello, peers: Mapping[NodeId, str], **options: Any) -> None:
+    def __init__(self, own: Hello, peers: Mapping[NodeId, str] | Mapping[int, str], **options: Any) -> None:
         super().__init__(own, peers, **options)
         self.server = GrpcServer(lambda: AcceptedPeer(self), self.on_stranger)
 
