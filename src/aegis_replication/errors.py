@@ -253,7 +253,7 @@ class NoPeerPort(ChangeRefused):
     def of(cls, leader: str) -> "NoPeerPort":
         """Return the error that names `leader` and the remedy."""
         return cls(
-            f"{leader} has no peer port that other processes can reach, so no node can join it: open it with "
+            f"{leader} has no peer port that other processes can reach, so no node can join it: restart it with "
             "peer_listen='host:port'"
         )
 

@@ -3,7 +3,7 @@
 import asyncio
 import itertools
 import os
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from reprlib import repr as shortened
 from types import TracebackType
 from typing import Any, Final, Self
@@ -16,9 +16,17 @@ from aegis_replication._classes.api import COMMAND_KIND, QUERY_KIND, call
 from aegis_replication._client.arguments import TIMEOUT_SECONDS, seconds_of
 from aegis_replication._client.classes.proxies import marked_method
 from aegis_replication._client.own_calls import own_call
-from aegis_replication._client.rpc.calls import describe, final_error, why_leaderless
+from aegis_replication._client.rpc.calls import absent_peers_text, describe, final_error, why_leaderless
 from aegis_replication._client.rpc.local_ports import CLIENT_HELLO
-from aegis_replication._core.consensus.changes import MemberChange
+from aegis_replication._core.consensus.changes import (
+    AddLearner,
+    Demote,
+    MemberChange,
+    Promote,
+    Remove,
+    Replace,
+    SetAddress,
+)
 from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication._core.consensus.messages import (
     AppendEntries,
@@ -29,6 +37,7 @@ from aegis_replication._core.consensus.messages import (
     SnapshotReply,
     VoteReply,
 )
+from aegis_replication._core.consensus.output import Output, RoleChanged
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.protocol import wire
 from aegis_replication._server.assembly import MachineLike, NodeParts, StorageLike
@@ -63,6 +72,7 @@ from aegis_replication.state_machine.own import own_machine_of
 from aegis_replication.transport.base import PeerTransport
 from aegis_replication.transport.client_connection import ClientConnection
 from aegis_replication.transport.kinds import TransportKind
+from aegis_replication.transport.memory import MemoryNetwork
 from aegis_replication.transport.memory_clients import MemoryClientPort
 from aegis_replication.transport.tls import Tls
 
@@ -78,7 +88,15 @@ __all__ = [
     "SnapshotReply",
     "Message",
     "Raft",
+    "Output",
+    "RoleChanged",
     "MemberChange",
+    "AddLearner",
+    "Promote",
+    "Demote",
+    "Remove",
+    "Replace",
+    "SetAddress",
 ]
 
 CALLS_MAX: Final = 100_000
@@ -96,6 +114,15 @@ class RaftNode:
     `cluster`; peers given as a mapping of ids (this node's own among them) to "host:port" are reached over TCP, or with
     `transport="grpc"` over gRPC. Without `state_machine` the node replicates keys and values.
 
+    These arguments are as in `open`:
+
+    * `listen`: the "host:port" for `connect` and the `aegis` commands, which change members and make backups. Give it
+      to every node, because they need the leader.
+    * `join`: the `listen` addresses of a running cluster. `start` waits until this node has joined it. `peers` needs
+      only this node's own address then. Keep both at each restart.
+    * `joins=True`: wait until a running cluster adds this node, without asking it.
+    * `advertise`, `peer_listen`, `peer_advertise`: for a node that others reach at another address than it binds.
+
     `config` may also be the result of `load_config`, which then supplies the omitted arguments, as in `open`.
 
     A stopped node can be restarted on the same storage, unless `state_machine` is an instance. If the node fails, for
@@ -107,26 +134,44 @@ class RaftNode:
         config: RaftConfig | NodeConfig,
         storage: StorageLike = None,
         *,
-        transport: PeerTransport | TransportKind | None = None,
+        transport: PeerTransport | MemoryNetwork | TransportKind | None = None,
         state_machine: MachineLike = None,
         cluster: str | None = None,
         tls: Tls | None = None,
         insecure: bool = False,
+        listen: str = "",
+        join: str | Iterable[str] = (),
+        joins: bool = False,
+        advertise: str = "",
+        peer_listen: str = "",
+        peer_advertise: str = "",
     ) -> None:
         kind, own_transport = (transport, None) if isinstance(transport, str) else (None, transport)
         arguments = {
             "cluster.name": cluster,
+            "cluster.join": join,
             "node.data": storage,
+            "node.listen": listen,
+            "node.advertise": advertise,
+            "node.peer_listen": peer_listen,
+            "node.peer_advertise": peer_advertise,
             "node.tls": tls,
             "node.insecure": insecure,
             "transport.kind": kind,
         }
-        parts = NodeParts(storage=storage, state_machine=state_machine, transport=own_transport, allows_shards=False)
+        parts = NodeParts(
+            storage=storage,
+            state_machine=state_machine,
+            transport=own_transport,
+            joins=joins,
+            allows_shards=False,
+            has_client=False,
+        )
         if isinstance(config, NodeConfig):
-            self._member = embed(config_from_arguments(config, arguments), parts)
+            self._member = embed(config_from_arguments(config, arguments, joins=joins), parts)
             self.config = self._member.config.raft_config()
         else:
-            self._member = embed(config_from_raft(config, arguments), parts, is_shared=True)
+            self._member = embed(config_from_raft(config, arguments, joins=joins), parts, is_shared=True)
             self.config = config
         self._connection: ClientConnection | None = None
         self._pending_calls: dict[int, asyncio.Future[tuple[int, bytes]]] = {}
@@ -299,7 +344,10 @@ class RaftNode:
             raise DeadlineExceeded(f"{what}: no majority had confirmed the leader after {seconds:g} s") from None
         if status == wire.OK:
             return answer
-        raise final_error(status, answer) or _retryable_error(kind, status, answer, what)
+        refusal = final_error(status, answer) or _retryable_error(kind, status, answer, what)
+        if isinstance(refusal, NotLeader) and refusal.leader is None and (absent := self.node.absent_peers):
+            refusal.add_note(absent_peers_text(absent))
+        raise refusal
 
     async def _exchange(self, kind: int, body: bytes) -> tuple[int, bytes]:
         """Send a request, and return the status and body of its reply. Runs on the node's event loop."""

@@ -85,6 +85,8 @@ class NodeParts(msgspec.Struct, frozen=True, kw_only=True):
     join_token: str = ""  # an admin's token for `cluster.join`, if the configuration names no file with one
     allows_shards: bool = True
     checks_peers: bool = True  # whether `cluster.peers` must list all members
+    has_client: bool = True  # whether the node's program can change members without a client port
+    has_default_network: bool = False  # whether `transport` was chosen only because the peers have no addresses
 
 
 def checked_parts(config: NodeConfig, parts: NodeParts) -> NodeParts:
@@ -187,6 +189,8 @@ async def build_node(config: NodeConfig, parts: NodeParts, opened: contextlib.Ex
             checks_peers=parts.checks_peers,
             is_alone=peer_port is None and parts.transport is None,
             has_remote_clients=bool(client_port or peer_port) or parts.transport is not None,
+            is_manageable=bool(client_port) or parts.has_client,
+            has_default_network=parts.has_default_network,
             rescue_digest=rescue_digest,
             shards=shards,
             store=config.storage.store,
@@ -248,7 +252,7 @@ def bootstrap_refusal_reason(config: NodeConfig) -> str:
         f"{config.node.data} holds no data, and neither --peers nor --join was given. If the directory should hold "
         "data, check that its volume is mounted. To bootstrap a new cluster, use --peers "
         f"{config.node_id}={config.peer_advertise or 'HOST:PORT'} and list the other nodes too; to join a running "
-        "cluster, use --join HOST:PORT"
+        "cluster, use --join HOST:PORT. In a program, set cluster.peers in the configuration, or pass join="
     )
 
 

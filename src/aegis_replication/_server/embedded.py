@@ -348,7 +348,7 @@ def embed(config: NodeConfig, parts: NodeParts, *, is_shared: bool = False) -> E
         with _local_ports_lock:
             local_ports = _local_ports.setdefault(config.cluster.name, local_ports)
         if parts.transport is None:
-            parts = replace(parts, transport=default_network(config.cluster.name))
+            parts = replace(parts, transport=default_network(config.cluster.name), has_default_network=True)
     return EmbeddedNode(config, replace(parts, local_ports=local_ports), start_warnings(config))
 
 
@@ -370,7 +370,7 @@ async def _wait_for_first_shards(node: Node) -> None:
 def _node_failed_error(node: NodeId, reason: BaseException) -> NodeFailed:
     """Return the error for users when `node` has failed."""
     error = NodeFailed(
-        f"node {node} stopped after a failure: {type(reason).__name__}: {reason}. Fix the cause, then open it again"
+        f"node {node} stopped after a failure: {type(reason).__name__}: {reason}. Fix the cause, then start it again"
     )
     error.__cause__ = reason
     return error

@@ -60,7 +60,7 @@ async def join(node: Node, config: NodeConfig, token: str = "") -> None:
     if held.members == {node.id} and not (held.interventions or node.storage.identity.joins):
         raise WrongIdentity(
             f"{node.id}: its data directory belongs to a separate cluster, which can't be merged into another one: "
-            "omit --join to keep running that cluster, or use an empty directory"
+            "omit --join (join=) to keep running that cluster, or use an empty directory"
         )
     if held.members and not _is_member(node):
         log.warning(

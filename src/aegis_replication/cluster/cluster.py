@@ -6,7 +6,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from aegis_replication._base.ids import CATALOG_GROUP, NodeId
+from aegis_replication._base.ids import CATALOG_GROUP, NodeId, parse_node_id
 from aegis_replication._client.admin.members import TRANSFER_ATTEMPTS
 from aegis_replication._client.arguments import seconds_until
 from aegis_replication._client.client import Client
@@ -41,7 +41,7 @@ class Cluster(ClusterShards):
         if not isinstance(db, Client):
             raise InvalidArgument(
                 f"db = {db!r}: give an asynchronous client, as returned by aegis_replication.connect(), open() or "
-                "LocalCluster.client()"
+                "LocalCluster.client(). For a RaftNode, connect to its listen address"
             )
         self.client = db
         self.config = config or ClusterConfig()
@@ -60,9 +60,9 @@ class Cluster(ClusterShards):
         names = {name for report in reports.values() for name in report.home.members}
         return tuple(_node_info_from_report(name, reports.get(name)) for name in sorted(names))
 
-    async def node(self, name: NodeId) -> NodeInfo:
+    async def node(self, name: int | str) -> NodeInfo:
         """Return one member. Raises UnknownMember."""
-        nodes = await self.nodes()
+        name, nodes = parse_node_id(name), await self.nodes()
         for node in nodes:
             if node.id == name:
                 return node
@@ -169,9 +169,10 @@ class Cluster(ClusterShards):
     # --- membership changes ---
 
     async def add(
-        self, node: NodeId, address: str, *, voter: bool = True, wait: bool = True, timeout: float | None = None
+        self, node: int | str, address: str, *, voter: bool = True, wait: bool = True, timeout: float | None = None
     ) -> NodeInfo:
         """Add `node`, which other nodes reach at `address`. With `voter` it becomes a voter once it has caught up."""
+        node = parse_node_id(node)
         count = sum(row.node != node for row in (await self.client.members(timeout=timeout)).members)
         if count >= self.config.max_nodes:
             raise ChangeRefused(
@@ -180,33 +181,33 @@ class Cluster(ClusterShards):
         members = await self.client.add_node(node, address, voter=voter, wait=wait, timeout=timeout)
         return await self._find_node_info(node, members)
 
-    async def remove(self, node: NodeId, *, timeout: float | None = None) -> None:
+    async def remove(self, node: int | str, *, timeout: float | None = None) -> None:
         """Remove `node` from the cluster. Stop it afterwards. Raises UnknownMember if it is not a member."""
-        _require_member(await self.client.members(timeout=timeout), node)
+        _require_member(await self.client.members(timeout=timeout), parse_node_id(node))
         await self.client.remove_node(node, timeout=timeout)
 
     async def replace(
-        self, old: NodeId, new: NodeId, address: str, *, wait: bool = True, timeout: float | None = None
+        self, old: int | str, new: int | str, address: str, *, wait: bool = True, timeout: float | None = None
     ) -> NodeInfo:
         """Replace the voter `old` once `new` has caught up, so that the number of voters never drops."""
         return await self._find_node_info(
             new, await self.client.replace_node(old, new, address, wait=wait, timeout=timeout)
         )
 
-    async def promote(self, node: NodeId, *, timeout: float | None = None) -> NodeInfo:
+    async def promote(self, node: int | str, *, timeout: float | None = None) -> NodeInfo:
         """Make learner `node` a voter. Raises LearnerLags while it is behind."""
         return await self._find_node_info(node, await self.client.promote(node, timeout=timeout))
 
-    async def demote(self, node: NodeId, *, timeout: float | None = None) -> NodeInfo:
+    async def demote(self, node: int | str, *, timeout: float | None = None) -> NodeInfo:
         """Make voter `node` a learner."""
         return await self._find_node_info(node, await self.client.demote(node, timeout=timeout))
 
-    async def transfer(self, target: NodeId | None = None, *, timeout: float | None = None) -> NodeId:
+    async def transfer(self, target: int | str | None = None, *, timeout: float | None = None) -> NodeId:
         """Transfer leadership to `target`, by default the most suitable other voter. Return the new leader."""
         return await self.client.transfer_leader(target, timeout=timeout)
 
     async def drain(
-        self, node: NodeId, *, wait: bool = True, on_progress: OnOverview | None = None, timeout: float | None = None
+        self, node: int | str, *, wait: bool = True, on_progress: OnOverview | None = None, timeout: float | None = None
     ) -> NodeId:
         """Transfer all leaderships away from `node` before you stop it. Return the cluster's leader.
 
@@ -214,7 +215,7 @@ class Cluster(ClusterShards):
         `wait` and `on_progress` apply to its shards, as in `decommission`. Raises UnknownMember, or ChangeRefused if no
         other node can lead.
         """
-        members = await self.client.members(timeout=timeout)
+        node, members = parse_node_id(node), await self.client.members(timeout=timeout)
         _require_member(members, node)
         if members.group == CATALOG_GROUP:
             await self._drain_shards(node, wait, on_progress, timeout)
@@ -234,8 +235,9 @@ class Cluster(ClusterShards):
                 return leader
         raise failure
 
-    async def _find_node_info(self, node: NodeId, members: MemberList) -> NodeInfo:
+    async def _find_node_info(self, node: int | str, members: MemberList) -> NodeInfo:
         """Return `node` as its leader described it in `members`, and as it describes itself now."""
+        node = parse_node_id(node)
         reports, overview = await asyncio.gather(self._fetch_status_reports(), self._fetch_shard_overview())
         return _with_catalog_states((self._by_leader(_require_member(members, node), reports.get(node)),), overview)[0]
 

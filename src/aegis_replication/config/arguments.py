@@ -75,10 +75,15 @@ def config_from_arguments(
     return _checked(config, joins=joins)
 
 
-def config_from_raft(raft: RaftConfig, arguments: Arguments) -> NodeConfig:
+def config_from_raft(raft: RaftConfig, arguments: Arguments, *, joins: bool = False) -> NodeConfig:
     """Return the configuration with the name, peers and settings of `raft`, and `arguments`. Raises ConfigError."""
     config = _with_arguments(NodeConfig(), {**arguments, "cluster.node_id": raft.node_id}, is_loaded=False)
-    return _checked(_with_peers(_with_raft_settings(config, raft), raft.addresses, raft))
+    if config.cluster.join:  # a restart must not wait for another node to say the cluster's name
+        config = _with_stored_cluster(config)
+    addresses = raft.addresses
+    if not (addresses or raft.peers) and config.is_set("node.peer_listen"):
+        addresses = {raft.node_id: config.node.peer_advertise}
+    return _checked(_with_peers(_with_raft_settings(config, raft), addresses, raft), joins=joins)
 
 
 def start_warnings(config: NodeConfig) -> list[str]:

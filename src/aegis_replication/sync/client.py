@@ -77,7 +77,7 @@ class MembersClient(GeneratedTwin):
 
     def add_node(
         self,
-        node: NodeId,
+        node: int | str,
         address: str,
         *,
         voter: bool = True,
@@ -106,18 +106,18 @@ class MembersClient(GeneratedTwin):
             )
         )
 
-    def promote(self, node: NodeId, *, joint: bool = False, timeout: float | None = None) -> MemberList:
+    def promote(self, node: int | str, *, joint: bool = False, timeout: float | None = None) -> MemberList:
         """Make a learner a voter, and return the members. Raises LearnerLags while it is too far behind.
 
         `joint=True` forces joint consensus even if a single-step change would suffice.
         """
         return self._thread.call(self._inner.promote(node, joint=joint, timeout=timeout))
 
-    def demote(self, node: NodeId, *, joint: bool = False, timeout: float | None = None) -> MemberList:
+    def demote(self, node: int | str, *, joint: bool = False, timeout: float | None = None) -> MemberList:
         """Demote a voter to a learner, which replicates but doesn't vote, and return the members. See `promote`."""
         return self._thread.call(self._inner.demote(node, joint=joint, timeout=timeout))
 
-    def remove_node(self, node: NodeId, *, joint: bool = False, timeout: float | None = None) -> MemberList:
+    def remove_node(self, node: int | str, *, joint: bool = False, timeout: float | None = None) -> MemberList:
         """Remove a node from the cluster, and return the members that are left. Stop the node after that.
 
         If `node` is the leader, it transfers leadership first. Raises WouldLoseQuorum if the remaining voters could not
@@ -126,7 +126,7 @@ class MembersClient(GeneratedTwin):
         """
         return self._thread.call(self._inner.remove_node(node, joint=joint, timeout=timeout))
 
-    def set_address(self, node: NodeId, address: str, *, timeout: float | None = None) -> MemberList:
+    def set_address(self, node: int | str, address: str, *, timeout: float | None = None) -> MemberList:
         """Set the peer address of `node` to the "host:port" `address`, and return the members.
 
         A node announces its new address when it connects, so this call is needed only if it can reach no peer.
@@ -135,8 +135,8 @@ class MembersClient(GeneratedTwin):
 
     def replace_node(
         self,
-        old: NodeId,
-        new: NodeId,
+        old: int | str,
+        new: int | str,
         address: str,
         *,
         wait: bool = True,
@@ -154,7 +154,7 @@ class MembersClient(GeneratedTwin):
             self._inner.replace_node(old, new, address, wait=wait, on_progress=on_progress, timeout=timeout)
         )
 
-    def transfer_leader(self, target: NodeId | None = None, *, timeout: float | None = None) -> NodeId:
+    def transfer_leader(self, target: int | str | None = None, *, timeout: float | None = None) -> NodeId:
         """Transfer leadership to the node `target`, and return the name of the new leader.
 
         `target` defaults to the most suitable other voter. Writes continue during the leadership transfer. Raises

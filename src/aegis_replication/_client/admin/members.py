@@ -81,7 +81,7 @@ class MembersClient(ClientBase):
 
     async def add_node(
         self,
-        node: NodeId,
+        node: int | str,
         address: str,
         *,
         voter: bool = True,
@@ -104,48 +104,48 @@ class MembersClient(ClientBase):
 
         Raises DeadlineExceeded if the node hasn't caught up in time; it continues in the background.
         """
-        deadline = self._deadline(timeout)
+        node, deadline = parse_node_id(node), self._deadline(timeout)
         parse_address(address, what=f"address of {node}")
-        change = AddLearner(parse_node_id(node), address, incarnation, promote=voter)
+        change = AddLearner(node, address, incarnation, promote=voter)
         members = decode_members(await self._administer(change, deadline))
         if not voter or not wait:
             return members
         return await self._wait_for_voter(node, deadline, on_progress, f"{node} was added")
 
-    async def promote(self, node: NodeId, *, joint: bool = False, timeout: float | None = None) -> MemberList:
+    async def promote(self, node: int | str, *, joint: bool = False, timeout: float | None = None) -> MemberList:
         """Make a learner a voter, and return the members. Raises LearnerLags while it is too far behind.
 
         `joint=True` forces joint consensus even if a single-step change would suffice.
         """
-        return await self._change(Promote(node), joint, timeout)
+        return await self._change(Promote(parse_node_id(node)), joint, timeout)
 
-    async def demote(self, node: NodeId, *, joint: bool = False, timeout: float | None = None) -> MemberList:
+    async def demote(self, node: int | str, *, joint: bool = False, timeout: float | None = None) -> MemberList:
         """Demote a voter to a learner, which replicates but doesn't vote, and return the members. See `promote`."""
-        return await self._change(Demote(node), joint, timeout)
+        return await self._change(Demote(parse_node_id(node)), joint, timeout)
 
-    async def remove_node(self, node: NodeId, *, joint: bool = False, timeout: float | None = None) -> MemberList:
+    async def remove_node(self, node: int | str, *, joint: bool = False, timeout: float | None = None) -> MemberList:
         """Remove a node from the cluster, and return the members that are left. Stop the node after that.
 
         If `node` is the leader, it transfers leadership first. Raises WouldLoseQuorum if the remaining voters could not
         elect a leader, and ChangeRefused if the node is running and can't replicate CRDT updates that only it has. For
         `joint`, see `promote`.
         """
-        deadline = self._deadline(timeout)
+        node, deadline = parse_node_id(node), self._deadline(timeout)
         await self._hand_over_objects(node, deadline)
         return decode_members(await self._administer(Jointly(Remove(node)) if joint else Remove(node), deadline))
 
-    async def set_address(self, node: NodeId, address: str, *, timeout: float | None = None) -> MemberList:
+    async def set_address(self, node: int | str, address: str, *, timeout: float | None = None) -> MemberList:
         """Set the peer address of `node` to the "host:port" `address`, and return the members.
 
         A node announces its new address when it connects, so this call is needed only if it can reach no peer.
         """
         parse_address(address, what=f"address of {node}")
-        return await self._change(SetAddress(node, address), False, timeout)
+        return await self._change(SetAddress(parse_node_id(node), address), False, timeout)
 
     async def replace_node(
         self,
-        old: NodeId,
-        new: NodeId,
+        old: int | str,
+        new: int | str,
         address: str,
         *,
         wait: bool = True,
@@ -159,15 +159,15 @@ class MembersClient(ClientBase):
         `new` first copies the log; then one joint change swaps the two nodes, so that there are never fewer voters than
         before. `old` may be down. `address`, `wait` and `on_progress` are as in `add_node`.
         """
-        deadline = self._deadline(timeout)
+        old, new, deadline = parse_node_id(old), parse_node_id(new), self._deadline(timeout)
         parse_address(address, what=f"address of {new}")
         await self._hand_over_objects(old, deadline)
-        members = decode_members(await self._administer(Replace(old, parse_node_id(new), address), deadline))
+        members = decode_members(await self._administer(Replace(old, new, address), deadline))
         if not wait:
             return members
         return await self._wait_for_voter(new, deadline, on_progress, f"{new} was added to replace {old}")
 
-    async def transfer_leader(self, target: NodeId | None = None, *, timeout: float | None = None) -> NodeId:
+    async def transfer_leader(self, target: int | str | None = None, *, timeout: float | None = None) -> NodeId:
         """Transfer leadership to the node `target`, and return the name of the new leader.
 
         `target` defaults to the most suitable other voter. Writes continue during the leadership transfer. Raises
@@ -177,6 +177,7 @@ class MembersClient(ClientBase):
         The call waits up to an election timeout for a target that has just disconnected, and raises ChangePending if
         `timeout` ends first. A node that was down for longer is refused until it has answered the leader again.
         """
+        target = None if target is None else parse_node_id(target)
         deadline, leader = self._deadline(timeout), None
         for _ in range(TRANSFER_ATTEMPTS):
             try:
@@ -281,7 +282,7 @@ class MembersClient(ClientBase):
                 if row.silent_ms is None:
                     raise DeadlineExceeded(
                         f"{begun}, but {members.leader} has never reached it at {row.address or 'any address'}. Start "
-                        "it with --join; if the address is wrong, remove it and add it with the right one"
+                        "it with --join (join=); if the address is wrong, remove it and add it with the right one"
                     )
                 raise DeadlineExceeded(
                     f"{begun} and is still catching up: it has {row.match_index:,} entries and lacks "

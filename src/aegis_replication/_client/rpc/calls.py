@@ -377,7 +377,17 @@ def refusal_error(call: Call, error: AegisError) -> AegisError:
 def why_leaderless(report: StatusReport) -> str:
     """Return "knows no leader" with the reason that a node's status gives, if it gives one."""
     reasons = [report.founding, *report.refused_by.values()]
+    if report.absent_peers:
+        reasons.append(absent_peers_text(report.absent_peers))
     return "knows no leader" + next((f": {reason}" for reason in reasons if reason), "")
+
+
+def absent_peers_text(peers: list[NodeId]) -> str:
+    """Return the reason why a node can't reach `peers`, which have no addresses, with the remedy."""
+    return (
+        f"it has no connection to {', '.join(peers)}. Peers without addresses are sought only in this process: start "
+        f"them here with the same peers, or give every node an address, as peers={{{peers[0]!r}: 'host:port', ...}}"
+    )
 
 
 def decode_leader_hint(body: bytes) -> tuple[NodeId | None, str | None]:

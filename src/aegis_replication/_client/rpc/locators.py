@@ -88,6 +88,8 @@ class HomeLocator:
         group = report.group(self.group) or GroupStatus()
         leader = group.leader
         text = why_leaderless(report) if leader is None else f"reports {leader} as the leader"
+        if leader in report.connected_peers and not report.addresses.get(leader):
+            text += ", which has no port for clients: restart it with listen='host:port'"
         return link, LeaderClaim(group.is_leader, group.term, known_addresses(report).get(leader or ""), text, leader)
 
     def on_not_found(self) -> None:

@@ -7,7 +7,7 @@ Nothing here reads a clock, a socket or a file. The host calls `tick`, `step`, `
 from collections.abc import Callable, Collection
 from random import Random
 
-from aegis_replication._base.ids import GroupId, LogIndex, NodeId, Term
+from aegis_replication._base.ids import GroupId, LogIndex, NodeId, Term, parse_node_id
 from aegis_replication._base.renamed import Renamed
 from aegis_replication._core.consensus import compaction, voting
 from aegis_replication._core.consensus.bootstrap import Bootstrap
@@ -49,7 +49,7 @@ class Raft(ReplicaView):
     def __init__(
         self,
         *,
-        node: NodeId,
+        node: int | str,
         group: GroupId,
         config: RaftConfig,
         recovered: RecoveredGroup,
@@ -67,7 +67,7 @@ class Raft(ReplicaView):
         `applied` is the position of a machine with its own storage; entries up to it are committed. `state_damage` is
         the reason why the recovered snapshot could not be loaded. Raises StorageError if the state is inconsistent.
         """
-        state = recover(node, group, config, recovered, random, now_ms, applied, state_damage)
+        state = recover(parse_node_id(node), group, config, recovered, random, now_ms, applied, state_damage)
         state.bootstrap_guard = founding
         super().__init__(state, Follower(state, to_follower(None, "started")))
         # Fetches damaged entries and state from peers.

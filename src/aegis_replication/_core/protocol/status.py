@@ -146,6 +146,7 @@ class StatusReport(msgspec.Struct, frozen=True):
     warnings: list[str] = []  # of what will stop the node unless somebody acts
     room_bytes: int | None = None  # for more data, on disk and in memory; negative if missing, None if unknown
     shortage: str = ""  # what is missing while `room_bytes` is negative
+    absent_peers: list[NodeId] | UnsetType = UNSET  # peers without addresses that aren't found in the node's process
 
     @property
     def why_full(self) -> str:

@@ -21,6 +21,7 @@ from aegis_replication._base.interruptions import report_to_program
 from aegis_replication._base.renamed import Renamed
 from aegis_replication._base.thread_pool import ThreadPool, run_in_thread
 from aegis_replication._core.consensus.configuration import Configuration
+from aegis_replication._core.consensus.peer_info import Cause
 from aegis_replication._core.engine.engine import ReplicationEngine
 from aegis_replication._core.engine.turn import Turn
 from aegis_replication._core.protocol import wire
@@ -118,7 +119,9 @@ class Node:
         self.storage = storage
         self.peer_transport = peers
         self.client_ports = list(client_ports)
-        self.notifications = Notifications(self.id, joins=storage.identity.joins or options.joins)
+        self.notifications = Notifications(
+            self.id, joins=storage.identity.joins or options.joins, advise=options.with_listen_advice
+        )
         self.early_warnings = early_warnings or EarlyWarnings(self.id)
         self._machines = dict(machines)
         self._random = random or Random()
@@ -223,7 +226,7 @@ class Node:
         )
         self._driver.open(Turn(self.engine, self._host))
         if self.options.checks_peers and (difference := peer_mismatch_warning(self.options.config, self.engine.home)):
-            log.warning("node=%s: %s", self.id, difference)
+            log.warning("node=%s: %s", self.id, self.options.with_listen_advice(difference))
         self._started_at = now_seconds()
         self.sample_activity()  # the baseline
         self._phase = Phase.RUNNING
@@ -465,6 +468,8 @@ class Node:
         """Return why the sender of `hello` is refused, or "". The answer is kept for operators."""
         refusal = self.engine.peer_refusal(hello.node, wire.read_peer_info(hello))
         self.engine.note_refusal(hello.node, refusal)
+        if refusal is not None and refusal.cause in (Cause.DIRECTORY, Cause.STRANGER, Cause.ORIGIN):
+            return self.options.with_listen_advice(refusal.reason)
         return refusal.reason if refusal else ""
 
     def on_peer_refused(self, hello: wire.Hello) -> None:
@@ -706,6 +711,13 @@ class Node:
         values: dict[str, Any] = msgspec.to_builtins(self.status_report(with_activity=with_activity))
         return values
 
+    @property
+    def absent_peers(self) -> list[NodeId]:
+        """The peers that were given without addresses, and that this node hasn't found in its process."""
+        if not self.options.has_default_network:
+            return []
+        return sorted(self.engine.peer_addresses.keys() - self.peer_transport.connected() - {self.id})
+
     def status_report(self, *, with_activity: bool = False) -> StatusReport:
         """Return the status of a started node, and optionally the samples of `sample_activity`."""
         engine, options, uptime_s = self.engine, self.options, round(now_seconds() - self._started_at, 3)
@@ -715,7 +727,9 @@ class Node:
             version=__version__,
             python=platform.python_version(),
             incarnation=f"{self.storage.identity.incarnation:016x}",
-            founding=engine.bootstrap_guard.refusal if engine.bootstrap_guard is not None else "",
+            founding=options.with_listen_advice(engine.bootstrap_guard.refusal)
+            if engine.bootstrap_guard is not None
+            else "",
             connected_peers=sorted(self.peer_transport.connected()),
             addresses=dict(sorted(engine.addresses.items())),
             groups={str(group): replica_status(replica) for group, replica in engine.replicas.items()},
@@ -727,6 +741,7 @@ class Node:
             loop=type(self._loop).__module__.partition(".")[0],
             client_address=options.peer_info.client_address,
             peer_address=options.peer_info.peer_address,
+            absent_peers=self.absent_peers or msgspec.UNSET,
             refused_by=dict(self._peer_refusal_reasons),
             objects=msgspec.UNSET if engine.objects is None else engine.objects.status(),
             turns=self.turns,

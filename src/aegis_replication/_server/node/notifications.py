@@ -30,8 +30,9 @@ STAYS_UNSHARDED_TEXT: Final = (
 class Notifications:
     """Reports each change once, to the log, to observers and to event streams. Nothing here is called per command."""
 
-    def __init__(self, node: NodeId, *, joins: bool = False) -> None:
-        """`joins` is true if the node is to join a cluster, not to bootstrap one."""
+    def __init__(self, node: NodeId, *, joins: bool = False, advise: Callable[[str], str] = str) -> None:
+        """`joins` is true if the node is to join a cluster. `advise` completes an alarm that asks to re-add a node."""
+        self._advise = advise
         self._node = node
         self._no_members_text = (
             "waiting to be added to a cluster"
@@ -100,7 +101,7 @@ class Notifications:
             change.term,
             change.role,
             change.leader or "none",
-            change.why,
+            self._advise(change.why) if change.is_alarming and "add it again" in change.why else change.why,
         )
 
     def _report_members(self, change: ConfigurationChanged) -> None:

@@ -50,11 +50,23 @@ class NodeOptions(msgspec.Struct, frozen=True, kw_only=True):
     checks_peers: bool = True  # whether the node warns if its peers aren't the members that its directory knows
     is_alone: bool = False  # whether the node has neither a peer port nor peers in its process
     has_remote_clients: bool = True  # False if each client either ends with the node, or starts it again
+    is_manageable: bool = True  # False if no client can reach the node, not even one of its own program
+    has_default_network: bool = False  # whether peers are sought in this process because they have no addresses
     rescue_digest: bytes = b""  # of a token that this node takes for an admin's, whatever the access rules say
     shards: ShardSettings = ShardSettings()
     store: StoreKind = "auto"
     memory_bytes: int = 0  # the memory that this process may use; 0: no limit of its own
     container: MemoryLimit | None = None  # the limit of its cgroups, if the node is to stay below that
+
+    def with_listen_advice(self, text: str) -> str:
+        """Return `text`, whose remedy needs a client, with the advice to open a port for one if the node has none."""
+        if self.is_manageable or not text:
+            return text
+        addresses = ", and with peers that have addresses" if self.has_default_network else ""
+        return (
+            f"{text}. To change members, first restart each one with listen='host:port'{addresses}: "
+            f"{self.config.node_id} has no port for `aegis` commands and joining nodes"
+        )
 
 
 def check_store(store: str, machines: Iterable[Machine], *, has_directory: bool) -> None:

@@ -23,7 +23,9 @@ class Problem(msgspec.Struct, frozen=True):
 
 LIST_MEMBERS: Final = Remedy("To see the members", "aegis node list")
 SHOW_SHARDS: Final = Remedy("To see where the replicas are", "aegis shard map")
-START_NODES: Final = Remedy("Start each node that is down, with its usual options", "aegis node start --data DIR")
+START_NODES: Final = Remedy(
+    "Start each node that is down, by its own program or with its usual options", "aegis node start --data DIR"
+)
 CHECK_ROUTE: Final = Remedy(
     "Check the firewall and the advertised addresses, or ask from a node's machine",
     "aegis status --endpoints HOST:PORT",
@@ -34,7 +36,9 @@ FREE_SPACE: Final = Remedy("Delete data, or give the node what it lacks; writes 
 
 def silent_member_remedies(node: NodeId, *, is_sharded: bool, has_leader: bool = True) -> tuple[Remedy, ...]:
     """Return the remedies for a member that doesn't answer. Removing a member needs a leader."""
-    start = Remedy(f"Start {node} with its usual options", f"aegis node start --name {node} --data DIR")
+    start = Remedy(
+        f"Start {node} by its own program, or with its usual options", f"aegis node start --name {node} --data DIR"
+    )
     remove = Remedy(f"If {node} won't return", f"aegis node {'decommission' if is_sharded else 'remove'} {node}")
     return (start, remove) if has_leader else (start,)
 
@@ -44,5 +48,8 @@ def rejoin_remedies(node: NodeId = "NAME") -> tuple[Remedy, ...]:
     return (
         Remedy("Remove the node, then stop it", f"aegis node remove {node}"),
         Remedy("On its machine, set its files aside", "aegis wal set-aside DIR"),
-        Remedy("Start it as a new member", f"aegis node start --name {node} --data DIR --join HOST:PORT"),
+        Remedy(
+            "Start it as a new member, by its own program with join=, or",
+            f"aegis node start --name {node} --data DIR --join HOST:PORT",
+        ),
     )
