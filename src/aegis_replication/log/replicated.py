@@ -187,7 +187,9 @@ class ReplicatedLog:
         (§5.3).
         """
         last = _check_sequence(previous, entries)
-        if not self.matches(previous):
+        # The usual case needs no further calls.
+        is_at_end = self._entries and previous == (self._entries[-1].term, self.last_index)
+        if not (is_at_end or self.matches(previous)):
             raise InvalidArgument(f"the log lacks entry {previous}: check `matches`, and ask for earlier entries")
         for entry in entries:
             if entry.index <= self.base.index:
