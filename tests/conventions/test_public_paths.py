@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-NOT_WALKED = {".git", ".venv", "build", "dist", "site", "__pycache__"}
+NOT_WALKED = {".git", ".venv", "build", "dist", "site"}  # at the top level
 
 # Written so that no pattern matches its own text.
 PATTERNS = {
@@ -30,7 +30,8 @@ def project_files() -> list[Path]:
     if listing.returncode == 0:
         paths = [ROOT / name for name in listing.stdout.decode().split("\0") if name]
     else:
-        paths = [path for path in ROOT.rglob("*") if not NOT_WALKED & set(path.relative_to(ROOT).parts)]
+        walked = [path for path in ROOT.rglob("*") if path.relative_to(ROOT).parts[0] not in NOT_WALKED]
+        paths = [path for path in walked if "__pycache__" not in path.parts]
     return [path for path in paths if path.is_file()]
 
 
