@@ -384,7 +384,7 @@ def _take_lock(files: Files, root: str, shared: bool) -> int:
         f"{root} is in use by process {process}: stop that process first, or give this node another directory. Don't "
         f"delete the file '{LOCK_NAME}': the lock ends with its process. If several processes need the data, such as "
         "web workers or a reloader and its child, open it with shared=True in all of them, and give commands "
-        "--directory"
+        "--directory. A RaftNode can't share its directory"
     )
 
 

@@ -90,7 +90,7 @@ def peer_mismatch(own: Hello, theirs: Hello) -> str:
     Whether the caller belongs to the cluster is for `PeerHandler.judge_peer` to say.
     """
     if theirs.role == "client":
-        there = f"connect to {own.client_address}" if own.client_address else "use a separate port"
+        there = f"connect to {own.client_address}" if own.client_address else "use a separate port, which listen= opens"
         return f"this is {own.node}'s port for peers: clients {there}"
     if theirs.role != "peer":
         return f"role {quoted(theirs.role)} is unknown here: this is {own.node}'s port for peers"

@@ -722,14 +722,13 @@ class Node:
         """Return the status of a started node, and optionally the samples of `sample_activity`."""
         engine, options, uptime_s = self.engine, self.options, round(now_seconds() - self._started_at, 3)
         age_seconds = None if engine.bootstrap_guard is None else uptime_s
+        founding = "" if engine.bootstrap_guard is None else engine.bootstrap_guard.refusal
         report = StatusReport(
             node=self.id,
             version=__version__,
             python=platform.python_version(),
             incarnation=f"{self.storage.identity.incarnation:016x}",
-            founding=options.with_listen_advice(engine.bootstrap_guard.refusal)
-            if engine.bootstrap_guard is not None
-            else "",
+            founding=options.with_listen_advice(founding),
             connected_peers=sorted(self.peer_transport.connected()),
             addresses=dict(sorted(engine.addresses.items())),
             groups={str(group): replica_status(replica) for group, replica in engine.replicas.items()},
