@@ -24,6 +24,7 @@ LAST = {
     "directory.py": "after a move, York has 4 and Leeds 2",
     "outbox.py": "to bob, attempt 2: Your cup is on its way.",
     "levels.py": "one node's answer, perhaps old: hello again",
+    "replicated_sql.py": "accounts: [['ada', 70], ['bob', 30]]",
     "secure_cluster.py": "after the renewal alice counts: 2",
     "sharded_accounts.py": "each deposit was counted once: True",
     "sharded_orders.py": "each order is there once: True",
