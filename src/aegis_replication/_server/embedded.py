@@ -31,6 +31,7 @@ from aegis_replication._server.assembly import (
 from aegis_replication._server.joining import find_cluster_to_join, join
 from aegis_replication._server.node import Node
 from aegis_replication.config.arguments import start_warnings
+from aegis_replication.config.per_replica import PerReplica
 from aegis_replication.config.remembered import directory_of, remember_address
 from aegis_replication.config.settings import ARGUMENT, NodeConfig
 from aegis_replication.errors import AegisError, ConfigError, NodeFailed
@@ -236,7 +237,8 @@ class EmbeddedNode:
 
         The node must have applied no entry.
         """
-        given, machine = self.parts.state_machine, self.node.replica().machine
+        given = self.parts.state_machine
+        machine = None if isinstance(given, PerReplica) else self.node.replica().machine  # a factory makes a new one
         durable = machine if isinstance(machine, DurableSessionMachine) else None
         if durable is not None:
             durable.is_kept_open = True

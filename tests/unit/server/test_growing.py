@@ -8,6 +8,7 @@ import aegis_replication as aegis
 from aegis_replication._server import joining
 from aegis_replication.errors import WrongIdentity
 from tests.support.free_ports import NOBODY, addresses
+from tests.support.own_machines import bank
 
 
 class Tally(aegis.StateMachine):
@@ -128,6 +129,17 @@ def three(tmp_path):
         {"path": tmp_path / name, "node_id": name, "peers": peers, "listen": next(ports), "timeout": 60}
         for name in peers
     ]
+
+
+@pytest.mark.long
+async def test_new_node_with_its_own_machine_joins_a_single_node_that_is_among_its_peers(three):
+    first, second, _ = (each | {"state_machine": aegis.PerReplica(bank.accounts)} for each in three)
+    async with aegis.open(first["path"], state_machine=first["state_machine"]) as db:
+        await db.call(bank.Deposit("ada", 5))
+
+    async with aegis.open(**second) as joined, aegis.open(**first):
+        assert await joined.query(bank.Balance("ada")) == 5
+        await until(lambda: len(joined.node.replica().raft.configuration.voters) == 2)
 
 
 @pytest.mark.long

@@ -9,6 +9,7 @@ import pytest
 import aegis_replication as aegis
 from aegis_replication import LocalCluster, PerReplica
 from aegis_replication._client.own_calls import own_call
+from aegis_replication._server.node.room_budget import holdings_of
 from aegis_replication._server.offline.quarantine import quarantine
 from aegis_replication.state_machine.base import REFUSED
 from tests.support.own_machines import EXAMPLE, bank
@@ -107,6 +108,15 @@ def test_machine_gets_no_query_between_the_steps_of_its_restore():
     run(main())
 
     assert [answer.status for answer in answers] == [REFUSED]
+
+
+def test_state_in_a_machines_own_storage_does_not_count_as_memory(tmp_path):
+    async def main():
+        async with aegis.open(tmp_path / "data", state_machine=lambda: bank.Accounts(tmp_path / "accounts.db")) as db:
+            await deposit(db)
+            assert holdings_of(db.node.engine).memory_bytes == db.node.replica().raft.log.held_bytes
+
+    run(main())
 
 
 def test_backup_restores_the_state_into_a_new_directory(tmp_path):

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 from aegis_replication._core.engine.engine import ReplicationEngine
 from aegis_replication._server.observability.memory_limit import MemoryUse
 from aegis_replication.log.layout import SEGMENT_BYTES
+from aegis_replication.state_machine.durable_sessions import DurableSessionMachine
 
 MIB: Final = 1024 * 1024
 _LOG_RESERVE_BYTES: Final = 2 * SEGMENT_BYTES  # for deletes, and for the log's own fluctuation
@@ -40,7 +41,7 @@ def holdings_of(engine: ReplicationEngine) -> Holdings:
         growth += max(next_bytes - snapshots.file_bytes, 0)
         unsaved += unsaved_bytes
         memory += replica.raft.log.held_bytes
-        if replica.store is None:
+        if replica.store is None and not isinstance(replica.machine, DurableSessionMachine):
             memory += next_bytes + (len(services.machine) * _KEY_OVERHEAD_BYTES if services else 0)
     return Holdings(largest + growth, unsaved, memory)
 

@@ -49,7 +49,7 @@ def test_error_of_a_node_that_knows_the_request_is_unchanged(request_, features,
 
 
 def test_errors_name_a_status_unless_it_is_unknown():
-    statuses = range(wire.LEASE_NOT_FOUND + 1)
+    statuses = range(wire.UNSENDABLE + 1)
 
     assert [getattr(wire, wire.status_name(status)) for status in statuses] == [*statuses]
     assert wire.status_name(len(statuses)) == f"status {len(statuses)}"
