@@ -14,6 +14,7 @@ import msgspec
 from aegis_replication._classes.member_programs import Program, describe_commands
 from aegis_replication._client.collections import pages
 from aegis_replication._client.collections.keys import KeyCodec
+from aegis_replication._client.own_calls import own_call
 from aegis_replication._client.rpc.calls import decode_leader_hint, final_error
 from aegis_replication._client.rpc.endpoints import parse_endpoints
 from aegis_replication._core.auth import rules
@@ -48,6 +49,7 @@ from aegis_replication.log import FRAME_HEADER_BYTES, EntryId, Kind, SnapshotMet
 from aegis_replication.shard.backups import BackupRequest, decode_backup_request
 from aegis_replication.shard.catalog import Catalog
 from aegis_replication.state_machine import commands, coordination, txn
+from aegis_replication.state_machine.own import OwnMachine
 from aegis_replication.storage import records
 from aegis_replication.storage import snapshot_format as snapshots
 from aegis_replication.storage.backup_file import BackupHead, BackupReader
@@ -60,6 +62,7 @@ from aegis_replication.transport.packets import MALFORMED, PacketBuffer
 from aegis_replication.transport.tls import node_mismatch, parse_subject
 from tests.fuzz.fuzz_inputs import encode, samples_of
 from tests.fuzz.fuzz_objects import OBJECT_CALLS, call_object, record_samples, take_export, take_records
+from tests.support.own_machines import Add, Journal
 
 
 class Decoder(NamedTuple):
@@ -106,6 +109,7 @@ COMMANDS = (
     + samples_of(tuple[bytes, int, int, Effect | EffectPart])
 )
 QUERIES = samples_of(commands.Query | coordination.TrackingQuery | InstanceQuery | txn.Txn | two_phase.Unsettled)
+OWN, OWN_CALL = OwnMachine(Journal()), own_call(Add(b"line"))
 ORDERS = {
     wire.ADMIN: (admin.decode_admin, samples_of(admin.AdminRequest)),
     wire.MANAGE: (management.decode_management, samples_of(management.ManagementRequest)),
@@ -283,10 +287,15 @@ DECODERS = {
     ),
     "command": Decoder(SHARD.check, COMMANDS, (InvalidArgument,)),
     "query": Decoder(SHARD.query, QUERIES, (InvalidArgument,)),
+    "own-call": one_of(
+        (InvalidArgument,),
+        (OWN.unwrap, [encode((b"session", 1, 0, each)) for each in (OWN_CALL, None)]),
+        (OWN.query, [encode(OWN_CALL)]),
+    ),
     "order": one_of((InvalidArgument, ProtocolError), *ORDERS.values()),
     "permissions": one_of((), *((partial(check_rights, kind), samples) for kind, samples in REQUESTS.items())),
     "refusal": Decoder(
-        _refusal, [wire.encode_reply(1, status, each)[4:] for status in range(20) for each in DETAILS], (ProtocolError,)
+        _refusal, [wire.encode_reply(1, status, each)[4:] for status in range(22) for each in DETAILS], (ProtocolError,)
     ),
     "reply": one_of(
         (ProtocolError,),
