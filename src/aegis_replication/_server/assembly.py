@@ -30,9 +30,10 @@ from aegis_replication._core.consensus.peer_info import SINGLE_GROUP, PeerInfo
 from aegis_replication._core.protocol import wire
 from aegis_replication._server.conversion import settle_interrupted
 from aegis_replication._server.machines import MachineLike as MachineLike
-from aegis_replication._server.machines import make_machine, make_replica_machine, require_no_machine_files
+from aegis_replication._server.machines import check_factory, fixed_shards, make_machine, require_no_machine_files
 from aegis_replication._server.node import Node, NodeOptions
 from aegis_replication._server.node.cluster_kind import greet_cluster
+from aegis_replication._server.node.machine_files import MachineFiles
 from aegis_replication._server.node.metrics import node_metrics
 from aegis_replication._server.node.startup import bootstrap_settings, check_store, close_machines, shard_commands
 from aegis_replication._server.observability.early_warnings import EarlyWarnings
@@ -105,18 +106,23 @@ def checked_parts(config: NodeConfig, parts: NodeParts) -> NodeParts:
         raise ConfigError(
             "machines can't be combined with state_machine: list all classes in machines, or give only state_machine"
         )
-    if is_sharded and parts.state_machine is not None:
+    is_single = parts.state_machine is not None and not isinstance(parts.state_machine, PerReplica)
+    if is_sharded and is_single:
         raise ConfigError(
-            "shards can't be combined with state_machine, which runs in a single Raft group: omit one of them, or "
-            "distribute instances of the class over the shards with machines=[...]"
+            "shards can't be combined with state_machine, which runs in a single Raft group: omit one of them, "
+            "distribute instances of a class over the shards with machines=[...], or give each shard your own machine "
+            "with state_machine=PerReplica(factory)"
         )
+    if isinstance(parts.state_machine, PerReplica):
+        check_factory(parts.state_machine)
+        fixed_shards(config.shard_settings())
     return msgspec.structs.replace(
         parts,
         storage=storage,
         machines=classes,
         credentials=load_credentials(config.tls(), config.node_id),
         joins=parts.joins or bool(config.cluster.join),
-        allows_shards=parts.allows_shards and parts.state_machine is None,
+        allows_shards=parts.allows_shards and not is_single,
     )
 
 
@@ -161,20 +167,22 @@ async def build_node(config: NodeConfig, parts: NodeParts, opened: contextlib.Ex
     settle_interrupted(storage)
     if storage.identity.is_sharded and not parts.allows_shards:
         raise ConfigError(
-            f"{parts.storage} holds shards of keys and values: use aegis.open() without state_machine, or use another "
-            "directory"
+            f"{parts.storage} holds shards: use aegis.open() without state_machine, or with the PerReplica that it has "
+            "run with, or use another directory"
         )
+    files = None
     if machine is None:
-        machine = make_replica_machine(given, storage, DATA_GROUP)
+        files, shards = opened.enter_context(contextlib.closing(MachineFiles(given, storage))), fixed_shards(shards)
+        machine = files.make_first()
     else:
         require_no_machine_files(storage)
-    opened.callback(close_machines, [machine])
+        opened.callback(close_machines, [machine])
     client_port, peer_port = ports or await _bind_ports(config, parts, opened)
     config = config.listening_at(
         clients=client_port.number if client_port else 0, peers=peer_port.number if peer_port else 0
     )
 
-    peer_info = _make_peer_info(config, storage, machine, allows_shards=parts.allows_shards)
+    peer_info = _make_peer_info(config, storage, machine, allows_shards=parts.allows_shards and files is None)
     own = wire.own_hello(config.cluster.name, config.node_id, peer_info, wire.limits_for(None))
     is_server = client_port or peer_port or config.node.http  # otherwise warnings are the program's concern
     node = Node(
@@ -201,6 +209,7 @@ async def build_node(config: NodeConfig, parts: NodeParts, opened: contextlib.Ex
         peers=_make_peer_transport(config, parts, own, peer_port),
         client_ports=[*_make_client_ports(config, parts, own, client_port)],
         machines={DATA_GROUP: machine},
+        machine_files=files,
         random=parts.random and Random(parts.random.getrandbits(64)),
         early_warnings=EarlyWarnings(config.node_id, parts.credentials, MemoryLimit() if is_server else None),
     )

@@ -110,7 +110,8 @@ def _copied_percent(step: Step) -> str | None:
 
 def summary_line(overview: ShardOverview) -> str:
     """Return one line with the number of shards, what they hold, and what moves."""
-    keys, size_bytes = sum(row.keys for row in overview.shards), sum(row.size_bytes for row in overview.shards)
+    keys = "" if overview.keys is None else f", {quantity(overview.keys, 'key')}"
+    size_bytes = sum(row.size_bytes for row in overview.shards)
     short = f" ({len(overview.under_replicated)} under-replicated)" if overview.under_replicated else ""
     moves = "no moves in progress" if overview.is_at_rest else "some shards aren't led by their preferred leader"
     if overview.splitting:
@@ -124,7 +125,7 @@ def summary_line(overview: ShardOverview) -> str:
         )
     return (
         f"{quantity(len(overview.shards), 'shard')} of {quantity(overview.sharding.replication_factor, 'replica')}"
-        f"{short}, {quantity(keys, 'key')}, {format_size(size_bytes)}; {moves}"
+        f"{short}{keys}, {format_size(size_bytes)}; {moves}"
     )
 
 

@@ -6,6 +6,9 @@ from pathlib import Path
 from typing import Any
 
 from aegis_replication.errors import InvalidArgument
+from aegis_replication.shard.map import token_of
+from aegis_replication.state_machine.commands import text_key
+from aegis_replication.state_machine.message import contains
 
 
 @dataclass(frozen=True)
@@ -13,10 +16,17 @@ class ReplicaInfo:
     """The replica for which a `PerReplica` factory makes a machine.
 
     `directory` exists, and is for this machine's files alone. It is the same at each start. `node` is the node's name.
+    `shard` is the id of the replica's shard, or None without shards, and `tokens` is the shard's range.
     """
 
     directory: Path
     node: str
+    shard: int | None = None
+    tokens: tuple[bytes, bytes | None] = (b"", None)
+
+    def owns(self, key: str | bytes) -> bool:
+        """Return whether calls with this `key` reach this replica's shard. Without shards, that is always so."""
+        return contains(self.tokens, token_of("hash", text_key(key)))
 
 
 @dataclass(frozen=True)
@@ -30,6 +40,9 @@ class PerReplica:
 
     The factory returns a DurableCommandMachine that isn't open yet, or a CommandMachine. The directory lies in the
     node's data directory; a node in memory uses a temporary one.
+
+    With `shards`, the factory is called for each replica that the node gets. Each start also calls it once with a
+    temporary directory, to learn the machine's commands; that machine is never opened.
     """
 
     factory: Callable[[ReplicaInfo], Any]

@@ -16,7 +16,7 @@ OutdatedNodes: TypeAlias = tuple[str, tuple[NodeId, ...]]
 class ReplicaReport(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """One replica of a shard."""
 
-    keys: int = 0
+    keys: int | None = 0  # None: a program's own machine, which has no keys
     size_bytes: int = 0  # of its snapshot and its log, which a move copies
     led_term: Term = 0  # 0: it doesn't lead
     settled_version: int = 0  # from a leader: the version of the placement that its log has committed; 0: none

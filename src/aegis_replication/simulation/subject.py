@@ -41,7 +41,7 @@ class KeyValueSubject:
         if self._has_own_storage:
             own = KeyValueInDataDirectory() if self._is_per_replica else KeyValueOnDisk()
             machine = DurableSessionMachine(own, sessions_max=sessions_max, idle_ms=idle_ms)
-            machine.takes_checkpoints = self._is_per_replica
+            machine.measure_files = (lambda: 0) if self._is_per_replica else None
             return machine
         return SessionMachine(KeyValueMachine(), sessions_max=sessions_max, idle_ms=idle_ms)
 

@@ -267,8 +267,11 @@ class MachineBase:
     comparable_format = 0
     """A number that changes with the way in which this machine's `comparable_pieces` writes its state."""
 
-    takes_checkpoints = False
-    """Whether this DurableMachine has `checkpoint`, which then replaces `freeze` in the snapshots that stay local."""
+    measure_files: Callable[[], int] | None = None
+    """Returns the size of a DurableMachine's files, if they lie in the data directory, inseparable from the log.
+
+    Such a machine has `checkpoint`, which replaces `freeze` in the snapshots that stay local.
+    """
 
     with_records: Mapping[type, Any] = MappingProxyType({})
     """Unused. Release 0.2.0 has this attribute."""

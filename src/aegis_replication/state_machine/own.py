@@ -1,20 +1,37 @@
 """The wrapper that guards a node from a program's own machine.
 
-A call that changes nothing can only fail. An exception in a handler, or in a method that writes, isn't caught here,
-because the machine may hold a part of the change.
+A call that changes nothing can only fail. After an exception in a handler, or in a method that writes, the machine may
+hold a part of the change. So that stops the node, or with `contain_failures` the machine's replica.
 """
 
 import inspect
+import traceback
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from types import GeneratorType
-from typing import Any, Final, Union
+from typing import Any, Final, NoReturn, Union
 
 import msgspec
 
 from aegis_replication._base.interruptions import raise_unless_repeated, report_to_program
-from aegis_replication.errors import UNDECODABLE, InvalidArgument, InvalidCommand, LimitExceeded
-from aegis_replication.state_machine.base import FAILED, INVALID, UNSENDABLE, Failure, MachineBase, Steps, with_defaults
+from aegis_replication.errors import (
+    UNDECODABLE,
+    AegisError,
+    CorruptRecord,
+    InvalidArgument,
+    InvalidCommand,
+    LimitExceeded,
+)
+from aegis_replication.state_machine.base import (
+    FAILED,
+    INVALID,
+    REFUSED,
+    UNSENDABLE,
+    Failure,
+    MachineBase,
+    Steps,
+    with_defaults,
+)
 from aegis_replication.state_machine.message import Message, OwnCall
 from aegis_replication.state_machine.misdirected import explain_own_machine, tag_of
 
@@ -25,12 +42,16 @@ _ERROR_TEXT_MAX: Final = 1_000
 _SMALL_RESULT_TYPES: Final = (int, bool, float, type(None))  # which a session keeps without counting their bytes
 _METHODS: Final = ("begin", "check", "query", "freeze", "restore")
 _DURABLE_METHODS: Final = ("open", "sessions", "commit", "sync", "restore_at", "close")
-
+_WRITING_METHODS: Final = ("begin", "commit", "restore", "restore_in_steps", "restore_at")
 
 _encode = msgspec.msgpack.Encoder().encode
 _NIL: Final = b"\xc0"
 _ENVELOPE_PREFIX: Final = _encode(OwnCall(msgspec.Raw(_NIL))).removesuffix(_NIL)
 _decode_command = msgspec.msgpack.Decoder(tuple[bytes, int, int, msgspec.Raw]).decode
+
+
+class MachineFailed(AegisError):
+    """A shard's machine has raised while it changed its state. Its replica applies no more entries."""
 
 
 class OwnMachine:
@@ -42,6 +63,7 @@ class OwnMachine:
     def __init__(self, machine: Any) -> None:
         _check_declarations(machine)
         self._machine, self.kind = machine, getattr(machine, "kind", "")
+        self._failure = ""
         self.begin = getattr(machine, "begin", lambda entry: None)
         self._check = getattr(machine, "check", lambda command: None)
         # A machine may look its handlers up anew for each command.
@@ -51,6 +73,47 @@ class OwnMachine:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._machine, name)
+
+    # --- the failure of a shard's machine ---
+
+    def contain_failures(self) -> None:
+        """Raise MachineFailed for an exception in a method that writes, and never read or write the state again."""
+        self.handlers = dict.fromkeys(self.handlers, partial(self._write, self._run))
+        for name in _WRITING_METHODS:
+            if method := getattr(self, name, None):
+                setattr(self, name, partial(self._write, method))
+
+    def _write(self, method: Callable[..., Any], *arguments: Any) -> Any:
+        """Call a method that changes the state, and return its result or its steps. Raises MachineFailed."""
+        self._require_whole()
+        try:
+            result = method(*arguments)
+        except Exception as error:
+            self._fail(error)
+        return self._write_in_steps(result) if type(result) is GeneratorType else result
+
+    def _write_in_steps(self, steps: Steps) -> Steps:
+        """Run the steps of a method that changes the state. Raises MachineFailed."""
+        try:
+            return (yield from steps)
+        except Exception as error:
+            self._fail(error)
+
+    def _fail(self, error: Exception) -> NoReturn:
+        """Raise MachineFailed, which says where `error` was raised. Damage to a snapshot's file is raised as it is."""
+        if isinstance(error, CorruptRecord):
+            raise error
+        place = traceback.extract_tb(error.__traceback__)[-1]
+        self._failure = (
+            f"its {self.kind} machine raised {': '.join(_describe(error))} ({place.filename}, line {place.lineno}). "
+            "Correct the machine, and restart the node"
+        )
+        raise MachineFailed(self._failure) from error
+
+    def _require_whole(self) -> None:
+        """Raise MachineFailed if the state may hold a part of a change."""
+        if self._failure:
+            raise MachineFailed(self._failure)
 
     # --- commands ---
 
@@ -90,6 +153,8 @@ class OwnMachine:
 
     def query(self, query: bytes) -> Any:
         """Return the encoded answer to a client's query, or a Failure. Raises LimitExceeded if the machine does."""
+        if self._failure:
+            return Failure(REFUSED, self._failure)
         if query.startswith(_ENVELOPE_PREFIX):
             query = query[len(_ENVELOPE_PREFIX) :]
         elif not self._key_tags:
@@ -117,6 +182,7 @@ class OwnMachine:
     def _pieces_of(self, name: str) -> Iterator[bytes]:
         """Call the machine's method `name`, and return its pieces."""
         try:
+            self._require_whole()
             method = getattr(self._machine, name)
             pieces: Any = method()
             if not isinstance(pieces, Iterable) or isinstance(pieces, bytes | bytearray | str):

@@ -5,6 +5,7 @@ import logging
 import os
 import secrets
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import Any, Final
 from zlib import crc32
 
@@ -433,6 +434,11 @@ def _initialize_directory(
     files.sync_directory(root)
     write_identity(files, root, identity)
     files.sync_directory(parent_of(root))
+
+
+def has_machine_files(path: str | os.PathLike[str]) -> bool:
+    """Return whether a PerReplica machine has run on the data directory `path`."""
+    return any(Path(path, MACHINES_NAME).glob("*"))
 
 
 def holds_data(root: str) -> bool:

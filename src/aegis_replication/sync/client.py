@@ -376,7 +376,9 @@ class InstancesClient(GeneratedTwin):
         return cast("BlockingProxy[M]", MachineProxy.around(self._inner.machine(cls), self._thread))
 
     @overload
-    def call(self, method: msgspec.Struct, *, timeout: float | None = None) -> Any: ...
+    def call(
+        self, method: msgspec.Struct, *, key: Text | None = None, shard: int | None = None, timeout: float | None = None
+    ) -> Any: ...
 
     @overload
     def call(
@@ -391,6 +393,9 @@ class InstancesClient(GeneratedTwin):
 
         The command takes effect once, even if the client has to send it again. If it raises, or your own machine
         returns a `Failure`, the state is unchanged and CommandFailed is raised.
+
+        If your own machine has shards, a struct needs the `key` that chooses its shard, or the id of a `shard` from
+        `shard_map`. Without shards, `key` has no effect.
         """
         return self._thread.call_short(self._inner.call(method, *args, timeout=timeout, **kwargs))
 
@@ -399,6 +404,8 @@ class InstancesClient(GeneratedTwin):
         self,
         method: msgspec.Struct,
         *,
+        key: Text | None = None,
+        shard: int | None = None,
         consistency: ReadLevel | None = None,
         replica: ReadReplica = LEADER,
         max_staleness: float | None = None,
@@ -432,7 +439,7 @@ class InstancesClient(GeneratedTwin):
             count = db.query(Inventory.available, "teapot")  # or db.machine(Inventory).available(...)
             balance = db.query(Balance("ada"))  # a struct, for your own machine
 
-        The options are those of `get`. Raises CommandFailed if the query raised.
+        The options are those of `get`; `key` and `shard` are as for `call`. Raises CommandFailed if the query raised.
         """
         return self._thread.call_short(
             self._inner.query(

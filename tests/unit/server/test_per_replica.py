@@ -195,9 +195,7 @@ def test_setting_names_a_factory(tmp_path):
         opened("accounts")
 
 
-@pytest.mark.parametrize(
-    "options", [{"shared": True}, {"shards": 2}, {"store": "disk"}], ids=["shared", "shards", "disk"]
-)
+@pytest.mark.parametrize("options", [{"shared": True}, {"store": "disk"}], ids=["shared", "disk"])
 def test_what_only_keys_and_classes_support_is_refused(tmp_path, options):
     with pytest.raises(aegis.ConfigError, match=r"state.machine"):
         run(aegis.open(tmp_path, state_machine=ACCOUNTS, **options).start())

@@ -7,7 +7,7 @@ from typing import Any, cast, overload
 import msgspec
 
 from aegis_replication._base.options import ReadLevel, ReadReplica, WriteLevel
-from aegis_replication._base.short_paths import move_to_loop
+from aegis_replication._base.short_paths import move_to_loop, running_loop
 from aegis_replication._classes.api import (
     COMMAND_KIND,
     QUERY_KIND,
@@ -26,8 +26,9 @@ from aegis_replication._client.classes.proxies import (
     class_of,
     marked_method,
 )
-from aegis_replication._client.own_calls import own_call, own_result
+from aegis_replication._client.own_calls import own_call, own_result, own_shard
 from aegis_replication._client.rpc.cancelled_writes import unknown_if_interrupted
+from aegis_replication._client.rpc.groups import Group
 from aegis_replication._client.rpc.levels import QUORUM, ReadOptions, read_options
 from aegis_replication._client.sharding.key_router import scan_range
 from aegis_replication._core.consensus.peer_info import READS_NAMED_ARGUMENTS
@@ -41,7 +42,7 @@ from aegis_replication._keys.instances.messages import (
 )
 from aegis_replication.errors import InvalidCommand
 from aegis_replication.state_machine.commands import Range, encode_query, text_key
-from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES, explain_no_own_machine
+from aegis_replication.state_machine.message import OwnCall
 
 
 class InstancesClient(ClientBase):
@@ -118,7 +119,9 @@ class InstancesClient(ClientBase):
         return cast("AsyncProxy[M]", MachineProxy(cls, command, query))
 
     @overload
-    async def call(self, method: msgspec.Struct, *, timeout: float | None = None) -> Any: ...
+    async def call(
+        self, method: msgspec.Struct, *, key: Text | None = None, shard: int | None = None, timeout: float | None = None
+    ) -> Any: ...
 
     @overload
     async def call(
@@ -133,12 +136,19 @@ class InstancesClient(ClientBase):
 
         The command takes effect once, even if the client has to send it again. If it raises, or your own machine
         returns a `Failure`, the state is unchanged and CommandFailed is raised.
+
+        If your own machine has shards, a struct needs the `key` that chooses its shard, or the id of a `shard` from
+        `shard_map`. Without shards, `key` has no effect.
         """
         if not isinstance(method, msgspec.Struct):
             return await self._run(None, COMMAND_KIND, method, *args, timeout=timeout, **kwargs)
-        request, name = own_call(method, *args, **kwargs), type(method).__name__
+        request, group, seconds = await self._route_own(method, args, timeout, **kwargs)
         # The level "all" waits by means of a query on keys.
-        body = await self._write(request, QUORUM, await self._seconds_for_own(name, timeout), name=name)
+        if running_loop() is None and self._direct.admit():
+            body = await self._direct.write(group, request, QUORUM, seconds, type(method).__name__)
+        else:
+            await move_to_loop()
+            body = await group.write(request, QUORUM, seconds, type(method).__name__)
         return own_result(method, body, is_command=True)
 
     @overload
@@ -146,6 +156,8 @@ class InstancesClient(ClientBase):
         self,
         method: msgspec.Struct,
         *,
+        key: Text | None = None,
+        shard: int | None = None,
         consistency: ReadLevel | None = None,
         replica: ReadReplica = LEADER,
         max_staleness: float | None = None,
@@ -179,23 +191,37 @@ class InstancesClient(ClientBase):
             count = await db.query(Inventory.available, "teapot")  # or db.machine(Inventory).available(...)
             balance = await db.query(Balance("ada"))  # a struct, for your own machine
 
-        The options are those of `get`. Raises CommandFailed if the query raised.
+        The options are those of `get`; `key` and `shard` are as for `call`. Raises CommandFailed if the query raised.
         """
         if not isinstance(method, msgspec.Struct):
             kwargs.update(consistency=consistency, replica=replica, max_staleness=max_staleness)
             return await self._run(None, QUERY_KIND, method, *args, timeout=timeout, **kwargs)
-        request, name = own_call(method, *args, **kwargs), type(method).__name__
-        options, seconds = read_options(consistency, replica, max_staleness), await self._seconds_for_own(name, timeout)
+        options = read_options(consistency, replica, max_staleness)
+        request, group, seconds = await self._route_own(method, args, timeout, **kwargs)
         await move_to_loop()
-        body = await self._unsharded.read(request, options, seconds, name, is_raw=True)
+        body = await group.read(request, options, seconds, type(method).__name__, is_raw=True)
         return own_result(method, body, is_command=False)
 
-    async def _seconds_for_own(self, name: str, timeout: float | None) -> float:
-        """Return the time that is left for the call `name` of an own machine, once the cluster is known."""
-        _, seconds = await self._route(name, timeout)
-        if self._routes.map is not None:
-            raise InvalidCommand(f"{name}: {explain_no_own_machine(KEYS_AND_VALUES)}")
-        return seconds
+    async def _route_own(
+        self,
+        asked: msgspec.Struct,
+        args: tuple[Any, ...],
+        timeout: float | None,
+        /,
+        key: Text | None = None,
+        shard: int | None = None,
+        **kwargs: Any,
+    ) -> tuple[OwnCall, Group, float]:
+        """Return the request for a call of an own machine, the group that it goes to, and the seconds that are left."""
+        request, name = own_call(asked, *args, **kwargs), type(asked).__name__
+        router, seconds = await self._route(name, timeout)
+        target = own_shard(self._routes.map, name, key, shard)
+        if target is None:
+            return request, self._unsharded, seconds
+        if (group := router.groups.get(target)) is None:
+            await move_to_loop()  # only the loop may create groups
+            group = router.layout.groups[target]
+        return request, group, seconds
 
     def _run(
         self, cls: type | None, kind: str, method: Any, /, *args: Any, timeout: float | None = None, **kwargs: Any

@@ -124,7 +124,7 @@ class ShardRow(msgspec.Struct, frozen=True):
     voters: tuple[NodeId, ...]  # the nodes that should hold it; the first of them should lead
     copies: tuple[NodeId, ...]  # the nodes that hold it as voters, and answer
     leader: NodeId | None
-    keys: int
+    keys: int | None  # None: the shards hold a program's own machine
     size_bytes: int  # of one replica's snapshot and log
     start: bytes = b""  # its first token; with "range" that is a key
     generation: int = 1  # rises with each split and merge
@@ -177,6 +177,12 @@ class ShardOverview(msgspec.Struct, frozen=True):
     splits: int = 0  # since the cluster began
     merging: dict[GroupId, GroupId] = {}  # for each shard that is ordered to merge: its receiver
     merges: int = 0  # since the cluster began
+
+    @property
+    def keys(self) -> int | None:
+        """The number of keys in all shards; None if they hold a program's own machine."""
+        counts = [row.keys for row in self.shards if row.keys is not None]
+        return sum(counts) if len(counts) == len(self.shards) else None
 
     @property
     def is_at_rest(self) -> bool:

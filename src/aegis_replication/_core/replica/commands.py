@@ -2,6 +2,7 @@
 
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 import msgspec
@@ -24,6 +25,7 @@ from aegis_replication.log import ENTRY_FORMATS, FORMAT_COORDINATION, Entry, Kin
 from aegis_replication.state_machine.base import DurableMachine, Failure, Machine, Steps, finish, stepwise_apply
 from aegis_replication.state_machine.coordination import Track
 from aegis_replication.state_machine.message import Message
+from aegis_replication.state_machine.own import MachineFailed
 
 _QUICK_COMMIT_MS: Final = 3.0
 """If commits take longer than this on average, two entries may be on their way at once."""
@@ -185,7 +187,7 @@ class Commands:
                             return
                 except StopIteration as end:
                     self.unfinished_entry, results = None, end.value
-                except IncompatibleVersion as error:
+                except (IncompatibleVersion, MachineFailed) as error:
                     self.halt(error)
                     return
             unapplied.popleft()
@@ -219,12 +221,12 @@ class Commands:
             why = "its entry was overwritten by a later leader"
             effects.replies.extend(reply_with(caller, wire.DROPPED, why) for caller in waiting.callers)
 
-    def halt(self, error: IncompatibleVersion) -> None:
-        """Stop applying entries, because skipping an unreadable command would make the replicas diverge.
+    def halt(self, error: IncompatibleVersion | MachineFailed) -> None:
+        """Stop applying entries, because skipping an unreadable or failing command would make the replicas diverge.
 
-        Log replication continues under another leader. If there is no other member, raises `error`.
+        Log replication continues under another leader. If there is no other member, raises an IncompatibleVersion.
         """
-        if self._raft.configuration.members <= {self._raft.node}:
+        if isinstance(error, IncompatibleVersion) and self._raft.configuration.members <= {self._raft.node}:
             raise error
         self.halted = f"has stopped applying entries: {error}"
         self._raft.halt(self.halted)
@@ -235,7 +237,8 @@ class Commands:
         """Drop the committed entries that a snapshot replaces, including a partly applied one."""
         self.unapplied.clear()
         if self.unfinished_entry is not None and isinstance(self._machine, DurableMachine):
-            finish(self.unfinished_entry)  # else its transaction would stay open
+            with suppress(MachineFailed):  # the load of the snapshot reports it
+                finish(self.unfinished_entry)  # else its transaction would stay open
             self.unfinished_entry = None
 
     def resume_after(self, index: LogIndex) -> None:

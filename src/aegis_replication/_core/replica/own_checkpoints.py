@@ -4,7 +4,7 @@ Those files are the replica's state, so a snapshot needn't copy it. A checkpoint
 position. A full snapshot takes the place of the checkpoint only while a follower needs one.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from aegis_replication._base.ids import GroupId, LogIndex
@@ -17,8 +17,11 @@ from aegis_replication.log import RecoveredGroup, SnapshotMeta
 class OwnCheckpoints(Snapshots):
     """The checkpoints and full snapshots of one group on this node. Only the newest of them is kept."""
 
-    def __init__(self, group: GroupId, raft: Raft, recovered: RecoveredGroup, initial_bytes: int = 0) -> None:
-        super().__init__(group, raft, recovered, initial_bytes)
+    def __init__(
+        self, measure_files: Callable[[], int], group: GroupId, raft: Raft, recovered: RecoveredGroup, size_bytes: int
+    ) -> None:
+        super().__init__(group, raft, recovered, size_bytes)
+        self._measure_files = measure_files
         self._is_full_wanted = False
         # The last full snapshot that this process has begun. No file from an earlier start, or from a leader, is sent.
         self._full: SnapshotMeta | None = None
@@ -30,6 +33,11 @@ class OwnCheckpoints(Snapshots):
         return self.newest if self._is_full_saved and self.newest == self._full else None
 
     for_backups = for_followers
+
+    @property
+    def state_bytes(self) -> int:
+        """The size of the machine's files."""
+        return self._measure_files()
 
     def request_full_snapshot(self) -> bool:
         """Make the next `save` a full snapshot, unless one is being saved. Returns whether `save` should be called."""

@@ -1,6 +1,7 @@
 """One replica: a group's Raft and machine on this node, and the requests of clients that it answers."""
 
 from contextlib import suppress
+from functools import partial
 from math import inf
 from random import Random
 from typing import Any, cast
@@ -115,7 +116,8 @@ class Replica:
         # Why this group takes no more data, and what this node itself lacks; each "" while there is room.
         self.shortage = self.own_shortage = ""
         if self.store is None:
-            kind = OwnCheckpoints if with_defaults(self.machine).takes_checkpoints else Snapshots
+            measure_files = with_defaults(self.machine).measure_files
+            kind = Snapshots if measure_files is None else partial(OwnCheckpoints, measure_files)
             self.snapshots = kind(group, self.raft, spec.recovered, spec.snapshot_bytes)
             command_limits, step_cost = spec.limits, 1
         else:

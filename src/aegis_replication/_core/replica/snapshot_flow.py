@@ -15,6 +15,7 @@ from aegis_replication._core.replica.snapshots import Snapshots
 from aegis_replication.errors import CorruptRecord, IncompatibleVersion
 from aegis_replication.events import SnapshotInstalled, SnapshotMade
 from aegis_replication.state_machine.base import Machine
+from aegis_replication.state_machine.own import MachineFailed
 
 
 class SnapshotFlow:
@@ -201,7 +202,7 @@ class SnapshotFlow:
                 raise
             self.discard_damaged_state(damage)
             return
-        except IncompatibleVersion as error:
+        except (IncompatibleVersion, MachineFailed) as error:
             if restoring.is_initial_load:
                 raise
             self.restoring = None

@@ -32,6 +32,7 @@ from aegis_replication._core.sharding.batching import Batching
 from aegis_replication._core.sharding.catalog_machine import catalog_of
 from aegis_replication._core.sharding.freeing import ReplicaDeletion
 from aegis_replication._core.sharding.manager import Manager
+from aegis_replication._core.sharding.placed import PlacedReplica
 from aegis_replication._core.sharding.replica import ShardReplica
 from aegis_replication._core.sharding.requests import ShardRequests
 from aegis_replication._core.sharding.resolver import Resolver
@@ -85,7 +86,7 @@ class ShardedEngine(ReplicationEngine):
         self._reported_term = 0
         self.freeing = ReplicaDeletion(_PAUSE_PERIODS * self._period_ms)
         self.manager = Manager(self.home, options.initial_sharding)
-        self._requests = ShardRequests(self.home, self.manager)
+        self._requests = ShardRequests(self.home, self.manager, is_fixed=options.own is not None)
         # The latest peer info of each peer, in the form passed to shards.
         self._peer_infos: dict[NodeId, PeerInfo] = {}
         # By shard: the earliest time to retry a leadership transfer to the preferred leader.
@@ -102,7 +103,9 @@ class ShardedEngine(ReplicationEngine):
 
     def _replica_type(self, group: GroupId) -> Callable[..., Replica]:
         """Return the constructor of the replica of `group`."""
-        return Replica if group == CATALOG_GROUP else partial(ShardReplica, self._saved_catalog)
+        if group == CATALOG_GROUP:
+            return Replica
+        return partial(ShardReplica if self._options.own is None else PlacedReplica, self._saved_catalog)
 
     @property
     def catalog(self) -> Catalog:
@@ -143,13 +146,13 @@ class ShardedEngine(ReplicationEngine):
         self._resolver.watch(collected.values(), self.now_ms)
         is_report_due = False
         for replica in collected.values():
-            if type(replica) is ShardReplica:
-                if replica.has_split:  # a period begins, to report it and to bootstrap the new shard if that is known
-                    replica.has_split, self._next_period_ms = False, self.now_ms
-                    self._announce_commit(replica)
-                if replica.has_new_members:
-                    self._reconcile(replica)
-                    is_report_due = is_report_due or replica.raft.is_leader
+            if type(replica) is ShardReplica and replica.has_split:
+                # A period begins, to report the split and to bootstrap the new shard if that is known.
+                replica.has_split, self._next_period_ms = False, self.now_ms
+                self._announce_commit(replica)
+            if replica.has_new_members and isinstance(replica, PlacedReplica):
+                self._reconcile(replica)
+                is_report_due = is_report_due or replica.raft.is_leader
         if CATALOG_GROUP in collected:
             applied = catalog_of(self.home.machine)
             if self._applied_splits != (splits := applied.splits + applied.merges):
@@ -207,22 +210,29 @@ class ShardedEngine(ReplicationEngine):
             placement = self.catalog.placements[shard]
             if shard not in self.replicas and shard not in self.freeing.until_ms:
                 self._open(placement, effects)
-            if isinstance(replica := self._replica(shard), ShardReplica):
+            if isinstance(replica := self._replica(shard), PlacedReplica):
                 replica.raft.on_known_committed(placement.committed)
                 replica.raft.limit_format(self._format_limit())
-                replica.partner = partner = self.replicas.get(partners[shard]) if shard in partners else None
-                replica.state.partners = {partner.group: partner.state} if isinstance(partner, ShardReplica) else {}
-                if replica.store is not None:
-                    replica.store.awaits_splits = lacks_shards(self.catalog)
-                if placement.split is not None:
-                    replica.prepare_for_split()
-                parent = self.replicas.get(placement.parent)
-                if isinstance(parent, ShardReplica) and not parent.snapshot_flow.is_state_lost:
-                    replica.inherit(parent, effects)
+                if isinstance(replica, ShardReplica):
+                    self._follow_resharding(replica, placement, partners.get(shard), effects)
                 self._reconcile(replica)
                 is_due = self.now_ms >= self._transfer_retry_ms.get(shard, 0.0)
                 if is_due and reconciliation.transfer_to_preferred_leader(replica.raft, self.catalog):
                     self._transfer_retry_ms[shard] = self.now_ms + _PAUSE_PERIODS * self._period_ms
+
+    def _follow_resharding(
+        self, replica: ShardReplica, placement: Placement, merges_with: GroupId | None, effects: Effects
+    ) -> None:
+        """Tell a replica of the split or merge that the catalog orders, and give a new one its parent's keys."""
+        replica.partner = partner = None if merges_with is None else self.replicas.get(merges_with)
+        replica.state.partners = {partner.group: partner.state} if isinstance(partner, ShardReplica) else {}
+        if replica.store is not None:
+            replica.store.awaits_splits = lacks_shards(self.catalog)
+        if placement.split is not None:
+            replica.prepare_for_split()
+        parent = self.replicas.get(placement.parent)
+        if isinstance(parent, ShardReplica) and not parent.snapshot_flow.is_state_lost:
+            replica.inherit(parent, effects)
 
     def _format_limit(self) -> int:
         """Return the highest entry format for shards: that of the catalog's group, of which every node is a member.
@@ -243,7 +253,11 @@ class ShardedEngine(ReplicationEngine):
     def _open(self, placement: Placement, effects: Effects) -> None:
         """Open the replica of a shard: the one on the disk, or an empty one."""
         shard = placement.shard.id
-        spec = self._unopened_groups.pop(shard, None) or replace(self._empty_spec, machine=self._options.make_machine())
+        stored = self._unopened_groups.pop(shard, None)
+        if (own := self._options.own) is not None:
+            spec = replace(stored or self._empty_spec, machine=own.make(placement.shard, is_new=stored is None))
+        else:
+            spec = stored or replace(self._empty_spec, machine=self._options.make_machine())
         replica = self.replicas[shard] = self._make_replica(shard, shard_spec(spec, placement, self.catalog), None)
         replica.raft.listen_to_all()
         for peer, peer_info in self._peer_infos.items():
@@ -258,9 +272,9 @@ class ShardedEngine(ReplicationEngine):
             replica.close(effects)
         for table in (self._unopened_groups, self._dirty, self._transfer_retry_ms):
             table.pop(shard, None)
-        self.freeing.begin(shard, effects, free_rows(replica.machine) if replica else ())
+        self.freeing.begin(shard, effects, free_rows(replica.machine) if isinstance(replica, ShardReplica) else ())
 
-    def _reconcile(self, replica: ShardReplica) -> None:
+    def _reconcile(self, replica: PlacedReplica) -> None:
         """Let a shard's replica take its next step towards the placement, if it leads."""
         replica.has_new_members = False
         if replica.may_reconcile:
@@ -278,7 +292,7 @@ class ShardedEngine(ReplicationEngine):
         report = Report(
             self._own_peer_info.incarnation,
             self.catalog.revision,
-            {shard: replica.report() for shard, replica in self.replicas.items() if isinstance(replica, ShardReplica)},
+            {shard: replica.report() for shard, replica in self.replicas.items() if isinstance(replica, PlacedReplica)},
             (*self.freeing.until_ms, *self._unopened_groups),
             self._options.site,
             may_lead=self.home.raft.config.priority > 0,
@@ -362,7 +376,9 @@ class ShardedEngine(ReplicationEngine):
             super()._on_persisted(event)
 
     def _on_snapshots_dropped(self, event: SnapshotsDropped) -> None:
-        """Record that all data of a freed shard has been deleted."""
+        """Record that the log and snapshots of a freed shard have been deleted, and delete an own machine's files."""
+        if self._options.own is not None:
+            self._options.own.drop(event.group)
         self.freeing.on_dropped(event.group, self.now_ms)
 
     def _on_peer_connected(self, event: PeerConnected) -> None:

@@ -12,7 +12,7 @@ from aegis_replication._classes.legacy.programs import find_missing_in_classes
 from aegis_replication._classes.member_programs import decode_program
 from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.replica.replica import Replica
-from aegis_replication._core.sharding.merge_machine import merging_state_of
+from aegis_replication._keys.machine import key_value_of
 from aegis_replication.log import FORMAT_EFFECTS
 from aegis_replication.shard.reports import OutdatedNodes
 
@@ -37,7 +37,8 @@ def find_missing(replica: Replica, target: PeerInfo) -> str:
     if target.commands in descriptions or (program := decode_program(target.commands)) is None:
         return ""
     unused_tags = replica.class_services.programs.tags_above_format(configuration.format)
-    classes = merging_state_of(replica.machine).instances.tables if configuration.format < FORMAT_EFFECTS else {}
+    keys = key_value_of(replica.machine) if configuration.format < FORMAT_EFFECTS else None
+    classes = {} if keys is None else keys.instances.tables
     missing = [
         program.find_missing_command(voter, unused_tags) or find_missing_in_classes(program, voter, classes)
         for voter in filter(None, map(decode_program, descriptions))

@@ -29,7 +29,8 @@ def describe(catalog: Catalog, node_reports: NodeReports, bytes_per_second: int)
     left_bytes += [shards[move.shard].size_bytes for move in _copying(planned, catalog)]
     rounds = len(left_bytes) / concurrent_changes_max(catalog, node_reports)
     changes_s = rounds * _MOVE_PERIODS * node_reports.period_ms / 1000.0
-    rows = tuple(shards.values())
+    has_keys = all(row.keys is not None for row in shards.values())  # a shard without any report doesn't say
+    rows = tuple(row if has_keys else replace(row, keys=None) for row in shards.values())
     return ShardOverview(
         revision=catalog.revision,
         sharding=catalog.sharding,

@@ -12,10 +12,11 @@ from aegis_replication._core.replica.effects import Effects
 from aegis_replication._core.replica.events import ChunkStored, Requested, SnapshotSaved
 from aegis_replication._core.replica.key_services import KeyServices
 from aegis_replication._core.replica.replica import Replica
-from aegis_replication._core.sharding import admission, move_targets, reconciliation
+from aegis_replication._core.sharding import admission
 from aegis_replication._core.sharding.load import LoadMeter
 from aegis_replication._core.sharding.merge_machine import merging_state_of
 from aegis_replication._core.sharding.merger import Merger
+from aegis_replication._core.sharding.placed import PlacedReplica
 from aegis_replication._core.sharding.preparation import SplitPreparation
 from aegis_replication._core.sharding.saved_catalog import SavedCatalog
 from aegis_replication._core.sharding.shard_machine import WAS_SPLIT, Outdated, SplitOff
@@ -23,8 +24,6 @@ from aegis_replication._core.sharding.specs import first_snapshot
 from aegis_replication._core.transactions.commands import Commit, Prepare, Resolution, Vote
 from aegis_replication._keys.coordination.history import Knowledge
 from aegis_replication._keys.coordination.merging import is_shortened_by_merge
-from aegis_replication.log import NOTHING, EntryId
-from aegis_replication.shard.catalog import Placement
 from aegis_replication.shard.reports import ReplicaReport
 from aegis_replication.state_machine.base import SessionCommand
 from aegis_replication.state_machine.commands import encode_command
@@ -33,14 +32,13 @@ _SPLITTING_MESSAGE: Final = "the shard is splitting or merging: send again"
 _UNFLUSHED_BYTES_MAX: Final = 512 * 1024  # before a split
 
 
-class ShardReplica(Replica):
-    """A Replica that holds a range of tokens. It can split and merge, and start from the keys of another's split."""
+class ShardReplica(PlacedReplica):
+    """The replica of a shard of keys. It can split and merge, and start from the keys of another's split."""
 
     key_services: KeyServices
 
     def __init__(self, saved: SavedCatalog, *arguments: Any, **options: Any) -> None:
-        super().__init__(*arguments, **options)
-        self._saved = saved
+        super().__init__(saved, *arguments, **options)
         self.key_services.gates.insert(0, self._refuse_inadmissible)
         self.state = merging_state_of(self.machine)
         self.key_services.ticker.is_stopped = self.state.merges.is_frozen
@@ -49,7 +47,6 @@ class ShardReplica(Replica):
         self._generation, self._split_off = self.state.generation, self.state.split_off
         self.preparation = SplitPreparation(self, self.state)
         self._splitter: Merger | None = None  # while this replica leads
-        self._meter = LoadMeter(self.machine, self.now_ms)  # replaced together with the splitter
         # The keys that the host is writing as this shard's first snapshot.
         self._inherited: SplitOff | None = None
         self.is_new = False  # whether to campaign as soon as the first snapshot is loaded
@@ -58,33 +55,18 @@ class ShardReplica(Replica):
         self.has_split = False  # since the engine looked last
 
     @property
-    def _placement(self) -> Placement:
-        """The shard's placement in the catalog that this node acts on."""
-        return self._saved.catalog.placements[self.group]
-
-    @property
     def may_reconcile(self) -> bool:
         """Whether this replica leads and no split is in progress. The members at a split bootstrap the new shard."""
         is_known = self._splitter is not None and self._splitter.term == self.raft.term
         return is_known and self.applied >= self.commands.held_until and self.state.split_off is None
 
-    def may_move_to(self, node: NodeId) -> bool:
-        """Return whether `node` is connected and can read this shard's log."""
-        target = self.raft.peer_infos.get(node)
-        return target is not None and not move_targets.find_missing(self, target)
-
     def report(self) -> ReplicaReport:
         """Return this replica's report for the catalog's leader."""
-        raft, splitter, split_off = self.raft, self._splitter, self.state.split_off
+        splitter, split_off = self._splitter, self.state.split_off
         merges, history = self.state.merges, self.state.tracked.history if self.state.tracked else None
-        has_converged = reconciliation.has_converged(raft, self._placement)
-        self._meter.end_window(self.now_ms, raft.config.election_timeout_max_ms, self._saved.catalog.sharding)
-        return ReplicaReport(
+        return msgspec.structs.replace(
+            super().report(),
             keys=len(self.state),
-            size_bytes=self.size_bytes,
-            led_term=raft.term if raft.is_leader else 0,
-            settled_version=self._placement.version if has_converged else 0,
-            committed=EntryId(raft.term, raft.log.committed) if has_converged else NOTHING,
             generation=self.state.generation,
             split_at=split_off.at if split_off else None,
             is_oversized=splitter is not None and splitter.is_oversized(self._saved.catalog),
@@ -96,7 +78,6 @@ class ShardReplica(Replica):
             declined_merge=merges.declined,
             history_bytes=history.size_bytes if history else 0,
             has_long_history=history is not None and is_shortened_by_merge(history),
-            outdated_nodes=move_targets.find_outdated_nodes(self) if raft.is_leader else (),
         )
 
     # --- requests ---

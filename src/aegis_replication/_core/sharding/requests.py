@@ -12,7 +12,7 @@ from aegis_replication._core.replica.events import Requested
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding.catalog_machine import catalog_of
 from aegis_replication._core.sharding.manager import Manager
-from aegis_replication._core.sharding.replica import ShardReplica
+from aegis_replication._core.sharding.placed import PlacedReplica, require_fixed_shards
 from aegis_replication._core.sharding.shard_machine import WAS_SPLIT
 from aegis_replication.errors import ChangePending, ChangeRefused, InvalidArgument
 from aegis_replication.shard.catalog import Catalog
@@ -24,8 +24,8 @@ _GROUP_KINDS: Final = wire.routed_to("group")
 class ShardRequests:
     """Answers requests for routes, and passes others on to the manager or to a replica."""
 
-    def __init__(self, home: Replica, manager: Manager) -> None:
-        self._home, self._manager = home, manager
+    def __init__(self, home: Replica, manager: Manager, *, is_fixed: bool = False) -> None:
+        self._home, self._manager, self._is_fixed = home, manager, is_fixed
         self._map: ShardMap | None = None
         self._catalog = Catalog()
         self._shards: dict[GroupId, Shard] = {}
@@ -44,7 +44,10 @@ class ShardRequests:
             elif event.kind == wire.BACKUP:
                 raise InvalidArgument("BACKUP is for a cluster without shards: send SHARD_BACKUP")
             elif event.kind == wire.MANAGE:
-                self._manager.on_request(decode_management(event.body), caller, effects)
+                asked = decode_management(event.body)
+                if self._is_fixed:
+                    require_fixed_shards(asked)
+                self._manager.on_request(asked, caller, effects)
             elif event.kind != wire.ADMIN or not home.raft.is_leader:
                 home.on_request(event, effects)
             elif isinstance(request := decode_admin(event.body), EnableShards):
@@ -78,7 +81,7 @@ class ShardRequests:
         try:
             if shard is None and event.kind == wire.READ and self._catalog.has_merged(event.group):
                 effects.replies.append(reply_with(caller, *WAS_SPLIT))
-            elif shard is None or type(replica) is not ShardReplica:
+            elif shard is None or not isinstance(replica, PlacedReplica):
                 effects.replies.append(reply_with(caller, wire.MOVED, [shard] if shard else []))
             elif event.kind in _GROUP_KINDS:
                 if event.kind == wire.ADMIN and not isinstance(decode_admin(body), Members):

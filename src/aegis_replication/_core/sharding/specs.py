@@ -12,6 +12,7 @@ from aegis_replication._core.consensus.configuration import Configuration
 from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.replica.spec import GroupSpec
 from aegis_replication._core.sharding.catalog_machine import shard_machine
+from aegis_replication._core.sharding.placed import OwnShards
 from aegis_replication._core.sharding.shard_machine import SplitOff
 from aegis_replication.log import NOTHING, SnapshotMeta
 from aegis_replication.shard.catalog import FIRST_ENTRY, Catalog, Placement, Sharding
@@ -30,6 +31,7 @@ class ShardOptions(msgspec.Struct, frozen=True):
     initial_sharding: Sharding | None = None  # of a new cluster; None: this node leaves the bootstrap to others
     site: Site = Site()
     make_machine: Callable[[], Machine] = shard_machine  # for a shard that the disk holds nothing of
+    own: OwnShards | None = None  # makes the machines of all shards instead, if they are a program's own
 
 
 def shard_spec(spec: GroupSpec, placement: Placement, catalog: Catalog) -> GroupSpec:

@@ -62,11 +62,13 @@ class Guard:
     The token with the digest `rescue_digest` counts as that of an admin, whatever the rules say.
     """
 
-    def __init__(self, home: Replica, client_ports: Sequence[ClientPort], rescue_digest: bytes) -> None:
+    def __init__(
+        self, home: Replica, client_ports: Sequence[ClientPort], rescue_digest: bytes, *, has_own_shards: bool = False
+    ) -> None:
         self._raft, self._client_ports = home.raft, client_ports
         self._loop = asyncio.get_running_loop()
         is_sharded = home.group == CATALOG_GROUP
-        has_keys = is_sharded or home.class_services.programs.kind == KEYS_AND_VALUES
+        has_keys = not has_own_shards if is_sharded else home.class_services.programs.kind == KEYS_AND_VALUES
         self._permissions = Permissions(has_keys=has_keys, is_sharded=is_sharded)
         self._rescue_rights_by_digest = {rescue_digest: _RESCUE_TOKEN_RIGHTS} if rescue_digest else {}
         self.audit = Audit(home.node)

@@ -64,7 +64,8 @@ def _shard_metrics(overview: ShardOverview) -> Iterator[MetricSample]:
         labels = (str(shard.id),)
         yield MetricSample("aegis_shard_copies", len(shard.copies), labels)
         yield MetricSample("aegis_shard_missing_copies", max(factor - len(shard.copies), 0), labels)
-        yield MetricSample("aegis_shard_keys", shard.keys, labels)
+        if shard.keys is not None:
+            yield MetricSample("aegis_shard_keys", shard.keys, labels)
         yield MetricSample("aegis_shard_size_bytes", shard.size_bytes, labels)
         yield MetricSample("aegis_shard_requests_per_second", shard.load, labels)
         if shard.why:

@@ -48,6 +48,7 @@ from aegis_replication._server.node.client_ports import open_tunnel, reply_all
 from aegis_replication._server.node.clock_file import load_downtime
 from aegis_replication._server.node.event_streams import BUFFERED_EVENTS_DEFAULT, EventStream
 from aegis_replication._server.node.guard import Guard
+from aegis_replication._server.node.machine_files import MachineFiles
 from aegis_replication._server.node.notifications import STAYS_UNSHARDED_TEXT, CatalogNotifications, Notifications
 from aegis_replication._server.node.overdue_work import OverdueWork
 from aegis_replication._server.node.probes import NOT_RUNNING, Checks, Phase, Readiness, liveness_checks, replica_status
@@ -113,6 +114,7 @@ class Node:
         machines: Mapping[GroupId, Machine],
         random: Random | None = None,
         early_warnings: EarlyWarnings | None = None,
+        machine_files: MachineFiles | None = None,
     ) -> None:
         self.options = options
         self.id: NodeId = options.config.node_id
@@ -123,7 +125,7 @@ class Node:
             self.id, joins=storage.identity.joins or options.joins, advise=options.with_listen_advice
         )
         self.early_warnings = early_warnings or EarlyWarnings(self.id)
-        self._machines = dict(machines)
+        self._machines, self._machine_files = dict(machines), machine_files
         self._random = random or Random()
         self._phase = Phase.NEW
         self._process = os.getpid()  # a forked child has only a copy of the node's state, which nothing updates
@@ -210,7 +212,8 @@ class Node:
             log.warning("%s", note)
         wall_ms = time.time_ns() // 1_000_000
         downtime = load_downtime(self.storage, wall_ms, has_remote_clients=self.options.has_remote_clients)
-        self.engine = make_engine(self.options, self.storage, self._machines, recovered, self._random, downtime)
+        own = self._machine_files
+        self.engine = make_engine(self.options, self.storage, self._machines, recovered, self._random, downtime, own)
         if self.options.joins and not self.storage.identity.joins and self.engine.bootstrap_guard is not None:
             self.engine.bootstrap_guard.is_refused = True  # its former peers must not bootstrap with its vote
         load_objects(self.engine, self.storage, recovered)
@@ -255,7 +258,8 @@ class Node:
             self._catalog_notifications = CatalogNotifications(self.engine, self.options.shards)
         elif self.options.shards.given:
             log.warning("node=%s: %s", self.id, STAYS_UNSHARDED_TEXT)
-        self.guard = Guard(self.engine.home, self.client_ports, self.options.rescue_digest)
+        is_own = self._machine_files is not None
+        self.guard = Guard(self.engine.home, self.client_ports, self.options.rescue_digest, has_own_shards=is_own)
         self._settings = NodeSettings(self.options, self.engine, self.client_ports)
         self._host = TurnHost(
             self.engine,
@@ -343,6 +347,8 @@ class Node:
         self._backup_work.stop()
         try:
             close_machines(self._machines.values())  # while the directory, which may hold their files, is locked
+            if self._machine_files is not None:
+                self._machine_files.close()
         finally:
             self.storage.close()
         self.notifications.streams.close()

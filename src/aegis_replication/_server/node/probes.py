@@ -14,6 +14,7 @@ from aegis_replication._core.engine.engine import ReplicationEngine
 from aegis_replication._core.protocol.status import GroupStatus, InterventionStatus, TransactionStatus
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding.engine import ShardedEngine
+from aegis_replication._core.sharding.placed import PlacedReplica
 from aegis_replication._core.transactions.commands import format_id, primary_of
 from aegis_replication._core.transactions.lock_waits import LockWaits
 from aegis_replication._keys.machine import key_value_of
@@ -94,6 +95,8 @@ class Readiness:
 
     def _affects_readiness(self, replica: Replica, engine: ShardedEngine) -> bool:
         """Return whether a shard's replica affects readiness. One that is moving in or out does not."""
+        if _has_halted_alone(replica):
+            return False
         wanted = engine.catalog.placements[replica.group].shard.voters
         if engine.node not in wanted or engine.node not in replica.raft.configuration.members:
             return False
@@ -105,7 +108,8 @@ class Readiness:
 
     def _check_replicas(self, engine: ReplicationEngine, replicas: Sequence[Replica], is_draining: bool) -> Checks:
         """Return the first failure of each check among `replicas`. A stall counts in any replica of `engine`."""
-        stalls = (f"group {group}: {why}" for group, each in engine.replicas.items() if (why := each.stalled))
+        counted = [each for each in engine.replicas.values() if not _has_halted_alone(each)]
+        stalls = (f"group {each.group}: {why}" for each in counted if (why := each.stalled))
         checks = {
             "running": "",
             "progress": next(stalls, ""),
@@ -143,6 +147,11 @@ class Readiness:
             return f"has applied {replica.applied} of {target} entries of group {group} since its start"
         self._catch_up_indexes[group] = 0
         return ""
+
+
+def _has_halted_alone(replica: Replica) -> bool:
+    """Return whether an own machine's shard has halted. That may happen on all nodes, whose other shards serve on."""
+    return type(replica) is PlacedReplica and bool(replica.halted)
 
 
 def replica_status(replica: Replica) -> GroupStatus:

@@ -24,12 +24,14 @@ from aegis_replication._core.replica.spec import GroupSpec
 from aegis_replication._core.sharding.catalog_machine import catalog_machine, shard_machine
 from aegis_replication._core.sharding.engine import ShardedEngine
 from aegis_replication._core.sharding.specs import ShardOptions
+from aegis_replication._server.node.machine_files import MachineFiles
 from aegis_replication._server.observability.memory_limit import MemoryLimit
 from aegis_replication.config.sharding import ShardSettings
 from aegis_replication.errors import ConfigError
 from aegis_replication.log import NOTHING, HardState, RecoveredGroup
 from aegis_replication.shard.catalog import Sharding
 from aegis_replication.state_machine.base import DurableMachine, Machine
+from aegis_replication.state_machine.own import own_machine_of
 from aegis_replication.storage._disk_store.node_state import DiskState
 from aegis_replication.storage._disk_store.opening import require_engine
 from aegis_replication.storage.base import Identity, Storage, StoreKind
@@ -95,10 +97,12 @@ def make_engine(
     found: Mapping[GroupId, RecoveredGroup],
     random: Random,
     downtime: Downtime | None = None,
+    own: MachineFiles | None = None,
 ) -> ReplicationEngine:
     """Return the engine of a node whose disk holds `found`. Raises ConfigError for settings that can't work.
 
-    It has a replica for each of `machines`. On a sharded directory it has the catalog and shards instead.
+    It has a replica for each of `machines`. On a sharded directory it has the catalog and shards instead, whose
+    machines `own` makes if it is given.
     """
     node = options.config.node_id
     if not storage.identity.is_sharded:
@@ -114,7 +118,9 @@ def make_engine(
     groups = {CATALOG_GROUP: group_spec(options, storage, CATALOG_GROUP, catalog_machine(), found.get(CATALOG_GROUP))}
     for shard in found.keys() - {CATALOG_GROUP, OWN_GROUP}:
         groups[shard] = _stored_spec(options, storage, shard, make_machine(), found[shard])
-    shards = ShardOptions(bootstrap_settings(options.shards, storage.identity), options.shards.site, make_machine)
+    if own is not None:
+        own.keep_only(groups)
+    shards = ShardOptions(bootstrap_settings(options.shards, storage.identity), options.shards.site, make_machine, own)
     engine = ShardedEngine(node=node, groups=groups, options=shards, random=random, now_ms=now_ms(), downtime=downtime)
     if storage.identity.is_half_recovered(engine.home.raft.configuration.incarnations):
         raise ConfigError(
@@ -125,8 +131,8 @@ def make_engine(
 
 
 def shard_commands(machine: Machine) -> bytes:
-    """Describe the commands of a shard that has the classes of `machine`, for handshakes."""
-    return describe_commands(with_classes(shard_machine(), classes_of(machine)))
+    """Describe the commands of a shard that has the classes of `machine`, or is that own machine, for handshakes."""
+    return describe_commands(machine if own_machine_of(machine) else with_classes(shard_machine(), classes_of(machine)))
 
 
 def sharded_options(options: NodeOptions, machine: Machine) -> NodeOptions:

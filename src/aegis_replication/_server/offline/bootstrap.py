@@ -28,10 +28,10 @@ class ShardBootstrap(msgspec.Struct):
     origin: int
     placements: dict[GroupId, Placement] = {}
 
-    def add_shard(self, shard: Shard, meta: SnapshotMeta) -> SnapshotMeta:
+    def add_shard(self, shard: Shard, meta: SnapshotMeta, version: int = 1) -> SnapshotMeta:
         """Place a shard on its voters, and return the meta with which each of them saves the state of `meta`."""
-        self.placements[shard.id] = Placement(shard, ()).settled_at(meta.id)
-        return with_configuration(meta, replace(self._configuration(meta, shard.voters), placement=1))
+        self.placements[shard.id] = Placement(shard, (), version).settled_at(meta.id)
+        return with_configuration(meta, replace(self._configuration(meta, shard.voters), placement=version))
 
     def catalog(
         self, machine: Any, meta: SnapshotMeta, note: Intervention, addresses: Mapping[NodeId, str]

@@ -2,6 +2,9 @@
 
 Each group continues from its best copy, which is saved as a snapshot of a later term on the survivors that are to hold
 it. As without shards (`_server.offline.recovering`), they get new incarnations, and the cluster keeps a note.
+
+No snapshot of a program's own machine can be made here. Such a shard continues on its best survivor alone, whose log
+gets one more entry. The running cluster then copies it to the others.
 """
 
 import os
@@ -22,7 +25,8 @@ from aegis_replication._server.offline.ownership import keeping_owner
 from aegis_replication._server.offline.recovering import last_stamp
 from aegis_replication._server.offline.survivors import Directory, GroupSurvival, Survivors, read_directory
 from aegis_replication.errors import ChangeRefused, InvalidArgument
-from aegis_replication.log import HardState, LogWrite, SnapshotMeta
+from aegis_replication.log import HardState, Kind, LogWrite, SnapshotMeta, make_entry
+from aegis_replication.shard.map import Shard
 from aegis_replication.storage._disk_store.opening import full_pieces
 from aegis_replication.storage.directory import DirectoryStorage, storage_errors, write_identity
 from aegis_replication.storage.inspection import Inspection
@@ -105,7 +109,7 @@ def _plan(survivors: Survivors) -> ShardRecovery:
 
 def _check_recovery_plan(plan: ShardRecovery, abandon: Collection[GroupId]) -> None:
     """Raise InvalidArgument or ChangeRefused if a recovery isn't needed, or would lose a shard unasked."""
-    if wrong := sorted(set(abandon).difference(each.group for each in plan.groups[1:] if not each.keys)):
+    if wrong := sorted(set(abandon).difference(each.group for each in plan.groups[1:] if each.keys == 0)):
         raise InvalidArgument(f"--abandon {wrong[0]}: that shard has a surviving replica or doesn't exist: omit it")
     if missing := [each for each in plan.groups if each.state == "missing" and each.group not in abandon]:
         named = ", ".join(f"shard {each.group} (was on {', '.join(each.lost)})" for each in missing)
@@ -143,6 +147,9 @@ def _rewrite_directories(
             write_identity(storage.files, storage.path, storage.identity.with_new_incarnation(new.incarnations[node]))
     for shard in survivors.states.shards.values():
         holders = survivors.holders(survivors.source(shard.id)) or survivors.directories
+        if survivors.is_own:
+            _continue_alone(storages[holders[0].identity.node], holders[0], shard, survivors, new)
+            continue
         voters = tuple(each.identity.node for each in holders[: survivors.catalog.sharding.replication_factor])
         meta = new.add_shard(replace(shard, voters=voters), _next_snapshot_meta(survivors, shard.id))
         machine = survivors.states.state(shard)
@@ -153,6 +160,20 @@ def _rewrite_directories(
     meta, pieces = new.catalog(machine, meta, note, survivors.members.addresses)
     for storage in storages.values():
         _replace_group(storage, CATALOG_GROUP, meta, pieces, new.origin)
+
+
+def _continue_alone(
+    storage: DirectoryStorage, best: Directory, shard: Shard, survivors: Survivors, new: ShardBootstrap
+) -> None:
+    """Append the entry that makes `best` the only voter of a shard."""
+    group, old = shard.id, survivors.configuration(shard.id)
+    meta = replace(_next_snapshot_meta(survivors, group), index=best.last(group).index + 1)
+    # A new replica may get the log's earlier configurations, and must see that the catalog is newer than they are.
+    meta = new.add_shard(replace(shard, voters=(best.identity.node,)), meta, old.placement + 1)
+    kind, payload = Kind.CONFIGURATION, meta.configuration
+    entry = make_entry(group, meta.term, meta.index, kind, payload, stamp=meta.stamp, format=old.format)
+    state = HardState(meta.term, None, new.origin)
+    storage.write([LogWrite(group, 0, hard_state=state, entries=(entry,))], durable=True)
 
 
 def _next_snapshot_meta(survivors: Survivors, group: GroupId) -> SnapshotMeta:

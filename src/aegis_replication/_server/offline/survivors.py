@@ -16,6 +16,7 @@ from aegis_replication.errors import ChangeRefused, InvalidArgument
 from aegis_replication.log import NOTHING, EntryId, Kind, RecoveredGroup, check_format
 from aegis_replication.state_machine.sessions import SessionMachine
 from aegis_replication.storage.base import Identity
+from aegis_replication.storage.directory import has_machine_files
 from aegis_replication.storage.inspection import Inspection
 
 
@@ -28,7 +29,7 @@ class GroupSurvival(msgspec.Struct, frozen=True):
     best: NodeId | None = None  # the survivor with the newest log
     last_term: Term = 0
     last_index: LogIndex = 0
-    keys: int = 0
+    keys: int | None = 0  # None: a program's own machine
     survivors: tuple[NodeId, ...] = ()  # that hold a copy, the best first
     lost: tuple[NodeId, ...] = ()  # its other voters
 
@@ -67,7 +68,10 @@ class Survivors:
         _check_same_cluster(directories)
         self.directories = directories
         self.members = self.configuration(CATALOG_GROUP)
-        copies = MergedCopies(catalog_of(self.replay(CATALOG_GROUP)), self.replay)
+        # Whether the shards hold a program's own machine. Its states can't be read here, and never split or merge.
+        self.is_own = any(has_machine_files(each.path) for each in directories)
+        replay = (lambda _: shard_machine()) if self.is_own else self.replay
+        copies = MergedCopies(catalog_of(self.replay(CATALOG_GROUP)), replay)
         self.catalog = copies.catalog
         if not self.catalog.revision:
             raise ChangeRefused(
@@ -135,7 +139,7 @@ class Survivors:
             and (placement is None or last >= placement.committed)
             and not any(each.is_half_recovered for each in self.directories)  # then the old voters are forgotten
         )
-        keys = self.states.keys.get(group, 0)
+        keys = None if self.is_own else self.states.keys.get(group, 0)
         lost = tuple(sorted({*members.voters, *members.outgoing}.difference(names)))
         return GroupSurvival(group, "complete" if is_complete else "unsure", names[0], *last, keys, names, lost)
 

@@ -164,7 +164,7 @@ class CheckedDurableMachine(CheckedMachine):
 
     def __init__(self, inner: DurableSessionMachine, node: NodeId, checker: MachineChecker) -> None:
         super().__init__(inner, node, checker)
-        self.takes_checkpoints, self.restore_at_in_steps = inner.takes_checkpoints, inner.restore_at_in_steps
+        self.measure_files, self.restore_at_in_steps = inner.measure_files, inner.restore_at_in_steps
 
     def checkpoint(self) -> Iterator[bytes]:
         if isinstance(own := self.inner.own, KeyValueOnDisk) and not own.disk.is_synced:

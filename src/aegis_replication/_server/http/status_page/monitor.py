@@ -147,7 +147,7 @@ def _shard_map(overview: ShardOverview) -> dict[str, Any]:
         "strategy": overview.sharding.strategy,
         "replication_factor": overview.sharding.replication_factor,
         "count": len(overview.shards),
-        "keys": sum(row.keys for row in overview.shards),
+        "keys": overview.keys,
         "size_bytes": sum(row.size_bytes for row in overview.shards),
         "nodes": [row.node for row in overview.nodes],
         "rows": [

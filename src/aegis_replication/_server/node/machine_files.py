@@ -1,0 +1,167 @@
+"""The machines of a node whose `state_machine` is a `PerReplica`: one for each replica, each with its directory."""
+
+import os
+import secrets
+import shutil
+import tempfile
+import threading
+import time
+import weakref
+from collections.abc import Container
+from contextlib import ExitStack, suppress
+from itertools import islice
+from pathlib import Path
+from typing import Final
+
+from aegis_replication._base.ids import DATA_GROUP, GroupId
+from aegis_replication._classes.machine import machine_for
+from aegis_replication.config.per_replica import PerReplica, ReplicaInfo
+from aegis_replication.errors import ConfigError, InvalidArgument
+from aegis_replication.shard.map import Shard
+from aegis_replication.state_machine.base import DurableMachine, Machine, wrapped_by
+from aegis_replication.state_machine.durable_sessions import DurableSessionMachine
+from aegis_replication.state_machine.own import own_machine_of
+from aegis_replication.storage.base import Storage
+from aegis_replication.storage.directory import MACHINES_NAME, DirectoryStorage, storage_errors
+from aegis_replication.storage.files import RealFiles
+
+KIND_NAME: Final = "kind"
+"""The file that names the machine. It also marks a node that holds no shard at the moment."""
+
+_DELETED_PREFIX: Final = "deleted-"
+_MEASURED_FILES_MAX: Final = 2_000  # of one replica, since they are measured on the event loop
+_MEASURE_SECONDS: Final = 2.0  # between two measurements
+
+_temporary_roots: "weakref.WeakKeyDictionary[Storage, Path]" = weakref.WeakKeyDictionary()
+
+
+class MachineFiles:
+    """Makes, closes and deletes the machines in an open `storage`. This is the OwnShards of a sharded engine."""
+
+    def __init__(self, given: PerReplica, storage: Storage) -> None:
+        self._factory, self._node, self._root = given.factory, storage.identity.node, _root_of(storage)
+        self._is_sharded, self._is_durable = storage.identity.is_sharded, isinstance(storage, DirectoryStorage)
+        self._machines: dict[GroupId, Machine] = {}
+        self._deletions: list[threading.Thread] = []
+
+    def make_first(self) -> Machine:
+        """Return the machine of the only group; with shards, one that only describes their commands.
+
+        Raises InvalidArgument for an unusable factory, and ConfigError if the files are those of another machine.
+        """
+        if self._is_sharded:
+            with tempfile.TemporaryDirectory() as directory:
+                machine = self._call_factory(ReplicaInfo(Path(directory), self._node))
+        else:
+            machine = self.make(Shard(DATA_GROUP), is_new=False)
+        marker, kind = self._root / KIND_NAME, wrapped_by(machine).kind
+        with storage_errors(str(marker)):
+            self._root.mkdir(exist_ok=True)
+            if not (marker.exists() and (stored := marker.read_text("utf-8"))):
+                marker.write_text(stored := kind, "utf-8")
+                self._sync_names()
+        if stored != kind:
+            raise ConfigError(f"{self._root} holds the files of a {stored!r} machine, not {kind!r}: start that machine")
+        return machine
+
+    def make(self, shard: Shard, *, is_new: bool) -> Machine:
+        """Return the unopened machine of a replica. One that `is_new` has no log, and must start without files."""
+        if is_new:
+            self.drop(shard.id)
+        directory = self._root / str(shard.id)
+        with storage_errors(str(directory)):
+            if not directory.exists():
+                directory.mkdir(parents=True)
+                self._sync_names()
+        replica = ReplicaInfo(directory, self._node, shard.id if self._is_sharded else None, shard.tokens)
+        machine = self._machines[shard.id] = self._call_factory(replica)
+        if isinstance(machine, DurableSessionMachine):
+            machine.measure_files = _DirectorySize(directory).get
+        return machine
+
+    def _sync_names(self) -> None:
+        """Make the names of the machines' directories durable, before a log relies on their presence or absence."""
+        if self._is_durable:
+            for directory in (self._root, self._root.parent):
+                RealFiles().sync_directory(str(directory))
+
+    def _call_factory(self, replica: ReplicaInfo) -> Machine:
+        """Return the factory's machine with its sessions. Raises InvalidArgument."""
+        made = self._factory(replica)
+        if made is None:
+            raise InvalidArgument("state_machine: the factory returned None: return the machine")
+        machine = machine_for(made)
+        if self._is_sharded:
+            if (own := own_machine_of(machine)) is None:
+                raise InvalidArgument("state_machine: with shards, the factory must return a machine with `handlers`")
+            own.contain_failures()
+        return machine
+
+    def drop(self, shard: GroupId) -> None:
+        """Close the machine of a replica whose log is gone, and delete its files."""
+        try:
+            _close(self._machines.pop(shard, None))
+        finally:
+            self._delete(self._root / str(shard))
+
+    def keep_only(self, groups: Container[GroupId]) -> None:
+        """Delete the directories that a crash has left without a log."""
+        for path in [*self._root.iterdir()]:
+            if path.name.startswith(_DELETED_PREFIX) or (path.name.isdecimal() and int(path.name) not in groups):
+                self._delete(path)
+
+    def _delete(self, directory: Path) -> None:
+        """Free the name of a directory at once, and remove its files in a thread, because large ones take long."""
+        aside = self._root / f"{_DELETED_PREFIX}{secrets.token_hex(8)}"
+        with storage_errors(str(directory)), suppress(FileNotFoundError):
+            directory.rename(aside)
+            self._sync_names()
+            thread = threading.Thread(target=shutil.rmtree, args=(aside, True), name="aegis-machines", daemon=True)
+            thread.start()
+            self._deletions = [*filter(threading.Thread.is_alive, self._deletions), thread]
+
+    def close(self) -> None:
+        """Close all machines, even if one of them raises, and finish the deletions."""
+        with ExitStack() as closing:
+            for thread in self._deletions:
+                closing.callback(thread.join)
+            while self._machines:
+                closing.callback(_close, self._machines.popitem()[1])
+
+
+class _DirectorySize:
+    """The size of the files in a directory, measured now and then."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory, self._size_bytes, self._due = directory, 0, 0.0
+
+    def get(self) -> int:
+        """Return the size at the last measurement, after a new one if that is due."""
+        if (now := time.monotonic()) >= self._due:
+            self._due = now + _MEASURE_SECONDS
+            with suppress(OSError):  # the machine has removed a file meanwhile
+                paths = (os.path.join(folder, name) for folder, _, names in os.walk(self._directory) for name in names)
+                self._size_bytes = sum(map(os.path.getsize, islice(paths, _MEASURED_FILES_MAX)))
+        return self._size_bytes
+
+
+def _close(machine: Machine | None) -> None:
+    """Close a machine if it has its own storage."""
+    if isinstance(machine, DurableMachine):
+        machine.close()
+
+
+def _root_of(storage: Storage) -> Path:
+    """Return the directory for the machines of `storage`. Without a data directory, it lasts as long as `storage`."""
+    if isinstance(storage, DirectoryStorage):
+        return Path(storage.path, MACHINES_NAME)
+    if storage not in _temporary_roots:
+        root = _temporary_roots[storage] = Path(tempfile.mkdtemp(prefix="aegis-machines-"))
+        weakref.finalize(storage, _remove_temporary, root, os.getpid())
+    return _temporary_roots[storage]
+
+
+def _remove_temporary(root: Path, process: int) -> None:
+    """Remove a temporary directory, unless this is a forked child of the process that uses it."""
+    if os.getpid() == process:
+        shutil.rmtree(root, ignore_errors=True)
