@@ -57,6 +57,7 @@ def _node(member: EmbeddedNode) -> dict[str, Any]:
         "cluster.join": node.storage.identity.joins,
         "node.data": Path(storage.path).name if storage else "memory",
         "node.machines": [cls.__name__ for cls in classes_of(replicas[0].machine)],
+        "node.state_machine": "own" if node.disk_stats().store == "own" else "",
         "node.learner": node.id in node.engine.home.raft.configuration.learners,
         "node.join_token_file": bool(assembly.read_join_token(member.config)),
         "node.rescue_token_file": bool(node.guard._rescue_rights_by_digest),

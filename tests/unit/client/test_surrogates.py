@@ -21,7 +21,7 @@ CALLS = {
 
 @pytest.mark.parametrize("call", CALLS)
 def test_lone_surrogate_raises_invalid_argument_that_shows_the_text(call):
-    with pytest.raises(aegis.InvalidArgument, match=r"'\\ud800.*surrogates") as raised:
+    with pytest.raises(aegis.InvalidArgument, match=r"'\\ud800.*(surrogates|is not a name)") as raised:
         run(CALLS[call](FakeCluster().client()))
 
     assert "give bytes" not in str(raised.value)

@@ -111,7 +111,7 @@ def test_machine_that_handles_put_gets_puts_and_gets_but_no_other_command_on_key
 @pytest.mark.parametrize("options", [{}, {"shards": 2}], ids=["one group", "shards"])
 def test_cluster_of_keys_refuses_structs_and_names_the_flag(options):
     async def test(cluster, db):
-        for call in (db.call(Add(b"key", b"value")), db.query(Lines())):
+        for call in (db.call(Add(b"key", b"value"), key="k"), db.query(Lines(), key="k")):
             with pytest.raises(aegis.InvalidCommand, match=r"replicates keys and values.*--state-machine"):
                 await call
 

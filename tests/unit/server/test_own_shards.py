@@ -12,6 +12,7 @@ from aegis_replication._server.node.metrics import node_metrics
 from aegis_replication._server.offline.recovering_shards import plan_recovery, recover_shards
 from aegis_replication.cli.shard_output import summary_line
 from aegis_replication.cluster import Cluster
+from aegis_replication.state_machine.commands import Put
 from tests.support.own_machines import Add, Journal, Lines, bank
 from tests.support.stored_shards import _quick_disks, at_rest, restore, started  # noqa: F401
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
@@ -143,7 +144,7 @@ def test_exception_in_a_handler_halts_only_its_shard_until_a_corrected_machine_s
                 await db.query(bank.Balance("ada"), key="ada", consistency="one")
             for node in cluster.nodes.values():
                 assert not any(node.readiness().values())
-                halted = {group: each.stalled for group, each in node.status().groups.items() if each.stalled}
+                halted = {int(group): each.stalled for group, each in node.status_report().groups.items() if each.stalled}
                 assert halted.keys() == {broken}
                 assert f"ZeroDivisionError: division by zero ({__file__}, line" in halted[broken]
 
@@ -160,6 +161,8 @@ def test_status_and_metrics_show_sizes_and_no_count_of_keys(tmp_path):
     async def main():
         async with aegis.open(tmp_path, state_machine=ACCOUNTS, shards=2) as db:
             await deposit(db)
+            assert db.node.disk_stats().live_bytes > db.node.storage.stats().live_bytes + 2 * 4096
+            assert db.node.status_report().disk.store == "own"
             return await at_rest(db), {sample.name for sample in node_metrics(db.node)}
 
     overview, metrics = run(main())
@@ -189,7 +192,7 @@ def test_splits_merges_and_transactions_are_refused():
                 with pytest.raises(aegis.ChangeRefused, match="fixed number of hash shards"):
                     await change
             with pytest.raises(aegis.InvalidCommand, match="has no keys and values"):
-                await db.put_many(dict.fromkeys(NAMES, b""))
+                await db.write_batch([Put(name.encode(), b"") for name in NAMES])
 
     run(main())
 

@@ -30,7 +30,7 @@ class StorageStats(msgspec.Struct, frozen=True):
     reserve_bytes: int = 0  # space reserved for votes, and for writes that free space
     free_bytes: int = 0  # of the file system, for this process; 0 with `size_bytes` if the system doesn't say
     size_bytes: int = 0  # of the file system
-    store: str = "memory"  # where the keys and values are kept: "memory" or "disk"
+    store: str = "memory"  # where the keys and values are kept: "memory" or "disk"; "own": in a PerReplica machine
 
 
 class ObjectStatus(msgspec.Struct, frozen=True):

@@ -13,15 +13,17 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
+from msgspec.structs import replace
+
 from aegis_replication._base.ids import DATA_GROUP, GroupId
 from aegis_replication._classes.machine import machine_for
 from aegis_replication.config.per_replica import PerReplica, ReplicaInfo
 from aegis_replication.errors import ConfigError, InvalidArgument
 from aegis_replication.shard.map import Shard
-from aegis_replication.state_machine.base import DurableMachine, Machine, wrapped_by
+from aegis_replication.state_machine.base import DurableMachine, Machine, with_defaults, wrapped_by
 from aegis_replication.state_machine.durable_sessions import DurableSessionMachine
 from aegis_replication.state_machine.own import own_machine_of
-from aegis_replication.storage.base import Storage
+from aegis_replication.storage.base import Storage, StorageStats
 from aegis_replication.storage.directory import MACHINES_NAME, DirectoryStorage, storage_errors
 from aegis_replication.storage.files import RealFiles
 
@@ -119,6 +121,13 @@ class MachineFiles:
             thread = threading.Thread(target=shutil.rmtree, args=(aside, True), name="aegis-machines", daemon=True)
             thread.start()
             self._deletions = [*filter(threading.Thread.is_alive, self._deletions), thread]
+
+    def added_to(self, stats: StorageStats) -> StorageStats:
+        """Return the metrics of the storage, with the machines' files."""
+        measures = [with_defaults(machine).measure_files for machine in self._machines.values()]
+        size_bytes = sum(measure() for measure in measures if measure)
+        live_bytes, allocated_bytes = stats.live_bytes + size_bytes, stats.allocated_bytes + size_bytes
+        return replace(stats, live_bytes=live_bytes, allocated_bytes=allocated_bytes, store="own")
 
     def close(self) -> None:
         """Close all machines, even if one of them raises, and finish the deletions."""

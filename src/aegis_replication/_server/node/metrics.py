@@ -79,7 +79,7 @@ def _shard_metrics(overview: ShardOverview) -> Iterator[MetricSample]:
 
 def _disk_metrics(node: Node) -> Iterator[MetricSample]:
     """Yield the metrics of a node's disk and log files."""
-    disk = node.storage.stats()
+    disk = node.disk_stats()
     yield MetricSample("aegis_wal_fsync_duration_seconds", node.storage.flushes.durations)
     yield MetricSample("aegis_wal_segments", disk.segments)
     yield MetricSample("aegis_wal_flushes_aside", disk.flush_mode == "aside")

@@ -75,7 +75,7 @@ from aegis_replication._server.runtime.turn_scheduler import TurnTimer
 from aegis_replication.errors import ConfigError, CorruptRecord, DiskFailed, IncompatibleVersion, ProtocolError
 from aegis_replication.events import Drained
 from aegis_replication.state_machine.base import Machine
-from aegis_replication.storage.base import Storage
+from aegis_replication.storage.base import Storage, StorageStats
 from aegis_replication.storage.directory import DirectoryStorage
 from aegis_replication.storage.flush import Flusher
 from aegis_replication.transport.base import ClientPort, PeerTransport, ReportsShards
@@ -712,6 +712,11 @@ class Node:
         proposals = [replica.proposals for replica in self.engine.replicas.values()]
         self._activity.sample(time.time(), self.notifications.requests, proposals)
 
+    def disk_stats(self) -> StorageStats:
+        """Return the metrics of the node's storage, with the files of its own machines."""
+        stats = self.storage.stats()
+        return stats if self._machine_files is None else self._machine_files.added_to(stats)
+
     def status(self, *, with_activity: bool = False) -> dict[str, Any]:
         """Return `status_report` as plain values."""
         values: dict[str, Any] = msgspec.to_builtins(self.status_report(with_activity=with_activity))
@@ -738,7 +743,7 @@ class Node:
             connected_peers=sorted(self.peer_transport.connected()),
             addresses=dict(sorted(engine.addresses.items())),
             groups={str(group): replica_status(replica) for group, replica in engine.replicas.items()},
-            disk=self.storage.stats(),
+            disk=self.disk_stats(),
             room_bytes=self.room.room_bytes,
             shortage=self.room.shortage,
             cluster=options.cluster,
