@@ -338,5 +338,11 @@ def test_each_setting_of_a_file_takes_effect(ports: Settings, tmp_path: Path) ->
     with node_process("--config", file) as in_force:
         assert_as_documented(in_force(), given, is_sharded=True)
 
-    changed_by_other_tests = {"cluster.peers", "cluster.join", "node.learner", "sharding.strategy"}
+    changed_by_other_tests = {
+        "cluster.peers",
+        "cluster.join",
+        "node.learner",
+        "node.state_machine",
+        "sharding.strategy",
+    }
     assert defaults.keys() - given.keys() == changed_by_other_tests

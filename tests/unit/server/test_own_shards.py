@@ -144,7 +144,8 @@ def test_exception_in_a_handler_halts_only_its_shard_until_a_corrected_machine_s
                 await db.query(bank.Balance("ada"), key="ada", consistency="one")
             for node in cluster.nodes.values():
                 assert not any(node.readiness().values())
-                halted = {int(group): each.stalled for group, each in node.status_report().groups.items() if each.stalled}
+                groups = node.status_report().groups
+                halted = {int(group): each.stalled for group, each in groups.items() if each.stalled}
                 assert halted.keys() == {broken}
                 assert f"ZeroDivisionError: division by zero ({__file__}, line" in halted[broken]
 
