@@ -94,7 +94,8 @@ class Sandbox(sqlite3.Connection):
         results, room, self._refusal = list[dict[str, Any]](), RESULT_BYTES_MAX, ""
         usual_length = self.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, 2**20)  # the row of a session may be longer
         self.set_authorizer(self._authorize)
-        self.set_progress_handler(partial(self._refuse, "too many steps"), STEPS_MAX // len(statements))
+        ticks = iter(range(STEPS_MAX // 1000, 0, -1))
+        self.set_progress_handler(lambda: not next(ticks, 0) and self._refuse("too many steps"), 1000)
         try:
             for statement in statements:
                 self._written.clear()
@@ -189,6 +190,8 @@ class SqlMachine(DurableCommandMachine):
                 raise aegis.InvalidCommand(f"{found[0]} is reserved: if it is part of a value, pass a parameter")
             if "alter" in text and {"alter", "add", "as"} <= set(re.split(r"\W", text)):
                 raise aegis.InvalidCommand("a generated column can't be added later: it may fail for existing rows")
+            if "alter" in text and re.search(r"(?s)\balter\b.*\bdefault\b(?!\s*(-?\d|x?'|null\b))", text):
+                raise aegis.InvalidCommand("the default of an added column must be a number, a string or NULL")
 
     def begin(self, entry: Entry) -> None:
         self._db.execute("begin immediate")
@@ -197,7 +200,8 @@ class SqlMachine(DurableCommandMachine):
     def _apply(self, command: Execute | Transaction) -> Any:
         self._db.execute("replace into aegis_position values (0, 0, 0)")  # resets last_insert_rowid()
         self._db.execute("savepoint command")
-        result = self._db.run(command)
+        is_alter = any("alter" in each.sql.lower() for each in getattr(command, "statements", [command]))
+        result = self._alter(command) if is_alter else self._db.run(command)
         if not isinstance(result, Failure):
             self._applied.append(command)
         elif self._db.in_transaction:
@@ -209,6 +213,15 @@ class SqlMachine(DurableCommandMachine):
                 self._apply(each)
             return result
         self._db.execute("release command")
+        return result
+
+    def _alter(self, command: Execute | Transaction) -> Any:
+        """Run a command that may add a column. SQLite has read an unknown "name" in the schema as a string so far."""
+        self._db.execute("alter table aegis_position rename zero to zero")  # which rewrites such names as 'strings'
+        keys = "select s.name, seqno, cid < 0 from sqlite_schema s, pragma_index_xinfo(s.name) where type = 'index'"
+        before, result = self._db.execute(keys).fetchall(), self._db.run(command)
+        if {(*key, 0) for *key, is_computed in before if is_computed} & {*self._db.execute(keys)}:
+            return Failure(FAILED, ("Refused", "an index already has the new column's name as a string: drop it first"))
         return result
 
     def query(self, query: bytes) -> Any:

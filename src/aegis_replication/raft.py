@@ -3,6 +3,7 @@
 import asyncio
 import itertools
 import os
+import sys
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from reprlib import repr as shortened
 from types import TracebackType
@@ -194,6 +195,8 @@ class RaftNode:
 
     async def _connect(self, node: Node) -> None:
         """Observe and connect to a node that has just started."""
+        if len(node.client_ports) == 1 and (own := node.replica().class_services.own_machine):
+            own.result_bytes_max = sys.maxsize  # no result leaves the process
         node.observe(lambda change: self._wake_waiters())
         self._wake_waiters()
         port = next(each for each in node.client_ports if isinstance(each, MemoryClientPort))

@@ -9,8 +9,10 @@ pytest loads this module automatically once the package is installed.
     async def test_with_five(aegis_cluster): ...
 """
 
+import inspect
 import tempfile
 from collections.abc import AsyncIterator, Iterator
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -35,14 +37,15 @@ def check_machine(make: Any, commands: Any) -> None:
             check_machine(aegis.PerReplica(accounts), commands)
 
     * `make` is a `PerReplica`, or a function `make(name)` that returns a new, unopened machine on the storage `name`.
-      It is called several times with the same name, and each machine must see the data of its predecessor.
+      It is called several times with the same name, and each machine must see the data of its predecessor. For a
+      machine without storage, give its class, or a function without arguments.
     * `commands`: 24 or more commands. Each must change the state, and none may be idempotent.
     """
     from aegis_replication.config.per_replica import PerReplica, ReplicaInfo
     from aegis_replication.state_machine.conformance import check_machine as check
 
     if not isinstance(make, PerReplica):
-        check(make, commands)
+        check(make if inspect.signature(make).parameters else partial(_make_without_storage, make), commands)
         return
     with tempfile.TemporaryDirectory() as root:
 
@@ -51,6 +54,13 @@ def check_machine(make: Any, commands: Any) -> None:
             return make.factory(ReplicaInfo(Path(root, name), name))
 
         check(make_in_directory, commands)
+
+
+def _make_without_storage(make: Any, name: str) -> Any:
+    """Return `make()`. Raises AssertionError for a machine with storage, which needs to be told where that is."""
+    if hasattr(machine := make(), "commit"):
+        raise AssertionError("the check needs several storages: give a PerReplica, or a function that takes a name")
+    return machine
 
 
 def check_durable_machine(make: Any, commands: Any) -> None:

@@ -44,7 +44,8 @@ class AliasImporter:
         else:
             sys.modules[module.__name__] = moved = import_module(_PACKAGE_PREFIX + _new_module_path(old))
             # A thread that has waited for this import still holds `module`.
-            vars(module)["__getattr__"] = partial(getattr, moved)
+            public = {name: each for name, each in vars(moved).items() if not name.startswith("_")}  # for `import *`
+            vars(module).update(public, __getattr__=partial(getattr, moved))
 
     def get_code(self, name: str) -> CodeType:
         """Return the code of a moved module, for `python -m`."""

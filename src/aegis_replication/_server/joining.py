@@ -126,7 +126,7 @@ async def _ask_to_join(node: Node, database: Client, *, is_learner: bool) -> Non
     if own and (missing := set(members.machines) - set(own)):
         raise ConfigError(
             f"{node.id} can't join: it lacks {', '.join(sorted(missing))}, which {leader.node} replicates. Start it "
-            "with the same machines (--machine) or state_machine"
+            "with the same machines (--machine) or state_machine (--state-machine)"
         )
     await database.add_node(
         node.id,

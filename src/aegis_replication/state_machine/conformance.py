@@ -13,12 +13,14 @@ from aegis_replication.state_machine.base import (
     CommandMachine,
     DurableCommandMachine,
     Failure,
+    Steps,
     contract_of,
+    finish,
 )
 from aegis_replication.state_machine.commands import SESSION_BYTES, encode_command, join_commands
 from aegis_replication.state_machine.durable_sessions import DurableSessionMachine
 from aegis_replication.state_machine.own import OwnMachine
-from aegis_replication.state_machine.sessions import SessionMachine
+from aegis_replication.state_machine.sessions import IDLE_MS, SessionMachine
 
 Make: TypeAlias = Callable[[str], Any]
 """Makes a machine. One with storage isn't opened yet, and is on the storage of that name."""
@@ -43,7 +45,7 @@ def check_machine(make: Make, commands: Sequence[Any]) -> None:
     checks = [_check_results, _check_pieces, _check_determinism, _check_freeze_is_isolated, _check_restore]
     if contract is DurableCommandMachine:
         checks[2:2] = _check_begins_empty, _goes_on, _check_entries_are_atomic
-        checks += _check_abandoned_restore, _check_sync_stores_position
+        checks += _check_abandoned_restore, _check_sync_stores_position, _check_session_rows
     for check in checks:
         check(make, entries)
 
@@ -181,12 +183,22 @@ def _check_results(make: Make, entries: Sequence[Entry]) -> None:
         for entry in entries:
             for command in machine._decode(entry):
                 machine.check(encode_command(*command))
-            for result in machine.apply(entry):
+            for result in finish(_checking_steps(machine.apply_in_steps(entry))):
                 is_unsendable = type(result) is Failure and result.status == UNSENDABLE
                 _must(not is_unsendable, f"msgpack must be able to hold each result: {is_unsendable and result.detail}")
     except InvalidArgument as error:
         raise AssertionError(f"a node would refuse the machine, or one of the given commands: {error}") from None
     machine.close()
+
+
+def _checking_steps(steps: Steps) -> Steps:
+    """Run the steps of an entry, and check that each is an amount of work."""
+    try:
+        while True:
+            _must(isinstance(step := next(steps), int), f"a handler must return its result, not yield {step!r:.80}")
+            yield step
+    except StopIteration as end:
+        return end.value
 
 
 def _check_determinism(make: Make, entries: Sequence[Entry]) -> None:
@@ -293,4 +305,30 @@ def _check_sync_stores_position(make: Make, entries: Sequence[Entry]) -> None:
     machine.close()
     machine = _Machine(make("synced"))
     _must(machine.found == position, f"`sync` must persist its position, {tuple(position)}, not {tuple(machine.found)}")
+    machine.close()
+
+
+def _check_session_rows(make: Make, entries: Sequence[Entry]) -> None:
+    """Check that `commit` treats its rows as changes, and that `restore_at` treats its rows as all there are."""
+
+    def opening(name: bytes, index: int, at_ms: int) -> Entry:
+        """Return an entry that opens the session `name`."""
+        payload = join_commands([encode_command(name * SESSION_BYTES, 0, 0, None)])
+        return make_entry(_GROUP, _TERM, index, Kind.COMMANDS, payload, count=1, stamp=at_ms << 16)
+
+    machine = _machine_after_entries(make, "sessions", [opening(b"a", 1, 1), opening(b"b", 2, 2)])
+    machine = _reopen(make, "sessions", machine)
+    _must(machine.session_count == 2, "`commit` gets only the session rows that have changed, and must keep the others")
+    rule = "`commit` must delete each session row whose value is None"
+    try:
+        machine.apply(opening(b"c", 3, 3 * IDLE_MS))
+        machine = _reopen(make, "sessions", machine)
+    except Exception as error:
+        _must(False, f"{rule} ({error!r})")
+    _must(machine.session_count == 1, rule)
+    source = _machine_after_entries(make, "other sessions", [opening(b"d", 4, 4)])
+    machine.restore_at(source.freeze(), EntryId(_TERM, 4))
+    machine = _reopen(make, "sessions", machine)
+    _must(machine.session_count == 1, "`restore_at` must remove the session rows that it isn't given")
+    source.close()
     machine.close()

@@ -63,6 +63,7 @@ class OwnMachine:
     def __init__(self, machine: Any) -> None:
         _check_declarations(machine)
         self._machine, self.kind = machine, getattr(machine, "kind", "")
+        self.result_bytes_max = RESULT_BYTES_MAX
         self._failure = ""
         self.begin = getattr(machine, "begin", lambda entry: None)
         self._check = getattr(machine, "check", lambda command: None)
@@ -147,7 +148,22 @@ class OwnMachine:
     def _run(self, command: Any) -> Any:
         """Run the handler of a command, and return its encoded result, or its Steps."""
         result = self._machine.handlers[type(command)](command)
-        return _encoded_at_end(result, command) if type(result) is GeneratorType else _encoded(result, command)
+        if type(result) is GeneratorType and result.__name__ != "<genexpr>":
+            return _encoded_at_end(result, command, self.result_bytes_max)
+        return _encoded(result, command, self.result_bytes_max)
+
+    def explain_unknown(self, body: bytes) -> str:
+        """Explain that no handler takes the encoded struct `body`; "" if one does, or if it is malformed."""
+        known = {kind.__struct_config__.tag: kind.__name__ for kind in self.handlers}
+        try:
+            if (tag := tag_of(body)) in [*known]:
+                return ""
+        except UNDECODABLE:
+            return ""
+        return (
+            f"the {self.kind} machine has no handler for the tag {tag!r:.80}, only for {', '.join(known.values())}: "
+            "send a query with db.query, and update the nodes before you send a new command"
+        )
 
     # --- queries and snapshots ---
 
@@ -160,7 +176,7 @@ class OwnMachine:
         elif not self._key_tags:
             return Failure(INVALID, explain_own_machine(self.kind))
         try:
-            return _encoded(self._machine.query(query), None)
+            return _encoded(self._machine.query(query), None, self.result_bytes_max)
         except LimitExceeded:
             raise
         except InvalidArgument as error:
@@ -190,7 +206,7 @@ class OwnMachine:
             # A generator function has read nothing yet, so its pieces would show later entries.
             return iter([*pieces] if inspect.isgeneratorfunction(inspect.unwrap(method)) else pieces)
         except Exception as error:
-            return map(partial(_raise, error), [None])
+            return _raise_when_read(error)
 
 
 def own_machine_of(machine: object) -> OwnMachine | None:
@@ -220,7 +236,7 @@ def _check_declarations(machine: Any) -> None:
             raise InvalidArgument(f"{what} is async, but a node awaits nothing of a machine: define it with plain def")
 
 
-def _encoded(result: Any, command: object) -> Any:
+def _encoded(result: Any, command: object, bytes_max: int) -> Any:
     """Return the result of `command`, or of a query if that is None, in a form that can be sent.
 
     It is encoded at once, because the next command of the entry may change the object that the handler has returned.
@@ -228,8 +244,8 @@ def _encoded(result: Any, command: object) -> Any:
     failure = _checked(result) if type(result) is Failure else None
     try:
         encoded = _encode(result if failure is None else failure.detail)
-        if len(encoded) > RESULT_BYTES_MAX:
-            raise ValueError(f"it has {len(encoded):,} bytes, and the limit is {RESULT_BYTES_MAX:,}")
+        if len(encoded) > bytes_max:
+            raise ValueError(f"it has {len(encoded):,} bytes, and the limit is {bytes_max:,}")
     except (TypeError, ValueError, OverflowError, RecursionError, msgspec.EncodeError) as error:
         if failure is not None:  # nothing was changed
             return Failure(FAILED, ("Failure", f"its detail can't be sent: {_text_of(error)}"))
@@ -239,9 +255,9 @@ def _encoded(result: Any, command: object) -> Any:
     return result if type(result) in _SMALL_RESULT_TYPES else msgspec.Raw(encoded)
 
 
-def _encoded_at_end(steps: Steps, command: object) -> Steps:
+def _encoded_at_end(steps: Steps, command: object, bytes_max: int) -> Steps:
     """Run the steps of a long command, and return its result as `_encoded` does."""
-    return _encoded((yield from steps), command)
+    return _encoded((yield from steps), command, bytes_max)
 
 
 def _checked(failure: Failure) -> Failure:
@@ -274,6 +290,7 @@ def _text_of(value: object) -> str:
         return "its text can't be made: __str__ raises"
 
 
-def _raise(error: Exception, _: None) -> bytes:
-    """Raise `error` in place of a piece."""
+def _raise_when_read(error: Exception) -> Iterator[bytes]:
+    """Raise `error` in place of the first piece. A generator turns a StopIteration into an error too."""
     raise error
+    yield b""

@@ -438,7 +438,7 @@ def _initialize_directory(
 
 def has_machine_files(path: str | os.PathLike[str]) -> bool:
     """Return whether a PerReplica machine has run on the data directory `path`."""
-    return any(Path(path, MACHINES_NAME).glob("*"))
+    return any(each.is_file() or any(each.iterdir()) for each in Path(path, MACHINES_NAME).glob("*"))
 
 
 def holds_data(root: str) -> bool:

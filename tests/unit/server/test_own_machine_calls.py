@@ -264,3 +264,29 @@ def test_roles_without_a_prefix_decide_who_may_call_and_query():
         assert await reader.query(Lines()) == [b"a"]
 
     on_cluster(Journal, test)
+
+
+def test_stop_iteration_in_freeze_fails_the_backup(tmp_path):
+    async def test(cluster, db):
+        with pytest.raises(aegis.CommandFailed, match="StopIteration"):
+            await db.backup(tmp_path / "backup")
+
+    on_cluster(journal_with(freeze=lambda self: next(iter([]))), test)
+
+
+def test_struct_without_a_handler_is_refused_with_the_names_of_the_commands():
+    async def test(cluster, db):
+        with pytest.raises(aegis.InvalidCommand, match="no handler for the tag 33, only for Add"):
+            await db.call(Lines())
+
+    on_cluster(Journal, test)
+
+
+def test_raft_node_without_a_client_port_returns_results_of_any_size():
+    async def main():
+        machine = journal_with(query=lambda self, query: bytes(8 * 2**20))
+        async with aegis.RaftNode(aegis.RaftConfig("a"), "memory", state_machine=machine) as node:
+            await node.wait_leader()
+            return len(await node.read(Lines()))
+
+    assert run(main()) == 8 * 2**20

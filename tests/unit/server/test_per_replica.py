@@ -12,7 +12,7 @@ from aegis_replication._client.own_calls import own_call
 from aegis_replication._server.node.room_budget import holdings_of
 from aegis_replication._server.offline.quarantine import quarantine
 from aegis_replication.state_machine.base import REFUSED
-from tests.support.own_machines import EXAMPLE, bank
+from tests.support.own_machines import EXAMPLE, Journal, bank
 from tests.support.stored_shards import _quick_disks  # noqa: F401
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
@@ -127,6 +127,8 @@ def test_backup_restores_the_state_into_a_new_directory(tmp_path):
 
         await aegis.restore(tmp_path / "backup", tmp_path / "new", cluster="new")
 
+        with pytest.raises(aegis.ConfigError, match="holds a 'accounts' machine, not 'journal'"):
+            await aegis.open(tmp_path / "new", state_machine=PerReplica(lambda _: Journal())).start()
         async with aegis.open(tmp_path / "new", state_machine=ACCOUNTS) as db:
             assert await db.call(bank.Deposit("account 29", 1)) == 2
 

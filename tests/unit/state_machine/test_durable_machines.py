@@ -312,6 +312,7 @@ def forgetful_restore(self, pieces):
 
 def test_machines_with_and_without_storage_pass_the_contract_check() -> None:
     check_machine(lambda name: Journal(), ADDS)
+    check_machine(Journal, ADDS)
     check_machine(PerReplica(bank.accounts), [bank.Deposit(f"a{number % 4}", number) for number in range(1, 30)])
 
 
@@ -326,9 +327,36 @@ def test_machines_with_and_without_storage_pass_the_contract_check() -> None:
         ({"add": lambda self, command: self.lines.append(id(self))}, "no clock"),
         ({"add": lambda self, command: object()}, "msgpack must be able to hold"),
         ({"check": lambda self, command: command.absent}, "would refuse .*AttributeError"),
+        ({"add": lambda self, command: (line for line in self.lines)}, "msgpack must be able to hold"),
+        ({"add": lambda self, command: (yield b"line")}, "return its result, not yield"),
         ({"kind": ""}, "attribute `kind`"),
     ],
 )
 def test_contract_check_names_the_mistake_of_a_machine_without_storage(methods: dict, sentence: str) -> None:
     with pytest.raises(AssertionError, match=sentence):
         check_machine(lambda name: journal_with(**methods)(), ADDS)
+
+
+class IgnoresNone(bank.Accounts):
+    def commit(self, term, index, rows):
+        super().commit(term, index, {name: bytes(row) for name, row in rows.items()})
+
+
+class ReplacesAllRows(bank.Accounts):
+    def commit(self, term, index, rows):
+        super().commit(term, index, dict.fromkeys(dict(self.sessions())) | rows)
+
+
+class KeepsOldRows(bank.Accounts):
+    def restore_at(self, pieces, term, index, rows):
+        super().restore_at(pieces, term, index, dict(self.sessions()) | rows)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("cls", "sentence"),
+    [(IgnoresNone, "value is None"), (ReplacesAllRows, "keep the others"), (KeepsOldRows, "isn't given")],
+)
+def test_contract_check_names_a_mistake_with_session_rows(cls, sentence):
+    with pytest.raises(AssertionError, match=sentence):
+        check_machine(PerReplica(lambda replica: cls(replica.directory / "db")), [bank.Deposit("a", 1)] * 24)

@@ -337,3 +337,24 @@ def test_log_of_sqlite_starts_over_once_a_frozen_copy_is_dropped(db):
     grow()
 
     assert grow() == 0
+
+
+@pytest.mark.parametrize("index", ['t("email")', 't(lower("email"))', 't(a) where "email" is not null'])
+def test_added_column_cannot_change_what_an_index_holds(tmp_path, index):
+    with closing(Database(tmp_path)) as db:
+        db.given("create table t(a)", "insert into t values (1)", f"create index i on {index}")
+        db.entry("alter table t add column email text")
+
+        db.given("delete from t where a = 1")
+
+
+@pytest.mark.parametrize("default", ["false", "-null", "(1)"])
+def test_added_column_needs_a_plain_default(tmp_path, default):
+    with pytest.raises(aegis.InvalidCommand, match="a number, a string or NULL"):
+        machine_in(tmp_path).check(Execute(f"alter table t add column b text default {default}"))
+
+
+def test_statements_of_a_transaction_share_their_steps(tmp_path):
+    with closing(Database(tmp_path)) as db:
+        inserts = [Execute("insert into t values (1)")] * 600
+        db.given("create table t(a)", Transaction([*inserts, Execute("update t set a = 2")]))

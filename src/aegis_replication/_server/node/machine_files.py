@@ -7,7 +7,7 @@ import tempfile
 import threading
 import time
 import weakref
-from collections.abc import Container
+from collections.abc import Container, Mapping
 from contextlib import ExitStack, suppress
 from itertools import islice
 from pathlib import Path
@@ -15,14 +15,16 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from aegis_replication._base.ids import DATA_GROUP, GroupId
+from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP, OWN_GROUP, GroupId
 from aegis_replication._classes.machine import machine_for
 from aegis_replication.config.per_replica import PerReplica, ReplicaInfo
-from aegis_replication.errors import ConfigError, InvalidArgument
+from aegis_replication.errors import ConfigError, CorruptRecord, InvalidArgument, ProtocolError
+from aegis_replication.log import RecoveredGroup
 from aegis_replication.shard.map import Shard
 from aegis_replication.state_machine.base import DurableMachine, Machine, with_defaults, wrapped_by
 from aegis_replication.state_machine.durable_sessions import DurableSessionMachine
 from aegis_replication.state_machine.own import own_machine_of
+from aegis_replication.state_machine.sessions import machine_of
 from aegis_replication.storage.base import Storage, StorageStats
 from aegis_replication.storage.directory import MACHINES_NAME, DirectoryStorage, storage_errors
 from aegis_replication.storage.files import RealFiles
@@ -43,28 +45,39 @@ class MachineFiles:
     def __init__(self, given: PerReplica, storage: Storage) -> None:
         self._factory, self._node, self._root = given.factory, storage.identity.node, _root_of(storage)
         self._is_sharded, self._is_durable = storage.identity.is_sharded, isinstance(storage, DirectoryStorage)
+        self._snapshots = storage.snapshots
         self._machines: dict[GroupId, Machine] = {}
         self._deletions: list[threading.Thread] = []
 
     def make_first(self) -> Machine:
         """Return the machine of the only group; with shards, one that only describes their commands.
 
-        Raises InvalidArgument for an unusable factory, and ConfigError if the files are those of another machine.
+        Raises InvalidArgument for an unusable factory.
         """
         if self._is_sharded:
             with tempfile.TemporaryDirectory() as directory:
-                machine = self._call_factory(ReplicaInfo(Path(directory), self._node))
-        else:
-            machine = self.make(Shard(DATA_GROUP), is_new=False)
+                return self._call_factory(ReplicaInfo(Path(directory), self._node))
+        return self.make(Shard(DATA_GROUP), is_new=False)
+
+    def claim(self, machine: Machine, found: Mapping[GroupId, RecoveredGroup]) -> None:
+        """Record that the storage, whose logs are `found`, belongs to `machine`. Raises ConfigError if it doesn't."""
         marker, kind = self._root / KIND_NAME, wrapped_by(machine).kind
         with storage_errors(str(marker)):
-            self._root.mkdir(exist_ok=True)
-            if not (marker.exists() and (stored := marker.read_text("utf-8"))):
-                marker.write_text(stored := kind, "utf-8")
+            recorded = marker.read_text("utf-8") if marker.exists() else ""
+            if (stored := recorded or self._kind_in_snapshots(found) or kind) != kind:
+                raise ConfigError(f"{self._root.parent} holds a {stored!r} machine, not {kind!r}: start that machine")
+            if not recorded:
+                self._root.mkdir(exist_ok=True)
+                marker.write_text(kind, "utf-8")
                 self._sync_names()
-        if stored != kind:
-            raise ConfigError(f"{self._root} holds the files of a {stored!r} machine, not {kind!r}: start that machine")
-        return machine
+
+    def _kind_in_snapshots(self, found: Mapping[GroupId, RecoveredGroup]) -> str:
+        """Return the kind of machine that has saved the snapshots, as in a restored directory; "" if there is none."""
+        for group in found.keys() - {CATALOG_GROUP, OWN_GROUP}:
+            if (snapshot := found[group].snapshot) is not None:
+                with suppress(CorruptRecord, ProtocolError):  # its replica reports that
+                    return machine_of(next(iter(self._snapshots.pieces(group, snapshot.id)), b""))[0]
+        return ""
 
     def make(self, shard: Shard, *, is_new: bool) -> Machine:
         """Return the unopened machine of a replica. One that `is_new` has no log, and must start without files."""

@@ -8,7 +8,7 @@ from random import Random
 import msgspec
 
 from aegis_replication._base.clock import now_ms
-from aegis_replication._base.ids import CATALOG_GROUP, OWN_GROUP, GroupId, NodeId
+from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP, OWN_GROUP, GroupId, NodeId
 from aegis_replication._classes.instance_classes import classes_of, with_classes
 from aegis_replication._classes.member_programs import describe_commands
 from aegis_replication._core.consensus.cluster_settings import DefaultLevel
@@ -105,6 +105,8 @@ def make_engine(
     machines `own` makes if it is given.
     """
     node = options.config.node_id
+    if own is not None:
+        own.claim(machines[DATA_GROUP], found)
     if not storage.identity.is_sharded:
         groups = {group: group_spec(options, storage, group, machines[group], found.get(group)) for group in machines}
         return ReplicationEngine(node=node, groups=groups, random=random, now_ms=now_ms(), downtime=downtime)
