@@ -98,8 +98,14 @@ class ShardedEngine(ReplicationEngine):
         self._is_leaving = False
         self._applied_splits = 0  # with the merges, in the catalog that was applied last, which may not be saved yet
         self._handlers[SnapshotsDropped] = self._on_snapshots_dropped
+        self._delete_leftover_files()
         self._after_collect({CATALOG_GROUP: self.home}, self._effects)
         self._hasten_first_elections()
+
+    def _delete_leftover_files(self) -> None:
+        """Delete the files of own machines that a crash has left without a log."""
+        if self._options.own is not None:
+            self._options.own.keep_only(self._unopened_groups)
 
     def _replica_type(self, group: GroupId) -> Callable[..., Replica]:
         """Return the constructor of the replica of `group`."""
@@ -255,7 +261,9 @@ class ShardedEngine(ReplicationEngine):
         shard = placement.shard.id
         stored = self._unopened_groups.pop(shard, None)
         if (own := self._options.own) is not None:
-            spec = replace(stored or self._empty_spec, machine=own.make(placement.shard, is_new=stored is None))
+            if stored is None:  # files without a log would hold a state that the new log doesn't lead to
+                own.drop(shard)
+            spec = replace(stored or self._empty_spec, machine=own.make(placement.shard))
         else:
             spec = stored or replace(self._empty_spec, machine=self._options.make_machine())
         replica = self.replicas[shard] = self._make_replica(shard, shard_spec(spec, placement, self.catalog), None)

@@ -1,5 +1,6 @@
 """The replica of a shard that the catalog places. That is all that a shard of a program's own machine needs."""
 
+from collections.abc import Container
 from typing import Any, Final, Protocol
 
 from aegis_replication._base.ids import GroupId, NodeId
@@ -24,11 +25,14 @@ FIXED_SHARDS: Final = "your own machine has a fixed number of hash shards, becau
 class OwnShards(Protocol):
     """The host's part in the shards of a program's own machine: a machine and its files for each replica."""
 
-    def make(self, shard: Shard, *, is_new: bool) -> Machine:
-        """Return the unopened machine of a replica. One that `is_new` has no log, and must start without files."""
+    def make(self, shard: Shard) -> Machine:
+        """Return the unopened machine of a replica, with the files that the shard has on this node."""
 
     def drop(self, shard: GroupId) -> None:
         """Close the machine of a replica whose log is gone, and delete its files."""
+
+    def keep_only(self, groups: Container[GroupId]) -> None:
+        """Delete the files of all shards but `groups`. No machine is open yet."""
 
 
 class PlacedReplica(Replica):

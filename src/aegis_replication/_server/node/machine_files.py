@@ -57,7 +57,7 @@ class MachineFiles:
         if self._is_sharded:
             with tempfile.TemporaryDirectory() as directory:
                 return self._call_factory(ReplicaInfo(Path(directory), self._node))
-        return self.make(Shard(DATA_GROUP), is_new=False)
+        return self.make(Shard(DATA_GROUP))
 
     def claim(self, machine: Machine, found: Mapping[GroupId, RecoveredGroup]) -> None:
         """Record that the storage, whose logs are `found`, belongs to `machine`. Raises ConfigError if it doesn't."""
@@ -79,10 +79,8 @@ class MachineFiles:
                     return machine_of(next(iter(self._snapshots.pieces(group, snapshot.id)), b""))[0]
         return ""
 
-    def make(self, shard: Shard, *, is_new: bool) -> Machine:
-        """Return the unopened machine of a replica. One that `is_new` has no log, and must start without files."""
-        if is_new:
-            self.drop(shard.id)
+    def make(self, shard: Shard) -> Machine:
+        """Return the unopened machine of a replica, with the files that the shard has on this node."""
         directory = self._root / str(shard.id)
         with storage_errors(str(directory)):
             if not directory.exists():

@@ -120,8 +120,6 @@ def make_engine(
     groups = {CATALOG_GROUP: group_spec(options, storage, CATALOG_GROUP, catalog_machine(), found.get(CATALOG_GROUP))}
     for shard in found.keys() - {CATALOG_GROUP, OWN_GROUP}:
         groups[shard] = _stored_spec(options, storage, shard, make_machine(), found[shard])
-    if own is not None:
-        own.keep_only(groups)
     shards = ShardOptions(bootstrap_settings(options.shards, storage.identity), options.shards.site, make_machine, own)
     engine = ShardedEngine(node=node, groups=groups, options=shards, random=random, now_ms=now_ms(), downtime=downtime)
     if storage.identity.is_half_recovered(engine.home.raft.configuration.incarnations):
