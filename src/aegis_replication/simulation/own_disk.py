@@ -47,6 +47,10 @@ class OwnDisk:
     def sync(self) -> None:
         del self._states[:-1]
 
+    def detach(self) -> None:
+        """Take deleted storage out of the disk's power cuts."""
+        self._disk.beside.remove(self._cut_power)
+
     def _cut_power(self, losing: Losing) -> None:
         count = len(self._states)
         kept = 1 if losing == "unsynced" else self._disk.random.randint(1, count)

@@ -24,6 +24,7 @@ from aegis_replication.simulation.queues import make_queue_run
 from aegis_replication.simulation.replication import ReplicationRun
 from aegis_replication.simulation.resources import ResourceRun
 from aegis_replication.simulation.shards.indexes import IndexRun
+from aegis_replication.simulation.shards.own_machines import OwnShardRun
 from aegis_replication.simulation.shards.scenario import ReplicationFactorRun, ShardedRun
 from aegis_replication.simulation.shards.transactions import RangeRun, TransactionRun
 from aegis_replication.simulation.slow_commands import SlowCommandRun
@@ -45,6 +46,7 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
     "replication-factor": Scenario(
         "the replication factor and the settings change", ReplicationFactorRun, shards_min=1
     ),
+    "own-shards": Scenario("shards of a machine with its own files move and halt", OwnShardRun, shards_min=1),
     "transactions": Scenario("transactions across shards", TransactionRun, shards_min=2),
     "disk-store": Scenario(
         "replication with the disk store and its faults",

@@ -10,7 +10,7 @@ from aegis_replication._base.ids import GroupId, LogIndex, NodeId
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.log import Entry, EntryId
 from aegis_replication.simulation.checkers.model import Answer, KeyValueModel, SessionModel, to_model_answer
-from aegis_replication.simulation.own_disk import KeyValueOnDisk
+from aegis_replication.simulation.own_disk import OwnDisk
 from aegis_replication.state_machine.base import (
     Machine,
     MachineBase,
@@ -167,7 +167,7 @@ class CheckedDurableMachine(CheckedMachine):
         self.measure_files, self.restore_at_in_steps = inner.measure_files, inner.restore_at_in_steps
 
     def checkpoint(self) -> Iterator[bytes]:
-        if isinstance(own := self.inner.own, KeyValueOnDisk) and not own.disk.is_synced:
+        if isinstance(disk := getattr(self.inner.own, "disk", None), OwnDisk) and not disk.is_synced:
             raise InvariantBroken("a checkpoint's state is durable", f"{self._node} has not flushed its machine")
         return self.inner.checkpoint()
 

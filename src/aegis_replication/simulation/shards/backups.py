@@ -109,7 +109,7 @@ class ShardBackupClient(Operator):
     def _read_replica_state(self, node: NodeId, shard: GroupId) -> bytes:
         """Return the state of a replica, all at once. Raises Unavailable if there is none."""
         host = self._cluster.hosts[node]
-        if not host.is_up or shard not in host.engine.replicas:
+        if not host.is_up or shard not in host.engine.replicas or host.replica(shard).halted:
             raise Unavailable(f"{node} has lost shard {shard}")
         return b"".join(host.replica(shard).machine.freeze())
 

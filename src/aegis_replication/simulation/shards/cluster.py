@@ -11,6 +11,7 @@ from aegis_replication._core.consensus.configuration import Configuration
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.management import ManagementRequest, encode_management
 from aegis_replication._core.sharding.catalog_machine import shard_machine
+from aegis_replication._core.sharding.replica import ShardReplica
 from aegis_replication._core.sharding.shard_machine import shard_state_of
 from aegis_replication._core.sharding.specs import ShardOptions
 from aegis_replication.errors import InvariantBroken
@@ -188,5 +189,5 @@ class ShardedCluster(Cluster):
             yield f"a replica of shard {shard} lags"
         elif any(replica.raft.repair.lacks_state for replica in replicas):  # in an idle shard, it doesn't lag
             yield f"a replica of shard {shard} hasn't been repaired"
-        elif shard_state_of(replicas[0].machine).split_off is not None:
+        elif isinstance(replicas[0], ShardReplica) and shard_state_of(replicas[0].machine).split_off is not None:
             yield f"shard {shard} keeps keys that it has split off"

@@ -32,7 +32,8 @@ class CheckedEngine(ShardedEngine):
 
     def _make_replica(self, group: GroupId, spec: GroupSpec, bootstrap_guard: Bootstrap | None) -> Replica:
         """Return a new replica, whose machine reports to the checker of its group."""
-        watched = replace(spec, machine=self._make_machine(self.node, group))
+        is_own = group != CATALOG_GROUP and self._options.own is not None  # its host has made a watched machine
+        watched = spec if is_own else replace(spec, machine=self._make_machine(self.node, group))
         replica = self.opened_replicas[group] = super()._make_replica(group, watched, bootstrap_guard)
         if spec.peer_info.commands and isinstance(watched.machine, CheckedMachine):
             replica.class_services.programs = MemberPrograms(watched.machine.inner)

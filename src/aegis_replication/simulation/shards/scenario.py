@@ -111,14 +111,18 @@ class ShardedRun(Run):
             backups.ShardBackupClient(cluster).begin(self.plan.duration_ms)
         cluster.run(self.plan.duration_ms)
 
+    def end_faults(self) -> None:
+        """Stop the injectors, heal the network and the disks, and start all nodes."""
+        self.nemesis.stop()
+        self.faults.stop()
+        self.cluster.network.is_orderly = True
+        self.cluster.revive()
+
     def heal(self) -> None:
         """End the faults, give the cluster enough nodes, and wait until the placement has converged."""
         cluster = self.cluster
-        self.nemesis.stop()
-        self.faults.stop()
         within_ms = (80 + 2 * len(cluster.shards)) * _PERIOD_MS
-        cluster.network.is_orderly = True
-        cluster.revive()
+        self.end_faults()
         for client in cluster.clients.values():
             client.is_patient = True
         cluster.run(2 * _PERIOD_MS)
