@@ -1,0 +1,66 @@
+"""Mutants of the shards of a program's own machine: when their files are deleted, and what a failed one may do."""
+
+from contextlib import suppress
+from typing import Any, NoReturn
+
+from aegis_replication._base.ids import GroupId
+from aegis_replication._core.replica.effects import Effects
+from aegis_replication._core.replica.events import Requested, SnapshotsDropped
+from aegis_replication._core.replica.replica import Replica
+from aegis_replication._core.sharding.engine import ShardedEngine
+from aegis_replication.shard.catalog import Placement
+from aegis_replication.simulation.mutants.mutant import MutantGroup, around, instead, replaced
+from aegis_replication.state_machine.own import MachineFailed, OwnMachine
+
+bugs = MutantGroup(scenario="own-shards")
+
+
+@bugs.instead(ShardedEngine, "_on_snapshots_dropped")
+def files_kept_after_move(engine: ShardedEngine, event: SnapshotsDropped) -> None:
+    """A replica that has moved away leaves the files of its machine."""
+    engine.freeing.on_dropped(event.group, engine.now_ms)
+
+
+bugs.add(
+    "leftover_files_kept",
+    "a starting node keeps the files of a machine that a crash has left without a log",
+    instead(ShardedEngine, "_delete_leftover_files", lambda engine: None),
+)
+
+
+# The files must also survive the move, or a new replica would find none.
+@bugs.around(ShardedEngine, "_open", also=instead(ShardedEngine, "_on_snapshots_dropped", files_kept_after_move))
+def old_files_reused(open_replica: Any, engine: ShardedEngine, placement: Placement, effects: Effects) -> None:
+    """A replica that comes back to a node opens the files of the earlier one."""
+    with replaced(engine._options.own, "drop", lambda shard: None):
+        open_replica(engine, placement, effects)
+
+
+@bugs.around(ShardedEngine, "_free")
+def files_deleted_before_log(free: Any, engine: ShardedEngine, shard: GroupId, effects: Effects) -> None:
+    """A machine's files are deleted before the removal of its log is durable."""
+    free(engine, shard, effects)
+    if engine._options.own is not None:
+        engine._options.own.drop(shard)
+
+
+def _forget_failure(fail: Any, machine: OwnMachine, error: Exception) -> NoReturn:
+    """Raise MachineFailed, and let later calls reach the machine."""
+    with suppress(MachineFailed), replaced(machine, "_failure", ""):
+        fail(machine, error)
+    raise MachineFailed(str(error))
+
+
+# The replica and the machine's wrapper each refuse the read.
+@bugs.around(Replica, "on_request", also=around(OwnMachine, "_fail", _forget_failure))
+def halted_replica_serves(on_request: Any, replica: Replica, event: Requested, effects: Effects) -> None:
+    """A replica whose handler has raised answers reads from its half-changed state."""
+    with replaced(replica.commands, "halted", ""):
+        on_request(replica, event, effects)
+
+
+bugs.add(
+    "handler_stops_node",
+    "an exception in the handler of one shard stops the whole node",
+    instead(OwnMachine, "contain_failures", lambda machine: None),
+)
