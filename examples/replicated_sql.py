@@ -8,6 +8,8 @@ aegis node start --state-machine examples/replicated_sql.py:sql ...
 - There are no virtual or STRICT tables, and no deferred foreign keys. A row has at most 1 MiB and 500 columns.
 - A call blocks its node, so its statements share STEPS_MAX steps, enough to write some 30,000 rows: create indexes
   early. Steps measure neither bytes nor the time in functions, so don't write or drop hundreds of MiB in one call.
+- ON CONFLICT ROLLBACK, RAISE(ROLLBACK) and a write that runs out of steps undo their whole entry, whose earlier
+  commands then run again. Many such failures in one entry cost quadratic time.
 - After the rowid 2**63 - 1, SQLite picks random ones. It is refused, unless one statement both adds and removes it.
 - SQLite's write-ahead log grows while a node reads its whole state, and keeps that size until the node stops.
 """

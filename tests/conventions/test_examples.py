@@ -28,6 +28,7 @@ LAST = {
     "secure_cluster.py": "after the renewal alice counts: 2",
     "sharded_accounts.py": "each deposit was counted once: True",
     "sharded_orders.py": "each order is there once: True",
+    "sharded_sql.py": "sum of all shards: 21",
     "two_phase_commit.py": "committed",
     "watch_the_cluster.py": "still degraded",
 }
