@@ -142,3 +142,19 @@ async def test_shard_refuses_the_statements_of_another_shards_tenant(cluster_of)
                     await send(ForTenant("ada", statement), shard=other)
 
     assert len(ids) == 4
+
+
+async def test_inspect_and_restore_report_no_count_of_keys(cluster_of, tmp_path):
+    cluster, backup = cluster_of(options=(*SHARDED_OPTIONS, "--shards", "2"), count=1), str(tmp_path / "backup")
+    cluster.start()
+    async with connect(cluster.url, timeout=HUNG_SECONDS) as db:
+        await db.call(ForTenant("ada", CREATE), key="ada")
+    aegis(cluster, "backup", backup)
+    new_node = "--data", str(tmp_path / "r1"), "--name", "r1", "--cluster", "restored"
+
+    inspected = ORIGINAL.run("snapshot", "inspect", backup, "-o", "json", text=True, timeout=HUNG_SECONDS)
+    restored = ORIGINAL.run("restore", backup, *new_node, text=True, timeout=HUNG_SECONDS)
+
+    assert inspected.returncode == exit_codes.OK, inspected.stderr
+    assert json.loads(inspected.stdout)["keys"] is None
+    assert "Restored from the backup: 2 machine states, 0 users." in restored.stderr

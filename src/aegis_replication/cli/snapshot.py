@@ -147,7 +147,9 @@ def inspect(path: PathOrDash, /, *, format: Format = FORMAT) -> None:
                 parts = [
                     _summary_fields(path, shard, backup.parts[shard].meta, backup.pieces(shard), 0) for shard in shards
                 ]
-                facts |= {name: sum(part[name] for part in parts) for name in ("keys", "sessions")}
+                keys = [part["keys"] for part in parts]  # None for a program's own machine
+                facts["keys"] = None if None in keys else sum(keys)
+                facts["sessions"] = sum(part["sessions"] for part in parts)
             print_record({"type": "backup", "size_bytes": backup.size, **head, **facts}, format.output)
     else:
         with _open_snapshot(path) as (found, pieces, whose):

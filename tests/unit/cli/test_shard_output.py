@@ -72,6 +72,13 @@ def test_shard_has_no_leader_only_if_neither_nodes_nor_catalog_know_one():
     assert "no leader for shard 2" in next(shard_problems([status("n1", None)], None)).text
 
 
+def test_halted_shard_gets_the_advice_to_start_nodes_only_if_one_is_down():
+    halted = [status(node, None, stalled="has stopped applying entries") for node in VOTERS]
+
+    assert "start the nodes" not in next(shard_problems(halted, None)).text
+    assert "start the nodes" in next(shard_problems([*halted[:2], replace(halted[2], error="refused")], None)).text
+
+
 def test_partitioned_replica_is_reported_with_its_lag():
     nodes = [status("n1", "n1"), status("n2", None, last_index=4, applied_index=4)]
 

@@ -60,7 +60,7 @@ def _check_members(leader: Leader) -> None:
         elif told.features & SINGLE_GROUP:
             raise ChangeRefused(
                 f"{node} is a RaftNode or runs a single state_machine=, which can't be sharded: use open(), and "
-                "machines=[...] for classes"
+                "machines=[...] for classes. Your own machine can have shards only in a new cluster"
             )
 
 

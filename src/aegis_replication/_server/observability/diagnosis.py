@@ -291,7 +291,11 @@ def shard_problems(nodes: Sequence[SurveyedNode], overview: ShardOverview | None
         yield Problem(f"the leader of {named_shards(distant)} can't be reached from here", (CHECK_ROUTE,))
     if leaderless := unseen - distant - {row.id for row in rows if row.leader}:
         text = f"no leader for {named_shards(leaderless)}: requests for their keys are blocked"
-        yield Problem(f"{text}; start the nodes that are down", (START_NODES,))
+        stalled = {shard for node in nodes for shard, replica in _replica_statuses(node).items() if replica.stalled}
+        if leaderless <= stalled and len(answering) == len(nodes):  # each stalled replica names its own remedy
+            yield Problem(text)
+        else:
+            yield Problem(f"{text}; start the nodes that are down", (START_NODES,))
     if overview is None:
         return
     short = {row.id: len(row.copies) for row in rows if row.id in overview.under_replicated}
