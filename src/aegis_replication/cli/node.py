@@ -156,6 +156,7 @@ def start(
     state_machine
         Your own machine, to replicate instead of keys and values: a function that takes the replica and returns the
         machine, as package.module:factory or path/to/file.py:factory. Use the same on all nodes, and at every start.
+        With --shards, give a number: each shard gets its own machine, and never splits or merges.
     host
         The host label of this node. The replicas of a shard are spread over different hosts. Default: the machine's
         host name.
