@@ -55,11 +55,15 @@ def test_copied_error_keeps_type_message_and_attributes(error: errors.AegisError
     assert (str(again), again.args, vars(again)) == (str(error), error.args, vars(error))
 
 
+def overspend() -> None:
+    BoundedCounter("a").decrement(5)
+
+
 def test_errors_and_strategies_cross_a_process_pool() -> None:
     strategies = [HashStrategy(), RangeStrategy(bounds=["m"]), TimeStrategy("at", "week")]
     strategies.append(TimeStrategy("at", timedelta(hours=6)))
     with ProcessPoolExecutor(1, get_context("spawn")) as pool:
-        spending = pool.submit(BoundedCounter("a").decrement, 5)
+        spending = pool.submit(overspend)
 
         assert list(pool.map(copy.copy, strategies)) == strategies
         with pytest.raises(errors.InsufficientRights, match="'a' has rights for 0, but 5 were requested"):

@@ -148,7 +148,7 @@ def keep_mine_of_equal_stamps(patch: Patch) -> None:
 def leave_rounds_open(patch: Patch) -> None:
     """Keep counting under a dot that was already sent, and that another replica may have reset."""
     patch.setattr(Replica, "end_rounds", lambda self: None)
-    patch.setattr(Delta, "store", property(lambda self: self._store))
+    patch.setattr(Delta, "_close_round", lambda self: None)
 
 
 def count_under_one_dot(patch: Patch) -> None:

@@ -55,22 +55,19 @@ class Delta(msgspec.Struct, eq=False, gc=False):
     @property
     def store(self) -> Store:
         """The dot store. Accessing it closes the delta's counter round, if any."""
-        if self._round is not None:
-            self._round.is_open = False
+        self._close_round()
         return self._store
 
     @property
     def context(self) -> CausalContext:
-        """The causal context: the dots that this delta adds or removes."""
-        if self._context is None:
-            live_dots = kernel.live(self.kind, self._store)
-            self._context = live_dots.merge(VersionVector.of(self._gone)) if self._gone else live_dots
-        return self._context
+        """The causal context: the dots that this delta adds or removes. Accessing it closes the counter round too."""
+        self._close_round()
+        return self._dots()
 
     @property
     def is_empty(self) -> bool:
         """Whether the delta has no entries and an empty context."""
-        return not self.context and kernel.is_empty(self.kind, self._store)
+        return not self._dots() and kernel.is_empty(self.kind, self._store)
 
     def join(self, other: "Delta") -> "Delta":
         """Return a delta equivalent to merging both. Use it to buffer the deltas for a peer."""
@@ -140,6 +137,24 @@ class Delta(msgspec.Struct, eq=False, gc=False):
         """Return a delta with the same type, settings, stable cut and retirements."""
         return Delta.of_parts(self.kind, Parts(self.settings, store, context, self.stable, self.retired))
 
+    def _close_round(self) -> None:
+        if self._round is not None:
+            self._round.is_open = False
+
+    def _dots(self) -> CausalContext:
+        """Return the causal context without exporting it."""
+        if self._context is None:
+            live_dots = kernel.live(self.kind, self._store)
+            self._context = live_dots.merge(VersionVector.of(self._gone)) if self._gone else live_dots
+        return self._context
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle or deep-copy the delta as its bytes. A copy of its fields would leave the counter round open."""
+        return self.from_bytes, (self.to_bytes(),)
+
+    def __copy__(self) -> Self:
+        return self.of_parts(self.kind, self.parts())
+
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Delta) and self.to_bytes() == other.to_bytes()
 
@@ -149,7 +164,7 @@ class Delta(msgspec.Struct, eq=False, gc=False):
     __hash__ = None  # type: ignore[assignment]  # use digest() as a key
 
     def __repr__(self) -> str:
-        return f"Delta({self.kind.NAME}, {self._store!r}, {self.context!r})"
+        return f"Delta({self.kind.NAME}, {self._store!r}, {self._dots()!r})"
 
 
 def require_same(kind: type[Kind], settings: Any, other_kind: type[Kind], other_settings: Any) -> None:

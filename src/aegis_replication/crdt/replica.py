@@ -277,6 +277,10 @@ class Replica(Kind):
     def __deepcopy__(self, memo: Any) -> Self:
         return self.copy()
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle the replica as its bytes, which have no actor id, clock or subscribers."""
+        return self.from_bytes, (self.to_bytes(),)
+
     def __eq__(self, other: object) -> bool:
         """Compare the states, ignoring the replicas' own actor ids."""
         return isinstance(other, Replica) and self.delta() == other.delta()

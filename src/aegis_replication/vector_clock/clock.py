@@ -60,6 +60,10 @@ class CausalHistory(Encodable):
     def __copy__(self) -> Any:
         return self.copy()
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle the history as its bytes, so that the result is mutable, like a copy."""
+        return self.from_bytes, (self.to_bytes(),)
+
     def __deepcopy__(self, memo: Any) -> Any:
         return self.copy()
 
