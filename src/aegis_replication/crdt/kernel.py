@@ -6,8 +6,8 @@ stores, and those in one store that the other state has never seen (Almeida, Sho
 small state of the same type.
 
 Stores have three shapes. FUN maps dots to payloads. MAP maps keys to leaves; a leaf maps dots to payloads, is immutable
-and may be shared between states. FIELDS maps (kind, key) to an unshared store of that kind; an empty one counts as
-absent.
+and may be shared between states, unless its type has long leaves. FIELDS maps (kind, key) to an unshared store of that
+kind; an empty one counts as absent.
 """
 
 import enum
@@ -48,6 +48,9 @@ class Kind:
     SHAPE: ClassVar[Shape] = Shape.FUN
     # Whether the type can be nested in an ORMap, which removes by reset. Requires a separate dot per write.
     IS_RESETTABLE: ClassVar[bool] = True
+    # Whether a leaf can have too many dots to be copied for each write. Such a leaf is unshared, and is changed in
+    # place like a FUN store.
+    _HAS_LONG_LEAVES: ClassVar[bool] = False
 
     @classmethod
     def resolve(cls, dot: Dot, mine: Any, theirs: Any) -> Any:
@@ -130,6 +133,8 @@ def changes(
     if kind.SHAPE is Shape.FUN:
         return _dot_fun_changes(kind, mine, my_context, theirs, their_context)
     left = _keys_to_check(kind, mine, theirs, their_context, find)
+    if kind._HAS_LONG_LEAVES:
+        return _long_leaf_changes(kind, mine, my_context, theirs, their_context, left, find)
     if kind.SHAPE is Shape.MAP:
         result = _map_changes(kind, mine, my_context, theirs, their_context, find)
         return result | _removals_of_missing_keys(mine, left, their_context) if left else result
@@ -147,11 +152,20 @@ def apply(kind: type[Kind], store: Store, found: Changes) -> None:
     if kind.SHAPE is Shape.FIELDS:
         for field, below in found.items():
             apply(kind_named(field[0]), store.setdefault(field, {}), below)
-    else:
-        store.update(found)
-        for key, value in found.items():
-            if value is GONE:
+    elif kind._HAS_LONG_LEAVES:
+        for key, below in found.items():
+            _apply_flat(store.setdefault(key, {}), below)
+            if not store[key]:
                 del store[key]
+    else:
+        _apply_flat(store, found)
+
+
+def _apply_flat(store: Store, found: Changes) -> None:
+    store.update(found)
+    for key, value in found.items():
+        if value is GONE:
+            del store[key]
 
 
 def _dot_fun_changes(
@@ -170,6 +184,29 @@ def _dot_fun_changes(
         for dot in their_context.dots() if few else mine:
             if dot in mine and dot not in theirs and dot in their_context:
                 result[dot] = GONE
+    return result
+
+
+def _long_leaf_changes(
+    kind: type[Kind],
+    mine: Store,
+    my_context: CausalContext,
+    theirs: Store,
+    their_context: CausalContext,
+    left: list[Any],
+    find: Callable[[Dot], Any] | None,
+) -> Changes:
+    """Return the changes by dot for each key of `theirs` and `left`. A small delta costs the same in any leaf."""
+    result: Changes = {}
+    gone_here: list[Dot] = []
+    for key in (*theirs, *left):
+        own, leaf = mine.get(key, {}), theirs.get(key, {})
+        if own != leaf:
+            gone_here += [dot for dot in leaf if dot not in own and dot in my_context]
+            if found := _dot_fun_changes(kind, own, my_context, leaf, their_context):
+                result[key] = found
+    if gone_here:
+        _require_removed(mine, gone_here, find)
     return result
 
 
@@ -295,6 +332,8 @@ def reindex(kind: type[Kind], store: Store, found: Changes, index: dict[Dot, Any
             reindex(kind_named(key[0]), store.get(key, {}), change, index, (key, *path))
             continue
         old, new, location = (store.get(key, ()), change, key) if kind.SHAPE is Shape.MAP else ((key,), (key,), None)
+        if kind._HAS_LONG_LEAVES:
+            old, new = change, [dot for dot, payload in change.items() if payload is not GONE]
         for dot in old:
             index.pop(dot, None)
         if change is not GONE:
@@ -337,11 +376,8 @@ def live(kind: type[Kind], store: Store) -> CausalContext:
 def copied(kind: type[Kind], store: Store) -> Store:
     """Return a copy of the store that shares its immutable leaves."""
     if kind.SHAPE is Shape.FIELDS:
-        name = kind.NAME  # the only type with fields
-        return {
-            field: copied(kind, child) if field[0] == name else child.copy() for field, child in store.items() if child
-        }
-    return dict(store)
+        return {field: copied(KINDS[field[0]], child) for field, child in store.items() if child}
+    return {key: leaf.copy() for key, leaf in store.items()} if kind._HAS_LONG_LEAVES else store.copy()
 
 
 def cleared(kind: type[Kind], store: Store) -> None:

@@ -69,7 +69,7 @@ class Replica(Kind):
         self._init_state({}, VersionVector(), VersionVector(), None)
 
     def _init_state(self, store: Store, context: CausalContext, stable: CausalContext, settings: Any) -> None:
-        # Owned by this replica and mutated in place. Its leaves are shared and immutable.
+        # Owned by this replica and mutated in place. Its leaves are shared and immutable, except in a Bag.
         self._store = store
         # All dots ever seen. Invariant: contains every dot of the store. Shared by a map and its nested objects.
         self._context = context

@@ -1,13 +1,13 @@
 """Grow-only, two-phase, add-wins and remove-wins sets, and a multiset."""
 
 from collections.abc import Iterable, Iterator
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Final
 
 from aegis_replication._base.arguments import several
 from aegis_replication.crdt.counters import fold, larger, net, read_pair
 from aegis_replication.crdt.delta import Delta, Round
 from aegis_replication.crdt.flags import read_bool
-from aegis_replication.crdt.kernel import CausalContext, Shape, Store
+from aegis_replication.crdt.kernel import CausalContext, Changes, Shape, Store
 from aegis_replication.crdt.replica import Replica
 from aegis_replication.crdt.values import Key, canonical, checked_key
 from aegis_replication.vector_clock import Dot
@@ -15,6 +15,8 @@ from aegis_replication.vector_clock.codec import count
 
 NO_DOTS: Store = {}
 """The leaf of an absent element. Must not be mutated."""
+
+_UNCACHED_DOTS_MAX: Final = 8  # of an element of a Bag
 
 
 class ElementSet(Replica):
@@ -214,8 +216,9 @@ class RWSet(ElementSet):
 class Bag(ElementSet):
     """A multiset, which keeps a resettable count for each element."""
 
-    __slots__ = ("_open", "_open_max")
+    __slots__ = ("_open", "_open_max", "_sums")
     NAME: ClassVar[str] = "Bag"
+    _HAS_LONG_LEAVES: ClassVar[bool] = True
     read_payload = staticmethod(read_pair)
 
     def add(self, element: Any, times: int = 1) -> Delta:
@@ -235,21 +238,24 @@ class Bag(ElementSet):
     def discard(self, element: Any, *, context: CausalContext | None = None) -> Delta:
         """Undo the element's observed updates, or only those in the read `context`, and return the delta."""
         element = checked_key(element)
+        self._sums.pop(element, None)
         return self._remove_element_dots(element, self._observed_dots(self._store.get(element, NO_DOTS), context))
 
     def count(self, element: Any) -> int:
         """Return the number of occurrences, or 0 if concurrent removes exceed the adds."""
-        leaf = self._store.get(checked_key(element), NO_DOTS)
-        return max(0, net(leaf))
+        return max(0, self._net(checked_key(element)))
 
     def value(self) -> dict[Any, int]:  # type: ignore[override]  # a bag's value is its counts
         """Return a dict of the elements and their counts."""
-        return {element: self.count(element) for element, leaf in self._store.items() if self._is_present(leaf)}
+        return {element: times for element in self._store if (times := self._net(element)) > 0}
 
     def elements(self) -> list[Any]:
         """Return each element as often as it occurs, sorted by encoding."""
         counts = self.value()
         return [each for element in sorted(counts, key=canonical) for each in [element] * counts[element]]
+
+    def __contains__(self, element: object) -> bool:
+        return self.count(element) > 0
 
     def __len__(self) -> int:
         return sum(self.value().values())
@@ -266,19 +272,35 @@ class Bag(ElementSet):
     @classmethod
     def collect_store(cls, store: Store, cut: CausalContext) -> int:
         """Compact the totals in the stable cut and return the number of entries removed."""
-        gone_count = 0
-        for element, leaf in [*store.items()]:
-            folded = dict(leaf)
-            if gone := fold(folded, cut):
-                store[element] = folded
-                gone_count += gone
-        return gone_count
+        return sum(fold(leaf, cut) for leaf in store.values())
 
     def _init_state(self, store: Store, context: CausalContext, stable: CausalContext, settings: Any) -> None:
         super()._init_state(store, context, stable, settings)
         # The round that receives each element's next update, unless it has been closed or discarded.
         self._open: dict[Key, Round] = {}
         self._open_max = 0  # with more, the closed ones are dropped
+        # Element -> the length and the `net` of its leaf, for long leaves that were read.
+        self._sums: dict[Key, tuple[int, int]] = {}
+
+    def _net(self, element: Key) -> int:
+        """Return the adds minus the removes of an element."""
+        leaf = self._store.get(element, NO_DOTS)
+        if len(leaf) <= _UNCACHED_DOTS_MAX:
+            return net(leaf)
+        if element not in self._sums:
+            self._sums[element] = len(leaf), net(leaf)
+        return self._sums[element][1]
+
+    def _invalidate_caches(self) -> None:
+        self._sums.clear()
+
+    def _update_caches(self, found: Changes, seen: CausalContext) -> bool:
+        for element in self._sums.keys() & found.keys():
+            dot_count, total = self._sums.pop(element)
+            leaf = self._store.get(element, NO_DOTS)
+            if len(leaf) == dot_count + len(found[element]):  # each change is a new dot
+                self._sums[element] = len(leaf), total + net(found[element])
+        return False
 
     def _change(self, element: Key, plus: int, minus: int) -> Delta:
         round, epoch = self._open.get(element), self._root()._epoch
@@ -294,10 +316,16 @@ class Bag(ElementSet):
             round = self._open[element] = Round(self._mint_dots(), {element: {}}, epoch)
         before = leaf.get(round.dot, (0, 0))
         total = count(before[0] + plus, "total"), count(before[1] + minus, "total")
-        self._store[element] = leaf | {round.dot: total}
+        cached = self._sums.pop(element, None)
+        self._store.setdefault(element, {})[round.dot] = total
         round.fragment[element] = {round.dot: total}
+        if cached:
+            self._sums[element] = len(leaf), cached[1] + plus - minus
         return self._emit(round.fragment, round=round)
 
 
 def _without_dots(leaf: Store, gone: list[Dot]) -> Store:
-    return {dot: payload for dot, payload in leaf.items() if dot not in gone}
+    left = dict(leaf)
+    for dot in gone:
+        del left[dot]
+    return left

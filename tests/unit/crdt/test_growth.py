@@ -116,6 +116,32 @@ def test_cost_of_length_of_set_does_not_grow(kind):
     assert growth(lambda n: (stored.replica.add(n), *reads.answer(stored, Call((), "length", (), {})))) < 1.5
 
 
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_cost_of_counting_one_element_does_not_grow_if_deltas_are_sent(is_nested):
+    here, there = (ORMap(actor) if is_nested else Bag(actor) for actor in "ab")
+    mine, theirs = (each.at("likes", Bag) if is_nested else each for each in (here, there))
+
+    def step(number):
+        there.merge(mine.add("post", 2))
+        here.merge(theirs.remove("post"))
+        assert mine.count("post") == theirs.count("post") == number + 1
+
+    assert growth(step) < 1.1
+
+
+def test_add_to_bag_does_not_copy_earlier_adds():
+    bag = Bag("a")
+    for _ in range(1_000):
+        bag.add("post").to_bytes()
+
+    tracemalloc.start()
+    bag.add("post")
+    _, peak_bytes = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+
+    assert peak_bytes < 5_000
+
+
 def test_cost_of_filling_bag_is_linear():
     small, large = (count_lines(partial(list, map(Bag("a").add, range(size)))) for size in (50, 500))
 
