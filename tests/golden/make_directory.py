@@ -12,6 +12,7 @@ python tests/golden/make_directory.py tests/golden/frames-6 6
 python tests/golden/make_directory.py tests/golden/frames-7 7
 python tests/golden/make_directory.py tests/golden/frames-8 8
 python tests/golden/make_directory.py tests/golden/frames-9 9
+python tests/golden/make_directory.py tests/golden/frames-10 10
 """
 
 import json

@@ -15,7 +15,8 @@ from tests.support import variants
 
 HERE = Path(__file__).parent
 VERSIONS = sorted(HERE.glob("directory-*[0-9]"))
-FRAMES = sorted(HERE.glob("frames-*[0-9]"))  # in a directory of format 1; those of format 1 are in directory-1
+# In a directory of format 1; those of format 1 are in directory-1.
+FRAMES = sorted(HERE.glob("frames-*[0-9]"), key=lambda path: int(path.name.removeprefix("frames-")))
 GOLDEN = [*VERSIONS, *FRAMES]
 
 

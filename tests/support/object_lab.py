@@ -13,6 +13,15 @@ from aegis_replication.simulation.objects.scenario import ObjectClient
 from tests.support.virtual_time import run
 
 
+def finish(steps):
+    """Run incremental work to its end, and return its result."""
+    try:
+        while True:
+            next(steps)
+    except StopIteration as end:
+        return end.value
+
+
 class Lab(ObjectCluster):
     """The nodes a, b, c and so on. The simulator's checkers watch every step."""
 
@@ -90,11 +99,11 @@ class Lab(ObjectCluster):
         elif target == "#1" or not target.startswith("#"):
             super()._deliver(source, target, packet)
 
-    def downgrade(self, node):
-        """Restart a node as a program without objects."""
+    def downgrade(self, node, format=1):
+        """Restart a node as a program with an older entry format; by default, one without objects."""
         self.stop(node)
         settings = self.hosts[node].settings
-        settings.config = settings.config.replace(format_highest=1)
+        settings.config = settings.config.replace(format_highest=format)
         self.start(node)
 
 

@@ -11,7 +11,7 @@ from typing import Any, Final
 from aegis_replication.crdt import kernel
 from aegis_replication.crdt._incremental import Steps, batches
 from aegis_replication.crdt._run_index import RunIndex
-from aegis_replication.crdt.counters import ResettableCounter
+from aegis_replication.crdt.counters import ResettableCounter, Tally, remaining
 from aegis_replication.crdt.delta import Delta
 from aegis_replication.crdt.fugue import ROOT, Erase, Run
 from aegis_replication.crdt.kernel import CausalContext, Kind, Shape, Store, kind_named
@@ -65,25 +65,29 @@ class Garbage:
                 yield 1
 
     def _fold_stable_totals(self, leaf: Store, path: tuple[Any, ...], *, keeps_zero: bool) -> Steps[None]:
-        """Add up the stable totals of a leaf under their highest dot, which a concurrent reset removes too."""
+        """Add up the stable totals of a leaf under their highest plain dot, which a concurrent reset removes too."""
         folded: Store = {}
         for batch in batches(leaf.items(), _DOTS_PER_DELTA):
             yield 1 + len(batch) // 64
-            totals = folded | {
-                dot: pair for dot, pair in batch if dot in self._stable_cut and dot[0] not in self._actors_not_to_fold
-            }
+            stable = {dot: entry for dot, entry in batch if self._is_final(dot, entry)}
+            self._drop_entries([dot for dot, entry in stable.items() if remaining(entry) == (0, 0)])
+            totals = folded | {dot: pair for dot, entry in stable.items() if (pair := remaining(entry)) != (0, 0)}
+            kept = max((dot for dot in totals if type(leaf[dot]) is not Tally), default=None)
             plus, minus = (sum(pair[side] for pair in totals.values()) for side in (0, 1))
             if plus == minus and not keeps_zero:
                 self._drop_entries([*totals])
                 folded = {}
             elif len(totals) < 2:
                 folded = totals
-            elif max(plus, minus) <= COUNT_MAX:
-                store = folded = {max(totals): (plus, minus)}
-                for key in reversed(path):
-                    store = {key: store}
-                self.deltas.append(Delta(self._kind, store, CausalContext.of(totals)))
+            elif kept and max(plus, minus) <= COUNT_MAX:
+                folded = {kept: (plus, minus)}
+                self.deltas.append(Delta(self._kind, kernel.nested(path, folded), CausalContext.of(totals)))
                 self.dot_count += len(totals) - 1
+
+    def _is_final(self, dot: Dot, entry: Any) -> bool:
+        """Return whether all updates in a counter's entry are stable, and the entry may be added up."""
+        last = (dot[0], entry.last) if type(entry) is Tally else dot
+        return last in self._stable_cut and dot[0] not in self._actors_not_to_fold
 
     def _search_sequence(self, store: Store) -> Steps[None]:
         """Drop the deleted inserts that position no other insert, and then the deletes that have no target left."""

@@ -9,7 +9,7 @@ from typing import Any, Final, TypeAlias, TypeVar
 from aegis_replication.crdt import kernel
 from aegis_replication.crdt.counters import ResettableCounter, net
 from aegis_replication.crdt.delta import NOTHING, Delta, require_same
-from aegis_replication.crdt.encoding import read_body
+from aegis_replication.crdt.encoding import read_body, read_store
 from aegis_replication.crdt.kernel import CausalContext, Changes, Kind, Shape, Store, kind_named
 from aegis_replication.crdt.maps import ORMap
 from aegis_replication.crdt.replica import Replica
@@ -48,20 +48,24 @@ def decode(encoded: bytes) -> Steps[Delta]:
     """Return `Delta.from_bytes(encoded)`."""
     name, body = open_envelope(encoded)
     kind = kind_named(name)
-    bodies = checked(name, body, lambda body: [[*body[:3], rows, *body[4:]] for rows in _split_rows(kind, body[3])])
-    whole = checked(name, bodies[0], partial(read_body, kind))
-    for each in bodies[1:]:
-        yield 4
-        merge_stores(whole.store, checked(name, each, partial(read_body, kind)).store)
+    whole = checked(name, body, lambda body: read_body(kind, [*body[:3], [], *body[4:]]))
+    read = partial(read_store, kind, actors=body[1], seen=whole.context)
+    parts = _split_rows(kind, body[3])
+    while (rows := checked(name, parts, lambda parts: next(parts, None))) is not None:
+        merge_stores(whole.store, checked(name, rows, read))
+        yield 1 if kind.SHAPE is Shape.FIELDS else 4
     return Delta.of_parts(kind, whole)
 
 
-def _split_rows(kind: type[Kind], rows: Any) -> list[Any]:
-    """Split the encoded store of one update, which has a single field in each map, into one or more parts."""
-    if kind.SHAPE is Shape.FIELDS and len(rows) == 1:
-        ((name, key, child),) = rows
-        return [[[name, key, part]] for part in _split_rows(kind_named(name), child)]
-    return [*batches(rows)] if kind.SHAPE is Shape.MAP and rows else [rows]
+def _split_rows(kind: type[Kind], rows: Any) -> Iterator[Any]:
+    """Yield an encoded store in parts, each with at most one field of each map."""
+    if type(rows) is not list:
+        raise TypeError("the entries are not a list")
+    if kind.SHAPE is Shape.FIELDS:
+        for name, key, child in rows:
+            yield from ([[name, key, part]] for part in _split_rows(kind_named(name), child))
+    else:
+        yield from batches(rows) if kind.SHAPE is Shape.MAP else [rows]
 
 
 def merge_stores(store: Store, other: Store) -> None:
@@ -193,7 +197,7 @@ def field_value(replica: ORMap, name: str, key: Any) -> Steps[Any]:
         view._store, view._context = replica._store[name, key], replica._context
     content = yield from value(view)
     is_collection = kind.SHAPE is not Shape.FUN or isinstance(view, Sequence)
-    return content if (content if is_collection else view._store) else kernel.GONE
+    return content if (content if is_collection else view._has_content()) else kernel.GONE
 
 
 def sorted_keys(keys: Iterable[Any]) -> Steps[Iterator[Any]]:

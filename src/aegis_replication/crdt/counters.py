@@ -5,7 +5,7 @@ from collections import Counter
 from collections.abc import Callable
 from functools import reduce
 from itertools import pairwise
-from typing import Any, ClassVar, TypeAlias
+from typing import Any, ClassVar, NamedTuple, TypeAlias
 
 from aegis_replication._base.arguments import as_whole_number
 from aegis_replication.crdt.delta import Delta, Round
@@ -61,11 +61,44 @@ def read_pair(plain: Any) -> tuple[int, int]:
     return count(plus, "total"), count(minus, "total")
 
 
+class Tally(NamedTuple):
+    """The entry in which one actor sums up many updates of a resettable count. Only CRDT objects write it.
+
+    It keeps the dot of its first update, and each field only grows.
+    """
+
+    plus: int
+    minus: int
+    undone_plus: int  # the part of `plus` that resets have seen
+    undone_minus: int
+    last: int  # the dot number of the latest update
+
+    @property
+    def is_spent(self) -> bool:
+        """Whether resets have undone all updates."""
+        return self.plus == self.undone_plus and self.minus == self.undone_minus
+
+    def join(self, other: "Tally") -> "Tally":
+        """Return the tally with the updates and the resets of both."""
+        joined = Tally(*map(max, self, other))
+        return self if joined == self else joined
+
+
+def read_count(plain: Any) -> tuple[int, int] | Tally:
+    """Validate a decoded entry of a resettable count: a pair of totals, or a tally."""
+    if len(plain) != len(Tally._fields):
+        return read_pair(plain)
+    tally = Tally(*(count(each, "total") for each in plain))
+    if tally.undone_plus > tally.plus or tally.undone_minus > tally.minus:
+        raise InvalidArgument(f"{tally}: more is undone than was counted")
+    return tally
+
+
 class _SignedCounter(Replica):
     """The base class of the counters whose entries are pairs of increment and decrement totals."""
 
     __slots__ = ()
-    read_payload = staticmethod(read_pair)
+    read_payload: ClassVar[Any] = staticmethod(read_pair)
 
     def increment(self, by: int = 1) -> Delta:
         """Add the positive integer `by` and return the delta."""
@@ -120,6 +153,7 @@ class ResettableCounter(_SignedCounter):
 
     __slots__ = ("_round",)
     NAME: ClassVar[str] = "ResettableCounter"
+    read_payload = staticmethod(read_count)
 
     def reset(self, *, context: CausalContext | None = None) -> Delta:
         """Undo all observed updates, or only those in the read `context`, and return the delta."""
@@ -128,6 +162,11 @@ class ResettableCounter(_SignedCounter):
     def value(self) -> int:
         """Return the sum of the updates that have not been reset."""
         return net(self._store)
+
+    @classmethod
+    def has_content(cls, store: Store) -> bool:
+        """Return whether the store has an update that has not been reset."""
+        return any(type(each) is not Tally or not each.is_spent for each in store.values())
 
     @classmethod
     def resolve(cls, dot: Dot, mine: Any, theirs: Any) -> Any:
@@ -309,17 +348,25 @@ def replace_own(counter: Replica, old: Dot | None, total: Any) -> Delta:
 
 
 def larger(dot: Dot, mine: Any, theirs: Any) -> Any:
-    """Return the pair of totals that dominates the other. Raises ActorReused if neither does."""
-    if mine[0] >= theirs[0] and mine[1] >= theirs[1]:
-        return mine
-    if theirs[0] >= mine[0] and theirs[1] >= mine[1]:
-        return theirs
+    """Return the join of two tallies, or the pair of totals that dominates the other. Raises ActorReused."""
+    if type(mine) is type(theirs):
+        if type(mine) is Tally:
+            return mine.join(theirs)
+        if mine[0] >= theirs[0] and mine[1] >= theirs[1]:
+            return mine
+        if theirs[0] >= mine[0] and theirs[1] >= mine[1]:
+            return theirs
     raise ActorReused(*dot, f"{mine!r} here and {theirs!r} there")
+
+
+def remaining(entry: Any) -> tuple[int, int]:
+    """Return the increments and the decrements of an entry that no reset has undone."""
+    return (entry.plus - entry.undone_plus, entry.minus - entry.undone_minus) if type(entry) is Tally else entry
 
 
 def net(leaf: Store) -> int:
     """Return the increments minus the decrements in a leaf."""
-    return int(sum(plus - minus for plus, minus in leaf.values()))
+    return int(sum(plus - minus for plus, minus in map(remaining, leaf.values())))
 
 
 def _sum_pairs(one: tuple[int, int], other: tuple[int, int]) -> tuple[int, int]:
@@ -330,9 +377,9 @@ def fold(store: Store, cut: CausalContext, add: Callable[[Any, Any], Any] = _sum
     """Compact the dots in the cut into one and return the number of entries removed.
 
     Every replica keeps the highest dot, so compacted and uncompacted states join correctly. Totals whose sum couldn't
-    be decoded stay apart.
+    be decoded stay apart, and so do tallies.
     """
-    below = sorted(dot for dot in store if dot in cut)
+    below = sorted(dot for dot in store if dot in cut and type(store[dot]) is not Tally)
     if len(below) < 2 or _overflows(reduce(add, map(store.get, below))):
         return 0
     for one, other in pairwise(below):

@@ -88,7 +88,7 @@ def read_body(kind: type[Kind], body: Any) -> Parts:
     retired = _read_retired(rest, cut)
     if retired and (twice := {each.actor for each in retired}.intersection(actors)):
         raise InvalidArgument(f"retired actors {sorted(twice)} still have dots of their own")
-    return Parts(settings, _read_store(kind, store, actors, seen, DEPTH_MAX), seen, cut, retired)
+    return Parts(settings, read_store(kind, store, actors, seen), seen, cut, retired)
 
 
 def _read_retired(rest: list[Any], stable: CausalContext) -> tuple[Retired, ...]:
@@ -112,7 +112,8 @@ def _read_context(body: Any, actors: list[str]) -> CausalContext:
     return context
 
 
-def _read_store(kind: type[Kind], body: Any, actors: list[str], seen: CausalContext, depth: int) -> Store:
+def read_store(kind: type[Kind], body: Any, actors: list[str], seen: CausalContext, depth: int = DEPTH_MAX) -> Store:
+    """Validate an encoded store, whose dots must be in `seen`, and return it."""
     if kind.SHAPE is Shape.FUN:
         return _read_leaf(kind, body, actors, seen)
     if kind.SHAPE is Shape.MAP:
@@ -125,7 +126,7 @@ def _read_store(kind: type[Kind], body: Any, actors: list[str], seen: CausalCont
         below = kind_named(name)
         if not below.IS_RESETTABLE:
             raise InvalidArgument(f"a {name} can't be nested in a map")
-        store[name, read_key(plain_key)] = _read_store(below, child, actors, seen, depth - 1)
+        store[name, read_key(plain_key)] = read_store(below, child, actors, seen, depth - 1)
     return store
 
 

@@ -380,6 +380,13 @@ def copied(kind: type[Kind], store: Store) -> Store:
     return {key: leaf.copy() for key, leaf in store.items()} if kind._HAS_LONG_LEAVES else store.copy()
 
 
+def nested(keys: tuple[Any, ...], store: Store) -> Store:
+    """Return a store in which `keys` lead to `store`."""
+    for key in reversed(keys):
+        store = {key: store}
+    return store
+
+
 def cleared(kind: type[Kind], store: Store) -> None:
     """Clear the store in place. Nested stores keep their identity, because views refer to them."""
     if kind.SHAPE is Shape.FIELDS:

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any, ClassVar, Final
 
 from aegis_replication._base.arguments import several
-from aegis_replication.crdt.counters import fold, larger, net, read_pair
+from aegis_replication.crdt.counters import fold, larger, net, read_count
 from aegis_replication.crdt.delta import Delta, Round
 from aegis_replication.crdt.flags import read_bool
 from aegis_replication.crdt.kernel import CausalContext, Changes, Shape, Store
@@ -219,7 +219,7 @@ class Bag(ElementSet):
     __slots__ = ("_open", "_open_max", "_sums")
     NAME: ClassVar[str] = "Bag"
     _HAS_LONG_LEAVES: ClassVar[bool] = True
-    read_payload = staticmethod(read_pair)
+    read_payload = staticmethod(read_count)
 
     def add(self, element: Any, times: int = 1) -> Delta:
         """Add `times` occurrences of an element and return the delta."""

@@ -16,6 +16,7 @@ _HOMES = {
     "FORMAT_LOWEST": "log.frames",
     "FORMAT_QUEUES": "log.frames",
     "FORMAT_SHARDING": "log.frames",
+    "FORMAT_TALLIES": "log.frames",
     "FRAME_HEADER_BYTES": "log.frames",
     "NOTHING": "log.frames",
     "Entry": "log.frames",

@@ -22,6 +22,7 @@ FORMAT_SHARDING = 6
 FORMAT_INTERLEAVING = 7
 FORMAT_INDEXES = 8
 FORMAT_EFFECTS = 9
+FORMAT_TALLIES = 10
 
 ENTRY_FORMATS = {
     FORMAT_LOWEST: "commands and configurations",
@@ -33,6 +34,7 @@ ENTRY_FORMATS = {
     FORMAT_INTERLEAVING: "merges that keep versions and histories",
     FORMAT_INDEXES: "indexes that notice bypassing writes",
     FORMAT_EFFECTS: "effects of replicated classes, writes that keep an expiry, and seals with marks",
+    FORMAT_TALLIES: "tallies in the counters of CRDT objects",
 }
 """The entry formats that this release reads and writes, with what each adds, as error messages name it.
 

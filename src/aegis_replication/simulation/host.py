@@ -27,7 +27,7 @@ from aegis_replication._core.replica.events import (
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.replica.spec import GroupSpec, ReplicaLimits
 from aegis_replication.errors import DiskFailed, IncompatibleVersion, InvariantBroken, StorageError
-from aegis_replication.log import FORMAT_HIGHEST, NOTHING, EntryId, HardState, RecoveredGroup
+from aegis_replication.log import FORMAT_EFFECTS, FORMAT_HIGHEST, NOTHING, EntryId, HardState, RecoveredGroup
 from aegis_replication.simulation.clock import Clock, drawn_clock
 from aegis_replication.simulation.disk import Losing, PowerCut, SimulatedDisk
 from aegis_replication.simulation.process import Process
@@ -218,7 +218,7 @@ class Host:
         if self.is_up:
             return self.announced_peer_info
         config = self.settings.config
-        features = wire.FEATURES if config.format_highest == FORMAT_HIGHEST else 0
+        features = wire.FEATURES if config.format_highest >= FORMAT_EFFECTS else 0
         return PeerInfo(
             self.incarnation,
             peer_address=f"{self.node}.test:7481",

@@ -1,7 +1,7 @@
 """Tests that pickling or copying a replica, a delta or a context has the effect of `to_bytes`."""
 
 import copy
-import pickle
+import pickle  # noqa: TID251  # users' programs pickle
 
 import pytest
 

@@ -1,6 +1,6 @@
 """The methods that clients may call on each CRDT type, and the encoding and execution of calls."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Any, Final, NamedTuple, TypeAlias
 
@@ -9,7 +9,8 @@ import msgspec
 from aegis_replication._base.interruptions import raise_unless_repeated
 from aegis_replication._core.objects.values import ARGUMENT_DEPTH_MAX, pack, unpack
 from aegis_replication.crdt import KINDS, CausalContext, Delta, List, ORMap, Replica, Text
-from aegis_replication.crdt._incremental import Steps, live_dots, state_of
+from aegis_replication.crdt._incremental import state_of
+from aegis_replication.crdt.kernel import Store, nested
 from aegis_replication.crdt.values import checked_key
 from aegis_replication.errors import UNDECODABLE, AegisError, InvalidArgument, InvalidCommand, LimitExceeded
 
@@ -56,7 +57,17 @@ COUNTER_METHODS: Final = ("increment", "decrement")
 DELETE: Final = "delete_object"
 """The method that deletes a whole object of any type."""
 
-_CLEARING_METHODS: Final = (("ORSet", "clear"), ("ResettableCounter", "reset"))
+_COUNTING_METHODS: Final = {"ResettableCounter": COUNTER_METHODS, "Bag": ("add", "remove")}
+# The methods that remove all observed entries under some keys of a store. Each function has its method's parameters,
+# and returns those keys, or None for all.
+_CLEARED_KEYS: Final[dict[tuple[str, str], Callable[..., list[Any] | None]]] = {
+    ("ORSet", "clear"): lambda: None,
+    ("ResettableCounter", "reset"): lambda *, context=None: None,
+    ("Bag", "discard"): lambda element, *, context=None: [checked_key(element)],
+    ("ORMap", "remove"): lambda key, kind=None, *, context=None: [
+        (name, checked_key(key)) for name in (MUTATING_METHODS if kind is None else [kind.NAME])
+    ],
+}
 _SHRINKING_METHODS: Final = ("remove", "discard", "clear", "reset", "delete", "disable")
 _TIMESTAMP_ARGUMENT_INDEX: Final = {
     ("LWWRegister", "set"): 1,
@@ -81,7 +92,15 @@ class Call(NamedTuple):
 
     def can_grow(self, kind: str) -> bool:
         """Return whether repeating this call can grow an object of type `kind` without bound."""
-        return self.method not in _SHRINKING_METHODS or (self.path[-1][1] if self.path else kind) == "RWSet"
+        return self.method not in _SHRINKING_METHODS or self.target_kind(kind) == "RWSet"
+
+    def is_counting(self, kind: str) -> bool:
+        """Return whether this call on an object of type `kind` adds to or subtracts from a resettable count."""
+        return self.method in _COUNTING_METHODS.get(self.target_kind(kind), ())
+
+    def target_kind(self, kind: str) -> str:
+        """Return the type whose method is called, in an object of type `kind`."""
+        return self.path[-1][1] if self.path else kind
 
 
 def type_of(kind: Any) -> type[Replica]:
@@ -175,16 +194,17 @@ def prepare(root: Replica, call: Call) -> Iterator[int]:
                 yield from prepare(target.at(call.args[0], kind), Call((), "value", (), {}))
 
 
-def bulk_removal(root: Replica, call: Call) -> Steps[Delta | None]:
-    """If a call empties an object or a key of an ORMap, return its delta without applying it."""
-    target = find(root, call.path)
-    store = state_of(target).store
-    if (target.NAME, call.method) == ("ORMap", "remove") and len(call.args) == 1 and not call.kwargs:
-        key = checked_key(call.args[0])
-        store = {(kind, key): store[kind, key] for kind in MUTATING_METHODS if (kind, key) in store}
-    elif (target.NAME, call.method) not in _CLEARING_METHODS or call.args or call.kwargs:
+def cleared_part(root: Replica, call: Call) -> Store | None:
+    """If a call empties an object, a key of an ORMap or an element of a Bag, return that part of the root's store."""
+    if (keys_of := _CLEARED_KEYS.get((call.target_kind(root.NAME), call.method))) is None:
         return None
-    return Delta(type(root), {}, (yield from live_dots(type(target), store)))
+    store = state_of(find(root, call.path)).store
+    try:
+        keys = keys_of(*call.args, **call.kwargs)
+    except (TypeError, AttributeError):  # `change` reports the invalid call
+        return None
+    fields = tuple((kind, checked_key(key)) for key, kind in call.path)
+    return nested(fields, store if keys is None else {key: store[key] for key in keys if key in store})
 
 
 def change(root: Replica, call: Call, wall_ms: int) -> Delta:

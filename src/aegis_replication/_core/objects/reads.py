@@ -4,11 +4,11 @@ from typing import Any, Final
 
 import msgspec
 
-from aegis_replication._core.objects import methods
+from aegis_replication._core.objects import methods, tallies
 from aegis_replication._core.objects.stored import LARGE_BYTES, Stored
 from aegis_replication._core.objects.values import encode_in_steps, pack
 from aegis_replication.crdt import Bag, GSet, ORMap, ORSet, Read, Replica, _incremental, kernel
-from aegis_replication.crdt._incremental import Steps, batches
+from aegis_replication.crdt._incremental import Steps, batches, state_of
 from aegis_replication.crdt.values import checked_key
 
 _FULL_SCAN_METHODS: Final = ("keys", "items", "elements", "length")
@@ -22,7 +22,8 @@ def answer(stored: Stored, call: methods.Call) -> Steps[bytes]:
     if stored.lifecycle.baselines and plain.method == "value":
         result -= stored.deleted_count()
     if call.method == "read":
-        result = Read(result, stored.read_context())
+        result, target = Read(result, stored.read_context()), state_of(methods.find(stored.replica, call.path))
+        tallies.add_totals(result.context, (yield from tallies.find(target.kind, target.store)))
     if is_large:
         return (yield from encode_in_steps(result))
     yield 0 if call.method in methods.LOOKUP_METHODS else stored.scan_cost

@@ -7,7 +7,7 @@ from weakref import WeakSet
 
 import msgspec
 
-from aegis_replication._core.objects import methods
+from aegis_replication._core.objects import methods, tallies
 from aegis_replication._core.objects.history import History
 from aegis_replication._core.objects.lifecycle import COLLECTOR_ACTOR, Control, Horizon, Lifecycle
 from aegis_replication._core.objects.records import (
@@ -23,9 +23,10 @@ from aegis_replication._core.objects.records import (
 )
 from aegis_replication._core.objects.stored import LARGE_BYTES, RUNNING_TOTALS, Stored
 from aegis_replication._core.objects.version_vectors import Versions, advance, covers
-from aegis_replication.crdt import Delta
-from aegis_replication.crdt._incremental import Steps, state_of
+from aegis_replication.crdt import CausalContext, Delta
+from aegis_replication.crdt._incremental import Steps, live_dots, state_of
 from aegis_replication.errors import ActorReused, LimitExceeded, Unavailable, WrongObjectType
+from aegis_replication.log import FORMAT_COORDINATION, FORMAT_HIGHEST, FORMAT_TALLIES
 
 ObjectId: TypeAlias = tuple[str, str]
 """An object's name and type name. If partitioned nodes use one name for two types, both objects are kept."""
@@ -33,6 +34,7 @@ ObjectId: TypeAlias = tuple[str, str]
 _MEBIBYTE: Final = 1024 * 1024
 _ENVELOPE_BYTES: Final = 32  # of a change, beside its name and entries
 _OBJECT_BYTES: Final = 64  # of an object in a copy, beside its entries
+_REMOVAL_BYTES_MAX: Final = 6 * _MEBIBYTE  # so that a change fits the smallest limit for packets
 
 
 class ObjectLimits(msgspec.Struct, frozen=True):
@@ -87,8 +89,10 @@ class ObjectStore:
     Invariant: while `is_whole`, the objects hold exactly the changes up to `seen`. So equal `seen` means equal objects.
     """
 
-    def __init__(self, actor: str, limits: ObjectLimits, can_collect: Callable[[], bool] = lambda: True) -> None:
-        self.can_collect = can_collect  # whether all members can read deletes and collections
+    def __init__(
+        self, actor: str, limits: ObjectLimits, entry_format: Callable[[], int] = lambda: FORMAT_HIGHEST
+    ) -> None:
+        self.entry_format = entry_format  # of the cluster, so all members can read what it adds
         self.actor, self.limits = actor, limits
         self.objects: dict[ObjectId, Stored] = {}
         self.deleted: set[ObjectId] = set()  # those of `objects` that are tombstones
@@ -100,6 +104,10 @@ class ObjectStore:
         self.history = History(limits.history_bytes)
         self.touched: dict[ObjectId, None] = {}  # changed since whoever watches them has looked
         self._frozen: WeakSet[_Frozen] = WeakSet()
+
+    def can_collect(self) -> bool:
+        """Return whether all members can read deletes and collections."""
+        return self.entry_format() >= FORMAT_COORDINATION
 
     def find(self, name: str, kind: str) -> Stored:
         """Return an object, or a detached empty one if it is absent. Raises WrongObjectType or InvalidCommand."""
@@ -146,24 +154,66 @@ class ObjectStore:
             if stored.size_bytes > limits.object_bytes:
                 what = f"object {name!r}, which now accepts only removals,"
                 raise LimitExceeded(what, stored.size_bytes, limits.object_bytes)
-        if "context" in call.kwargs:
+        read = call.kwargs.get("context")
+        if read is not None:
             call = stored.localize(call, self.horizon)
         yield from methods.prepare(stored.replica, call)
         self._before_change(id)
         dead_dots = 0 if stored.has_updates_of(self.actor) else state_of(stored.replica).context.highest(self.actor)
-        may_be_long = stored.likely_bytes > LARGE_BYTES and not call.can_grow(kind)
-        if may_be_long and (delta := (yield from methods.bulk_removal(stored.replica, call))):
-            yield from stored.merge(delta, 0)
-        else:
-            delta = methods.change(stored.replica, call, wall_ms)
+        removal = yield from self._removal(stored, call, read)
+        delta = removal or methods.change(stored.replica, call, wall_ms)
         if call.method == "update" and not delta.is_empty:  # Raft runs between applying and encoding a large batch
             yield len(delta.context) // 16
         if delta.is_empty:
             return None
-        control = self._recreate_after_delete(stored, delta, dead_dots) if dead_dots else None
+        # A removal marks a tally only on nodes that have it, so it must follow the changes that it has seen.
+        control = Control(dict(stored.marks)) if removal and removal.store else None
+        is_tallied = call.is_counting(kind) and self.entry_format() >= FORMAT_TALLIES
+        if is_tallied:
+            stored.open_tallies = stored.open_tallies or tallies.OpenTallies()
+            delta = stored.open_tallies.add(stored.replica, delta, self.horizon.imported)
+        if dead_dots:
+            control = self._recreate_after_delete(stored, delta, dead_dots)
+        if removal or is_tallied or dead_dots:
+            yield from stored.merge(delta, 0)
+        yield from self._drop_spent_tallies(stored, delta)
         change = encode_change(name, delta, control)
         self._record_change(id, stored, self.actor, self.seen.get(self.actor, 0) + 1, change, control)
         return change
+
+    def _removal(self, stored: Stored, call: methods.Call, read: CausalContext | None) -> Steps[Delta | None]:
+        """Return the delta of a removal, without applying it, if it is long or affects tallies.
+
+        `read` is the call's context as the client gave it.
+        """
+        root, kind = stored.replica, type(stored.replica)
+        if (part := methods.cleared_part(root, call)) is None:
+            return None
+        found = yield from tallies.find(kind, part)
+        if not found and (read is not None or stored.likely_bytes <= LARGE_BYTES):
+            return None
+        dots = yield from live_dots(kind, part)
+        if read is not None:
+            dots = dots.meet(root._check_read(call.kwargs["context"]))
+        return (yield from self._remove_dots(stored, dots, found, read))
+
+    def _remove_dots(
+        self, stored: Stored, dots: CausalContext, found: list[tallies.Placed], read: CausalContext | None = None
+    ) -> Steps[Delta]:
+        """Return the result of `tallies.removal`. Raises LimitExceeded if peers couldn't receive it."""
+        delta = yield from tallies.removal(type(stored.replica), dots, found, self.actor, read)
+        if stored.likely_bytes > _REMOVAL_BYTES_MAX and (size_bytes := len(delta.to_bytes())) > _REMOVAL_BYTES_MAX:
+            raise LimitExceeded("a removal of counters", size_bytes, _REMOVAL_BYTES_MAX, remedy="remove some first")
+        if stored.open_tallies:
+            stored.open_tallies.note_removal(found)
+        return delta
+
+    def _drop_spent_tallies(self, stored: Stored, delta: Delta) -> Work:
+        """Remove this process's open tallies that removals have undone entirely, and make `delta` remove them too."""
+        if stored.open_tallies and (spent := stored.open_tallies.pop_spent(stored.replica)):
+            gone = CausalContext.of(spent)
+            delta.context.merge(gone)
+            yield from stored.merge(Delta(delta.kind, {}, gone), 0)
 
     def _recreate_after_delete(self, stored: Stored, delta: Delta, dead_dots: int) -> Control:
         """Make this process's first update after a delete independent of the tombstone, which peers may have purged.
@@ -179,20 +229,23 @@ class ObjectStore:
 
     def _delete(self, id: ObjectId, stored: Stored) -> Steps[bytes | None]:
         """Remove all updates that an object has here, and return the change; None if the object doesn't exist."""
-        self.check_upgraded("deleting an object")
+        self.check_upgraded("deleting an object", FORMAT_COORDINATION)
         if not stored.exists:
             return None
         number = self.seen.get(self.actor, 0) + 1
         baselines = {actor: (last, *total) for (actor, last), total in stored.totals().items()}
         control = Control(stored.marks, Lifecycle(stored.marks | {self.actor: number}, baselines))
-        change = encode_change(id[0], Delta(type(stored.replica), {}, stored.replica.context()), control)
+        found = yield from tallies.find(type(stored.replica), state_of(stored.replica).store)
+        change = encode_change(id[0], (yield from self._remove_dots(stored, stored.replica.context(), found)), control)
         yield from self.merge_change(self.actor, number, change)
         return change
 
-    def check_upgraded(self, what: str) -> None:
-        """Raise Unavailable unless all members can read deletes. Clients retry, since a new cluster soon can."""
-        if not self.can_collect():
-            raise Unavailable(f"{what} needs entry format 3, which isn't in use yet: start and upgrade all members")
+    def check_upgraded(self, what: str, format: int) -> None:
+        """Raise Unavailable unless the cluster has entry format `format`. Clients retry, as a new cluster soon has."""
+        if self.entry_format() < format:
+            raise Unavailable(
+                f"{what} needs entry format {format}, which isn't in use yet: start and upgrade all members"
+            )
 
     def is_next(self, actor: str, number: int) -> bool:
         """Return whether `number` is the next change of `actor` that the store lacks."""
@@ -210,12 +263,22 @@ class ObjectStore:
         id, is_fold = (name, delta.kind.NAME), actor.startswith(COLLECTOR_ACTOR) and bool(delta.store)
         stored = self.objects.get(id) or self._empty(id[1])
         self._before_change(id)
+        if control and delta.store:
+            yield from self._expect_removal(stored, actor, delta)
         if not control or delta.context:
             yield from stored.merge(delta, len(change), may_fold=is_fold)
         if is_fold:
             self.horizon.folds[actor] = number
         self._record_change(id, stored, actor, number, change, control)
         return stored
+
+    def _expect_removal(self, stored: Stored, actor: str, delta: Delta) -> Work:
+        """Prepare an object for a change in which `actor` may mark the tallies of others as undone."""
+        marked = [each for each in (yield from tallies.find(delta.kind, delta.store)) if each.dot[0] != actor]
+        # The change follows those tallies. If the object has forgotten one since, it must not come back.
+        state_of(stored.replica).context.merge(CausalContext.of(each.dot for each in marked))
+        if stored.open_tallies:
+            stored.open_tallies.note_removal(marked)
 
     def _is_ready(self, control: Control) -> bool:
         """Return whether the store has all changes that `control` builds on."""

@@ -6,6 +6,7 @@ from typing import Final
 from aegis_replication._core.objects.lifecycle import COLLECTOR_ACTOR, EMPTY_LIFECYCLE, Horizon, Lifecycle
 from aegis_replication._core.objects.methods import Call
 from aegis_replication._core.objects.records import Copied, Work
+from aegis_replication._core.objects.tallies import TOTAL_PREFIXES, OpenTallies
 from aegis_replication._core.objects.version_vectors import Versions, advance
 from aegis_replication.crdt import CausalContext, Delta, Replica, _incremental
 from aegis_replication.crdt._incremental import state_of, with_context
@@ -26,7 +27,7 @@ _GENERATION_FENCED_TYPES: Final = ("ResettableCounter", "Bag", "RWSet", "ORMap",
 class Stored:
     """One object. After a delete it stays as a tombstone until every member has the delete."""
 
-    __slots__ = ("changed_bytes", "lifecycle", "marks", "replica", "size_bytes")
+    __slots__ = ("changed_bytes", "lifecycle", "marks", "open_tallies", "replica", "size_bytes")
 
     def __init__(self, replica: Replica) -> None:
         self.replica = replica
@@ -34,6 +35,7 @@ class Stored:
         self.lifecycle = EMPTY_LIFECYCLE
         self.size_bytes = 0  # when it was last measured
         self.changed_bytes = 0  # of the entries in its changes since then
+        self.open_tallies: OpenTallies | None = None
 
     @property
     def likely_bytes(self) -> int:
@@ -94,7 +96,9 @@ class Stored:
         self.size_bytes = copied.size_bytes
 
     def note(self, lifecycle: Lifecycle) -> None:
-        """Merge `lifecycle` into the object's own."""
+        """Merge `lifecycle` into the object's own. A generation closes this process's tallies, for the collector."""
+        if lifecycle.generation:
+            self.open_tallies = None
         if lifecycle != EMPTY_LIFECYCLE or self.lifecycle is not EMPTY_LIFECYCLE:
             self.lifecycle = self.lifecycle.join(lifecycle, self.marks)
 
@@ -151,13 +155,13 @@ class Stored:
         read, own = call.kwargs.get("context"), state_of(self.replica).context
         if not isinstance(read, CausalContext):
             return call
-        kind = call.path[-1][1] if call.path else self.replica.NAME
+        kind = call.target_kind(self.replica.NAME)
         if kind in _GENERATION_FENCED_TYPES and read.highest(_GENERATION) < self.lifecycle.fence:
             raise ContextTooOld("the read context is older than the last garbage collection: read again")
         if self.replica.NAME in ("List", "Text") and _counts_elements(call) and self._was_deleted_after(read):
             raise ContextTooOld("the object was deleted after this read, so its positions have changed: read again")
         kept = [each for each in read.actors if each in self.marks or each not in horizon.retired]
-        context = _dots_of_actors(read, set(kept) - {_GENERATION})
+        context = _dots_of_actors(read, [each for each in kept if not each.startswith((_GENERATION, *TOTAL_PREFIXES))])
         context.merge(_dots_of_actors(own, [actor for actor in own.actors if not self.has_updates_of(actor)]))
         return call._replace(kwargs=call.kwargs | {"context": context})
 

@@ -9,7 +9,7 @@ from aegis_replication._core.consensus.messages import ComparisonMessage, Entrie
 from aegis_replication._core.consensus.repair import FORMAT_NEEDED
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication.errors import InvariantBroken
-from aegis_replication.log import FORMAT_HIGHEST, Kind, LogWrite
+from aegis_replication.log import FORMAT_EFFECTS, Kind, LogWrite
 from aegis_replication.simulation.checkers.durability import DurabilityChecker
 
 
@@ -73,7 +73,7 @@ class MembersChecker:
                 "no message that its receiver doesn't know",
                 f"{node} asks {target} for damaged entries, which knows format {self._format_highest(target)}",
             )
-        if isinstance(message, ComparisonMessage) and self._format_highest(target) < FORMAT_HIGHEST:
+        if isinstance(message, ComparisonMessage) and self._format_highest(target) < FORMAT_EFFECTS:
             raise self._broken("no message that its receiver doesn't know", f"{node} compares states with {target}")
         if isinstance(message, TimeoutNow):
             role, last_index = replica.raft.current_role, replica.raft.log.last_index

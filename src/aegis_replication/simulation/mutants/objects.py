@@ -16,6 +16,7 @@ from aegis_replication._core.objects.service.waits import Waits
 from aegis_replication._core.objects.store import ObjectStore, _Frozen
 from aegis_replication._core.objects.stored import Stored
 from aegis_replication._core.objects.version_vectors import covers
+from aegis_replication.log import FORMAT_TALLIES
 from aegis_replication.simulation.mutants.mutant import MutantGroup, around, instead
 from aegis_replication.storage.directory import DirectoryStorage
 
@@ -167,6 +168,27 @@ def tombstone_keeps_type(find: Any, store: ObjectStore, name: str, kind: str) ->
     """A deleted object's name stays reserved for its type."""
     store.deleted.clear()
     return find(store, name, kind)
+
+
+@bugs.around(Stored, "note")
+def tally_left_open(note: Any, stored: Stored, lifecycle: Any) -> None:
+    """A process keeps adding to a tally that the collector may add up."""
+    kept = stored.open_tallies
+    note(stored, lifecycle)
+    stored.open_tallies = kept
+
+
+@bugs.around(ObjectStore, "_remove_dots")
+def tally_dropped_by_reset(remove_dots: Any, store: ObjectStore, stored: Stored, dots: Any, *_: Any) -> Any:
+    """A removal drops the tally of another process."""
+    return remove_dots(store, stored, dots, [])
+
+
+@bugs.around(ObjectService, "__init__")
+def tally_before_its_format(init: Any, objects: ObjectService, *rest: Any) -> None:
+    """A node writes tallies although a member can't read them."""
+    init(objects, *rest)
+    objects.store.entry_format = lambda: FORMAT_TALLIES
 
 
 bugs.add(

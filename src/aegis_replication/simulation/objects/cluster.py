@@ -19,7 +19,7 @@ from aegis_replication._core.objects.store import ObjectLimits
 from aegis_replication._core.objects.version_vectors import Versions, advance, covers
 from aegis_replication._core.protocol import wire
 from aegis_replication.errors import InvariantBroken, Unavailable
-from aegis_replication.log import FORMAT_COORDINATION, RecoveredGroup
+from aegis_replication.log import RecoveredGroup
 from aegis_replication.simulation.cluster import Cluster
 from aegis_replication.simulation.disk import SimulatedDisk
 from aegis_replication.simulation.host import Host
@@ -34,9 +34,9 @@ class _CheckedObjectService(ObjectService):
     on_loaded: Callable[[Versions], None]
     hosts: Mapping[NodeId, Host]
 
-    def _is_upgraded(self) -> bool:
+    def _entry_format(self) -> int:
         """Stand in for the leader, which raises the entry format once all members support it."""
-        return all(host.settings.config.format_highest >= FORMAT_COORDINATION for host in self.hosts.values())
+        return min(host.settings.config.format_highest for host in self.hosts.values())
 
     def _load(self, found: RecoveredGroup, pieces: ReadPieces) -> Work:
         """Load the objects, and have them checked."""

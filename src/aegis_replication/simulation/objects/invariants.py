@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 
 from aegis_replication._base.ids import OWN_GROUP, GroupId, NodeId
+from aegis_replication._core.objects import tallies
 from aegis_replication._core.objects.lifecycle import COLLECTOR_ACTOR, Control
 from aegis_replication._core.objects.methods import type_of
 from aegis_replication._core.objects.records import Piece, Run, decode_change, decode_records
@@ -22,12 +23,13 @@ from aegis_replication._core.objects.version_vectors import Versions, advance, c
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.replica.effects import Effects
 from aegis_replication.crdt import CausalContext, Delta
-from aegis_replication.crdt._incremental import state_of
+from aegis_replication.crdt._incremental import Steps, T, state_of
 from aegis_replication.errors import IncompatibleVersion, InvalidArgument, InvariantBroken
-from aegis_replication.log import LogWrite, RecoveredGroup, SnapshotMeta
+from aegis_replication.log import FORMAT_TALLIES, LogWrite, RecoveredGroup, SnapshotMeta
 from aegis_replication.simulation.checkers.invariants import InvariantChecker
 from aegis_replication.simulation.host import Host
 from aegis_replication.storage.base import FORMAT_OBJECTS
+from aegis_replication.vector_clock import Dot
 
 
 class ObjectModel:
@@ -89,6 +91,7 @@ class ObjectChecker(InvariantChecker):
         self._observed_by_delete: dict[tuple[str, int], Versions] = {}  # by each delete
         self._folded: defaultdict[ObjectId, Versions] = defaultdict(dict)  # the actors that each object has retired
         self._inexact_objects: set[ObjectId] = set()  # deleted on an older disk, which may see a part of a folded total
+        self._tallies: defaultdict[ObjectId, dict[Dot, bool]] = defaultdict(dict)  # whether each was dropped
 
     def on_recovered(self, host: Host, recovered: Mapping[GroupId, RecoveredGroup]) -> None:
         """Check that no earlier program would open a directory with objects."""
@@ -136,6 +139,7 @@ class ObjectChecker(InvariantChecker):
         """Note what a delete has observed, and check that a collection waited for all members."""
         name, delta, control = decode_change(change)
         id, store = (name, delta.kind.NAME), host.engine.open_objects().store
+        self._check_tallies(host, actor, id, delta)
         if control is None:
             return
         if control.lifecycle.deleted:
@@ -157,6 +161,20 @@ class ObjectChecker(InvariantChecker):
             for each in self.hosts.values():
                 if each.is_up and each.engine.open_objects().store.actor in control.retired:
                     raise InvariantBroken("only ended processes are retired", f"{each.node} still runs")
+
+    def _check_tallies(self, host: Host, actor: str, id: ObjectId, delta: Delta) -> None:
+        """Check that all members can read a change's tallies, and that no tally is dropped while it can grow."""
+        known, written = self._tallies[id], {each.dot for each in _finished(tallies.find(delta.kind, delta.store))}
+        if written and any(each.settings.config.format_highest < FORMAT_TALLIES for each in self.hosts.values()):
+            raise InvariantBroken("older programs get no tallies", f"{host.node} writes one in {id}")
+        for dot in written:
+            host.disk.faults["tally_undone"] += dot[0] != actor
+            if known.setdefault(dot, False) and dot[0] == actor:
+                raise InvariantBroken("only closed tallies are dropped", f"{host.node} adds to {dot} of {id}")
+        for dot in [dot for dot, is_dropped in known.items() if not is_dropped and dot in delta.context]:
+            known[dot] = dot not in written
+            if known[dot] and dot[0] != actor and not actor.startswith(COLLECTOR_ACTOR):
+                raise InvariantBroken("only closed tallies are dropped", f"{host.node} drops {dot} of {id}")
 
     def on_effects(self, host: Host, effects: Effects) -> None:
         """Check that numbers of changes are used once, and that a node tells only of durable changes."""
@@ -191,6 +209,16 @@ class ObjectChecker(InvariantChecker):
     def on_snapshot(self, host: Host, group: GroupId, meta: SnapshotMeta) -> None:
         """Count a snapshot."""
         host.disk.faults["objects_saved"] += 1
+
+
+def _finished(steps: Steps[T]) -> T:
+    """Return the result of incremental work."""
+    try:
+        while True:
+            next(steps)
+    except StopIteration as end:
+        result: T = end.value
+        return result
 
 
 def _records_of(write: LogWrite) -> list[Run | Piece]:

@@ -29,7 +29,7 @@ _REFUSALS_MAX: Final = 15  # then a client begins anew: what it has seen may hav
 OBJECT_FAULT_COUNTERS: Final = (
     *("message_dropped", "message_duplicated", "message_delayed", "partition", "partition_one_way", "crash"),
     *("crash_in_call", "older_copy", "node_behind", "objects_copied", "objects_saved"),
-    *("object_deleted", "objects_collected"),
+    *("object_deleted", "objects_collected", "tally_undone"),
 )
 """Every kind of fault that the report of a run with objects counts."""
 
@@ -60,14 +60,14 @@ class ObjectClient:
             timeout_ms = _TIMEOUT_MS + (request.wait_ms if isinstance(request, Wait) else 0)
             self._cluster.request(self.node, request, lambda *reply: self.advance_script(script, reply), timeout_ms)
 
-    def update(self, id: ObjectId, method: str, *args: Any, path: Path = ()) -> Script:
+    def update(self, id: ObjectId, method: str, *args: Any, path: Path = (), **kwargs: Any) -> Script:
         """Update an object. Returns the status, which may be UNKNOWN, and the version vector or the refusal."""
         if self.node not in self._sessions:
             status, answer = yield Open(id[0])
             if status != wire.OK:
                 return wire.DROPPED, None
             self._sessions[self.node] = answer[0]
-        call, sequence = encode_call(Call(path, method, args, {})), next(self._sequences)
+        call, sequence = encode_call(Call(path, method, args, kwargs)), next(self._sequences)
         needs = {} if method in COUNTER_METHODS else self.seen_versions.get(id, {})
         status, answer = wire.UNKNOWN, None
         for tries in range(_ATTEMPTS_MAX):
@@ -117,8 +117,8 @@ class RandomObjectClient(ObjectClient):
                 self.node = random.choice(self._cluster.nodes)
             if self.refusal_count > _REFUSALS_MAX:
                 self.seen_versions, self.refusal_count, self._view = {}, 0, SessionView(self._ledger)
-            step = random.choice((self._increment, self._change_set, self._change_other, self._recreate, self._read))
-            if wrong := (yield from step()):
+            steps = (self._increment, self._change_set, self._change_other, self._recreate, self._read, self._count)
+            if wrong := (yield from random.choice(steps)()):
                 raise InvariantBroken("a read shows what its session and level demand", f"at {self.node}, {wrong}")
 
     def _increment(self) -> Script:
@@ -158,6 +158,15 @@ class RandomObjectClient(ObjectClient):
             yield from self.update(("ORMap", "ORMap"), *call, path=((key, kind),))
         else:
             yield from self.update((kind if random.random() < 0.9 else "contested", kind), *call)
+
+    def _count(self) -> Script:
+        """Update one of two counters in a map, so that they get tallies, and sometimes remove it or delete the map."""
+        random, id = self._random, ("counts", "ORMap")
+        kind, *call = random.choice((("ResettableCounter", "increment"), ("Bag", "add", 1), ("Bag", "remove", 1)))
+        for _ in range(random.randint(1, 3)):
+            yield from self.update(id, *call, path=((kind, kind),))
+        if random.random() < 0.3:
+            yield from self.update(id, *random.choice((("remove", kind), ("remove", kind), (DELETE,))))
 
     def _recreate(self) -> Script:
         """Update or delete one of a few objects, whose names are reused for other types."""

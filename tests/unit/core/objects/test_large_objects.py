@@ -15,16 +15,9 @@ from aegis_replication._core.objects.values import unpack
 from aegis_replication.crdt import Bag, List, LWWMap, ORMap, ORSet, ResettableCounter, RWSet, Text, _garbage
 from aegis_replication.crdt._incremental import state_of
 from tests.support import variants
+from tests.support.object_lab import finish
 
 KINDS = (Bag, List, LWWMap, ORSet, ResettableCounter, RWSet, Text, ORMap)
-
-
-def finish(steps):
-    try:
-        while True:
-            next(steps)
-    except StopIteration as end:
-        return end.value
 
 
 def edit(replica, random):

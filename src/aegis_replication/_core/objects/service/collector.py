@@ -21,7 +21,7 @@ from aegis_replication._core.objects.version_vectors import Versions, covers
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication.crdt import CausalContext, Delta
 from aegis_replication.crdt._garbage import Garbage, actors_in_use
-from aegis_replication.crdt._incremental import Steps, state_of
+from aegis_replication.crdt._incremental import Steps, live_dots, state_of
 
 _PROBES_PER_INTERVAL: Final = 4
 _PAUSE_MS_PER_COST: Final = 0.25  # after a sweep, so that large objects are searched less often
@@ -157,7 +157,9 @@ class Collector:
             return
         if not stored.exists:
             if covers(round.cut, stored.marks):
-                yield from self._emit(id, forget={*stored.marks}, retired=round.ended & stored.marks.keys())
+                state = state_of(stored.replica)  # its only entries are spent tallies
+                purge = Delta(state.kind, {}, (yield from live_dots(state.kind, state.store)))
+                yield from self._emit(id, purge, forget={*stored.marks}, retired=round.ended & stored.marks.keys())
             else:
                 store.unswept[id] = None
             return

@@ -21,7 +21,7 @@ from aegis_replication._core.protocol.status import ObjectStatus
 from aegis_replication._core.replica.effects import Effects, RoleChanged
 from aegis_replication._core.replica.events import Event, Persisted, Received, Requested, SnapshotFailed, SnapshotSaved
 from aegis_replication._core.replica.replica import Replica
-from aegis_replication.log import FORMAT_COORDINATION, RecoveredGroup
+from aegis_replication.log import RecoveredGroup
 
 _RECLAIM_PAUSE_MS: Final = 3_000.0
 _JOB_BYTES: Final = 512  # what a queued request or message counts for, beside its body
@@ -45,7 +45,7 @@ class ObjectService:
         self, home: Replica, random: Random, departure: Callable[[], str], limits: ObjectLimits | None = None
     ) -> None:
         self._home = home
-        self.store = ObjectStore(new_actor(random), limits or ObjectLimits(), self._is_upgraded)
+        self.store = ObjectStore(new_actor(random), limits or ObjectLimits(), self._entry_format)
         self.log = ObjectLog(home.node, self.store)
         self.gossip = Gossip(self.store, self.log, random, self._warn, lambda: self.collector.members())
         self.collector: Collector = Collector(home, self.store, self.log, self.gossip)
@@ -155,9 +155,9 @@ class ObjectService:
         effects.changes += self._warnings
         self._warnings = []
 
-    def _is_upgraded(self) -> bool:
-        """Return whether the cluster's entry format allows deletes and garbage collection."""
-        return self._home.raft.configuration.format >= FORMAT_COORDINATION
+    def _entry_format(self) -> int:
+        """Return the cluster's entry format, which determines what all members can read."""
+        return self._home.raft.configuration.format
 
     def _connected(self) -> list[NodeId]:
         """Return the connected peers that support objects."""
