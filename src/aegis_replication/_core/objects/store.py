@@ -25,6 +25,7 @@ from aegis_replication._core.objects.stored import LARGE_BYTES, RUNNING_TOTALS, 
 from aegis_replication._core.objects.version_vectors import Versions, advance, covers
 from aegis_replication.crdt import CausalContext, Delta
 from aegis_replication.crdt._incremental import Steps, live_dots, state_of
+from aegis_replication.crdt.kernel import is_empty
 from aegis_replication.errors import ActorReused, LimitExceeded, Unavailable, WrongObjectType
 from aegis_replication.log import FORMAT_COORDINATION, FORMAT_HIGHEST, FORMAT_TALLIES
 
@@ -149,11 +150,7 @@ class ObjectStore:
         if id not in self.objects and len(self.objects) >= limits.objects:
             raise LimitExceeded(f"with {name!r}, this node", len(self.objects) + 1, limits.objects, "objects")
         if call.can_grow(kind):
-            if self._is_size_stale(stored) or (stored.size_bytes > limits.object_bytes and stored.changed_bytes):
-                yield from self.measure(stored)
-            if stored.size_bytes > limits.object_bytes:
-                what = f"object {name!r}, which now accepts only removals,"
-                raise LimitExceeded(what, stored.size_bytes, limits.object_bytes)
+            yield from self._check_room(name, stored)
         read = call.kwargs.get("context")
         if read is not None:
             call = stored.localize(call, self.horizon)
@@ -174,12 +171,20 @@ class ObjectStore:
             delta = stored.open_tallies.add(stored.replica, delta, self.horizon.imported)
         if dead_dots:
             control = self._recreate_after_delete(stored, delta, dead_dots)
-        if removal or is_tallied or dead_dots:
+        if removal or is_tallied or dead_dots:  # the delta does more than `methods.change` has applied
             yield from stored.merge(delta, 0)
         yield from self._drop_spent_tallies(stored, delta)
         change = encode_change(name, delta, control)
         self._record_change(id, stored, self.actor, self.seen.get(self.actor, 0) + 1, change, control)
         return change
+
+    def _check_room(self, name: str, stored: Stored) -> Work:
+        """Raise LimitExceeded if an object is full."""
+        limit = self.limits.object_bytes
+        if self._is_size_stale(stored) or (stored.size_bytes > limit and stored.changed_bytes):
+            yield from self.measure(stored)
+        if stored.size_bytes > limit:
+            raise LimitExceeded(f"object {name!r}, which now accepts only removals,", stored.size_bytes, limit)
 
     def _removal(self, stored: Stored, call: methods.Call, read: CausalContext | None) -> Steps[Delta | None]:
         """Return the delta of a removal, without applying it, if it is long or affects tallies.
@@ -334,7 +339,8 @@ class ObjectStore:
             del self.objects[id]
         elif not stored.exists:
             self.deleted.add(id)
-            stored.size_bytes = stored.changed_bytes = 0
+            if is_empty(type(stored.replica), state_of(stored.replica).store):  # it may keep spent tallies
+                stored.size_bytes = stored.changed_bytes = 0
 
     def _is_size_stale(self, stored: Stored) -> bool:
         """Return whether an object may have grown severalfold, or beyond its limit, since it was last measured."""
