@@ -218,13 +218,14 @@ class SqlMachine(DurableCommandMachine):
         return result
 
     def _alter(self, command: Execute | Transaction) -> Any:
-        """Run a command that may add a column. SQLite has read an unknown "name" in the schema as a string so far."""
-        self._db.execute("alter table aegis_position rename zero to zero")  # which rewrites such names as 'strings'
-        keys = "select s.name, seqno, cid < 0 from sqlite_schema s, pragma_index_xinfo(s.name) where type = 'index'"
-        before, result = self._db.execute(keys).fetchall(), self._db.run(command)
-        if {(*key, 0) for *key, is_computed in before if is_computed} & {*self._db.execute(keys)}:
-            return Failure(FAILED, ("Refused", "an index already has the new column's name as a string: drop it first"))
-        return result
+        """Run a command that may add a column, whose "name" the schema may have used as a string so far."""
+        try:
+            self._db.execute("alter table aegis_position rename zero to zero")  # rewrites such names as 'strings'
+        except sqlite3.OperationalError as error:
+            if error.sqlite_errorcode != sqlite3.SQLITE_ERROR:
+                raise
+            return Failure(FAILED, ("Refused", f"drop what refers to a missing name first: {error}"))
+        return self._db.run(command)
 
     def query(self, query: bytes) -> Any:
         return self._reader.run(decode(query, type=Execute | Transaction))

@@ -191,6 +191,8 @@ def restore(
             advice = f"Restore the same file on {others}, and start all of them with --peers"
         say(f"aegis: {data}: node {name} of the new cluster {cluster}, with {held} of {head.cluster}. {advice}")
         say(f"  Restored from the backup: {restored.contents}.")
+        if restored.contents.machine:
+            say("  Give each node that machine, with --state-machine or state_machine=.")
         if shards or strategy:
             say("  All keys begin in one shard, which the running cluster splits: see aegis shard map.")
     else:

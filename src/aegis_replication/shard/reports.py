@@ -33,6 +33,7 @@ class ReplicaReport(msgspec.Struct, frozen=True, gc=False, array_like=True):
     history_bytes: int = 0
     has_long_history: bool = False  # whether a merge might trim it
     outdated_nodes: tuple[OutdatedNodes, ...] = ()  # from a leader: the non-members that couldn't read its log
+    is_halted: bool = False  # it applies no entries, so it doesn't count as a copy
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True, tag=1):

@@ -38,11 +38,12 @@ from aegis_replication.state_machine.misdirected import explain_own_machine, tag
 RESULT_BYTES_MAX: Final = 7 * 1024 * 1024
 """The size of the largest result. Its reply fits the lowest limit that a client may have."""
 
+_PACKAGE_PATH: Final = __file__.rpartition("state_machine")[0]
 _ERROR_TEXT_MAX: Final = 1_000
 _SMALL_RESULT_TYPES: Final = (int, bool, float, type(None))  # which a session keeps without counting their bytes
 _METHODS: Final = ("begin", "check", "query", "freeze", "restore")
 _DURABLE_METHODS: Final = ("open", "sessions", "commit", "sync", "restore_at", "close")
-_WRITING_METHODS: Final = ("begin", "commit", "restore", "restore_in_steps", "restore_at")
+_WRITING_METHODS: Final = ("open", "sessions", "begin", "commit", "sync", "restore", "restore_in_steps", "restore_at")
 
 _encode = msgspec.msgpack.Encoder().encode
 _NIL: Final = b"\xc0"
@@ -52,6 +53,16 @@ _decode_command = msgspec.msgpack.Decoder(tuple[bytes, int, int, msgspec.Raw]).d
 
 class MachineFailed(AegisError):
     """A shard's machine has raised while it changed its state. Its replica applies no more entries."""
+
+    @classmethod
+    def of(cls, error: Exception, culprit: str) -> "MachineFailed":
+        """Return the failure that names `error`, and the line of the program's method that it came from."""
+        frames = traceback.extract_tb(error.__traceback__)
+        place = next((each for each in frames if not each.filename.startswith(_PACKAGE_PATH)), frames[-1])
+        return cls(
+            f"{culprit} raised {': '.join(_describe(error))} ({place.filename}, line {place.lineno}). Correct it, and "
+            "restart the node"
+        )
 
 
 class OwnMachine:
@@ -64,6 +75,7 @@ class OwnMachine:
         _check_declarations(machine)
         self._machine, self.kind = machine, getattr(machine, "kind", "")
         self.result_bytes_max = RESULT_BYTES_MAX
+        self.on_failure: Callable[[Exception], None] = lambda error: None  # is told of a contained failure
         self._failure = ""
         self.begin = getattr(machine, "begin", lambda entry: None)
         self._check = getattr(machine, "check", lambda command: None)
@@ -101,15 +113,13 @@ class OwnMachine:
             self._fail(error)
 
     def _fail(self, error: Exception) -> NoReturn:
-        """Raise MachineFailed, which says where `error` was raised. Damage to a snapshot's file is raised as it is."""
+        """Raise MachineFailed for `error`. Damage to a snapshot's file is raised as it is."""
         if isinstance(error, CorruptRecord):
             raise error
-        place = traceback.extract_tb(error.__traceback__)[-1]
-        self._failure = (
-            f"its {self.kind} machine raised {': '.join(_describe(error))} ({place.filename}, line {place.lineno}). "
-            "Correct the machine, and restart the node"
-        )
-        raise MachineFailed(self._failure) from error
+        failed = MachineFailed.of(error, f"its {self.kind} machine")
+        self._failure = str(failed)
+        self.on_failure(error)
+        raise failed from error
 
     def _require_whole(self) -> None:
         """Raise MachineFailed if the state may hold a part of a change."""
@@ -292,5 +302,5 @@ def _text_of(value: object) -> str:
 
 def _raise_when_read(error: Exception) -> Iterator[bytes]:
     """Raise `error` in place of the first piece. A generator turns a StopIteration into an error too."""
+    yield from ()
     raise error
-    yield b""

@@ -36,7 +36,7 @@ from aegis_replication.state_machine.base import (
 from aegis_replication.state_machine.base import STAMP_LOGICAL_BITS as STAMP_LOGICAL_BITS
 from aegis_replication.state_machine.commands import SESSION_BYTES, BatchResult, join_commands
 from aegis_replication.state_machine.misdirected import misdirected
-from aegis_replication.state_machine.own import OwnMachine
+from aegis_replication.state_machine.own import own_machine_of
 
 FORMAT_VERSION: Final = 1
 _FORMAT_OF_CHECKPOINTS: Final = 2  # a head alone, whose sessions and state are in the machine's own storage
@@ -268,8 +268,8 @@ class SessionMachine(MachineBase):
             body = _PARTS_DECODER.decode(command)[3]
         except UNDECODABLE:
             return ""
-        if isinstance(self.inner, OwnMachine):
-            return self.inner.explain_unknown(body)
+        if own := own_machine_of(self):
+            return own.explain_unknown(body)
         return misdirected(body, self.inner.handlers, self.inner.kind)
 
     def would_run(self, name: SessionId, sequence: int, floor: int) -> bool:

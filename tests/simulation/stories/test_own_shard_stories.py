@@ -124,7 +124,31 @@ def test_replica_whose_handler_raises_serves_nothing_until_its_node_restarts() -
     assert cluster.get(counter(cluster), at=node, anywhere=True) == b"4"
 
 
+def test_target_whose_restore_raises_replaces_no_replica_until_its_node_restarts() -> None:
+    cluster = started_cluster(4)
+
+    def break_restore(host: Host, step: FileStep) -> None:
+        cluster.watch.own_machines[host.node, SHARD].has_raised = True
+        cluster.watch.on_file_step = lambda host, step: None
+        raise RuntimeError("a simulated bug")
+
+    cluster.watch.on_file_step = break_restore
+    move(cluster, "c", "d")
+    cluster.run(20 * cluster.period_ms)
+
+    assert cluster.halted_replicas() == [("d", SHARD)]
+    cluster.check_not_promoted("d", SHARD)
+    cluster.restart("d")
+    cluster.recover()
+    cluster.check()
+    assert not cluster.hosts["c"].disk.own
+
+
 DETECTIONS = {
+    "unready_replica_promoted": (
+        test_target_whose_restore_raises_replaces_no_replica_until_its_node_restarts,
+        "only a usable replica is promoted",
+    ),
     "files_kept_after_move": (test_replica_that_moves_away_leaves_no_files, "a node has the files of its replicas"),
     "old_files_reused": (test_replica_that_comes_back_starts_without_its_old_files, "a new replica has no files"),
     "leftover_files_kept": (

@@ -2,12 +2,15 @@
 
 import asyncio
 import shutil
+from contextlib import suppress
+from functools import partial
 from random import Random
 
 import pytest
 
 import aegis_replication as aegis
 from aegis_replication import LocalCluster, PerReplica
+from aegis_replication._client.admin.shard_backup import FrozenCopy
 from aegis_replication._server.node.metrics import node_metrics
 from aegis_replication._server.offline.recovering_shards import plan_recovery, recover_shards
 from aegis_replication.cli.shard_output import summary_line
@@ -33,6 +36,24 @@ async def deposit(db):
 
 async def balances(db):
     return [await db.query(bank.Balance(name), key=name) for name in NAMES]
+
+
+def raising_in(method, is_due):
+    """Return accounts whose `method`, or whose factory, raises on each replica for which `is_due(replica)` holds."""
+
+    def factory(replica):
+        def guarded(call, *arguments):
+            if is_due(replica):
+                raise OSError(f"{method} is broken")
+            return call(*arguments)
+
+        if method == "factory":
+            return guarded(bank.accounts, replica)
+        machine = bank.accounts(replica)
+        setattr(machine, method, partial(guarded, getattr(machine, method)))
+        return machine
+
+    return PerReplica(factory)
 
 
 def directories_of(path):
@@ -154,6 +175,88 @@ def test_exception_in_a_handler_halts_only_its_shard_until_a_corrected_machine_s
                 await cluster.stop(name)
                 await cluster.start(name)
             assert await db.query(bank.Balance("ada"), key="ada") == 13
+
+    run(main())
+
+
+@pytest.mark.parametrize(
+    ("method", "options"),
+    [("factory", {}), ("open", {}), ("commit", {}), ("sync", SHORT_LOG), ("restore_at", SHORT_LOG)],
+)
+def test_target_whose_machine_raises_keeps_running_and_replaces_no_replica(caplog, method, options):
+    machine = raising_in(method, lambda replica: replica.node == "n4" and replica.shard is not None)
+
+    async def main():
+        async with cluster_of(machine=machine, shards=1, **options) as cluster:
+            await deposit(db := cluster.client(timeout=60))
+            writing = asyncio.gather(*(deposit(db) for _ in range(20)))
+            await cluster.add_node()
+            with suppress(aegis.DeadlineExceeded):
+                await Cluster(db).decommission("n1", timeout=5)
+            await writing
+            await deposit(db)
+            await cluster.stop("n4")
+            restarted = await cluster.start("n4")
+            await deposit(db)
+            await asyncio.sleep(2)
+            assert f"{method} is broken" in str(restarted.status())
+            return (await Cluster(db).shards()).shards[0].copies
+
+    # A replica may have been promoted before its first `sync`.
+    assert run(main()) == ("n1", "n2", "n3") or method == "sync"
+    assert "Traceback" in caplog.text
+
+
+def test_halted_follower_is_no_copy_blocks_no_drain_and_holds_a_bounded_log():
+    broken = []
+    machine = raising_in("commit", lambda replica: replica.node in broken)
+
+    async def main():
+        async with cluster_of(machine=machine, shards=1, max_unapplied_bytes=2**20) as cluster:
+            [row] = (await at_rest(db := cluster.client(timeout=60))).shards
+            broken.append(row.leader)
+            for _ in range(40):
+                await db.call(bank.Deposit("x" * 100_000, 1), shard=row.id)
+            await asyncio.sleep(2)
+
+            [now] = (await Cluster(db).shards()).shards
+            assert {*row.copies} - {*now.copies} == {row.leader}
+            assert cluster.nodes[row.leader].engine.replicas[row.id].raft.log.held_bytes < 2 * 2**20
+            await Cluster(db).drain(now.leader)
+
+    run(main())
+
+
+def test_backup_starts_again_if_its_shard_leaves_the_node_and_an_error_of_close_stops_nothing(tmp_path, monkeypatch):
+    copy, attempts = FrozenCopy.copy, []
+
+    async def main():
+        async with cluster_of(4, raising_in("close", lambda _: len(attempts) == 1), shards=1) as cluster:
+            await Cluster(db := cluster.client(timeout=60)).set_policy(auto_rebalance=False)
+            [row] = (await at_rest(db)).shards
+            [target] = {*cluster.nodes} - {*row.voters}
+
+            async def copy_after_a_move(frozen, *arguments):
+                if frozen not in attempts:
+                    attempts.append(frozen)
+                    if len(attempts) == 1:
+                        await Cluster(db).move(row.id, row.leader, target)
+                        await asyncio.sleep(2)
+                return await copy(frozen, *arguments)
+
+            monkeypatch.setattr(FrozenCopy, "copy", copy_after_a_move)
+            await db.backup(tmp_path / "backup")
+            assert (len(attempts), len(cluster.nodes)) == (2, 4)
+
+    run(main())
+
+
+def test_node_with_another_machine_cannot_join():
+    async def main():
+        async with cluster_of() as cluster:
+            cluster._state_machine = None
+            with pytest.raises(aegis.Refused, match=r"runs the machine 'key-value'.*same --state-machine"):
+                await cluster.add_node()
 
     run(main())
 

@@ -204,7 +204,7 @@ def test_failed_command_leaves_the_rest_of_its_entry(db, command):
 
 def test_limit_of_steps_is_the_same_at_each_repetition(db, monkeypatch):
     monkeypatch.setattr(example, "STEPS_MAX", 1000)
-    counts = [Execute(f"{ENDLESS} select count(*) from (select i from n limit ?)", [n]) for n in range(100)]
+    counts = [Execute(f"{ENDLESS} select count(*) from (select i from n limit ?)", [n]) for n in range(200)]
 
     first, second = ([isinstance(result, Failure) for result in db.entry(*counts)] for _ in range(2))
 

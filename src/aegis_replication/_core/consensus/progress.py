@@ -61,6 +61,11 @@ class Progress:
         # Whether the last round of catching up took no longer than an election timeout: a commit that has to wait for
         # this follower waits no longer than that.
         self.has_caught_up = False
+        self._unready_until_ms = now_ms
+
+    def on_unready(self, until_ms: float) -> None:
+        """Count the follower as lagging until `until_ms`, because it holds entries that it can't apply yet."""
+        self.has_caught_up, self._unready_until_ms = False, until_ms
 
     def is_of_other_incarnation(self, incarnation: int, told: PeerInfo | None) -> bool:
         """Return whether this progress belongs to a data directory other than `incarnation` (0: unknown).
@@ -79,7 +84,7 @@ class Progress:
         """
         is_in_time = now_ms - self.catch_up_start_ms <= timeout_ms and now_ms - self.heard_ms <= timeout_ms
         if self.match >= self.catch_up_index:
-            self.has_caught_up = is_in_time
+            self.has_caught_up = is_in_time and now_ms >= self._unready_until_ms
             self.catch_up_index, self.catch_up_start_ms = last_index, now_ms
         elif not is_in_time:
             self.has_caught_up = False

@@ -116,6 +116,11 @@ class FrozenBackups:
         if not self.running:
             self.due_ms = inf
 
+    def drop_group(self, group: GroupId, replies: list[Reply]) -> None:
+        """Drop the backups that include `group`. Their clients start again."""
+        for number in [number for number, backup in self.running.items() if group in backup.groups]:
+            self._drop(number, Unavailable(f"group {group} has left this node"), replies)
+
     def advance(self, now_ms: float, replies: list[Reply]) -> None:
         """End the pauses and backups that have expired, and answer the callers whose rounds are over."""
         for number, backup in list(self.running.items()):

@@ -69,7 +69,10 @@ class SnapshotFlow:
             and not self._raft.repair.lacks_state
             and not commands.halted
         ):
-            self.snapshots.save(self._machine, commands.applied, effects)
+            try:
+                self.snapshots.save(self._machine, commands.applied, effects)
+            except MachineFailed as error:
+                commands.halt(error)
 
     def save_full_snapshot(self, effects: Effects) -> None:
         """Take a snapshot for a follower or a backup, under the conditions of `save`."""
@@ -203,7 +206,7 @@ class SnapshotFlow:
             self.discard_damaged_state(damage)
             return
         except (IncompatibleVersion, MachineFailed) as error:
-            if restoring.is_initial_load:
+            if restoring.is_initial_load and isinstance(error, IncompatibleVersion):
                 raise
             self.restoring = None
             self._commands.halt(error)

@@ -170,10 +170,10 @@ class Snapshots:
 
     def save(self, machine: Machine, applied: LogIndex, effects: Effects) -> None:
         """Ask the host to write a snapshot of the current state, which ends at entry `applied`."""
-        self.saving, self.needs_checkpoint = self._take_meta(applied), False
-        self.applied_commands = self.applied_bytes = 0
+        meta, self.needs_checkpoint = self._take_meta(applied), False
         if isinstance(machine, DurableMachine):
-            machine.sync(self.saving.id)  # durable before the entries that it came from are deleted
+            machine.sync(meta.id)  # durable before the entries that it came from are deleted
+        self.saving, self.applied_commands, self.applied_bytes = meta, 0, 0
         expected_bytes = self.next_bytes - self._bytes_after(applied)
         request = SaveSnapshot(
             self._group, self.saving, self._pieces(machine, self.saving), expected_bytes=expected_bytes

@@ -8,8 +8,10 @@ from typing import Final
 from msgspec.structs import replace
 
 from aegis_replication._base.ids import CATALOG_GROUP, GroupId, NodeId
+from aegis_replication._classes.member_programs import decode_program
 from aegis_replication._core.consensus.messages import RoomReport, TimeoutNow
-from aegis_replication._core.consensus.peer_info import PeerInfo
+from aegis_replication._core.consensus.output import RoleChanged
+from aegis_replication._core.consensus.peer_info import Cause, PeerInfo, PeerRefusal
 from aegis_replication._core.engine.engine import ReplicationEngine
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.replica.downtime import Downtime
@@ -32,6 +34,7 @@ from aegis_replication._core.sharding.batching import Batching
 from aegis_replication._core.sharding.catalog_machine import catalog_of
 from aegis_replication._core.sharding.freeing import ReplicaDeletion
 from aegis_replication._core.sharding.manager import Manager
+from aegis_replication._core.sharding.own_replica import OwnReplica
 from aegis_replication._core.sharding.placed import PlacedReplica
 from aegis_replication._core.sharding.replica import ShardReplica
 from aegis_replication._core.sharding.requests import ShardRequests
@@ -43,6 +46,7 @@ from aegis_replication._core.sharding.splits import lacks_shards
 from aegis_replication.log import FORMAT_HIGHEST, FORMAT_LOWEST, NOTHING, HardState, RecoveredGroup
 from aegis_replication.shard.catalog import Catalog, Placement
 from aegis_replication.shard.reports import PrepareSplit, Report, Settle
+from aegis_replication.state_machine.own import MachineFailed
 
 _PAUSE_PERIODS: Final = 10
 """The number of periods before a freed shard may reopen, and before a leadership transfer is retried."""
@@ -79,6 +83,8 @@ class ShardedEngine(ReplicationEngine):
         )
         # Shards on the disk that are neither opened nor freed yet, as the catalog isn't known or their heir lags.
         self._unopened_groups = {group: each for group, each in sorted(groups.items()) if group != CATALOG_GROUP}
+        # By shard: why an own machine couldn't be opened. The shard stays unopened until the node is restarted.
+        self.open_failures: dict[GroupId, str] = {}
         self._saved_catalog = SavedCatalog(self.home, spec.recovered.damaged_snapshot)
         self._period_ms = spec.config.election_timeout_max_ms
         self._next_period_ms = now_ms
@@ -111,7 +117,7 @@ class ShardedEngine(ReplicationEngine):
         """Return the constructor of the replica of `group`."""
         if group == CATALOG_GROUP:
             return Replica
-        return partial(ShardReplica if self._options.own is None else PlacedReplica, self._saved_catalog)
+        return partial(ShardReplica if self._options.own is None else OwnReplica, self._saved_catalog)
 
     @property
     def catalog(self) -> Catalog:
@@ -122,6 +128,17 @@ class ShardedEngine(ReplicationEngine):
         """Return why this node is leaving the cluster, by the catalog or its members; "" if it stays."""
         row = self.catalog.nodes.get(self.node)
         return "it is being decommissioned" if row is not None and row.wanted == "leaving" else super().departure()
+
+    def peer_refusal(self, node: NodeId, introduction: PeerInfo) -> PeerRefusal | None:
+        """Return why this node refuses `node`. One whose shards have another machine must not even lead the catalog."""
+        own, theirs = decode_program(self._own_peer_info.commands), decode_program(introduction.commands)
+        if introduction.is_sharded and own and theirs and own.kind != theirs.kind:
+            return PeerRefusal(
+                Cause.SHARDING,
+                f"{node} runs the machine {theirs.kind!r}, and {self.node} runs {own.kind!r}: start all nodes with the "
+                "same --state-machine, and the one that was wrong with an empty directory",
+            )
+        return super().peer_refusal(node, introduction)
 
     @property
     def deadline_ms(self) -> float:
@@ -214,7 +231,7 @@ class ShardedEngine(ReplicationEngine):
         partners = donors | {donor: receiver for receiver, donor in donors.items()}
         for shard in held:
             placement = self.catalog.placements[shard]
-            if shard not in self.replicas and shard not in self.freeing.until_ms:
+            if shard not in self.replicas and shard not in self.freeing.until_ms and shard not in self.open_failures:
                 self._open(placement, effects)
             if isinstance(replica := self._replica(shard), PlacedReplica):
                 replica.raft.on_known_committed(placement.committed)
@@ -260,13 +277,14 @@ class ShardedEngine(ReplicationEngine):
         """Open the replica of a shard: the one on the disk, or an empty one."""
         shard = placement.shard.id
         stored = self._unopened_groups.pop(shard, None)
-        if (own := self._options.own) is not None:
-            if stored is None:  # files without a log would hold a state that the new log doesn't lead to
-                own.drop(shard)
-            spec = replace(stored or self._empty_spec, machine=own.make(placement.shard))
-        else:
-            spec = stored or replace(self._empty_spec, machine=self._options.make_machine())
-        replica = self.replicas[shard] = self._make_replica(shard, shard_spec(spec, placement, self.catalog), None)
+        try:
+            spec = shard_spec(self._spec_with_machine(placement, stored), placement, self.catalog)
+            replica = self.replicas[shard] = self._make_replica(shard, spec, None)
+        except MachineFailed as error:
+            self._unopened_groups[shard] = stored or self._empty_spec
+            why = self.open_failures[shard] = f"can't be opened: {error}"
+            effects.changes.append(RoleChanged(shard, 0, "follower", None, why, is_alarming=True))
+            return
         replica.raft.listen_to_all()
         for peer, peer_info in self._peer_infos.items():
             if peer in self.home.raft.peer_infos:  # still connected
@@ -274,11 +292,19 @@ class ShardedEngine(ReplicationEngine):
         if self._disk_space.free_bytes is not None:
             replica.on_room_changed(0, self._disk_space.why, effects)
 
+    def _spec_with_machine(self, placement: Placement, stored: GroupSpec | None) -> GroupSpec:
+        """Return the spec of a shard on the disk, or else of an empty one, with its machine. Raises MachineFailed."""
+        if (own := self._options.own) is None:
+            return stored or replace(self._empty_spec, machine=self._options.make_machine())
+        if stored is None:  # files without a log would hold a state that the new log doesn't lead to
+            own.drop(placement.shard.id)
+        return replace(stored or self._empty_spec, machine=own.make(placement.shard))
+
     def _free(self, shard: GroupId, effects: Effects) -> None:
         """Close the replica of a shard that has moved away, and start deleting its data."""
         if replica := self.replicas.pop(shard, None):
             replica.close(effects)
-        for table in (self._unopened_groups, self._dirty, self._transfer_retry_ms):
+        for table in (self._unopened_groups, self._dirty, self._transfer_retry_ms, self.open_failures):
             table.pop(shard, None)
         self.freeing.begin(shard, effects, free_rows(replica.machine) if isinstance(replica, ShardReplica) else ())
 
@@ -386,6 +412,7 @@ class ShardedEngine(ReplicationEngine):
     def _on_snapshots_dropped(self, event: SnapshotsDropped) -> None:
         """Record that the log and snapshots of a freed shard have been deleted, and delete an own machine's files."""
         if self._options.own is not None:
+            self.backups.drop_group(event.group, self._effects.replies)  # they may still read those files
             self._options.own.drop(event.group)
         self.freeing.on_dropped(event.group, self.now_ms)
 

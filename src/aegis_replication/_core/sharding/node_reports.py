@@ -119,8 +119,9 @@ class NodeReports:
         return told if told and told.generation == placement.shard.generation else None
 
     def copies(self, placement: Placement) -> tuple[NodeId, ...]:
-        """Return the settled voters that answer and hold the shard."""
-        return tuple(node for node in placement.settled_voters if self.replica(node, placement.shard.id))
+        """Return the settled voters that answer, and hold a replica of the shard that hasn't halted."""
+        told = {node: self.replica(node, placement.shard.id) for node in placement.settled_voters}
+        return tuple(node for node, replica in told.items() if replica and not replica.is_halted)
 
     def outdated_nodes(self, placement: Placement) -> dict[NodeId, str]:
         """Return the nodes that couldn't read the shard's log, each with something that it lacks."""

@@ -12,7 +12,8 @@ from aegis_replication._core.replica.events import Requested
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding.catalog_machine import catalog_of
 from aegis_replication._core.sharding.manager import Manager
-from aegis_replication._core.sharding.placed import PlacedReplica, require_fixed_shards
+from aegis_replication._core.sharding.own_replica import require_fixed_shards
+from aegis_replication._core.sharding.placed import PlacedReplica
 from aegis_replication._core.sharding.shard_machine import WAS_SPLIT
 from aegis_replication.errors import ChangePending, ChangeRefused, InvalidArgument
 from aegis_replication.shard.catalog import Catalog

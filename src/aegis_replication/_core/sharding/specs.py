@@ -12,7 +12,7 @@ from aegis_replication._core.consensus.configuration import Configuration
 from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.replica.spec import GroupSpec
 from aegis_replication._core.sharding.catalog_machine import shard_machine
-from aegis_replication._core.sharding.placed import OwnShards
+from aegis_replication._core.sharding.own_replica import OwnShards
 from aegis_replication._core.sharding.shard_machine import SplitOff
 from aegis_replication.log import NOTHING, SnapshotMeta
 from aegis_replication.shard.catalog import FIRST_ENTRY, Catalog, Placement, Sharding

@@ -1,5 +1,6 @@
 """The machines of a node whose `state_machine` is a `PerReplica`: one for each replica, each with its directory."""
 
+import logging
 import os
 import secrets
 import shutil
@@ -9,6 +10,7 @@ import time
 import weakref
 from collections.abc import Container, Mapping
 from contextlib import ExitStack, suppress
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Final
@@ -23,11 +25,13 @@ from aegis_replication.log import RecoveredGroup
 from aegis_replication.shard.map import Shard
 from aegis_replication.state_machine.base import DurableMachine, Machine, with_defaults, wrapped_by
 from aegis_replication.state_machine.durable_sessions import DurableSessionMachine
-from aegis_replication.state_machine.own import own_machine_of
+from aegis_replication.state_machine.own import MachineFailed, own_machine_of
 from aegis_replication.state_machine.sessions import machine_of
 from aegis_replication.storage.base import Storage, StorageStats
 from aegis_replication.storage.directory import MACHINES_NAME, DirectoryStorage, storage_errors
 from aegis_replication.storage.files import RealFiles
+
+log = logging.getLogger("aegis.node")
 
 KIND_NAME: Final = "kind"
 """The file that names the machine. It also marks a node that holds no shard at the moment."""
@@ -87,7 +91,13 @@ class MachineFiles:
                 directory.mkdir(parents=True)
                 self._sync_names()
         replica = ReplicaInfo(directory, self._node, shard.id if self._is_sharded else None, shard.tokens)
-        machine = self._machines[shard.id] = self._call_factory(replica)
+        try:
+            machine = self._machines[shard.id] = self._call_factory(replica)
+        except Exception as error:
+            if not self._is_sharded:
+                raise
+            self._log_error(shard.id, error)
+            raise MachineFailed.of(error, "the factory") from error
         if isinstance(machine, DurableSessionMachine):
             machine.measure_files = _DirectorySize(directory).get
         return machine
@@ -108,14 +118,20 @@ class MachineFiles:
             if (own := own_machine_of(machine)) is None:
                 raise InvalidArgument("state_machine: with shards, the factory must return a machine with `handlers`")
             own.contain_failures()
+            own.on_failure = partial(self._log_error, replica.shard)
         return machine
 
     def drop(self, shard: GroupId) -> None:
         """Close the machine of a replica whose log is gone, and delete its files."""
         try:
             _close(self._machines.pop(shard, None))
-        finally:
-            self._delete(self._root / str(shard))
+        except Exception as error:  # its files are no longer needed, and the other shards are unaffected
+            self._log_error(shard, error)
+        self._delete(self._root / str(shard))
+
+    def _log_error(self, shard: GroupId | None, error: Exception) -> None:
+        """Log the traceback of an exception from a shard's machine."""
+        log.error("node=%s group=%s: its machine has raised", self._node, shard, exc_info=error)
 
     def keep_only(self, groups: Container[GroupId]) -> None:
         """Delete the directories that a crash has left without a log."""

@@ -732,6 +732,7 @@ class Node:
     def status_report(self, *, with_activity: bool = False) -> StatusReport:
         """Return the status of a started node, and optionally the samples of `sample_activity`."""
         engine, options, uptime_s = self.engine, self.options, round(now_seconds() - self._started_at, 3)
+        unopened = engine.open_failures if isinstance(engine, ShardedEngine) else {}
         age_seconds = None if engine.bootstrap_guard is None else uptime_s
         founding = "" if engine.bootstrap_guard is None else engine.bootstrap_guard.refusal
         report = StatusReport(
@@ -759,7 +760,7 @@ class Node:
             protocol_errors=self.protocol_errors,
             elections=self.notifications.total_elections,
             activity=self._activity.report(time.time(), age_seconds) if with_activity else msgspec.UNSET,
-            warnings=self.early_warnings.texts(),
+            warnings=[*self.early_warnings.texts(), *(f"shard {shard} {why}" for shard, why in unopened.items())],
         )
         return self._settings.add_to(report)
 

@@ -14,7 +14,7 @@ from aegis_replication._core.engine.engine import ReplicationEngine
 from aegis_replication._core.protocol.status import GroupStatus, InterventionStatus, TransactionStatus
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding.engine import ShardedEngine
-from aegis_replication._core.sharding.placed import PlacedReplica
+from aegis_replication._core.sharding.own_replica import OwnReplica
 from aegis_replication._core.transactions.commands import format_id, primary_of
 from aegis_replication._core.transactions.lock_waits import LockWaits
 from aegis_replication._keys.machine import key_value_of
@@ -151,7 +151,7 @@ class Readiness:
 
 def _has_halted_alone(replica: Replica) -> bool:
     """Return whether an own machine's shard has halted. That may happen on all nodes, whose other shards serve on."""
-    return type(replica) is PlacedReplica and bool(replica.halted)
+    return type(replica) is OwnReplica and bool(replica.halted)
 
 
 def replica_status(replica: Replica) -> GroupStatus:

@@ -31,13 +31,14 @@ class BackupContents(msgspec.Struct, frozen=True):
     objects: int = 0  # CRDTs
     leases: int = 0
     users: int = 0
-    own_shards: int = 0  # of a program's own machine, whose items can't be counted
+    machine: str = ""  # the kind of the `state_machine`, whose items can't be counted; "" for keys and values
 
     def __str__(self) -> str:
         counts = msgspec.structs.asdict(self)
-        if own_shards := counts.pop("own_shards"):
-            counts = {"machine states": own_shards, "users": self.users}
-        return ", ".join(f"{count:,} {name[:-1] if count == 1 else name}" for name, count in counts.items())
+        if machine := counts.pop("machine"):
+            counts = {name: counts[name] for name in ("objects", "users")}
+        texts = [f"{count:,} {name[:-1] if count == 1 else name}" for name, count in counts.items()]
+        return ", ".join([f"the state of {machine}", *texts] if machine else texts)
 
 
 class CountingStore(MemoryStore):
@@ -67,14 +68,12 @@ class BackupKeys:
     def __init__(self, backup: BackupReader, on_progress: Callable[[int, int], None] = lambda *_: None) -> None:
         """Read all parts of a backup, and count their items. Raises CorruptRecord or IncompatibleVersion."""
         self._backup, self._intents, self._committed = backup, dict[GroupId, Intents](), set[TransactionId]()
-        self.read_bytes = keys = instances = own_shards = 0
+        self.read_bytes = keys = instances = 0
+        own = ""
         leases = set[int]()  # a lease may be known to several shards
         for group in backup.shards or [backup.head.group]:
-            if machine_of(next(backup.pieces(group), b""))[0] != KEYS_AND_VALUES:
-                if backup.shards:
-                    own_shards += 1
-                else:
-                    instances += 1
+            if (kind := machine_of(next(backup.pieces(group), b""))[0]) != KEYS_AND_VALUES:
+                own, instances = kind, int(not backup.shards)
                 continue
             machine = shard_machine(store=CountingStore())  # also reads unsharded snapshots
             for _ in machine.restore_in_steps(self._pieces(group)):
@@ -87,7 +86,7 @@ class BackupKeys:
                 leases.update(lease.id for lease in state.tracked.leases.snapshot() if lease.ttl_ms)
         users = list_users(decode_configuration(backup.meta.configuration).access)
         objects = count_backup_objects(backup)
-        self.contents = BackupContents(keys, instances, objects, len(leases), len(users), own_shards)
+        self.contents = BackupContents(keys, instances, objects, len(leases), len(users), own)
         self.read_bytes = 0
 
     def __iter__(self) -> Iterator[list[Any]]:

@@ -12,6 +12,7 @@ from aegis_replication._core.consensus.messages import (
     Message,
     RepairMessage,
     RequestVote,
+    SnapshotPending,
     VoteReply,
 )
 from aegis_replication._core.consensus.quorum import is_supported
@@ -70,7 +71,7 @@ class AgreementChecker:
         pre = isinstance(message, RequestVote | VoteReply) and message.pre
         if isinstance(message, EntryFound):
             self.on_entry_found(node, message.entry)
-        elif not pre and not isinstance(message, RepairMessage | ComparisonMessage | Blocked):
+        elif not pre and not isinstance(message, RepairMessage | ComparisonMessage | Blocked | SnapshotPending):
             spoken = self.highest_sent_terms.get(node, 0)
             if message.term < spoken:
                 raise self._broken(

@@ -4,6 +4,7 @@ from contextlib import suppress
 from typing import Any, NoReturn
 
 from aegis_replication._base.ids import GroupId
+from aegis_replication._core.consensus.progress import Progress
 from aegis_replication._core.replica.effects import Effects
 from aegis_replication._core.replica.events import Requested, SnapshotsDropped
 from aegis_replication._core.replica.replica import Replica
@@ -63,4 +64,11 @@ bugs.add(
     "handler_stops_node",
     "an exception in the handler of one shard stops the whole node",
     instead(OwnMachine, "contain_failures", lambda machine: None),
+)
+
+
+bugs.add(
+    "unready_replica_promoted",
+    "a leader promotes a learner that holds the log, but has no usable state",
+    instead(Progress, "on_unready", lambda progress, until_ms: None),
 )

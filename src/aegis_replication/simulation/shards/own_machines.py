@@ -204,6 +204,11 @@ class OwnShardCluster(ShardedCluster):
         places = [(host.node, shard) for host in hosts for shard in host.engine.replicas]
         return [place for place in places if self.watch.has_raised(*place)]
 
+    def check_not_promoted(self, node: NodeId, shard: GroupId) -> None:
+        """Check that a learner which has failed to load its state has replaced no voter. Lost messages excuse that."""
+        if node in self.watch.catalog.members[shard].voters:
+            raise InvariantBroken("only a usable replica is promoted", f"{node} has no state of shard {shard}")
+
     def restart(self, node: NodeId) -> None:
         """Stop and start a node, as its operator does after correcting the machine."""
         self.stop(node)

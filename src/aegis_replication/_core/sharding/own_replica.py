@@ -1,0 +1,74 @@
+"""The shards of a program's own machine: their replicas, and the host's part in them."""
+
+from collections.abc import Container
+from typing import Final, Protocol
+
+from aegis_replication._base.ids import GroupId, NodeId
+from aegis_replication._core.consensus.leader import Leader
+from aegis_replication._core.consensus.messages import AppendEntries, InstallSnapshot, Message, SnapshotPending
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.management import ManagementRequest, MergeShard, SetPolicy, SplitShard
+from aegis_replication._core.replica.effects import Effects
+from aegis_replication._core.replica.events import Requested
+from aegis_replication._core.sharding.placed import PlacedReplica
+from aegis_replication.errors import ChangeRefused
+from aegis_replication.shard.map import Shard
+from aegis_replication.state_machine.base import Machine
+
+FIXED_SHARDS: Final = "your own machine has a fixed number of hash shards, because only it could divide its state"
+
+
+class OwnShards(Protocol):
+    """The host's part in the shards of a program's own machine: a machine and its files for each replica."""
+
+    def make(self, shard: Shard) -> Machine:
+        """Return the unopened machine of a replica, with the files that the shard has on this node."""
+
+    def drop(self, shard: GroupId) -> None:
+        """Close the machine of a replica whose log is gone, and delete its files."""
+
+    def keep_only(self, groups: Container[GroupId]) -> None:
+        """Delete the files of all shards but `groups`. No machine is open yet."""
+
+
+class OwnReplica(PlacedReplica):
+    """The replica of a shard of an own machine. That machine may fail, so holding the log doesn't make it a copy."""
+
+    _was_current = False  # whether it has ever applied all that it knew to be committed
+
+    def on_routed(self, event: Requested, effects: Effects) -> None:
+        """Handle a request whose body starts with the shard's generation, which is always the first."""
+        self._meter.count += 1
+        body = event.body[wire.GENERATION.size :]
+        self.on_request(Requested(event.connection, event.number, event.kind, event.group, body), effects)
+
+    def on_message(self, source: NodeId, message: Message, effects: Effects) -> None:
+        """Take a peer's message. A halted replica takes entries only while they fit its budget of memory."""
+        raft, role = self.raft, self.raft.current_role
+        if type(message) is SnapshotPending and isinstance(role, Leader):
+            if (progress := role.replication.progress.get(source)) is not None:
+                progress.on_unready(self.now_ms + raft.config.election_timeout_max_ms)
+        elif not (self.halted and isinstance(message, AppendEntries | InstallSnapshot) and self._is_backlog_full()):
+            super().on_message(source, message, effects)
+
+    def _is_backlog_full(self) -> bool:
+        """Return whether the entries in memory exceed the budget for unapplied ones."""
+        return self.raft.log.held_bytes > self.raft.config.max_unapplied_bytes
+
+    def collect(self, effects: Effects) -> bool:
+        """Do the work of `Replica.collect`. Without a usable state, say so before each reply to the leader."""
+        first = len(effects.messages)
+        has_more = super().collect(effects)
+        self._was_current = self._was_current or (self.applied > 0 and not self.stalls.is_behind)
+        if self.halted or self.loading or not self._was_current:
+            leader = self.raft.leader
+            if any(target == leader for target, _, _ in effects.messages[first:]) and leader is not None:
+                effects.messages.insert(first, (leader, self.group, SnapshotPending()))
+        return has_more
+
+
+def require_fixed_shards(request: ManagementRequest) -> None:
+    """Raise ChangeRefused for a request that could change the number of shards."""
+    is_resizing = isinstance(request, SetPolicy) and (request.split_bytes or request.adaptive or request.auto)
+    if is_resizing or isinstance(request, SplitShard | MergeShard):
+        raise ChangeRefused(f"{FIXED_SHARDS}: to change their number, copy the data into a new cluster")
