@@ -56,6 +56,7 @@ PIECE_BYTES = 100 * 2**10
 # What the authorizer doesn't see, or can't tell from SQLite's own work for a CREATE or an ALTER. A column that
 # is added to a STRICT table may have a default of the wrong type, which no snapshot could restore.
 RESERVED = re.compile(r"\b((aegis|sqlite|pragma)_\w+|dbstat|bytecode|tables_used|_rowid_|explain|initially|strict)\b")
+ALTER = re.compile(r"(?is)(?:[\s;\ufeff]|--[^\n]*|/\*.*?\*/)*+alter\b")
 ACTIONS = ["SELECT", "READ", "INSERT", "UPDATE", "DELETE", "FUNCTION", "RECURSIVE", "REINDEX", "ALTER_TABLE"]
 ACTIONS += [f"{verb}_{kind}" for verb in ("CREATE", "DROP") for kind in ("TABLE", "INDEX", "VIEW", "TRIGGER")]
 ALLOWED = {getattr(sqlite3, f"SQLITE_{action}") for action in ACTIONS}
@@ -190,10 +191,11 @@ class SqlMachine(DurableCommandMachine):
         for statement in [command] if isinstance(command, Execute) else command.statements:
             if found := RESERVED.search(text := statement.sql.lower()):
                 raise aegis.InvalidCommand(f"{found[0]} is reserved: if it is part of a value, pass a parameter")
-            if "alter" in text and {"alter", "add", "as"} <= set(re.split(r"\W", text)):
-                raise aegis.InvalidCommand("a generated column can't be added later: it may fail for existing rows")
-            if "alter" in text and re.search(r"(?s)\balter\b.*\bdefault\b(?!\s*(-?\d|x?'|null\b))", text):
-                raise aegis.InvalidCommand("the default of an added column must be a number, a string or NULL")
+            if ALTER.match(text):
+                check_alter(text)
+        is_alter = [bool(ALTER.match(each.sql)) for each in getattr(command, "statements", ())]
+        if is_alter != sorted(is_alter, reverse=True):
+            raise aegis.InvalidCommand("in a transaction, ALTER statements must come first")
 
     def begin(self, entry: Entry) -> None:
         self._db.execute("begin immediate")
@@ -202,8 +204,8 @@ class SqlMachine(DurableCommandMachine):
     def _apply(self, command: Execute | Transaction) -> Any:
         self._db.execute("replace into aegis_position values (0, 0, 0)")  # resets last_insert_rowid()
         self._db.execute("savepoint command")
-        is_alter = any("alter" in each.sql.lower() for each in getattr(command, "statements", [command]))
-        result = self._alter(command) if is_alter else self._db.run(command)
+        first = command if isinstance(command, Execute) else command.statements[0]
+        result = self._alter(command) if ALTER.match(first.sql) else self._db.run(command)
         if not isinstance(result, Failure):
             self._applied.append(command)
         elif self._db.in_transaction:
@@ -279,6 +281,15 @@ class SqlMachine(DurableCommandMachine):
         self.close()
         draft.rename(self._directory / f"{self._number + 1}.db")
         self.open()
+
+
+def check_alter(text: str) -> None:
+    """Refuse an added column whose value in the existing rows would fail, or differ from that in an index or a copy."""
+    if {"add", "as"} <= set(re.split(r"\W", text)):
+        raise aegis.InvalidCommand("a generated column can't be added later: it may fail for existing rows")
+    truth = "" if re.search(r"(char|clob|text)\b", text) else "|true|false"
+    if re.search(rf"\bdefault\b(?!\s*([-+]?\.?\d{{1,15}}(?![\dx])|x?'|(null{truth})\b))", text):
+        raise aegis.InvalidCommand("the default of an added column must be a short number, a string or NULL")
 
 
 def store_position(db: sqlite3.Connection, term: int, index: int, rows: SessionRows) -> None:

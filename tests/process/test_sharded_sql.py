@@ -157,4 +157,4 @@ async def test_inspect_and_restore_report_no_count_of_keys(cluster_of, tmp_path)
 
     assert inspected.returncode == exit_codes.OK, inspected.stderr
     assert json.loads(inspected.stdout)["keys"] is None
-    assert "Restored from the backup: the state of sql, 0 objects, 0 users." in restored.stderr
+    assert "Restored from the backup: the state of tenants, 0 objects, 0 users." in restored.stderr

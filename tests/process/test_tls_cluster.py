@@ -22,7 +22,7 @@ from aegis_replication._tools.bench.crowd import hold_connections
 from aegis_replication._tools.harness.processes import Connection, free_ports, local_sharding
 from aegis_replication.cli.main import main
 from aegis_replication.errors import PermissionDenied, Refused, Unauthenticated
-from aegis_replication.log import EntryId
+from aegis_replication.log import FORMAT_HIGHEST, EntryId
 from aegis_replication.state_machine import commands
 from aegis_replication.transport.addresses import parse_address
 from aegis_replication.transport.tls import Credentials
@@ -111,7 +111,15 @@ def test_peer_messages_require_the_sending_nodes_own_certificate(cluster_of):
     cluster.nodes["n2"].kill()
     node, certs = cluster.nodes["n1"], Certificates(cluster.directory / "certs")
     hello = wire.Hello(
-        "peer", 1, 1, "tests", "n2", target="n1", format_highest=9, configuration=99, configuration_term=HIGH_TERM
+        "peer",
+        1,
+        1,
+        "tests",
+        "n2",
+        target="n1",
+        format_highest=FORMAT_HIGHEST,
+        configuration=99,
+        configuration_term=HIGH_TERM,
     )
     take_over = wire.encode_hello(hello) + wire.encode_message(1, AppendEntries(HIGH_TERM, EntryId(0, 0), 0, 1))
 

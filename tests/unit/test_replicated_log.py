@@ -23,7 +23,6 @@ MISTAKES: list[tuple[Callable[[ReplicatedLog], object], str]] = [
     (lambda log: log.since(1, bytes_max=1), "entry 1 was compacted"),
     (lambda log: log.bytes_between(2, 9), "entry 9 doesn't exist"),
     (lambda log: log.append_new(1, Kind.COMMANDS, b""), "never fall in a log; give at least 2"),
-    (lambda log: log.append_new(2, 9, b""), "give a Kind"),
     (lambda log: log.append_new(2, Kind.COMMANDS, "text"), "payload of type str"),
     (lambda log: log.adopt(EntryId(2, 6), [entry(2, 7)]), "lacks entry 2:6"),
     (lambda log: log.adopt(log.last, [entry(2, 5), entry(2, 7)]), "entry 2:7 can't follow 2:5"),
@@ -54,3 +53,17 @@ def test_range_that_ends_before_the_log_is_empty() -> None:
     log = ReplicatedLog(1, EntryId(1, 5), [entry(1, 6), entry(1, 7)])
 
     assert (log.slice(6, 5), log.bytes_between(0, 4)) == ([], 0)
+
+
+def test_adopt_takes_an_iterator():
+    leader, follower = ReplicatedLog(1), ReplicatedLog(1)
+
+    assert follower.adopt(NOTHING, (leader.append_new(0, 99, b"") for _ in range(3))) == follower.last_index == 3
+
+
+def test_take_unwritten_refuses_the_number_of_an_unfinished_write():
+    log = ReplicatedLog(1)
+    log.take_unwritten(1)
+
+    with pytest.raises(InvalidArgument, match="a higher number than 1"):
+        log.take_unwritten(1)

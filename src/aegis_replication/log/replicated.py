@@ -2,7 +2,7 @@
 
 from bisect import bisect_right
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from itertools import accumulate
 from operator import attrgetter
 
@@ -11,9 +11,7 @@ from aegis_replication._base.ids import GroupId, LogIndex, Term
 from aegis_replication._base.renamed import Renamed
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.log.damage import DamagedEntries, Stage
-from aegis_replication.log.frames import FORMAT_LOWEST, FRAME_HEADER_BYTES, NOTHING, Entry, EntryId, Kind, make_entry
-
-_KINDS = frozenset(Kind)
+from aegis_replication.log.frames import FORMAT_LOWEST, FRAME_HEADER_BYTES, NOTHING, Entry, EntryId, make_entry
 
 
 class ReplicatedLog:
@@ -168,11 +166,9 @@ class ReplicatedLog:
         """Append a leader's own new entry, whose timestamp must be later than all earlier ones (§5.3)."""
         if type(term) is not int:
             term = _whole_number("term", term)
-        least = (self._entries[-1].term if self._entries else self.base.term) or 1
+        least = self._entries[-1].term if self._entries else self.base.term
         if term < least:
-            raise InvalidArgument(f"term = {term}: terms begin at 1 and never fall in a log; give at least {least}")
-        if kind not in _KINDS:
-            raise InvalidArgument(f"kind = {kind!r}: give a Kind, such as Kind.COMMANDS")
+            raise InvalidArgument(f"term = {term}: terms never fall in a log; give at least {least}")
         stamp = max(stamp, self.last_stamp + 1)
         entry = make_entry(
             self.group, term, self.last_index + 1, kind, payload, count=count, stamp=stamp, format=format
@@ -180,12 +176,13 @@ class ReplicatedLog:
         self._append(entry)
         return entry
 
-    def adopt(self, previous: EntryId, entries: Sequence[Entry]) -> LogIndex:
+    def adopt(self, previous: EntryId, entries: Iterable[Entry]) -> LogIndex:
         """Append a leader's `entries` after the matching entry `previous`, and return the last verified index.
 
         Only a conflict (same index, different term) truncates the log. A short, old or repeated append never does
         (§5.3).
         """
+        entries = [*entries]
         last = _check_sequence(previous, entries)
         # The usual case needs no further calls.
         is_at_end = self._entries and previous == (self._entries[-1].term, self.last_index)
@@ -243,6 +240,8 @@ class ReplicatedLog:
 
     def take_unwritten(self, number: int) -> tuple[Entry, ...]:
         """Return the new entries to write, as part of write `number` of this group."""
+        if self._in_flight and number <= self._in_flight[-1][0]:  # the earlier write would vouch for these entries
+            raise InvalidArgument(f"number = {number}: give each write a higher number than {self._in_flight[-1][0]}")
         entries = tuple(self._entries[self.handed_to - self.base.index :])
         self.handed_to = self.last_index
         self._in_flight.append([number, self.handed_to])

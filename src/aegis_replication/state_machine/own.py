@@ -43,7 +43,7 @@ _ERROR_TEXT_MAX: Final = 1_000
 _SMALL_RESULT_TYPES: Final = (int, bool, float, type(None))  # which a session keeps without counting their bytes
 _METHODS: Final = ("begin", "check", "query", "freeze", "restore")
 _DURABLE_METHODS: Final = ("open", "sessions", "commit", "sync", "restore_at", "close")
-_WRITING_METHODS: Final = ("open", "sessions", "begin", "commit", "sync", "restore", "restore_in_steps", "restore_at")
+_WRITING_METHODS: Final = ("open", "begin", "commit", "sync", "restore", "restore_in_steps", "restore_at")
 
 _encode = msgspec.msgpack.Encoder().encode
 _NIL: Final = b"\xc0"
@@ -92,6 +92,7 @@ class OwnMachine:
     def contain_failures(self) -> None:
         """Raise MachineFailed for an exception in a method that writes, and never read or write the state again."""
         self.handlers = dict.fromkeys(self.handlers, partial(self._write, self._run))
+        self.sessions = partial(self._write, lambda: [*self._machine.sessions()])
         for name in _WRITING_METHODS:
             if method := getattr(self, name, None):
                 setattr(self, name, partial(self._write, method))

@@ -251,6 +251,23 @@ def test_backup_starts_again_if_its_shard_leaves_the_node_and_an_error_of_close_
     run(main())
 
 
+@pytest.mark.parametrize("method", ["open", "restore_at"])
+def test_move_to_a_node_whose_machine_fails_can_be_redirected(method):
+    async def main():
+        machine = raising_in(method, lambda replica: replica.node == "n4")
+        async with cluster_of(machine=machine, shards=1, **SHORT_LOG) as cluster:
+            await deposit(db := cluster.client(timeout=60))
+            await (manager := Cluster(db)).set_policy(auto_rebalance=False)
+            await cluster.add_node()
+            await cluster.add_node()
+            [row] = (await at_rest(db)).shards
+            with pytest.raises(aegis.DeadlineExceeded, match="n4 lacks a machine that can load the shard"):
+                await manager.move(row.id, "n3", "n4", timeout=5)
+            return (await manager.move(row.id, "n4", "n5")).shards[0].copies
+
+    assert run(main()) == ("n1", "n2", "n5")
+
+
 def test_node_with_another_machine_cannot_join():
     async def main():
         async with cluster_of() as cluster:

@@ -348,9 +348,9 @@ def test_added_column_cannot_change_what_an_index_holds(tmp_path, index):
         db.given("delete from t where a = 1")
 
 
-@pytest.mark.parametrize("default", ["false", "-null", "(1)"])
+@pytest.mark.parametrize("default", ["false", "-null", "(1)", "9223372036854775807"])
 def test_added_column_needs_a_plain_default(tmp_path, default):
-    with pytest.raises(aegis.InvalidCommand, match="a number, a string or NULL"):
+    with pytest.raises(aegis.InvalidCommand, match="a short number, a string or NULL"):
         machine_in(tmp_path).check(Execute(f"alter table t add column b text default {default}"))
 
 
@@ -358,3 +358,13 @@ def test_statements_of_a_transaction_share_their_steps(tmp_path):
     with closing(Database(tmp_path)) as db:
         inserts = [Execute("insert into t values (1)")] * 600
         db.given("create table t(a)", Transaction([*inserts, Execute("update t set a = 2")]))
+
+
+def test_only_an_alter_statement_counts_as_one_and_it_must_come_first(tmp_path):
+    with closing(Database(tmp_path)) as db:
+        db.given("create table t(a)", "/* flags */ alter table t add b boolean default false")
+        db.given("create view alternatives as select * from absent", "insert into t(a) values ('Walter')")
+        db.given("drop view alternatives")
+
+        with pytest.raises(aegis.InvalidCommand, match="must come first"):
+            db.entry(Transaction([Execute('create index i on t("c")'), Execute("-- later\nALTER table t add c")]))

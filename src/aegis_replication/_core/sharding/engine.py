@@ -11,7 +11,7 @@ from aegis_replication._base.ids import CATALOG_GROUP, GroupId, NodeId
 from aegis_replication._classes.member_programs import decode_program
 from aegis_replication._core.consensus.messages import RoomReport, TimeoutNow
 from aegis_replication._core.consensus.output import RoleChanged
-from aegis_replication._core.consensus.peer_info import Cause, PeerInfo, PeerRefusal
+from aegis_replication._core.consensus.peer_info import SINGLE_GROUP, Cause, PeerInfo, PeerRefusal
 from aegis_replication._core.engine.engine import ReplicationEngine
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.replica.downtime import Downtime
@@ -43,14 +43,17 @@ from aegis_replication._core.sharding.saved_catalog import SavedCatalog
 from aegis_replication._core.sharding.shard_machine import free_rows
 from aegis_replication._core.sharding.specs import ShardOptions, shard_config, shard_peer_info, shard_spec
 from aegis_replication._core.sharding.splits import lacks_shards
+from aegis_replication.errors import StorageError
 from aegis_replication.log import FORMAT_HIGHEST, FORMAT_LOWEST, NOTHING, HardState, RecoveredGroup
 from aegis_replication.shard.catalog import Catalog, Placement
-from aegis_replication.shard.reports import PrepareSplit, Report, Settle
+from aegis_replication.shard.reports import PrepareSplit, ReplicaReport, Report, Settle
+from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES
 from aegis_replication.state_machine.own import MachineFailed
 
 _PAUSE_PERIODS: Final = 10
 """The number of periods before a freed shard may reopen, and before a leadership transfer is retried."""
 
+_UNNAMED: Final = "(your own)"
 _CLUSTER_KINDS: Final = wire.routed_to("home", "sharding")
 _BATCHED_MAX: Final = 512
 """So many commands are checked at once at most, so that a turn can bound the time that it gives to clients."""
@@ -131,12 +134,13 @@ class ShardedEngine(ReplicationEngine):
 
     def peer_refusal(self, node: NodeId, introduction: PeerInfo) -> PeerRefusal | None:
         """Return why this node refuses `node`. One whose shards have another machine must not even lead the catalog."""
-        own, theirs = decode_program(self._own_peer_info.commands), decode_program(introduction.commands)
-        if introduction.is_sharded and own and theirs and own.kind != theirs.kind:
+        own, theirs = _machine_name(self._own_peer_info), _machine_name(introduction)
+        is_other = own != theirs and (_UNNAMED not in (own, theirs) or KEYS_AND_VALUES in (own, theirs))
+        if introduction.is_sharded and is_other:
             return PeerRefusal(
                 Cause.SHARDING,
-                f"{node} runs the machine {theirs.kind!r}, and {self.node} runs {own.kind!r}: start all nodes with the "
-                "same --state-machine, and the one that was wrong with an empty directory",
+                f"{node} runs the machine {theirs!r}, and {self.node} runs {own!r}: start all nodes with the same "
+                "--state-machine, and the one that was wrong with an empty directory",
             )
         return super().peer_refusal(node, introduction)
 
@@ -280,7 +284,9 @@ class ShardedEngine(ReplicationEngine):
         try:
             spec = shard_spec(self._spec_with_machine(placement, stored), placement, self.catalog)
             replica = self.replicas[shard] = self._make_replica(shard, spec, None)
-        except MachineFailed as error:
+        except (MachineFailed, StorageError) as error:
+            if self._options.own is None:
+                raise
             self._unopened_groups[shard] = stored or self._empty_spec
             why = self.open_failures[shard] = f"can't be opened: {error}"
             effects.changes.append(RoleChanged(shard, 0, "follower", None, why, is_alarming=True))
@@ -326,8 +332,9 @@ class ShardedEngine(ReplicationEngine):
         report = Report(
             self._own_peer_info.incarnation,
             self.catalog.revision,
-            {shard: replica.report() for shard, replica in self.replicas.items() if isinstance(replica, PlacedReplica)},
-            (*self.freeing.until_ms, *self._unopened_groups),
+            {shard: replica.report() for shard, replica in self.replicas.items() if isinstance(replica, PlacedReplica)}
+            | dict.fromkeys(self.open_failures, ReplicaReport(keys=None, is_halted=True)),
+            (*self.freeing.until_ms, *(each for each in self._unopened_groups if each not in self.open_failures)),
             self._options.site,
             may_lead=self.home.raft.config.priority > 0,
             is_full=bool(self.home.full),
@@ -455,3 +462,10 @@ class ShardedEngine(ReplicationEngine):
         """Tell all replicas whether the disk is full, and remember it for those that are opened later."""
         self._disk_space = event
         super()._on_disk_space_changed(event)
+
+
+def _machine_name(peer_info: PeerInfo) -> str:
+    """Return the kind of the machine that a sharded node runs. One with a recursive command can't describe itself."""
+    if not peer_info.features & SINGLE_GROUP:
+        return KEYS_AND_VALUES
+    return program.kind if (program := decode_program(peer_info.commands)) else _UNNAMED

@@ -126,7 +126,12 @@ class NodeReports:
     def outdated_nodes(self, placement: Placement) -> dict[NodeId, str]:
         """Return the nodes that couldn't read the shard's log, each with something that it lacks."""
         told = self.replica(self.leader(placement), placement.shard.id)
-        return {node: missing for missing, nodes in told.outdated_nodes for node in nodes} if told else {}
+        lacking = {node: missing for missing, nodes in told.outdated_nodes for node in nodes} if told else {}
+        for node in placement.shard.voters:
+            arriving = None if node in placement.settled_voters else self.replica(node, placement.shard.id)
+            if arriving and arriving.is_halted:
+                lacking[node] = "a machine that can load the shard"
+        return lacking
 
     def can_receive(self, node: NodeId, placement: Placement) -> bool:
         """Return whether `node` has capacity, and can read the shard's log."""

@@ -4,6 +4,7 @@ from collections.abc import Container
 from typing import Final, Protocol
 
 from aegis_replication._base.ids import GroupId, NodeId
+from aegis_replication._core.consensus.follower import Follower
 from aegis_replication._core.consensus.leader import Leader
 from aegis_replication._core.consensus.messages import AppendEntries, InstallSnapshot, Message, SnapshotPending
 from aegis_replication._core.protocol import wire
@@ -34,7 +35,7 @@ class OwnShards(Protocol):
 class OwnReplica(PlacedReplica):
     """The replica of a shard of an own machine. That machine may fail, so holding the log doesn't make it a copy."""
 
-    _was_current = False  # whether it has ever applied all that it knew to be committed
+    _catch_up_index = 0  # the leader's commit index when this replica had loaded its state; 0: not known yet
 
     def on_routed(self, event: Requested, effects: Effects) -> None:
         """Handle a request whose body starts with the shard's generation, which is always the first."""
@@ -59,8 +60,11 @@ class OwnReplica(PlacedReplica):
         """Do the work of `Replica.collect`. Without a usable state, say so before each reply to the leader."""
         first = len(effects.messages)
         has_more = super().collect(effects)
-        self._was_current = self._was_current or (self.applied > 0 and not self.stalls.is_behind)
-        if self.halted or self.loading or not self._was_current:
+        if self.loading:
+            self._catch_up_index = 0
+        elif not self._catch_up_index and isinstance(role := self.raft.current_role, Follower):
+            self._catch_up_index = max(role.told_commit, self.raft.log.committed)
+        if self.halted or not 0 < self._catch_up_index <= self.applied:
             leader = self.raft.leader
             if any(target == leader for target, _, _ in effects.messages[first:]) and leader is not None:
                 effects.messages.insert(first, (leader, self.group, SnapshotPending()))
