@@ -1,7 +1,8 @@
-"""Deploys beside a shared directory: its node runs the latest code, whichever process has to start it."""
+"""Deploys beside a shared directory: its node runs the latest code that a connected process has."""
 
 import ast
 import contextlib
+import json
 import multiprocessing
 import os
 import shutil
@@ -12,10 +13,13 @@ from pathlib import Path
 
 import pytest
 
+import aegis_replication
 from aegis_replication import sync
 from aegis_replication._base.shared_files import SharedFiles
 from aegis_replication._server import shared_process
 from tests.process.copies import ORIGINAL
+from tests.support import disk_extra
+from tests.support.class_deploys import LOGGED_CALLS
 from tests.support.shared_nodes import kill_nodes, no_node_left, node_of, node_processes
 from tests.support.waiting import HUNG_SECONDS, until
 
@@ -35,19 +39,27 @@ class Till(sync.StateMachine):
 
     @sync.query
     def release(self) -> int:
-        return %d
+        return %s
 """
 
 IN_NODE = "import os, time\nif 'AEGIS_SHARED_NODE' in os.environ: "
 
+WITHOUT_DEV_FD = """
+import os
+listdir = os.listdir
+os.listdir = lambda path=".": listdir("/missing" if path == "/dev/fd" else path)
+"""
+
 WORKER = """
-import sys
+import json, os, sys
 from aegis_replication import sync
 from shop import Till
 
-db = sync.open(sys.argv[1], shared=True, timeout=120, **{sys.argv[2]: [Till] if sys.argv[2] == "machines" else Till})
+classes = {"machines": {"machines": [Till]}, "state_machine": {"state_machine": Till}, "script": {}}[sys.argv[2]]
+db = sync.open(sys.argv[1], shared=True, timeout=120, **classes, **json.loads(os.environ.get("SETTINGS", "{}")))
 till = db.machine(Till)
 calls = {"add": lambda: till.add(1), "take": lambda: till.add(-1), "release": till.release, "close": db.close}
+calls["count"] = lambda: db.increment("count")
 calls["wait"] = int  # returns once the database is open
 for line in sys.stdin:
     try:
@@ -80,6 +92,16 @@ class Site:
         (release / "shop.py").write_text(SHOP % number + extra)
         return release
 
+    def other_installation(self) -> str:
+        """Return a folder with a copy of this package, as another virtual environment has it."""
+        package = Path(aegis_replication.__file__).parent
+        shutil.copytree(package, self.folder / "environment" / package.name)
+        return str(self.folder / "environment")
+
+    def command(self, *words: str) -> subprocess.CompletedProcess:
+        """Run `aegis` on the data directory."""
+        return ORIGINAL.run(*words, "--directory", str(self.data), timeout=2 * HUNG_SECONDS, text=True)
+
     def start(self, release: Path, kind: str = "machines", **variables: str) -> Worker:
         """Start a worker in the folder of its release."""
         command = [sys.executable, "-B", "-c", WORKER, str(self.data), kind]
@@ -95,26 +117,168 @@ def site(tmp_path):
         yield Site(tmp_path, stack)
 
 
-def test_idle_worker_starts_the_code_of_a_migration_that_has_ended(site):
-    worker = site.start(site.install(1))
+@pytest.mark.parametrize("kind", ["machines", pytest.param("state_machine", marks=long)])
+def test_release_stops_serving_when_its_last_process_closes(site, kind):
+    worker = site.start(site.install(1), kind)
     assert worker("add") == 1
-    migration = site.start(site.install(2))
-    assert (migration("add"), migration("close")) == (2, None)
+    check = site.start(site.install(2), kind)
+    assert (check("add"), worker("release")) == (2, 2)
 
-    assert (worker("release"), worker("add")) == (2, 3)
+    check("close")
+
+    assert (worker("release"), worker("add")) == (1, 3)
 
 
 @long
-def test_rollback_stays_in_force_when_a_worker_of_the_bad_release_restarts_the_node(site):
-    first = site.install(1)
-    assert site.start(first)("release") == 1
+@pytest.mark.parametrize("is_connected", [True, False])
+def test_release_stops_serving_when_its_last_process_is_killed(site, is_connected):
+    worker = site.start(site.install(1))
+    worker("add")
+    check = site.start(site.install(2))
+    assert check("release") == 2
+    assert not is_connected or worker("release") == 2
+    node = node_of(site.data)
+
+    check.process.kill()
+    check.process.wait()
+    until("the node ends", lambda: not is_connected or node not in node_processes(site.data))
+
+    assert worker("release") == 1
+
+
+@long
+def test_node_outlasts_its_starter_while_another_process_has_its_code(site):
+    starter, other = site.start(release := site.install(1)), site.start(release)
+    starter("add"), other("add")
+    node = node_of(site.data)
+
+    starter("close")
+
+    assert (other("add"), node_of(site.data)) == (3, node)
+
+
+@long
+def test_new_release_serves_again_once_a_recycled_old_worker_has_gone(site):
+    new = site.start(site.install(2))
+    assert new("release") == 2
+    recycled = site.start(site.install(1))
+
+    assert (recycled("release"), recycled("close")) == (1, None)
+
+    assert new("release") == 2
+
+
+@long
+def test_script_without_classes_keeps_no_class_in_service(site):
+    worker, script = site.start(release := site.install(1)), site.start(release, "script")
+    assert (worker("add"), script("add")) == (1, 2)
+
+    worker("close")
+
+    assert "no class Till" in script("add")
+    assert script("count") == 1
+
+
+@long
+def test_classes_get_the_variables_of_the_application_although_a_script_was_first(site):
+    release = site.install(1, "import os; PRICE = int(os.environ.get('PRICE', 0))")
+    (release / "shop.py").write_text((release / "shop.py").read_text().replace("return 1", "return PRICE"))
+    before = site.start(release, PRICE="5")
+    before("add"), before("close")
+    assert site.start(release, "script")("count") == 1
+
+    assert site.start(release, PRICE="5")("release") == 5
+
+
+@long
+@pytest.mark.parametrize("store", ["memory", "disk"])
+def test_script_of_another_installation_uses_the_running_node(site, store):
+    """It therefore neither raises the entry format, nor needs the node's extras."""
+    if store == "disk":
+        disk_extra.skip_without_rocksdict()
+    Path(installation := site.other_installation(), "rocksdict.py").write_text("raise ImportError")
+    with sync.open(site.data, shared=True, store=store, timeout=HUNG_SECONDS):
+        node = node_of(site.data)
+
+        assert site.start(site.install(1), "script", PYTHONPATH=installation)("count") == 1
+
+        assert node_of(site.data) == node
+
+
+@long
+def test_application_gets_its_settings_although_a_later_script_has_started_the_node(site):
+    with contextlib.closing(sync.open(site.data, shared=True, value_bytes=4 << 20, timeout=HUNG_SECONDS)) as db:
+        assert site.start(site.install(1), "script", PYTHONPATH=site.other_installation())("count") == 1
+
+        assert db.put("large", bytes(2 << 20))
+
+
+@long
+def test_node_starts_on_a_system_without_dev_fd(site):
+    (release := site.install(1)).joinpath("sitecustomize.py").write_text(WITHOUT_DEV_FD)
+
+    assert site.start(release, PYTHONPATH=str(release))("add") == 1
+
+
+@long
+@pytest.mark.parametrize("commands", [0, 2])
+def test_command_leaves_the_state_of_an_idle_state_machine_whole(site, commands):
+    application = site.start(release := site.install(1), "state_machine")
+    application("release"), [application("add") for _ in range(commands)], application("close")
+    shutil.rmtree(release)
+
+    assert "no keys and values" in site.command("kv", "put", "key", "value").stderr
+    assert site.command("backup", str(site.folder / "nightly.backup")).returncode == 0
+
+    assert site.start(site.install(2), "state_machine")("add") == commands + 1
+    shutil.move(site.data, site.folder / "before")
+    sync.restore(site.folder / "nightly.backup", site.data, cluster="restored")
+    assert site.start(site.install(2), "state_machine")("add") == commands + 1
+
+
+@long
+def test_command_keeps_the_entry_format_and_the_limit_of_an_idle_application(site):
+    settings = {"shared": True, "format_highest": 8, "value_bytes": 8 << 20, "timeout": HUNG_SECONDS}
+    with sync.open(site.data, **settings) as db:
+        db.put("large", "x" * (6 << 20))
+
+    assert len(site.command("kv", "get", "large").stdout.strip()) == 6 << 20
+
+    with sync.open(site.data, **settings) as db:
+        assert db.delete("large")
+
+
+@long
+def test_state_machine_replaces_the_node_of_a_script(site):
+    application = site.start(release := site.install(1), "state_machine")
+    application("add"), application("close")
+    assert "no keys and values" in site.start(release, "script")("count")
+
+    assert site.start(release, "state_machine")("add") == 2
+
+
+@long
+@pytest.mark.parametrize("kind", ["machines", "state_machine"])
+def test_command_loses_no_logged_call(site, kind):
+    application = site.start(release := site.install(1), kind, SETTINGS=json.dumps(LOGGED_CALLS))
+    application("add"), application("close")
+
+    site.command("backup", str(site.folder / "nightly.backup"))
+
+    assert site.start(release, kind)("add") == 2
+
+
+@long
+def test_rollback_returns_after_a_worker_of_the_bad_release_has_restarted_the_node(site):
     bad = site.start(site.install(2))
     assert bad("release") == 2
-    assert site.start(first)("release") == 1
+    good = site.start(site.install(1))
+    assert good("release") == 1
 
     kill_nodes(site.data)
+    bad("release")
 
-    assert bad("release") == 1
+    assert (good("release"), bad("release")) == (1, 1)
 
 
 @long
@@ -128,37 +292,12 @@ def test_rollback_to_the_running_code_prevails_over_a_release_that_has_made_no_c
 
 
 @long
-def test_starter_that_cannot_import_the_recorded_code_leaves_the_record(site):
-    worker, other = site.start(first := site.install(1), SECRET="1"), site.start(first)
-    worker("wait"), other("wait")
-    migration = site.start(site.install(2, "import os; os.environ['SECRET']"), SECRET="1")
-    migration("add"), migration("close")
-
-    assert (other("release"), other("close")) == (1, None)
-
-    assert worker("release") == 2
-
-
-@long
-def test_worker_starts_its_own_code_after_the_recorded_release_was_removed(site):
-    worker = site.start(site.install(1))
-    worker("add")
-    migration = site.start(removed := site.install(2))
-    migration("add"), migration("close")
-
-    shutil.rmtree(removed)
-
-    assert worker("release") == 1
-
-
-@long
-@pytest.mark.parametrize("kind", ["machines", "state_machine"])
-def test_command_backs_up_a_directory_whose_application_has_no_node(site, kind):
-    application = site.start(site.install(1, IN_NODE + "time.sleep(6)"), kind)  # longer than the default timeout
+def test_command_backs_up_an_idle_directory_without_importing_its_classes(site):
+    application = site.start(site.install(1))
     application("add"), application("close")
+    site.install(1, "raise SystemExit")
 
-    words = "backup", str(site.folder / "nightly.backup"), "--directory", str(site.data)
-    done = ORIGINAL.run(*words, timeout=2 * HUNG_SECONDS, text=True)
+    done = site.command("backup", str(site.folder / "nightly.backup"))
 
     assert done.returncode == 0, done.stderr
 
@@ -243,7 +382,7 @@ def test_new_link_to_a_module_keeps_the_node(site):
 
 @long
 def test_plain_open_waits_for_a_node_whose_starter_has_gone(site):
-    marks = "from aegis_replication._server.shared_node import SharedNode as N; N._save_record = lambda _: "
+    marks = "from aegis_replication._server import shared_node as n; n.write_notes = lambda *_: "
     worker = site.start(release := site.install(1, IN_NODE + marks + "(os.mkdir('loaded'), time.sleep(1))"))
     print("add", file=worker.process.stdin, flush=True)
     until("the node has the directory", (release / "loaded").exists)

@@ -25,7 +25,6 @@ import aegis_replication as aegis
 from aegis_replication import sync
 from aegis_replication._base.shared_files import SharedFiles
 from aegis_replication._client.sharing import dialer
-from aegis_replication._client.sharing.wishes import first_opened_ns
 from aegis_replication.cli.target import Target
 from aegis_replication.errors import AegisError, ConfigError, DirectoryInUse, NotAcquired, StorageError
 from tests.process.copies import ORIGINAL
@@ -100,7 +99,6 @@ def ports() -> dict[str, str]:
 def rewrite(shop: ModuleType, source: str) -> None:
     """Change the file of `shop`. Only new nodes run that code, because this process has imported the module."""
     Path(shop.__file__).write_text(source)
-    first_opened_ns.cache_clear()  # the next `open` stands for a process that was started after the change
 
 
 def has_killed_a_node(shop: ModuleType) -> bool:
@@ -368,6 +366,18 @@ def test_node_keeps_at_most_two_mebibytes_of_its_log(directory: Path, shop: Modu
 
 
 @pytest.mark.long
+def test_traceback_of_a_crash_is_in_the_log_after_its_rotations(directory: Path, shop: ModuleType) -> None:
+    no_core = "import resource; resource.setrlimit(resource.RLIMIT_CORE, (0, 0))\n"
+    rewrite(shop, SHOP + no_core + "for _ in range(25): logging.warning('x' * 100_000)")
+
+    with open_shared(directory, machines=[shop.Till]):
+        os.kill(node_of(directory), signal.SIGABRT)
+        wait_ended(directory)
+
+    assert "most recent call" in (directory / "shared" / "node.log").read_text()
+
+
+@pytest.mark.long
 async def test_async_call_is_applied_once_if_the_node_is_killed_before_its_reply(
     directory: Path, shop: ModuleType
 ) -> None:
@@ -504,13 +514,12 @@ def test_node_ends_if_a_query_hangs(directory: Path, shop: ModuleType) -> None:
 
 
 @variant
-def test_process_that_opens_again_does_not_count_as_later(directory: Path, shop: ModuleType) -> None:
+def test_process_that_opens_again_gets_its_edited_class(directory: Path, shop: ModuleType) -> None:
     with open_shared(directory, machines=[shop.Till]):
-        node = node_of(directory)
-        Path(shop.__file__).write_text(SHOP.replace('"old"', '"newer"'))
+        rewrite(shop, SHOP.replace('"old"', '"newer"'))
 
-        with open_shared(directory, machines=[shop.Till]):
-            assert node_of(directory) == node
+        with open_shared(directory, machines=[shop.Till]) as again:
+            assert again.machine(shop.Till).release() == "newer"
 
 
 @variant
@@ -522,7 +531,6 @@ def test_swapped_folder_counts_as_other_code(directory: Path, shop: ModuleType) 
     with open_shared(directory, machines=[shop.Till]):
         (directory.parent / "shared_rates").rename(directory.parent / "bad")
         (directory.parent / "previous").rename(directory.parent / "shared_rates")
-        first_opened_ns.cache_clear()
 
         with open_shared(directory, machines=[shop.Till]) as new:
             assert new.machine(shop.Till).release() == "previous"
@@ -582,7 +590,6 @@ def test_module_that_a_method_imports_counts_as_code(directory: Path, shop: Modu
         before = rates.stat()
         rates.write_text("NAME = 'newer'")
         os.utime(rates, ns=(before.st_atime_ns, before.st_mtime_ns))
-        first_opened_ns.cache_clear()
 
         with open_shared(directory, machines=[shop.Till]) as new:
             assert new.machine(shop.Till).release() == "newer"
@@ -592,7 +599,6 @@ def test_module_that_a_method_imports_counts_as_code(directory: Path, shop: Modu
 def test_call_raises_why_a_node_cannot_replay_its_log(directory: Path, shop: ModuleType) -> None:
     with open_shared(directory, machines=[shop.Till], **LOGGED_CALLS) as db:
         db.machine(shop.Till).add(1)
-    (directory / "shared" / "launch").unlink()
 
     with closing(open_shared(directory)) as db, pytest.raises(AegisError, match="no class Till"):
         db.get("key")
@@ -644,8 +650,10 @@ def test_single_state_machine_is_shared(directory: Path, shop: ModuleType) -> No
 def test_module_of_a_class_may_not_use_the_database_at_its_import(directory: Path, shop: ModuleType) -> None:
     rewrite(shop, SHOP + f"from aegis_replication import sync; sync.open({str(directory)!r}, shared=True).get('key')")
 
-    with closing(open_shared(directory, machines=[shop.Till])) as db, pytest.raises(ConfigError, match="of their own"):
+    with closing(open_shared(directory, machines=[shop.Till])) as db, pytest.raises(ConfigError) as raised:
         db.get("key")
+
+    assert raised.match(r"shared_shop\.py, line \d+\): the node's process can't use its own database")
 
 
 @pytest.mark.long

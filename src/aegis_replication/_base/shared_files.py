@@ -14,10 +14,10 @@ import msgspec
 
 from aegis_replication._base.forks import close_socket_on_fork
 
-Request: TypeAlias = Literal["state", "connect", "confirm", "stop", "stop-if-unused"]
+Request: TypeAlias = Literal["state", "connect", "connect classes", "stop", "stop-if-unused"]
 """A control request, which is sent as one line. "connect" announces a client, and also asks what the node runs.
 
-"confirm" says that a later process has the node's code. The `opened_ns` of that code and of that process follow.
+A process that has classes adds "classes". `SharedFiles.hold` sends the only other request.
 """
 
 PROCESS_NAME: Final = "aegis-shared-node"
@@ -25,6 +25,9 @@ PROCESS_NAME: Final = "aegis-shared-node"
 
 ORDER_VARIABLE: Final = "AEGIS_SHARED_NODE"
 """In the node's process, the environment variable with its `Order`."""
+
+HELD: Final = b"+"
+"""The answer of a node that accepts a hold."""
 
 _SOCKET_PATH_BYTES_MAX: Final = 100  # macOS allows 103, and Linux 107
 _ANSWER_SECONDS: Final = 2.0
@@ -40,6 +43,7 @@ class Answer(msgspec.Struct, frozen=True):
     is_stopping: bool = False
     wishes: dict[str, Any] = {}
     sources: dict[str, tuple[str, str, str]] = {}  # of the modules that it has imported; release 0.2.0 reports none
+    node: int = 0  # tells it from its successors in a hold; 0 in release 0.3.0 and earlier, which take none
     is_stalled: bool = False  # stands for no answer in time
 
 
@@ -50,7 +54,7 @@ class SharedFiles:
         self.root, self.folder = root, f"{root}/shared"
         self.clients, self.control = f"{self.folder}/clients", f"{self.folder}/control"
         self.start_lock, self.log = f"{self.folder}/start.lock", f"{self.folder}/node.log"
-        self.record = f"{self.folder}/launch"
+        self.notes = f"{self.folder}/notes"
 
     @property
     def is_own(self) -> bool:
@@ -73,16 +77,30 @@ class SharedFiles:
                 return True
         return False
 
-    def ask(self, request: Request, *numbers: int) -> Answer | None:
+    def ask(self, request: Request) -> Answer | None:
         """Send a control request, and return the node's answer; None if no node listens. Raises OSError."""
         try:
             with connect(self.control, _ANSWER_SECONDS) as connection, connection.makefile("rb") as answer:
-                connection.sendall(" ".join([request, *map(str, numbers)]).encode() + b"\n")
+                connection.sendall(request.encode() + b"\n")
                 return msgspec.convert(json.loads(answer.readline(_ANSWER_BYTES_MAX)), Answer)
         except (FileNotFoundError, ConnectionError, ValueError):  # an answer is cut off if the node ends
             return None
         except (TimeoutError, BlockingIOError):
             return Answer(is_stalled=True)
+
+    def hold(self, node: int, opened_ns: int) -> socket.socket | None:
+        """Tell the node with the number `node` that this process has its code, until the returned socket is closed.
+
+        Returns None if that node is stopping, gone or silent. Raises OSError.
+        """
+        absent = (FileNotFoundError, ConnectionError, TimeoutError, BlockingIOError)
+        with contextlib.suppress(*absent), contextlib.ExitStack() as refused:
+            connection = refused.enter_context(connect(self.control, _ANSWER_SECONDS))
+            connection.sendall(f"hold {node} {opened_ns}\n".encode())
+            if connection.recv(1) == HELD:
+                refused.pop_all()
+                return connection
+        return None
 
     def stop(self, request: Request = "stop-if-unused") -> Answer | None:
         """Ask the node to stop, and wait until it has, if it agrees. Return its answer, as `ask` does."""

@@ -8,7 +8,6 @@ import json
 import logging
 import os
 import signal
-import sys
 import time
 from importlib import import_module
 from importlib.util import find_spec
@@ -20,17 +19,17 @@ from msgspec.structs import replace
 from aegis_replication._base import shared_files
 from aegis_replication._base.forks import cancel_close_on_fork
 from aegis_replication._base.greenlets import threads_are_greenlets
-from aegis_replication._base.shared_files import ORDER_VARIABLE, Answer, SharedFiles
+from aegis_replication._base.shared_files import HELD, ORDER_VARIABLE, Answer, SharedFiles
 from aegis_replication._base.thread_pool import run_in_thread
 from aegis_replication._classes.api import StateMachine
-from aegis_replication._client.sharing.launch import LOCK_DESCRIPTOR, report, report_takeover
-from aegis_replication._client.sharing.record import read_record, write_record
+from aegis_replication._client.sharing.launch import LOCK_DESCRIPTOR, REPORT_DESCRIPTOR, report, report_takeover
 from aegis_replication._client.sharing.sources import ImportedSources
-from aegis_replication._client.sharing.succession import Description, Order
-from aegis_replication._client.sharing.wishes import SOLE_CLASS, folder_of
+from aegis_replication._client.sharing.succession import Order
+from aegis_replication._client.sharing.wishes import SOLE_CLASS, ClassPlace, folder_of
 from aegis_replication._database.opening import Database
 from aegis_replication._server.assembly import NodeParts
 from aegis_replication._server.embedded import embed
+from aegis_replication._server.shared_notes import notes_of, read_notes, write_notes
 from aegis_replication._server.shared_process import become_owner, detach, import_classes, open_log
 from aegis_replication.config.arguments import config_from_arguments
 from aegis_replication.config.remembered import stored_identity
@@ -48,11 +47,14 @@ HUNG_SECONDS: Final = 60.0
 """How long an import or a method may block the node. No other node can start meanwhile."""
 
 _CHECK_SECONDS: Final = 0.1
+_CLOSE_SECONDS: Final = 0.005  # until the ends of a leaving process's other connections have been read
 _CONNECT_CHECKS: Final = 30  # the further time for an announced client, whose event loop may be busy
 
 
 class SharedNode:
     """Runs the node of `order` until it has no clients, fails, or must make way for another.
+
+    Each process that has the node's classes holds them by an open socket. Once none does, the node serves nobody.
 
     The classes are imported, and the constructor checks the settings, so that their errors leave a running node alone.
     """
@@ -60,12 +62,20 @@ class SharedNode:
     def __init__(self, order: Order, classes: dict[str, type[StateMachine]]) -> None:
         self._files, code = SharedFiles(order.root), order.wishes.code
         self._sources = ImportedSources(order.given_ns, [*code.import_path, *code.folders()])
-        # It reports what it has really imported. A class without a folder tells release 0.2.0 not to try it again.
+        # It reports what it has really imported. A class without a folder tells others that it was tried.
         places = {
             name: replace(place, folder=folder_of(classes[name].__module__) if name in classes else "")
             for name, place in code.classes.items()
         }
-        self._wishes = replace(order.wishes, code=replace(code, classes=places))
+        notes = read_notes(self._files)
+        wishes = order.wishes if order.wishes.opened_ns else notes.for_command(order.wishes)
+        if not classes and (sole := notes.stand_in()) is not None:
+            classes, places = {SOLE_CLASS: sole}, {SOLE_CLASS: ClassPlace("", "")}
+        self._notes = notes_of(wishes, classes[SOLE_CLASS].__name__ if SOLE_CLASS in classes else "")
+        self._number = order.given_ns
+        # A starter of release 0.3.0 holds nothing. It runs this code after an upgrade in place.
+        self._hold_count, self._was_held = int(order.is_held), order.is_held
+        self._wishes = replace(wishes, code=replace(code, classes=places))
         self._stop = asyncio.Event()
         self._unused_checks = -_CONNECT_CHECKS  # counted, so that a pause of this process doesn't end it
         self._port: UnixClientPort
@@ -89,7 +99,9 @@ class SharedNode:
                 await _wait_for_replay(database, failed)
                 if failed.done():
                     return  # leaving the block raises the cause
-                self._save_record()
+                write_notes(files, self._notes)
+                if self._hold_count:
+                    loop.add_reader(REPORT_DESCRIPTOR, self._on_starter_left)
                 control = await asyncio.start_unix_server(self._answer, sock=shared_files.bind(files.control))
                 self._sockets[files.control] = os.stat(files.control)
                 gc.freeze()  # what was imported and loaded stays: never visit it again
@@ -106,8 +118,11 @@ class SharedNode:
     async def _serve(self, failed: asyncio.Future[NodeFailed | None]) -> None:
         """Return when the node is to stop."""
         while not (self._stop.is_set() or failed.done() or self._is_abandoned()):
+            was_released = self._is_released
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._stop.wait(), _CHECK_SECONDS)
+            if was_released:  # a client may have been announced before the last holder left
+                self._stop_if_serving_others()
         self._stop.set()
 
     def _open(self, classes: dict[str, type[StateMachine]]) -> Database:
@@ -144,23 +159,42 @@ class SharedNode:
             self._watchdog.cancel()
             faulthandler.cancel_dump_traceback_later()
 
-    def _save_record(self) -> None:
-        """Record this node for later starters, unless the recorded code outranks it, or only a command has given it."""
-        code, record = self._wishes.code, msgspec.convert(read_record(self._files, sys.executable), Description | None)
-        if code.opened_ns and not (record and record.wishes.code.outranks(code)):
-            description = Description(self._wishes, self._sources.current()).as_imported()
-            try:
-                write_record(self._files, sys.executable, msgspec.to_builtins(description))
-            except OSError as error:
-                log.warning("the launch record can't be saved (%s): other processes will start their own code", error)
+    @property
+    def _is_released(self) -> bool:
+        """Whether the last process that has the node's classes has left."""
+        return self._was_held and not self._hold_count
 
-    def _confirm(self, known_ns: int, opened_ns: int) -> None:
-        """Give the code the rank of a later process that has it too, if that process has compared it with this node."""
-        wishes = self._wishes
-        if known_ns == wishes.code.opened_ns < opened_ns:
-            code = replace(wishes.code, opened_ns=opened_ns)
-            self._wishes = replace(wishes, code=code, opened_ns=max(wishes.opened_ns, opened_ns))
-            self._save_record()
+    def _on_starter_left(self) -> None:
+        """End the starter's hold. It writes nothing, so its socket is readable only once it is closed."""
+        asyncio.get_running_loop().remove_reader(REPORT_DESCRIPTOR)
+        self._end_hold()
+
+    async def _hold(self, opened_ns: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Count a process that has the node's code, until it closes its connection."""
+        self._date_code(max(opened_ns, self._wishes.code.opened_ns))
+        self._hold_count, self._was_held = self._hold_count + 1, True
+        try:
+            writer.write(HELD)
+            with contextlib.suppress(asyncio.CancelledError):  # asyncio would log it when the node stops
+                await reader.read(1)
+        finally:
+            self._end_hold()
+
+    def _end_hold(self) -> None:
+        """Forget a holder. After the last one, the node waits for another only if nobody else is connected."""
+        self._hold_count -= 1
+        if self._is_released:
+            self._date_code(0)
+            asyncio.get_running_loop().call_later(_CLOSE_SECONDS, self._stop_if_serving_others)
+
+    def _stop_if_serving_others(self) -> None:
+        """Stop the node if it has clients, but none that has its classes. Their next call starts another."""
+        if self._is_released and self._port.open_connections:
+            self._stop.set()
+
+    def _date_code(self, opened_ns: int) -> None:
+        """Set the time by which a process with other code decides whether it is the later one."""
+        self._wishes = replace(self._wishes, code=replace(self._wishes.code, opened_ns=opened_ns))
 
     def _is_abandoned(self) -> bool:
         """Return whether the node has been without clients for long enough, or can't be reached any more.
@@ -180,15 +214,22 @@ class SharedNode:
     async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Answer one control request."""
         with contextlib.closing(writer), contextlib.suppress(OSError, ValueError):
-            (request, *numbers), answer = (await reader.readline()).decode().split(), Answer()
+            (request, *words), answer = (await reader.readline()).decode().split(), Answer()
+            if request == "hold":
+                node, opened_ns = map(int, words)
+                if node == self._number and not self._stop.is_set():
+                    await self._hold(opened_ns, reader, writer)
+                return
+            is_unwanted = request == "stop"
             if request == "connect":
                 self._unused_checks = -_CONNECT_CHECKS
-                answer = Answer(wishes=msgspec.to_builtins(self._wishes), sources=self._sources.current())
-            elif request == "confirm" and len(numbers) == 2:
-                self._confirm(*map(int, numbers))
+                wishes = msgspec.to_builtins(self._wishes)
+                answer = Answer(wishes=wishes, sources=self._sources.current(), node=self._number)
+                is_unwanted = self._is_released and not words  # only a process with classes can hold them again
             elif request == "stop-if-unused":
-                await asyncio.sleep(0.005)  # the ends of the caller's connections may not have been read yet
-            if request == "stop" or (request == "stop-if-unused" and not self._port.open_connections):
+                await asyncio.sleep(_CLOSE_SECONDS)
+                is_unwanted = self._is_released or not self._port.open_connections
+            if is_unwanted:
                 self._stop.set()
             answer = replace(answer, is_stopping=self._stop.is_set())
             writer.write(json.dumps(msgspec.to_builtins(answer)).encode() + b"\n")  # a path need not be UTF-8

@@ -10,8 +10,10 @@ import pwd
 import resource
 import sys
 import threading
+import traceback
 from collections.abc import Iterable
 from importlib import import_module
+from io import TextIOWrapper
 from logging.handlers import RotatingFileHandler
 from pathlib import Path
 from typing import Final
@@ -56,12 +58,19 @@ def _raise_descriptor_limit() -> None:
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
+class _NodeLog(RotatingFileHandler):
+    """The node's log. Descriptor 2, to which a crash and the watchdog write, follows it through each rotation."""
+
+    def _open(self) -> TextIOWrapper:
+        stream = super()._open()
+        os.dup2(stream.fileno(), 2)
+        return stream
+
+
 def open_log(files: SharedFiles) -> None:
     """Send the log's messages, and the traceback of a crash, to the directory's log. Raises StorageError."""
     with storage_errors(files.log):
-        handler = RotatingFileHandler(files.log, maxBytes=_LOG_BYTES, backupCount=1)
-    assert handler.stream is not None, "the log wasn't opened"
-    os.dup2(handler.stream.fileno(), 2)
+        handler = _NodeLog(files.log, maxBytes=_LOG_BYTES, backupCount=1)
     faulthandler.enable(2)
     logging.basicConfig(
         level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s", handlers=[handler], force=True
@@ -78,18 +87,27 @@ def import_classes(order: Order) -> dict[str, type[StateMachine]]:
         _thread.start_new_thread(_end_with_starter, (is_done,))
         # Python would take a cached file for that of a later source with the same size and time.
         sys.dont_write_bytecode = True
-    # Those of other releases come last, so that they find the ordered release's modules imported.
+    # Those of other processes come last, so that they find the starter's modules imported.
     for name, place in sorted(code.classes.items(), key=lambda item: item[1].folder not in sys.path):
+        if not place.spec:  # the starter's release has no such module
+            continue
         try:
             classes[name] = _import_class(place)
         except (Exception, SystemExit) as error:
             why = str(error) if isinstance(error, AegisError) else repr(error)
-            problem = f"the node of {order.root} can't import a class in its own process: {place.spec}: {why}"
+            what = place.spec + _line_of(error)
+            problem = f"the node of {order.root} can't import a class in its own process: {what}: {why}"
             if name in order.required or (order.is_takeover and not _is_removed(place, error)):
                 raise ConfigError(problem) from error
             log.warning("%s; it runs without that class", problem)
     is_done.set()
     return classes
+
+
+def _line_of(error: BaseException) -> str:
+    """Return the top-level statement that has raised an error during an import, in parentheses; "" if none has."""
+    lines = [frame for frame in traceback.extract_tb(error.__traceback__) if frame.name == "<module>"]
+    return f" ({lines[-1].filename}, line {lines[-1].lineno})" if lines else ""
 
 
 def _is_removed(place: ClassPlace, error: BaseException) -> bool:

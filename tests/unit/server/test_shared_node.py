@@ -13,6 +13,7 @@ from aegis_replication._client.sharing.succession import Order
 from aegis_replication._client.sharing.wishes import ClassPlace, Code, Wishes, wishes_of
 from aegis_replication._server import shared_node, shared_process
 from aegis_replication._server.shared_node import SharedNode
+from aegis_replication._server.shared_notes import Notes, read_notes, write_notes
 from tests.support import variants
 from tests.support.class_deploys import LOGGED_CALLS
 from tests.support.stored_shards import _quick_disks  # noqa: F401
@@ -40,6 +41,32 @@ def test_node_gets_the_sharding_of_its_starter(tmp_path):
     node = SharedNode(Order(str(tmp_path), wishes), {})
 
     assert node._database._member.config.shard_settings().sharding == sharding
+
+
+def test_notes_are_taken_from_a_launch_record_until_they_change(tmp_path):
+    (files := SharedFiles(str(tmp_path))).make_folder()
+    wishes = '{"raft": {"format_highest": 8}, "code": {"classes": {"": {"spec": "shop:Till", "folder": "/v1"}}}}'
+    (tmp_path / "shared/launch").write_text(f'seal\n{{"wishes": {wishes}}}')
+    assert read_notes(files) == Notes("Till", format_highest=8)
+
+    write_notes(files, Notes())
+
+    assert read_notes(files) == Notes()
+
+
+def test_notes_keep_their_format(tmp_path):
+    (files := SharedFiles(str(tmp_path))).make_folder()
+    (tmp_path / "shared/notes").write_text('{"state_machine":"Till","format_highest":8,"value_bytes":5,"later":1}')
+
+    assert read_notes(files) == Notes("Till", 8, 5)
+
+
+@pytest.mark.parametrize("record", [b"", b"\xff\n\xff", b"seal\n[]", b'seal\n{"wishes": {"code": {"classes": {}}}}'])
+def test_any_other_launch_record_is_ignored(tmp_path, record):
+    (files := SharedFiles(str(tmp_path))).make_folder()
+    (tmp_path / "shared/launch").write_bytes(record)
+
+    assert read_notes(files) == Notes()
 
 
 @pytest.fixture

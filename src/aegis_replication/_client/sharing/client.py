@@ -58,5 +58,5 @@ class _CommandClient(SharedClient):
 
 
 def client_of(root: str, node: NodeId, cluster: str, timeout: float, token: str) -> Client:
-    """Return a client of an existing shared directory, which takes the running or the recorded node as it is."""
+    """Return a client of an existing shared directory, which takes a running node as it is."""
     return _CommandClient(SharedDialer(root, Wishes(code=own_code()), cluster, creates=False), node, timeout, token)

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import os
+import socket
 import sys
 import tempfile
 import time
@@ -26,8 +27,7 @@ from aegis_replication._client.rpc.channel import SocketChannel
 from aegis_replication._client.rpc.link import Channel, Link
 from aegis_replication._client.rpc.tokens import Login
 from aegis_replication._client.sharing.launch import Launch
-from aegis_replication._client.sharing.record import read_record
-from aegis_replication._client.sharing.succession import Description, Order, is_earlier, orders_for, will_do
+from aegis_replication._client.sharing.succession import Description, Order, has_code, is_earlier, order_for, will_do
 from aegis_replication._client.sharing.wishes import Wishes
 from aegis_replication.errors import AegisError, ConfigError, DirectoryInUse, StorageError, Unavailable
 from aegis_replication.transport.client_connection import ClientConnection, OnLost, OnReplies, connect_socket
@@ -41,10 +41,10 @@ _TRANSIENT: Final = (Unavailable, DirectoryInUse)
 
 
 class _Plan(NamedTuple):
-    """The nodes that a process tries to start, and the running one that it may use instead."""
+    """The node that a process starts, and the running one that it may use instead."""
 
-    orders: list[Order]  # to try in turn
-    tolerable: Wishes | None  # of the running node, if the process uses it when all orders fail
+    order: Order
+    tolerable: Wishes | None  # of the running node, if the process uses it when its own classes can't be imported
 
 
 class SharedDialer(TcpDialer):
@@ -60,6 +60,8 @@ class SharedDialer(TcpDialer):
         self.failure: AegisError | None = None  # of the last start, until a node is reached
         self._retry_at = self._retry_takeover_at = 0.0
         self._tolerated: Wishes | None = None  # of a node that this process has failed to add its classes to
+        self._is_closed = False
+        self._hold: socket.socket | None = None  # tells the node that this process has its code
         self._starting: asyncio.Task[None] | None = None  # shared by concurrent calls, and outlasts cancelled ones
 
     async def dial(self, address: str, *, timeout: float, on_replies: OnReplies, on_lost: OnLost) -> ClientConnection:
@@ -96,14 +98,16 @@ class SharedDialer(TcpDialer):
         """After the client has closed, stop the node unless other clients use it."""
         if self._starting is not None and self._starting.get_loop() is asyncio.get_running_loop():
             self._starting.cancel()
+        self._is_closed = True
+        self._keep_hold(None)
         await run_in_thread(self.files.stop)
 
     async def ensure_node(self) -> None:
         """Return when a suitable node runs. Raises the error of a node that can't start, such as StorageError."""
         if self.files.is_own:
             raise ConfigError(
-                "the node's process imports this module for its classes, so it can't use the database while it is "
-                "imported: move the classes to a module of their own"
+                "the node's process can't use its own database: make the call in a function that only the application "
+                "runs, or move the classes to a module that imports no such call, also through its package"
             )
         loop, task = asyncio.get_running_loop(), self._starting
         if task is None or task.done() or task.get_loop() is not loop:  # as in a forked child
@@ -119,34 +123,40 @@ class SharedDialer(TcpDialer):
     async def _reach_node(self) -> None:
         """Start or replace the node if that is necessary, and no other process does it first."""
         with storage_errors(self.files.root):
-            failed_count = 0
-            while (await run_in_thread(self._plan)).orders and not await self._start_node(failed_count):
-                failed_count += 1
+            while await run_in_thread(self._plan) is not None and not await self._start_node():
+                pass
         self.failure, self._has_served = None, True
 
-    def _plan(self) -> _Plan:
-        """Return the nodes to try in turn; none if the running one is to be used. Blocks, and raises OSError."""
-        own, root, answer = self._wishes, self.files.root, self.files.ask("connect")
+    def _plan(self) -> _Plan | None:
+        """Return the node to start; None if the running one is to be used. Blocks, and raises OSError."""
+        own, root, running = self._wishes, self.files.root, None
+        answer = self.files.ask("connect classes" if own.code.classes else "connect")
         if answer is not None and answer.is_stalled:
             raise Unavailable(f"the node of {root} doesn't answer: it is paused or overloaded")
-        running = None
         if answer is not None and not answer.is_stopping:
-            running = Description(msgspec.convert(answer.wishes, Wishes), answer.sources).as_imported()
-            if running.wishes == self._tolerated:
-                return _Plan([], None)
-            if will_do(own, running):
-                if own.code.outranks(running.wishes.code):  # after a rollback, it must prevail over a process between
-                    self.files.ask("confirm", running.wishes.code.opened_ns, own.code.opened_ns)
-                return _Plan([], None)
+            running = Description(msgspec.convert(answer.wishes, Wishes), answer.sources, bool(answer.node))
+            if own.are_settings_met_by(running.wishes) and has_code(own.code, running):
+                if (hold := self.files.hold(answer.node, own.opened_ns)) is None:
+                    raise Unavailable(f"the node of {root} is stopping, or doesn't answer: try again")
+                self._keep_hold(hold)
+                return None
+            if running.wishes == self._tolerated or (own.are_settings_met_by(running.wishes) and will_do(own, running)):
+                return None
             if (obstacle := self._obstacle_to_replacing(running.wishes)) is not None:
                 if (stopped := self.files.stop()) is not None and not stopped.is_stopping:
                     raise obstacle
                 running = None
         if not has_identity(root) and (self._has_served or not self._creates):
             raise self._removed_error() if self._has_served else no_database_error(root)
-        record = msgspec.convert(read_record(self.files, own.code.python), Description | None)
-        tolerable = running.wishes if running is not None and is_earlier(own, running.wishes) else None
-        return _Plan(orders_for(root, own, running, record), tolerable)
+        is_tolerable = running and own.code.classes and is_earlier(own.code, running.wishes.code)
+        return _Plan(order_for(root, own, running), running.wishes if running and is_tolerable else None)
+
+    def _keep_hold(self, hold: socket.socket | None) -> None:
+        """Replace the hold on a node's code. One that a thread obtains after `leave` is ended at once."""
+        former, self._hold = self._hold, hold
+        for each in (former, hold if self._is_closed else None):
+            if each is not None:
+                each.close()
 
     def _obstacle_to_replacing(self, running: Wishes) -> AegisError | None:
         """Return why this process must leave a node to the processes that use it, if it must."""
@@ -158,28 +168,25 @@ class SharedDialer(TcpDialer):
         """Return the error for a database that this client has used, and that is gone."""
         return StorageError(f"{self.files.root} was removed or replaced while it was in use: restart the application")
 
-    async def _start_node(self, failed_count: int) -> bool:
-        """Start the planned node after those that have failed. Return False if it fails, but something else remains."""
+    async def _start_node(self) -> bool:
+        """Start the planned node. Return False if it fails, but the running one may do instead."""
         if (owner := _other_owner(self.files.root)) is None:
             self.files.make_folder()
         with contextlib.ExitStack() as locked:
             start_lock = locked.enter_context(_lock_file(self.files.start_lock, creates=owner is None))
             while not try_lock(start_lock):  # noqa: ASYNC110  # another node is starting
                 await asyncio.sleep(_POLL_SECONDS)
-            orders, tolerable = await run_in_thread(self._plan)
-            if not orders:
+            if (plan := await run_in_thread(self._plan)) is None:
                 return True
             if self.failure is not None and time.monotonic() < self._retry_at:
                 raise self.failure
-            order, launch = orders[min(failed_count, len(orders) - 1)], None
+            (order, tolerable), launch = plan, None
             try:
                 with storage_errors(self.files.root):
                     launch = Launch(self.files, replace(order, owner=owner), start_lock)
                 locked.close()  # only the node holds the lock now, so a pause of this process delays no other
-                await launch.wait_ready()
+                self._keep_hold(await launch.wait_ready())
             except AegisError as error:
-                if order is not orders[-1] and not isinstance(error, _TRANSIENT):
-                    return False
                 if tolerable is not None and isinstance(error, ConfigError):  # a later release has removed a class
                     self._tolerated = tolerable
                     return False

@@ -31,10 +31,15 @@ _FLAG_VARIABLES: Final = ("PYTHONOPTIMIZE", "PYTHONWARNINGS", "PYTHONINSPECT")
 # children inherit its listening sockets, which the node must not keep open. Start-up hooks, such as a debugger's, have
 # run by then. Most of their descriptors aren't inheritable. The owner of one that is must not find a data file in its
 # place, so the numbers stay taken. A hook's watchdog thread wouldn't survive the fork, and the node would wait for it.
+# Some systems have no /dev/fd, and their limit of open files may be too high to try each number.
 _BOOTSTRAP: Final = f"""import contextlib, faulthandler, json, os, sys
 faulthandler.cancel_dump_traceback_later()
 os.fork() and os._exit(0)
-for each in map(int, os.listdir("/dev/fd")):
+try:
+    descriptors = [*map(int, os.listdir("/dev/fd"))]
+except OSError:
+    descriptors = range(65536)
+for each in descriptors:
     with contextlib.suppress(OSError):
         if each > {LOCK_DESCRIPTOR} and os.get_inheritable(each):
             os.dup2(0, each, inheritable=False)
@@ -81,20 +86,23 @@ class Launch:
             )
             on_error.pop_all()
 
-    async def wait_ready(self) -> None:
-        """Wait for the node's report, and raise its error if it has failed."""
+    async def wait_ready(self) -> socket.socket:
+        """Wait for the node's report, and raise its error if it has failed. Return the socket that holds its code."""
         reaped, line = run_in_thread(_reap, self._pid), b""
-        with self._report as report:
+        with contextlib.ExitStack() as on_error:
+            report = on_error.enter_context(self._report)
             report.setblocking(False)
             while not line.endswith(b"\n") and (data := await asyncio.get_running_loop().sock_recv(report, 4096)):
                 line += data
-        await reaped
-        self.has_taken_over, line = line.startswith(_TAKEOVER), line.removeprefix(_TAKEOVER)
-        if not line.endswith(b"\n"):
-            root, log = self._files.root, self._files.log
-            raise Unavailable(f"the node of {root} has ended while it started{self._last_words()}: see {log}")
-        if failure := json.loads(line):
-            raise _error_of(*failure)
+            await reaped
+            self.has_taken_over, line = line.startswith(_TAKEOVER), line.removeprefix(_TAKEOVER)
+            if not line.endswith(b"\n"):
+                root, log = self._files.root, self._files.log
+                raise Unavailable(f"the node of {root} has ended while it started{self._last_words()}: see {log}")
+            if failure := json.loads(line):
+                raise _error_of(*failure)
+            on_error.pop_all()
+        return report
 
     def _last_words(self) -> str:
         """Return the line in which Python has logged why the process ends, in parentheses; "" if there is none."""

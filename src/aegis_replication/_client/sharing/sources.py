@@ -52,20 +52,20 @@ class ImportedSources:
         # Otherwise a library has generated it for this process, as PyTorch does.
 
 
-def are_unchanged(sources: Sources) -> bool:
+def are_own(sources: Sources) -> bool:
+    """Return whether the sources are unchanged, and this process has imported none of their modules from elsewhere."""
+    paths = [(path, sources[name][0]) for name, path in _imported_files() if name in sources]
+    is_in_place = all(own == other or os.path.realpath(own) == os.path.realpath(other) for own, other in paths)
+    return is_in_place and _are_unchanged(sources)
+
+
+def _are_unchanged(sources: Sources) -> bool:
     """Return whether there are sources, and this process sees the same content at each of their paths."""
     try:
         files = set(sources.values())
         return bool(files) and all(_stamp(path) == stamp or _digest(path) == digest for path, stamp, digest in files)
     except (OSError, ValueError):
         return False
-
-
-def are_own(sources: Sources) -> bool:
-    """Return whether the sources are unchanged, and this process has imported none of their modules from elsewhere."""
-    paths = [(path, sources[name][0]) for name, path in _imported_files() if name in sources]
-    is_in_place = all(own == other or os.path.realpath(own) == os.path.realpath(other) for own, other in paths)
-    return is_in_place and are_unchanged(sources)
 
 
 def _imported_files() -> Iterator[tuple[str, str]]:

@@ -5,7 +5,6 @@ therefore gets the union of what they ask for, and the process that was opened l
 """
 
 import contextlib
-import functools
 import os
 import sys
 import time
@@ -16,9 +15,6 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from aegis_replication._base.paths import absolute_path
-from aegis_replication._base.shared_files import SharedFiles
-from aegis_replication._client.sharing.record import read_record
 from aegis_replication.errors import ConfigError
 
 SOLE_CLASS: Final = ""
@@ -36,7 +32,7 @@ class ClassPlace(msgspec.Struct, frozen=True):
     """The import name and the folder of a class."""
 
     spec: str  # "module:Class"
-    folder: str  # that holds its top-level package, without symbolic links; "" if it isn't known
+    folder: str  # that holds its top-level package, without symbolic links; "" if it isn't known or imported
 
 
 class Code(msgspec.Struct, frozen=True):
@@ -46,21 +42,12 @@ class Code(msgspec.Struct, frozen=True):
     import_path: tuple[str, ...] = ()
     package: str = ""  # the folder that holds this package
     classes: dict[str, ClassPlace] = {}  # by the names under which their instances are stored
-    opened_ns: int = 0  # of the process that has supplied it
+    opened_ns: int = 0  # of the latest process that has held it; 0 once none does
     working_directory: str = ""  # of that process; release 0.2.0 gives none
 
     def folders(self) -> set[str]:
         """Return the folders of the classes."""
         return {place.folder for place in self.classes.values() if place.folder}
-
-    def outranks(self, other: "Code") -> bool:
-        """Return whether this code is the later one. Code with classes prevails: its path can import them."""
-        return (bool(self.classes), self.opened_ns) > (bool(other.classes), other.opened_ns)
-
-    def merged(self, other: "Code") -> "Code":
-        """Return the code that outranks the other, or else this one, with the classes of both."""
-        first, last = (self, other) if other.outranks(self) else (other, self)
-        return replace(last, classes={**first.classes, **last.classes})
 
 
 class Wishes(msgspec.Struct, frozen=True):
@@ -71,11 +58,11 @@ class Wishes(msgspec.Struct, frozen=True):
     code: Code = Code()
     opened_ns: int = 0  # 0: any running node will do
 
-    def merged(self, other: "Wishes") -> "Wishes":
-        """Return wishes that fulfil both, as far as they don't conflict."""
+    def with_settings_of(self, other: "Wishes") -> "Wishes":
+        """Return these wishes with the settings of both, as far as they don't conflict."""
         first, last = sorted((other, self), key=lambda wishes: wishes.opened_ns)
         raft = last.raft or first.raft  # not merged, because its timeouts depend on each other
-        return Wishes({**first.settings, **last.settings}, raft, self.code.merged(other.code), last.opened_ns)
+        return Wishes({**first.settings, **last.settings}, raft, self.code, last.opened_ns)
 
     def conflict_with(self, running: "Wishes") -> str:
         """Return why no node should serve both these wishes and those of the `running` one; "" if one can.
@@ -83,18 +70,16 @@ class Wishes(msgspec.Struct, frozen=True):
         Processes without a common class or folder are two programs, and not two releases of one.
         """
         own, theirs = self.code.classes.keys(), running.code.classes.keys()
-        are_unrelated = theirs and own.isdisjoint(theirs) and self.code.folders().isdisjoint(running.code.folders())
+        folders = running.code.folders()
+        are_unrelated = folders and own.isdisjoint(theirs) and self.code.folders().isdisjoint(folders)
         if own and (are_unrelated or (SOLE_CLASS in own) != (SOLE_CLASS in theirs)):
             return f"this process has {_listed(own)}, but the others have {_listed(theirs)}"
         return ""
 
-    def is_met_by(self, running: "Wishes") -> bool:
-        """Return whether merging these wishes into those of a running node changes no setting, class or folder."""
-        return running.merged(self)._essence() == running._essence()
-
-    def _essence(self) -> tuple[object, ...]:
-        """Return the parts whose change is worth a restart."""
-        return self.settings, self.raft, self.code.package, self.code.classes
+    def are_settings_met_by(self, running: "Wishes") -> bool:
+        """Return whether adding these settings to those of a running node changes none."""
+        merged = running.with_settings_of(self)
+        return (merged.settings, merged.raft) == (running.settings, running.raft)
 
 
 def wishes_of(
@@ -111,20 +96,9 @@ def wishes_of(
         classes[SOLE_CLASS] = _place_of(state_machine)
     settings = {key: given[key] for key in given.keys() & _SHARED_SETTINGS}
     encoded = msgspec.json.encode((settings, dict(raft)), order="sorted")
-    opened_ns = first_opened_ns(absolute_path(given["node.data"]), encoded, *machines, state_machine)
+    opened_ns = time.time_ns()
     settings, raft = msgspec.json.decode(encoded)  # as JSON returns them, so that they equal what a node reports
     return Wishes(settings, dict(raft), replace(own_code(), classes=classes, opened_ns=opened_ns), opened_ns)
-
-
-@functools.lru_cache
-def first_opened_ns(root: str, *arguments: object) -> int:
-    """Return when this process first opened a directory with `arguments`.
-
-    An old worker that opens it anew for each task must not count as later than the workers of the next release.
-    The time is later than the recorded one, even if the clock was set back.
-    """
-    record = read_record(SharedFiles(root), interpreter())
-    return max(time.time_ns(), 1 + int(record["wishes"]["opened_ns"]) if record else 0)
 
 
 def own_code() -> Code:
@@ -173,6 +147,11 @@ def folder_of(name: str) -> str:
 
 def interpreter() -> str:
     """Return the path of this program's Python. In a server that embeds Python, `sys.executable` is that server."""
+    if getattr(sys, "frozen", False):
+        raise ConfigError(
+            "a shared directory runs its node in a Python process, which a frozen program can't start: omit "
+            "shared=True, or run the directory with `aegis node start`, and use connect()"
+        )
     if os.path.basename(sys.executable or "").lower().startswith(("python", "pypy")):
         folder, name = os.path.split(sys.executable)  # only the file's own link tells its virtual environment
         return os.path.join(os.path.realpath(folder), name) if os.path.isabs(folder) else sys.executable

@@ -27,7 +27,7 @@ def process(opened, *classes):
 
 
 def answer_of(wishes, **state):
-    return Answer(wishes=msgspec.to_builtins(wishes), **state)
+    return Answer(wishes=msgspec.to_builtins(wishes), node=1, **state)
 
 
 class FakeNodes:
@@ -57,7 +57,7 @@ def nodes(monkeypatch):
 
 
 async def test_node_reads_the_end_of_the_last_connection_before_it_decides_to_stay():
-    node = SimpleNamespace(_port=SimpleNamespace(open_connections=1), _stop=asyncio.Event())
+    node = SimpleNamespace(_port=SimpleNamespace(open_connections=1), _stop=asyncio.Event(), _is_released=False)
     reader, writer = asyncio.StreamReader(), Mock()
     reader.feed_data(b"stop-if-unused\n")
     asyncio.get_running_loop().call_soon(setattr, node._port, "open_connections", 0)
@@ -109,20 +109,6 @@ async def test_failed_start_is_repeated_only_after_a_pause(nodes, tmp_path, has_
     assert starts == [1, 1, 2]
 
 
-@pytest.mark.parametrize(("error", "tried"), [(ConfigError("no secret"), [2, 1]), (Unavailable("killed"), [2])])
-async def test_starter_falls_back_on_its_own_code_unless_the_recorded_one_was_killed(
-    nodes, tmp_path, monkeypatch, error, tried
-):
-    monkeypatch.setattr(dialer, "read_record", lambda *_: {"wishes": msgspec.to_builtins(process(2, "Till"))})
-    monkeypatch.setattr(succession, "_recorded_code", lambda own, record, running: record.wishes.code)
-    nodes.error = error
-
-    with pytest.raises(type(error)):
-        await SharedDialer(tmp_path, process(1, "Till")).ensure_node()
-
-    assert [order.wishes.code.opened_ns for order in nodes.orders] == tried
-
-
 async def test_older_process_tries_once_to_add_a_class_that_a_rollback_has_removed(nodes, tmp_path, monkeypatch):
     monkeypatch.setattr(succession, "are_own", lambda _: True)
     nodes.answer, nodes.error = answer_of(process(2, "Till")), ConfigError("the node can't import Cart")
@@ -148,7 +134,7 @@ async def test_close_fails_a_call_that_waits_for_the_start(nodes, tmp_path):
 async def test_process_of_the_node_may_not_use_its_own_directory(nodes, tmp_path, monkeypatch):
     monkeypatch.setenv(ORDER_VARIABLE, json.dumps({"root": str(tmp_path)}))
 
-    with pytest.raises(ConfigError, match="move the classes to a module of their own"):
+    with pytest.raises(ConfigError, match="can't use its own database"):
         await SharedDialer(tmp_path, process(1)).ensure_node()
     await SharedDialer(tmp_path / "other", process(1)).ensure_node()
 

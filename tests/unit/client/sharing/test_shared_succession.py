@@ -1,22 +1,18 @@
-"""Tests of the choice of a shared directory's node, of the launch record's seal, and of the comparison of sources."""
+"""Tests of the choice of a shared directory's node, and of the comparison of sources."""
 
 import os
-import shutil
 import sys
 import time
 import zipfile
 from importlib import import_module
 from itertools import permutations, product
-from pathlib import Path
 
 import pytest
 
-from aegis_replication._base.shared_files import SharedFiles
 from aegis_replication._client.sharing import succession
-from aegis_replication._client.sharing.record import read_record, write_record
-from aegis_replication._client.sharing.sources import ImportedSources, are_own, are_unchanged
-from aegis_replication._client.sharing.succession import Description, orders_for, will_do
-from aegis_replication._client.sharing.wishes import ClassPlace, Code, Wishes, first_opened_ns
+from aegis_replication._client.sharing.sources import ImportedSources, are_own
+from aegis_replication._client.sharing.succession import Description, has_code, order_for, will_do
+from aegis_replication._client.sharing.wishes import ClassPlace, Code, Wishes
 
 UNCHANGED, CHANGED = {"shop.py": "same"}, {"shop.py": "other"}
 
@@ -26,184 +22,93 @@ def process(opened, *classes, release="/v1", **settings):
     return Wishes(settings, {}, Code(sys.executable, (release,), release, places, opened), opened)
 
 
-def node(wishes, sources=UNCHANGED):
-    return Description(wishes, sources)
-
-
-def releases(own, running=None, record=None):
-    """Return the releases whose code a process tries in turn."""
-    return [order.wishes.code.package for order in orders_for("/data", own, running, record)]
+def node(wishes, sources=UNCHANGED, **others):
+    return Description(wishes, sources, **others)
 
 
 @pytest.fixture(autouse=True)
 def _named_sources(monkeypatch):
-    monkeypatch.setattr(succession, "are_unchanged", UNCHANGED.__eq__)
     monkeypatch.setattr(succession, "are_own", UNCHANGED.__eq__)
 
 
-OLD, NEW, COMMAND = process(1, "Till"), process(2, "Till", release="/v2"), process(0, release="/cli")
+OLD, NEW = process(1, "Till"), process(2, "Till", release="/v2")
 
 
-def test_later_worker_of_the_same_release_keeps_the_node():
-    assert will_do(process(2, "Till", value_bytes=1), node(process(1, "Till", value_bytes=1)))
+def test_process_has_the_code_of_a_node_with_its_classes_and_files():
+    assert has_code(process(2, "Till").code, node(process(1, "Till", "Cart")))
+    assert not has_code(process(2, "Till").code, node(OLD, CHANGED))
+    assert not has_code(NEW.code, node(OLD))
+    assert not has_code(process(2).code, node(OLD))
 
 
-def test_only_a_later_process_replaces_other_code():
-    assert not will_do(NEW, node(OLD))
-    assert not will_do(process(2, "Till"), node(OLD, CHANGED))
+def test_only_a_later_process_replaces_code_that_is_held():
+    assert not will_do(NEW, node(OLD, CHANGED))
     assert will_do(OLD, node(NEW, CHANGED))
 
 
-def test_process_without_classes_keeps_the_code_of_a_node_with_classes():
-    assert will_do(process(2, release="/script"), node(OLD, CHANGED))
-    assert releases(process(2, release="/script", value_bytes=1), node(OLD), node(OLD)) == ["/v1", "/script"]
+def test_earlier_process_replaces_code_that_nobody_holds():
+    assert not will_do(OLD, node(process(0, "Till", release="/v2"), CHANGED))
 
 
-@pytest.mark.parametrize("starter", [OLD, COMMAND], ids=["old worker", "command"])
-def test_earlier_starter_tries_the_recorded_code_before_its_own(starter):
-    first, second = orders_for("/data", starter, None, node(NEW))
-
-    assert (first.wishes.code, first.required) == (NEW.code, ("Till",))
-    assert second.wishes.code == starter.code
+@pytest.mark.parametrize("running", [OLD, process(1)], ids=["classes", "no classes"])
+@pytest.mark.parametrize("takes_holds", [True, False])
+def test_process_without_classes_uses_any_code(running, takes_holds):
+    assert will_do(process(2, release="/script"), node(running, CHANGED, takes_holds=takes_holds))
 
 
-def test_record_of_changed_files_is_ignored():
-    assert releases(OLD, record=node(NEW, CHANGED)) == ["/v1"]
+def test_process_without_classes_starts_none_but_keeps_the_settings():
+    script = process(2, release="/script", a=1)
+
+    order = order_for("/data", script, node(process(1, "Till", b=1)))
+
+    assert (order.wishes.code, order.wishes.settings, order.is_held) == (script.code, {"a": 1, "b": 1}, False)
 
 
-def test_later_starter_drops_the_recorded_classes():
-    [order] = orders_for("/data", process(3, "Cart", release="/v3"), None, node(NEW))
+def test_node_that_takes_no_holds_is_replaced_by_one_that_counts_as_no_earlier():
+    running = node(NEW, takes_holds=False)
 
-    assert (order.wishes.code, order.required) == (process(3, "Cart", release="/v3").code, ("Cart",))
-
-
-def test_command_starts_a_changed_state_machine_with_the_lowest_rank():
-    [order] = orders_for("/data", COMMAND, None, node(process(2, ""), CHANGED))
-
-    assert (order.required, order.wishes.code.opened_ns) == (("",), 0)
+    assert not has_code(NEW.code, running)
+    assert not will_do(OLD, running)
+    assert order_for("/data", OLD, running).wishes.code.opened_ns == NEW.opened_ns
 
 
-def test_later_release_without_classes_supersedes_the_record():
-    assert releases(process(3, release="/v3"), record=node(NEW)) == ["/v3"]
-    assert releases(process(3, release="/v2"), record=node(NEW)) == ["/v2", "/v2"]
+def test_takeover_seeks_other_classes_only_beside_its_own(tmp_path):
+    (tmp_path / "shop.py").touch()
+    running = process(1, "Till", "Cart")
+    running.code.classes["Other"] = ClassPlace("antigravity:Other", "/v1")
+
+    order = order_for("/data", process(2, "Till", release=str(tmp_path)), node(running))
+
+    assert order.required == ("Till",)
+    assert order.wishes.code.classes["Cart"] == ClassPlace("shop:Cart", "")
+    assert order.wishes.code.classes["Other"] == ClassPlace("", "")
 
 
-@pytest.mark.parametrize(("opened", "settings"), [(1, {"value_bytes": 1}), (3, {})])
-def test_only_a_later_starter_resets_an_omitted_setting(opened, settings):
-    [order, *_] = orders_for("/data", process(opened), None, node(process(2, value_bytes=1)))
+def test_earlier_process_does_without_a_class_only_if_other_files_lack_it():
+    own, tried = process(1, "Till", "Cart"), process(2, "Till")
+    tried.code.classes["Cart"] = ClassPlace("shop:Cart", "")
 
-    assert order.wishes.settings == settings
-
-
-@pytest.mark.parametrize(("running", "required"), [(None, ("Till",)), (node(NEW), ("Till", "Cart"))])
-def test_older_process_adds_its_class_to_the_later_code(running, required):
-    [order, *_] = orders_for("/data", process(1, "Till", "Cart"), running, node(NEW))
-
-    assert (order.wishes.code.package, order.required) == ("/v2", required)
-    assert order.wishes.code.classes.keys() == {"Till", "Cart"}
+    assert not will_do(own, node(NEW, CHANGED))
+    assert not will_do(own, node(tried))
+    assert will_do(own, node(tried, CHANGED))
 
 
-def test_older_process_never_displaces_later_code_that_it_cannot_start():
-    assert releases(process(1, "Till", "Cart"), node(NEW)) == []
-
-
-def test_older_process_that_finds_a_later_node_without_classes_starts_the_recorded_code():
-    assert releases(OLD, node(process(3)), node(NEW)) == ["/v2", "/v1"]
-
-
-def test_takeover_seeks_the_recorded_classes_on_its_own_path():
-    running = node(process(1, "Till", "Cart"))
-
-    [order] = orders_for("/data", NEW, running, running)
-
-    assert (order.wishes.code.classes["Cart"], order.is_takeover) == (ClassPlace("shop:Cart", ""), True)
-
-
-def test_command_takes_no_settings_from_a_record_whose_files_are_gone():
-    [order] = orders_for("/data", COMMAND, None, node(process(2, "Till", store="memory"), CHANGED))
-
-    assert order.wishes.settings == {}
-
-
-def test_no_path_is_taken_from_an_answer():
-    [order] = orders_for("/data", process(3, "Cart", release="/v3"), node(NEW), None)
-
-    assert order.wishes.code == process(3, "Cart", release="/v3").code
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("has_record", [True, False])
-def test_processes_never_take_turns(has_record):
+def test_processes_never_take_turns():
     """Whatever two releases differ in, and whoever starts the node, one replacement by each is the most."""
     kinds = [*product([(), ("Till",), ("Cart",), ("Till", "Cart")], ["/v1", "/v2"], [{}, {"a": 1}, {"a": 2}])]
     for pair in product(kinds, repeat=2):
         processes = [process(at, *classes, release=path, **given) for at, (classes, path, given) in enumerate(pair, 1)]
         for starter, other in () if processes[0].conflict_with(processes[1]) else permutations(processes):
-            running, replacers = node(starter), []
-            for each in (other, starter) * 2:
-                orders = orders_for("/data", each, running, running if has_record else None)
-                if orders and not will_do(each, running):
-                    running = node(orders[0].wishes)
+            running, replacers = starter, []
+            for each in (other, starter) * 3:
+                seen = node(running, UNCHANGED if running.code.package == each.code.package else CHANGED)
+                if not (each.are_settings_met_by(running) and (has_code(each.code, seen) or will_do(each, seen))):
+                    running = order_for("/data", each, seen).wishes
+                    for name, place in running.code.classes.items():  # as the node reports what it has imported
+                        running.code.classes[name] = ClassPlace(place.spec, place.spec and each.code.package)
                     replacers.append(each)
 
             assert len(replacers) <= 2, pair
-            assert not any(each.code.outranks(running.wishes.code) and not will_do(each, running) for each in processes)
-
-
-# --- the launch record ---
-
-RECORD = {"wishes": {"opened_ns": 2**62}}
-
-
-@pytest.fixture
-def files(tmp_path):
-    """Return the files of a directory that has RECORD."""
-    found = SharedFiles(str(tmp_path / "data"))
-    found.make_folder()
-    Path(found.start_lock).touch()
-    write_record(found, sys.executable, RECORD)
-    return found
-
-
-def test_record_is_read_by_its_writer(files):
-    assert read_record(files, sys.executable) == RECORD
-
-
-def test_copy_of_a_record_is_void(files, tmp_path):
-    shutil.copytree(files.root, tmp_path / "copy")
-
-    assert read_record(SharedFiles(str(tmp_path / "copy")), sys.executable) is None
-
-
-def test_record_is_void_for_another_installation_of_python(files):
-    assert read_record(files, __file__) is None
-
-
-def test_record_is_void_for_another_user(files, monkeypatch):
-    monkeypatch.setattr(os, "geteuid", lambda: os.stat(files.record).st_uid + 1)
-
-    assert read_record(files, sys.executable) is None
-
-
-@pytest.mark.parametrize(
-    "change",
-    [
-        lambda path: path.write_bytes(path.read_bytes().replace(b"opened", b"closed")),
-        lambda path: path.write_bytes(b""),
-        lambda path: path.chmod(0o666),
-        lambda path: path.symlink_to(path.rename(path.with_name("moved"))),
-        lambda path: (path.unlink(), os.mkfifo(path, 0o600)),
-    ],
-    ids=["edited", "empty", "writable for others", "link", "pipe"],
-)
-def test_changed_record_is_void(files, change):
-    change(Path(files.record))
-
-    assert read_record(files, sys.executable) is None
-
-
-def test_process_counts_as_later_than_the_record_after_the_clock_was_set_back(files):
-    assert first_opened_ns(files.root) > RECORD["wishes"]["opened_ns"]
 
 
 # --- sources ---
@@ -228,11 +133,11 @@ def test_sources_change_only_with_the_content_of_a_file(tmp_path, import_from):
     sources, before = sources_below(tmp_path), module.stat()
 
     os.link(module, tmp_path / "link")
-    assert are_unchanged(sources)
+    assert are_own(sources)
     (other := tmp_path / "other").write_text("PRICE = 2")
     os.utime(other, ns=(before.st_atime_ns, before.st_mtime_ns))
     other.replace(module)
-    assert not are_unchanged(sources)
+    assert not are_own(sources)
 
 
 @pytest.mark.long
@@ -244,7 +149,7 @@ def test_sources_are_not_those_of_a_process_that_imports_a_module_from_another_f
 
     sys.modules["sources_shop"].__file__ = str(tmp_path / "other" / "sources_shop.py")
 
-    assert (are_unchanged(sources), are_own(sources)) == (True, False)
+    assert not are_own(sources)
 
 
 @pytest.mark.long

@@ -15,9 +15,14 @@ def process(opened: int, *classes: str, release: str = "/v1", **settings: int) -
 
 
 def test_later_process_decides_a_setting_and_removes_nothing() -> None:
-    merged = process(1, "Till", a=1, b=1).merged(process(2, "Cart", b=2))
+    assert process(1, a=1, b=1).with_settings_of(process(2, b=2)).settings == {"a": 1, "b": 2}
 
-    assert (merged.settings, set(merged.code.classes)) == ({"a": 1, "b": 2}, {"Till", "Cart"})
+
+def test_frozen_program_is_told_that_it_cannot_share_a_directory(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "frozen", True, raising=False)
+
+    with pytest.raises(ConfigError, match="a frozen program can't start"):
+        own_code()
 
 
 def test_classes_conflict_only_with_a_state_machine_or_with_those_of_another_program() -> None:

@@ -1,0 +1,70 @@
+"""The file `shared/notes`: what a node must know of a directory when its starter isn't the application.
+
+The log holds effects, so the node of a `state_machine` needs only the name of that class, which is never imported.
+"""
+
+import contextlib
+import json
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from aegis_replication._base.shared_files import SharedFiles, open_unlinked
+from aegis_replication._classes.api import StateMachine, command
+from aegis_replication._client.sharing.wishes import SOLE_CLASS, Wishes
+from aegis_replication.config.remembered import replace_file
+
+_VALUE_BYTES: Final = "limits.value_bytes"
+
+
+class Notes(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The notes of a directory. Processes of other releases read them, so each field has a default."""
+
+    state_machine: str = ""  # the name of its class
+    format_highest: int | None = None  # an application that passes it couldn't open a later format
+    value_bytes: int | None = None
+
+    def stand_in(self) -> type[StateMachine] | None:
+        """Return a class that has only the name of the directory's `state_machine`; None if it holds keys."""
+        return type(self.state_machine, (_StandIn,), {}) if self.state_machine.isidentifier() else None
+
+    def for_command(self, wishes: Wishes) -> Wishes:
+        """Return the wishes of an `aegis` command, which has no settings of its own, with the noted ones."""
+        settings = {} if self.value_bytes is None else {_VALUE_BYTES: self.value_bytes}
+        raft = {} if self.format_highest is None else {"format_highest": self.format_highest}
+        return replace(wishes, settings=settings, raft=raft)
+
+
+def notes_of(wishes: Wishes, state_machine: str) -> Notes:
+    """Return the notes for a node with these wishes, and this name of its `state_machine`."""
+    return Notes(state_machine, wishes.raft.get("format_highest"), wishes.settings.get(_VALUE_BYTES))
+
+
+def read_notes(files: SharedFiles) -> Notes:
+    """Return a directory's notes, or else the same facts from the record of release 0.3.0; empty ones without both."""
+    with contextlib.suppress(OSError, msgspec.DecodeError), open(files.notes, "rb", opener=open_unlinked) as file:
+        return msgspec.json.decode(file.read() or b"", type=Notes)
+    with (
+        contextlib.suppress(OSError, ValueError, LookupError, TypeError, msgspec.ValidationError),
+        open(f"{files.folder}/launch", "rb", opener=open_unlinked) as file,
+    ):
+        wishes = msgspec.convert(json.loads((file.read() or b"").partition(b"\n")[2])["wishes"], Wishes)
+        sole = wishes.code.classes.get(SOLE_CLASS)
+        return notes_of(wishes, sole.spec.partition(":")[2] if sole else "")
+    return Notes()
+
+
+def write_notes(files: SharedFiles, notes: Notes) -> None:
+    """Replace a directory's notes if they differ. Disk errors are ignored."""
+    if notes != read_notes(files):
+        replace_file(Path(files.notes), msgspec.json.encode(notes))
+
+
+class _StandIn(StateMachine):
+    """A class without attributes, which leaves the stored ones as they are."""
+
+    @command
+    def aegis_stand_in(self) -> None:
+        """Do nothing. A replicated class must have a command."""
