@@ -157,7 +157,7 @@ class Leader:
             finish(state.apply(edits))
             changes, draft.unlogged, self.drafts[address] = [*draft.unlogged, *edits], [], draft
         outcome = encode_query(result.detail if has_failed else result)
-        meanings = cls.meanings if table is None or table.lacks_meanings else {}
+        meanings = cls.unrecorded_meanings({} if table is None else table.meanings, state, changes)
         fields = stored.token, state.token, draft.index, state.clock_ms, outcome, changes, has_failed, meanings
         return self._kind(name, key, *fields)
 

@@ -21,7 +21,7 @@ from aegis_replication._classes.journal import (
     TrackedDictOfMutables,
     warn_of_unpreserved_type,
 )
-from aegis_replication._classes.meanings import meanings_of
+from aegis_replication._classes.meanings import AttributeMeanings
 from aegis_replication._classes.newer_fields import NewerFields
 from aegis_replication._classes.shapes import (
     StateCodec,
@@ -39,7 +39,7 @@ from aegis_replication._keys.instances.encoded import (
     parts_of,
     split_items,
 )
-from aegis_replication._keys.instances.messages import AnyEdit, Edit, EditItems, Meanings
+from aegis_replication._keys.instances.messages import AnyEdit, Edit, EditItems
 from aegis_replication._keys.instances.patches import Patch, make_patch
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.state_machine.base import STEP_KEYS
@@ -58,7 +58,7 @@ class _Attribute:
 
     def __init__(self, name: str, hint: Any, where: str, journal: Journal) -> None:
         self.name, self.where, self._journal = name, where, journal
-        self.meanings: Meanings = meanings_of(hint, where)
+        self.meanings = AttributeMeanings(hint, where)
 
     def _read(self, decode: Callable[[Any], T], data: Any) -> T:
         """Return `decode(data)`. Raises Unreadable for any error, since users' code runs in it."""

@@ -46,6 +46,7 @@ from aegis_replication._classes.journal import LOG, CallMode, Journal, TrackedDi
 from aegis_replication._classes.legacy.replaying import prepare_replay
 from aegis_replication._classes.newer_fields import NewerFields
 from aegis_replication._classes.shapes import shape_of_call
+from aegis_replication._classes.type_forms import removed_fields
 from aegis_replication._keys.instances.classes import IS_OTHER_THREAD, NEEDS_NODE, Draft, Instance, Unreadable
 from aegis_replication._keys.instances.encoded import CALLS_TOKEN, EncodedInstance, Value, parts_of
 from aegis_replication._keys.instances.messages import AnyEdit, Change, EditItems, Meanings, Replace
@@ -87,8 +88,9 @@ class ClassRunner:
         self._before: Instance | None = None  # while a command runs, a shallow copy of its instance before it
         self._attributes = attributes_of(self.cls, self._journal)
         self.meanings: Meanings = {
-            path: each for attribute in self._attributes.values() for path, each in attribute.meanings.items()
+            path: each for attribute in self._attributes.values() for path, each in attribute.meanings.possible.items()
         }
+        self.known_attributes = {*self._attributes, *removed_fields(self.cls)}
         initial = {name: _initial_value(model, each) for name, each in self._attributes.items()}
         self._initial = EncodedInstance(
             0, 0, {name: self._attributes[name].encode(each) for name, each in initial.items()}
@@ -112,6 +114,15 @@ class ClassRunner:
         }
         self._decoders = {kind: _make_decoders(self._methods_of(kind)) for kind in (COMMAND_KIND, QUERY_KIND)}
         self.replayer = prepare_replay(self)
+
+    def unrecorded_meanings(self, recorded: Meanings, state: EncodedInstance, changes: Sequence[Change]) -> Meanings:
+        """Return the meanings on which `changes`, which have led to `state`, rely, and which `recorded` lacks."""
+        meanings: Meanings = {}
+        for change in changes:
+            if (attribute := self._attributes.get(change.attribute)) is not None:
+                for path, each in attribute.meanings.unrecorded(recorded, state.values[attribute.name], change).items():
+                    meanings[path] = meanings.get(path, {}) | each
+        return meanings
 
     def _methods_of(self, kind: str) -> list[Method]:
         """Return the commands or the queries."""

@@ -61,9 +61,14 @@ def _field_form(field: inspect.Field) -> list[Any]:
 
 def _removed_field_forms(cls: Any, fields: Sequence[inspect.Field]) -> list[list[Any]]:
     """Return the fields in a class's `__removed_fields__`. They count as known, so nothing protects their values."""
+    removed = removed_fields(cls).difference(each.encode_name for each in fields)
+    return [[name, "AnyType", False] for name in sorted(removed)]
+
+
+def removed_fields(cls: Any) -> set[str]:
+    """Return the names in a class's `__removed_fields__`."""
     names = getattr(get_origin(cls) or cls, "__removed_fields__", ())
-    removed = {names} if isinstance(names, str) else set(names)  # one name may stand alone, as in `__slots__`
-    return [[name, "AnyType", False] for name in sorted(removed.difference(each.encode_name for each in fields))]
+    return {names} if isinstance(names, str) else set(names)  # one name may stand alone, as in `__slots__`
 
 
 def record_forms_in(form: TypeForm) -> list[TypeForm]:

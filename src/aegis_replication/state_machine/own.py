@@ -77,6 +77,7 @@ class OwnMachine:
         self.result_bytes_max = RESULT_BYTES_MAX
         self.on_failure: Callable[[Exception], None] = lambda error: None  # is told of a contained failure
         self._failure = ""
+        self.has_run_query = False  # since the replica has last reset this
         self.begin = getattr(machine, "begin", lambda entry: None)
         self._check = getattr(machine, "check", lambda command: None)
         # A machine may look its handlers up anew for each command.
@@ -186,6 +187,7 @@ class OwnMachine:
             query = query[len(_ENVELOPE_PREFIX) :]
         elif not self._key_tags:
             return Failure(INVALID, explain_own_machine(self.kind))
+        self.has_run_query = True
         try:
             return _encoded(self._machine.query(query), None, self.result_bytes_max)
         except LimitExceeded:

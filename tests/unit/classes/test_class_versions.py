@@ -214,12 +214,45 @@ def test_class_that_would_misread_stored_numbers_is_refused(value, changed, why)
     assert Deploy(list[type(value)], [], deploy).show() == repr([value])
 
 
-def test_appended_enum_member_is_accepted_and_then_keeps_its_number():
-    longer = Deploy(list[enum.Enum("Plan", ["free", "paid", "gold"])], [], stored(list[Plan], [Plan.paid]))
-    longer.change()
+Gold, Silver = (enum.Enum("Plan", ["free", "paid", last]) for last in ("gold", "silver"))
+Row = lambda plan, **options: msgspec.defstruct("Row", [("count", int), ("plan", plan)], **options)  # noqa: E731
+HOLDERS = {
+    "alone": lambda plan: (plan, lambda member: member),
+    "list": lambda plan: (list[plan | None], lambda member: [None, member]),
+    "tuple": lambda plan: (tuple[int, plan], lambda member: (3, member)),
+    "key": lambda plan: (dict[plan, int], lambda member: {member: 3}),
+    "nested dict": lambda plan: (dict[int, dict[str, plan]], lambda member: {3: {"a": member}}),
+    "struct": lambda plan: (row := Row(plan), lambda member: row(3, member)),
+    "tagged array": lambda plan: (row := Row(plan, array_like=True, tag=3), lambda member: row(3, member)),
+}
 
-    assert longer.show() == repr([Plan.paid])
-    assert "gold = 3" in Deploy(list[enum.Enum("Plan", ["free", "paid", "silver", "gold"])], [], longer).show().detail
+
+@pytest.mark.parametrize("is_stored", [False, True])
+@pytest.mark.parametrize("holder", HOLDERS)
+def test_enum_member_keeps_its_number_only_once_it_is_stored(holder, is_stored):
+    (hint, holding), (other_hint, other_holding) = HOLDERS[holder](Gold), HOLDERS[holder](Silver)
+    first = stored(hint, holding(Gold.free))
+    first.change(assign(lambda _: holding(Gold.gold if is_stored else Gold.paid)))
+
+    shown = Deploy(other_hint, other_holding(Silver.free), first).show()
+
+    assert "gold = 3" in shown.detail if is_stored else shown == repr(other_holding(Silver.paid))
+
+
+def test_flag_keeps_its_number_once_it_is_stored_in_a_combination():
+    old, new = enum.Flag("Right", ["read", "write"]), enum.Flag("Right", ["read", "delete"])
+
+    assert "write = 2" in Deploy(new, new.read, stored(old, old.read | old.write)).show().detail
+
+
+def test_positions_may_change_until_a_value_has_them():
+    assert Deploy(list[named_tuple("y", "x")], [], stored(list[Point], [])).show() == "[]"
+
+
+def test_text_value_that_was_never_stored_may_change():
+    old, new = (enum.Enum("Plan", {"free": "f", "paid": value}) for value in ("payed", "paid"))
+
+    assert Deploy(new, new.free, stored(old, old.free)).show() == repr(new.free)
 
 
 def test_enum_member_with_a_text_value_may_be_renamed():

@@ -30,6 +30,7 @@ from aegis_replication._keys.instances.messages import (
     Effect,
     EffectPart,
     InstanceCommand,
+    Meanings,
     SoleCall,
     SoleEffect,
     SoleEffectPart,
@@ -276,9 +277,7 @@ class Calls:
                 return leader.refuse_growth(call.caller)
             changes, draft.unlogged = [*draft.unlogged, *edits], []
         outcome = encode_query(result.detail if has_failed else result)
-        # Deletions that are on their way may empty the table, which drops its meanings.
-        may_be_emptied = base == ABSENT_TOKEN and table is not None and len(table.rows) <= len(self._logged)
-        meanings = cls.meanings if table is None or table.lacks_meanings or may_be_emptied else {}
+        meanings = self._meanings_for(cls, base, state, changes) if cls.meanings else {}
         effect = self._effect_type(
             name, message.key, base, token, draft.index, clock_ms, outcome, changes, has_failed, meanings
         )
@@ -289,6 +288,19 @@ class Calls:
             self._intake.append(body, call.caller)
         self._remember(call, None if token == ABSENT_TOKEN else draft)
         return None
+
+    def _meanings_for(self, cls: InstanceClass, base: int, state: EncodedInstance, changes: list[Change]) -> Meanings:
+        """Return the meanings that the effect with these changes must add to its table."""
+        table = self.instances.tables.get(cls.kind)
+        if base == CALLS_TOKEN:  # nothing was recorded of the other instances that logged calls have made
+            return cls.meanings
+        if table is None:
+            return cls.unrecorded_meanings({}, state, changes)
+        meanings = cls.unrecorded_meanings(table.meanings, state, changes) if table.lacks_meanings else {}
+        # Deletions that are on their way may empty the table, which drops its meanings.
+        if base == ABSENT_TOKEN and len(table.rows) <= len(self._logged):
+            meanings |= {path: each | meanings.get(path, {}) for path, each in table.meanings.items()}
+        return meanings
 
     def _load(self, cls: InstanceClass, key: bytes, *, is_deleted: bool) -> Generator[int, None, Draft]:
         """Return a draft of an instance's applied state, or of an absent instance, in steps. Raises Unreadable."""

@@ -45,6 +45,7 @@ class ClassServices:
         self._has_machine_mismatch = False
         # For how long, and until when, commands have last blocked this node; and the members to report that to.
         self._blocked, self.uninformed = (0, -inf), set[NodeId]()
+        self._turn_ms = replica.now_ms  # when the current turn began
         # Whether `tick` and `after_apply` must be called. A group that only uses keys is spared these calls.
         self.is_active = False
         # The last entry that may hold a call, from the switch to effects until it is applied; else 0.
@@ -69,7 +70,7 @@ class ClassServices:
     def add_call(self, command: SessionCommand[Any], body: bytes, caller: Caller, replies: list[Reply]) -> None:
         """Run a call or a deletion of an instance, or queue it behind others. Raises InvalidCommand."""
         assert self.calls is not None, f"a call for group {self._replica.group}, which can't hold classes"
-        self.is_active = True
+        self.is_active, self._turn_ms = True, self._replica.now_ms
         self.calls.add(command, body, caller, replies)
 
     def _log_call(self, call: SessionCommand[InstanceCommand], caller: Caller) -> list[Reply]:
@@ -79,7 +80,8 @@ class ClassServices:
     def after_apply(self, replies: list[Reply]) -> bool:
         """Run the calls that have waited for the applied entries, and return whether more of them are ready."""
         replica, calls = self._replica, self.calls
-        assert calls is not None, f"group {replica.group} is active, but can't hold classes"
+        if calls is None:
+            return False
         if self._last_call and legacy.discard_calls(replica, calls.instances, self._last_call):
             self._last_call = 0
         if calls.is_busy and replica.raft.is_leader:
@@ -90,17 +92,25 @@ class ClassServices:
         """Remove the waiting calls, none of which has had an effect, and return their callers."""
         return [] if self.calls is None else self.calls.take_all()
 
-    # --- slow commands ---
+    # --- slow commands and queries ---
 
     def tick(self, now_ms: float) -> None:
-        """Note how long the last turn has lasted, if it has run commands. This must precede Raft's timers."""
-        calls = self.calls
+        """Note how long the last turn has lasted, if it has run users' code. This must precede Raft's timers."""
+        calls, began_ms = self.calls, self._turn_ms
+        if now_ms <= began_ms:
+            return
+        self._turn_ms = now_ms
+        queried = self.own_machine if calls is None else calls.instances
         if calls is not None and calls.ran_ms is not None and now_ms > calls.ran_ms:
             self._note_duration(now_ms - calls.ran_ms)
             calls.ran_ms = None
+        elif queried is not None and queried.has_run_query and self._replica.raft.is_leader:
+            self._note_duration(now_ms - began_ms)  # an idle leader has its next turn within a heartbeat interval
+        if queried is not None:
+            queried.has_run_query = False
 
     def _note_duration(self, duration_ms: float) -> None:
-        """If a turn with users' commands has lasted long enough for an election, have all members wait longer."""
+        """If a turn with users' code has lasted long enough for an election, have all members wait longer."""
         replica, raft = self._replica, self._replica.raft
         if duration_ms > raft.config.election_timeout_min_ms and len(raft.configuration.members) > 1:
             raft.on_blocked(duration_ms, replica.now_ms)
@@ -136,6 +146,9 @@ class ClassServices:
         self._compare_machines()
         if configuration.format >= FORMAT_EFFECTS and self.calls is not None and self.calls.instances.classes:
             self.is_active, self._last_call = True, legacy.find_last_call(replica)
+        elif configuration.format >= FORMAT_EFFECTS and self.own_machine is not None:  # all members know Blocked
+            self.is_active = True
+        self._turn_ms = replica.now_ms
 
     def _compare_machines(self) -> None:
         """Decline leadership while most members replicate a different state machine than this node."""

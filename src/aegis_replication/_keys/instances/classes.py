@@ -45,7 +45,13 @@ class InstanceClass(Protocol):
     """The name of the class."""
 
     meanings: Meanings
-    """The meanings of the enum values and positions in its attributes."""
+    """The meanings of the enum values and positions that its attributes can hold."""
+
+    known_attributes: set[str]
+    """The names of its attributes, and those that it declares as removed."""
+
+    def unrecorded_meanings(self, recorded: Meanings, state: EncodedInstance, changes: Sequence[Change]) -> Meanings:
+        """Return the meanings on which `changes`, which have led to `state`, rely, and which `recorded` lacks."""
 
     @property
     def replayer(self) -> Callable[[], Any]:

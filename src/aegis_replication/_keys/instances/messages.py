@@ -122,6 +122,9 @@ Change: TypeAlias = Replace | AnyEdit
 Meanings: TypeAlias = dict[str, dict[str, str]]
 """The meanings of a class's stored data, such as {"Shop.orders[*].status": {"OPEN": "1"}}; see `_classes.meanings`."""
 
+FIELDS_SUFFIX: Final = " (fields)"
+"""The end of a path in Meanings whose names are the fields of an object."""
+
 
 class Effect(Message, frozen=True, tag=86):
     """The changes and result of a @command. REFUSED unless the instance still has the token `base`. Leaders only."""
@@ -135,7 +138,7 @@ class Effect(Message, frozen=True, tag=86):
     outcome: bytes  # the encoded result; of a failed command, the type and the message of its exception
     changes: list[Change] = []  # noqa: RUF012 - msgspec copies it
     has_failed: bool = False
-    meanings: Meanings = {}  # noqa: RUF012 - those of the leader's class, if the table may lack some
+    meanings: Meanings = {}  # noqa: RUF012 - those on which the changes rely, if the table may lack them
 
     result = msgspec.Raw
     format_lowest = FORMAT_EFFECTS

@@ -75,6 +75,7 @@ class Instances:
         self.legacy = LoggedCalls()
         self.is_sole = False  # whether the only class is the group's `state_machine`
         self.refused_count = 0  # of the stale effects that this process has met
+        self.has_run_query = False  # since the replica has last reset this
         self.residency = ResidencyLimits()
         self._is_comparing = False
         # Queries can't make an instance resident. Their cache is keyed by the row's bytes, so it is never stale.
@@ -87,6 +88,11 @@ class Instances:
             exists = {command.key: not isinstance(command, DeleteInstance) for _, command in table.deferred_commands}
             counts[name] = len(table.rows) + sum(exists[key] - bool(table.rows.get(key)) for key in exists)
         return counts
+
+    def unclaimed(self) -> Iterator[str]:
+        """Yield the stored classes, attributes and fields that this node's classes lack, if it has any."""
+        for name, table in self.tables.items() if self.classes else ():
+            yield from [f"the class {name}"] if table.cls is None else table.unclaimed()
 
     # --- commands ---
 
@@ -186,6 +192,7 @@ class Instances:
             return Failure(INVALID, explain_missing("the node that was asked", name))
         if table is not None and table.conflict:
             return Failure(INVALID, table.conflict)
+        self.has_run_query = True
         item = None if table is None else table.rows.get(key)
         stored = None if table is None or item is None or item[0] else table.active.get(key) or table.oversized[key]
         try:

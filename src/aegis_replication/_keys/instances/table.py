@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from aegis_replication._keys.instances.classes import InstanceClass, Unreadable
 from aegis_replication._keys.instances.encoded import ABSENT_TOKEN, CALLS_TOKEN, EncodedInstance, edit_row
 from aegis_replication._keys.instances.messages import (
+    FIELDS_SUFFIX,
     Change,
     EditItems,
     Effect,
@@ -175,6 +176,15 @@ class InstanceTable:
         self.conflict = _find_conflict(self.meanings, own)
         self.lacks_meanings = any(each.keys() - self.meanings.get(path, ()) for path, each in own.items())
 
+    def unclaimed(self) -> Iterator[str]:
+        """Yield the attributes and fields that were stored, and that this node's class neither has nor has removed."""
+        if (cls := self.cls) is not None:
+            yield from (f"{cls.kind}.{name}" for name in self.attribute_names if name not in cls.known_attributes)
+            for path in self.meanings.keys() & cls.meanings:
+                if path.endswith(FIELDS_SUFFIX):
+                    names = self.meanings[path].keys() - cls.meanings[path]
+                    yield from (f"{path.removesuffix(FIELDS_SUFFIX)}.{name}" for name in names)
+
     # --- decoded copies for queries ---
 
     def prepare_view(self, instance: EncodedInstance) -> Iterator[int]:
@@ -210,7 +220,7 @@ def _find_conflict(stored: Meanings, own: Meanings) -> str:
         for name, value in stored[path].items():
             if name in members and members[name] != value:
                 return f"{path} was stored with {name} = {value}, which this class makes {members[name]}: restore that"
-            # Text says what it means, so a member may be renamed. A number that has another name may have been reused.
+            # A number that has another name may have been reused. Release 0.3.0 has recorded text values too.
             is_reused = name not in members and value.lstrip("-").isdigit() and value in members.values()
             if is_reused and not any(members.get(alias) == value == each for alias, each in stored[path].items()):
                 other = next(each for each in members if members[each] == value)

@@ -20,6 +20,8 @@ from aegis_replication._base.ids import DATA_GROUP, GroupId, NodeId
 from aegis_replication._base.interruptions import report_to_program
 from aegis_replication._base.renamed import Renamed
 from aegis_replication._base.thread_pool import ThreadPool, run_in_thread
+from aegis_replication._classes.instance_classes import classes_of
+from aegis_replication._classes.machine import user_machine_of
 from aegis_replication._core.consensus.configuration import Configuration
 from aegis_replication._core.consensus.peer_info import Cause
 from aegis_replication._core.engine.engine import ReplicationEngine
@@ -65,6 +67,7 @@ from aegis_replication._server.node.startup import (
     sharded_options,
 )
 from aegis_replication._server.node.turn_host import TurnHost
+from aegis_replication._server.node.unclaimed_data import UnclaimedData
 from aegis_replication._server.observability.activity import NodeActivity
 from aegis_replication._server.observability.early_warnings import EarlyWarnings
 from aegis_replication._server.runtime.legacy import BackupWork
@@ -126,6 +129,7 @@ class Node:
         )
         self.early_warnings = early_warnings or EarlyWarnings(self.id)
         self._machines, self._machine_files = dict(machines), machine_files
+        self._unclaimed = UnclaimedData(lambda: self.engine)
         self._random = random or Random()
         self._phase = Phase.NEW
         self._process = os.getpid()  # a forked child has only a copy of the node's state, which nothing updates
@@ -236,6 +240,8 @@ class Node:
         self._schedule_directory_check()
         self._stall_timer = StallTimer(self._loop, lambda: self.engine, self._snapshot_work, self.peer_transport)
         self.early_warnings.start()
+        if any(classes_of(machine) or user_machine_of(machine) for machine in self._machines.values()):
+            self._unclaimed.start()
         self.room.measure()
         if state is not None:
             self._snapshot_work.use_store(state, self._driver.on_store_changed, self.abort, StoreDelays())
@@ -335,6 +341,7 @@ class Node:
         self._driver.timer.cancel()
         self._stall_timer.stop()
         self.early_warnings.stop()
+        self._unclaimed.stop()
         self.room.stop()
         if self._directory_timer is not None:
             self._directory_timer.cancel()
@@ -712,6 +719,12 @@ class Node:
         proposals = [replica.proposals for replica in self.engine.replicas.values()]
         self._activity.sample(time.time(), self.notifications.requests, proposals)
 
+    def _warnings(self) -> list[str]:
+        """Return the warnings for the node's status."""
+        unopened = self.engine.open_failures if isinstance(self.engine, ShardedEngine) else {}
+        failures = [f"shard {shard} {why}" for shard, why in unopened.items()]
+        return [*self.early_warnings.texts(), *self._unclaimed.texts(), *failures]
+
     def disk_stats(self) -> StorageStats:
         """Return the metrics of the node's storage, with the files of its own machines."""
         stats = self.storage.stats()
@@ -732,7 +745,6 @@ class Node:
     def status_report(self, *, with_activity: bool = False) -> StatusReport:
         """Return the status of a started node, and optionally the samples of `sample_activity`."""
         engine, options, uptime_s = self.engine, self.options, round(now_seconds() - self._started_at, 3)
-        unopened = engine.open_failures if isinstance(engine, ShardedEngine) else {}
         age_seconds = None if engine.bootstrap_guard is None else uptime_s
         founding = "" if engine.bootstrap_guard is None else engine.bootstrap_guard.refusal
         report = StatusReport(
@@ -760,7 +772,7 @@ class Node:
             protocol_errors=self.protocol_errors,
             elections=self.notifications.total_elections,
             activity=self._activity.report(time.time(), age_seconds) if with_activity else msgspec.UNSET,
-            warnings=[*self.early_warnings.texts(), *(f"shard {shard} {why}" for shard, why in unopened.items())],
+            warnings=self._warnings(),
         )
         return self._settings.add_to(report)
 
