@@ -14,9 +14,10 @@ from aegis_replication._client.rpc.link import Link
 from aegis_replication._client.rpc.locators import Locator
 from aegis_replication._client.rpc.timeouts import backoff_seconds
 from aegis_replication._core.protocol import wire
-from aegis_replication.errors import OutcomeUnknown, ProtocolError, Refused
+from aegis_replication.errors import DiskFull, OutcomeUnknown, ProtocolError, Refused
 
 BACKPRESSURE_SECONDS: Final = 1.0  # for this long after backpressure, a reply doesn't reset the backoff
+_LAST_RETRY_SECONDS: Final = 0.25  # before its deadline, a write that waits for room is sent for the last time
 _SEARCHES_PER_DOUBLING: Final = 2  # of the backoff between searches for a leader, because an election ends soon
 _SHARD_SEARCHES_PER_DOUBLING: Final = 6  # a new shard has a leader soon, and is cheaper to ask than a node's status
 
@@ -206,12 +207,19 @@ class Router(Sender):
                 self._waiting = waiting[position:]
                 self._start_pause()
                 return
-            if call.number in self._exchange.calls:
+            if call.number in self._exchange.calls and not self._is_too_late(call):
                 sent_bytes += len(call.body)
                 if call.resend is not None and call.session is None:
                     call.resend(call)
                 else:
                     self._exchange.send(call, leader, group, generation)
+
+    def _is_too_late(self, call: Call) -> bool:
+        """Return whether a write that waits for room is about to time out. In flight, its outcome would be unknown."""
+        if not isinstance(call.backpressure, DiskFull):
+            return False
+        margin = min(_LAST_RETRY_SECONDS, (call.deadline - call.started_at) / 10)
+        return self._exchange.loop.time() > call.deadline - margin
 
     def _follow_merge(self) -> GroupId:
         """Return the group for the queued calls. After a merge, keep only the writes whose outcome the heir knows."""
