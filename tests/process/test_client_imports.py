@@ -35,7 +35,7 @@ ALLOWED = {
     "state_machine": "base commands coordination index_commands job_keys limits lookup_queries message misdirected "
     "queue_layout txn",
     "_keys.instances": "classes encoded messages patches",
-    "_classes": "api containers fields journal ordered_sets shapes signatures type_forms",
+    "_classes": "api containers fields journal records shapes signatures type_forms",
 }
 # `open` checks at once that a node can run the classes, with the code that runs them.
 ALLOWED_WITH_CLASSES = "_classes."

@@ -259,7 +259,7 @@ MOVED_MODULES: Final = {
     "state_machine.key_value": "_keys.machine",
     "state_machine.member_programs": "_classes.member_programs",
     "state_machine.memory_store": "_keys.store.memory",
-    "state_machine.ordered_sets": "_classes.ordered_sets",
+    "state_machine.ordered_sets": "_classes.legacy.ordered_sets",
     "state_machine.participant": "_core.transactions.participant",
     "state_machine.queues": "_keys.queues",
     "state_machine.shapes": "_classes.shapes",

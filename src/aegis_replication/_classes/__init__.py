@@ -6,10 +6,10 @@ a class into the code that does so. `_keys.instances` stores the bytes, and `_co
 Reading order:
 
 1. `api`, `signatures`: what a user writes, and how type checkers see it.
-2. `shapes`, `containers`, `ordered_sets`: the types that a state can have, and their values as bytes.
+2. `shapes`, `containers`, `records`: the types that a state can have, and their values as bytes.
 3. `runner`: how a command or query runs on an instance.
 4. `journal`, `attributes`, `failures`: finding what a command has changed, and undoing that if it raises.
-5. `fields`, `newer_fields`, `meanings`, `type_forms`: the data that another version of the class has stored.
+5. `fields`, `meanings`, `type_forms`: the data that another version of the class has stored.
 6. `instance_classes`, `class_lists`, `machine`: classes next to the keys, or one class as the group's machine.
 7. `member_programs`: the comparison of the machines that the members of a group run.
 8. `legacy`: the entry formats before effects, in which each replica runs each call.

@@ -34,10 +34,10 @@ from typing import Any, ClassVar, Concatenate, Self, cast, get_origin, get_type_
 import msgspec
 
 from aegis_replication._base.interruptions import raise_unless_own
-from aegis_replication._classes.containers import set_defaults
+from aegis_replication._classes.containers import holds_objects, set_defaults
 from aegis_replication._classes.fields import keep_fields, unknown_fields
 from aegis_replication._classes.journal import LOG, CallMode, Journal
-from aegis_replication._classes.shapes import ChangedByLoading, Codec, Unsupported, shape_of
+from aegis_replication._classes.shapes import Codec, Unsupported, shape_of
 from aegis_replication._classes.signatures import MarkedMethod, P, ProxyCall, R
 from aegis_replication._classes.type_forms import form_with_records
 from aegis_replication.errors import UNDECODABLE, InvalidArgument, InvalidCommand, UnreadableResult
@@ -121,7 +121,7 @@ class StateMachine:
             if isinstance(cls.__dict__.get(name), dataclasses.Field):
                 raise InvalidArgument(
                     f"{cls.__qualname__}.{name} = field(...): give the value itself, such as {{}}; each machine "
-                    "gets its own copy"
+                    "gets its own copy, also with @dataclass"
                 )
             setattr(cls, name, _Attribute(name, cls.__dict__.get(name, _NO_DEFAULT)))
         cls._aegis_attributes = tuple(dict.fromkeys((*cls._aegis_attributes, *own)))
@@ -224,7 +224,7 @@ class _Attribute:
             raise AttributeError(f"{owner.__qualname__}.{name} has no value yet: set it in __init__")
         if REPLICATION_ATTRIBUTE in state:
             replicated: ReplicationState = state[REPLICATION_ATTRIBUTE]
-            if name in replicated.mutable_attributes and replicated.journal.mode is not CallMode.NOTHING:
+            if name in replicated.watched_attributes and replicated.journal.mode is not CallMode.NOTHING:
                 replicated.on_touch(name)
         return state[name]
 
@@ -235,6 +235,8 @@ class _Attribute:
             if replicated.journal.mode is not CallMode.COMMAND:
                 replicated.journal.require_command(f"{type(machine).__qualname__}.{self.name}")
             replicated.on_touch(self.name)
+        elif isinstance(value, _Attribute):  # which `@dataclass` takes for the default. `__new__` has set the real one.
+            return
         state[self.name] = value
 
     def __delete__(self, machine: StateMachine) -> None:
@@ -245,12 +247,12 @@ REPLICATION_ATTRIBUTE = "_aegis_replicated"
 
 
 class ReplicationState:
-    """What an instance has once it is replicated: its journal, and the attributes whose values can change in place."""
+    """What an instance has once it is replicated: its journal, and the attributes whose reads it must hear of."""
 
-    __slots__ = ("journal", "on_touch", "mutable_attributes")
+    __slots__ = ("journal", "on_touch", "watched_attributes")
 
     def __init__(self, journal: Journal, watched: frozenset[str], on_touch: Callable[[str], None]) -> None:
-        self.journal, self.mutable_attributes, self.on_touch = journal, watched, on_touch
+        self.journal, self.watched_attributes, self.on_touch = journal, watched, on_touch
 
 
 # --- methods as messages --------------------------------------------------------------------------------------------
@@ -324,6 +326,9 @@ class Method:
                 codec.require_stable(getattr(decoded, name))
             except TypeError as error:
                 raise InvalidCommand(f"{self.name}: parameter {name}: {error}: {_POST_INIT_ADVICE}") from None
+            # Plain data in place of an object hasn't been through its `__post_init__` yet.
+            if hasattr(called, name) and not holds_objects(getattr(called, name)):
+                called = msgspec.structs.replace(called, **{name: getattr(decoded, name)})
         if self.has_records and self.unknown_fields(decoded, encoded):  # such as those of a subclass
             return self._keep_fields(called, lambda _, is_known: is_known)
         return called
@@ -392,27 +397,20 @@ class Method:
                 return f"parameter {field.name}: {error}"
         return ""
 
-    def answer(self, value: Any) -> Any:
+    def answer(self, value: Any, codec: Codec | None = None) -> Any:
         """Return a result as it is sent. Raises TypeError if it is too large or not of the annotated type."""
         try:
-            return self.result.answer(value)
+            return (codec or self.result).answer(value)
         except TypeError as error:
             raise TypeError(f"the result of {self.name}: {error}") from None
 
     def decode_result(self, body: bytes) -> Any:
         """Return the result in the body of a reply. Raises UnreadableResult if it isn't of the annotated type."""
         try:
-            return self._decode_result(body)
+            return self.result.decode(body)
         except Exception as error:  # of a user's types, too
-            raise_unless_own(error, self._decode_result, body)
-            cure = _POST_INIT_ADVICE.capitalize() if isinstance(error, ChangedByLoading) else ""
-            raise UnreadableResult(self.name, str(error), is_applied=self.kind == COMMAND_KIND, cure=cure) from error
-
-    def _decode_result(self, body: bytes) -> Any:
-        """Return the result in the body of a reply. Raises the errors of its type."""
-        value = self.result.decode(body)
-        # Checked here, because a node that failed a logged call instead would diverge from older nodes.
-        return self.result.require_stable(value) if self.result.shape.has_post_init else value
+            raise_unless_own(error, self.result.decode, body)
+            raise UnreadableResult(self.name, str(error), is_applied=self.kind == COMMAND_KIND) from error
 
 
 @cache

@@ -16,13 +16,15 @@ from aegis_replication._classes.fields import (
 )
 from aegis_replication._classes.journal import (
     ABSENT,
+    CallMode,
     Journal,
     TrackedDict,
-    TrackedDictOfMutables,
+    TrackedDictOfObjects,
+    encode_unsorted,
     warn_of_unpreserved_type,
 )
 from aegis_replication._classes.meanings import AttributeMeanings
-from aegis_replication._classes.newer_fields import NewerFields
+from aegis_replication._classes.records import is_encoded_as
 from aegis_replication._classes.shapes import (
     StateCodec,
     Unsupported,
@@ -50,8 +52,13 @@ T = TypeVar("T")
 class _Attribute:
     """The common part of both kinds of attribute."""
 
+    codec_class = StateCodec
+
     is_watched = False
-    """Whether the journal must hear of each read, because the value can change without being set."""
+    """Whether the journal must hear of each read, because the value can change without being set, or has fields."""
+
+    is_mutable = False
+    """Whether a method can change a value in place."""
 
     is_plain = False
     """Whether `may_need_rewrite` is always False."""
@@ -76,9 +83,10 @@ class ValueAttribute(_Attribute):
     """An attribute other than a plain dict, which is handled as a whole."""
 
     def __init__(self, name: str, hint: Any, where: str, journal: Journal) -> None:
-        self._codec = StateCodec(hint)
+        self._codec = self.codec_class(hint, journal.newer_fields)
         super().__init__(name, hint, where, journal)
-        self.is_watched = self._codec.shape.mutable
+        self.is_mutable = self._codec.shape.mutable
+        self.is_watched = self.is_mutable or bool(self._codec.form)
         self._may_be_pairs = is_dict_only_as_container(hint)  # such as `dict | None`, which was a plain dict once
         self.is_plain = not (self._may_be_pairs or self._codec.shape.has_factories)
 
@@ -106,18 +114,34 @@ class ValueAttribute(_Attribute):
         """Return whether `reconcile` must be called."""
         return self._codec.shape.has_factories or (self._may_be_pairs and _is_array(as_bytes(stored)))
 
-    def reconcile(self, value: Any, encoded: EncodedInstance) -> Generator[int, None, Value | None]:
-        """Return what must be stored so that each load gives `value`; None if the stored bytes do that."""
+    def reconcile(self, state: dict[str, Any], encoded: EncodedInstance) -> Generator[int, None, Value | None]:
+        """Return what must be stored so that each load gives the value in `state`; None if the stored bytes do that."""
         yield from ()
         stored = as_bytes(encoded.values[self.name])
         data = _as_map(split_items(stored)) if self._may_be_pairs and _is_array(stored) else stored
-        known = self._read(self._codec.encode_checked, value)
-        merged = NewerFields().merge(self._codec.form, data, known, known, "")
-        return None if merged == stored else merged
+        state[self.name], completed = self._read(partial(self._codec.completed, state[self.name]), data)
+        return None if completed == stored else completed
 
     def touch(self, state: dict[str, Any]) -> None:
         """Tell the journal how to put back the value, which may change from now on."""
-        name, journal = self.name, self._journal
+        if self._journal.mode is not CallMode.QUERY:
+            self._keep(state)
+        elif self.is_mutable:
+            self._watch(state)
+
+    def _watch(self, state: dict[str, Any]) -> None:
+        """Tell the journal how to notice and undo a query's change of the value."""
+        name, value = self.name, state[self.name]
+        encoded = encode_unsorted(value)
+        self._journal.attributes[name] = (
+            lambda: is_encoded_as(value, encoded) or setitem(state, name, self._codec.decode_for_state(encoded)),
+            lambda: not is_encoded_as(value, encoded),
+            encoded,
+        )
+
+    def _keep(self, state: dict[str, Any]) -> None:
+        """Tell the journal how to settle and undo a command's change. The value's objects get their unknown fields."""
+        name, journal, codec = self.name, self._journal, self._codec
         before = state[name]
         if not self.is_watched:
             journal.attributes[name] = (
@@ -126,9 +150,14 @@ class ValueAttribute(_Attribute):
                 before,
             )
             return
-        encoded = self._codec.encode(before)
+        encoded = codec.encode(before)
+        if codec.form and journal.stored is not None:
+            stored = as_bytes(journal.stored.values[name])
+            if stored != encoded:
+                state[name] = before = codec.with_newer_fields(before, stored)
+                encoded = codec.encode(before)
         journal.attributes[name] = (
-            lambda: state.__setitem__(name, self._codec.decode_for_state(encoded)),
+            lambda: state.__setitem__(name, codec.decode_for_state(encoded)),
             lambda: self._settle(state, before, encoded),
             encoded,
         )
@@ -137,18 +166,23 @@ class ValueAttribute(_Attribute):
         """Replace a changed value by what would come back from a snapshot; returns whether it was changed."""
         value = state[self.name]
         try:
-            if encoded is None and value is before:
+            if value is before and not self.is_mutable:
                 return False
-            state[self.name] = self._codec.normalized(value)  # always, as an unequal value may have equal bytes
-            if value is before and self._codec.encode(value) == encoded:
-                return False
+            if encoded is None:
+                state[self.name] = self._codec.normalized(value)
+            else:  # even with equal bytes, which an unequal value may have
+                data = self._codec.encode(value)
+                is_changed = value is not before or data != encoded
+                state[self.name] = self._codec.settled(value, data, is_changed=is_changed)
+                if not is_changed:
+                    return False
         except TypeError as error:
             raise TypeError(f"{self.where}: {error}") from None
         if state[self.name] is not value:  # otherwise it is a number or a string, which keeps its type
             warn_of_unpreserved_type(self.where, value, has_parts=self._codec.shape.has_parts)
         return True
 
-    def find_change(self, value: Any, encoded: EncodedInstance, newer: NewerFields) -> AnyEdit | None:
+    def find_change(self, value: Any, encoded: EncodedInstance) -> AnyEdit | None:
         """Return how the running command, which has touched the attribute, has changed it to `value`, or None."""
         codec = self._codec
         if codec.exact_type is not None:  # it has no fields to keep, and reads back as it was stored
@@ -158,8 +192,8 @@ class ValueAttribute(_Attribute):
         known, new = before if self.is_watched else codec.encode(before), codec.encode(value)
         if new == known and not (codec.form and self._journal.is_settled):
             return None
+        # An unchanged value gets the defaults of its new fields, because the command may have assigned just those.
         stored = as_bytes(encoded.values[self.name])
-        new = _to_store(codec, stored, known, new, newer, self.where)
         return None if new == stored else Edit(self.name, make_patch(stored, new))
 
 
@@ -167,24 +201,30 @@ class DictAttribute(_Attribute):
     """A dict attribute, which is handled key by key."""
 
     def __init__(self, name: str, hint: Any, where: str, journal: Journal, key: Any, value: Any) -> None:
-        self._keys = StateCodec(key)
-        self._values = StateCodec(value, beside_set=self._keys.shape.has_set)
-        self._pairs = StateCodec(list[tuple[key, value]])
+        self._keys = self.codec_class(key, {})  # a key is found by its bytes, so it carries no unknown fields
+        self._values = self.codec_class(value, journal.newer_fields)
+        self._pairs = self.codec_class(list[tuple[key, value]], {})
         super().__init__(name, hint, where, journal)
-        self._dict_class = TrackedDictOfMutables if self._values.shape.mutable else TrackedDict
+        self.is_mutable = self._values.shape.mutable
+        self._make_dict = partial(self._dict_class().empty, name, where, self._keys, self._values, journal)
         self._has_plain_keys = key in (str, bytes, int)  # each has one encoding in every version of the class
+
+    def _dict_class(self) -> type[TrackedDict]:
+        """Return the class of the attribute's dicts."""
+        return TrackedDictOfObjects if self.is_mutable or self._values.form else TrackedDict
 
     def normalized(self, value: Any) -> TrackedDict:
         """Return a dict as it would come back from a snapshot. Raises TypeError if it is not of its type."""
         if not isinstance(value, dict):
             raise TypeError(f"{self.where}: expected a dict, got {type(value).__name__}")
+        pairs = value.items() if isinstance(value, TrackedDict) else dict.items(value)
         try:
-            items = {self._keys.normalized(key): self._values.normalized(each) for key, each in dict.items(value)}
+            items = {self._keys.normalized(key): self._values.normalized(each) for key, each in pairs}
+            if not self._has_plain_keys:
+                self._keys.require_keys_kept(value, items)
         except TypeError as error:
             raise TypeError(f"{self.where}: {error}") from None
-        tracked = self._dict_class(items, self.where, self._keys, self._values, self._journal)
-        for key in () if self._has_plain_keys else items:
-            tracked.require_findable(key)
+        dict.update(tracked := self._make_dict(), items)
         return tracked
 
     def encode(self, value: TrackedDict) -> Items:
@@ -197,7 +237,7 @@ class DictAttribute(_Attribute):
 
     def decode(self, stored: Value) -> Generator[int, None, TrackedDict]:
         """Return the dict of stored items, in steps. Raises Unreadable."""
-        items = self._dict_class({}, self.where, self._keys, self._values, self._journal)
+        items = self._make_dict()
 
         def add(pairs: bytes) -> None:
             """Add decoded pairs to the dict, which hashes their keys."""
@@ -229,12 +269,12 @@ class DictAttribute(_Attribute):
         """Return whether `reconcile` must be called."""
         return not self._has_plain_keys or self._values.shape.has_factories or _is_map(stored)
 
-    def reconcile(self, value: TrackedDict, encoded: EncodedInstance) -> Generator[int, None, Value | None]:
-        """Return the items that must be stored so that each load gives `value`, under keys as this class encodes them.
+    def reconcile(self, state: dict[str, Any], encoded: EncodedInstance) -> Generator[int, None, Value | None]:
+        """Return the items that must be stored so that each load gives the dict in `state`, with this class's keys.
 
         Return None if the stored ones do that. Raises Unreadable if the keys would lose something.
         """
-        found = encoded.values[self.name]
+        value, found = state[self.name], encoded.values[self.name]
         is_map = _is_map(found)
         stored = _items_of_map(as_bytes(found)) if is_map else encoded.items_of(self.name)
         if len(stored) != len(value):
@@ -243,10 +283,12 @@ class DictAttribute(_Attribute):
         pairs, is_same = zip(stored.items(), dict.items(value), strict=True), not is_map
         for count, ((stored_key, data), item) in enumerate(pairs, 1):
             key = self._read(self._keys.encode_checked, item[0])
-            known = self._read(self._values.encode_checked, item[1]) if self._values.shape.has_factories else data
             if key != stored_key and (lost := unknown_fields(self._keys.form, stored_key, f"{self.where}[key]")):
                 raise Unreadable(f"this node's class lacks the stored field {format_field_paths(lost)}: add it")
-            items[key] = NewerFields().merge(self._values.form, data, known, known, "") if known != data else data
+            items[key] = data
+            if self._values.shape.has_factories:
+                each, items[key] = self._read(partial(self._values.completed, item[1]), data)
+                dict.__setitem__(value, item[0], each)
             is_same = is_same and key == stored_key and items[key] == data
             if not count % STEP_KEYS:
                 yield STEP_KEYS
@@ -267,16 +309,16 @@ class DictAttribute(_Attribute):
 
         self._journal.attributes[name] = partial(setitem, state, name, before), settle, before
 
-    def find_change(self, value: TrackedDict, encoded: EncodedInstance, newer: NewerFields) -> AnyEdit | None:
+    def find_change(self, value: TrackedDict, encoded: EncodedInstance) -> AnyEdit | None:
         """Return how the running command has changed the attribute to `value`, or None."""
         touched = self._journal.attributes.get(self.name)
         if touched is not None and touched[2] is not value:
-            change = self._compare_all(value, encoded.items_of(self.name), newer)
+            change = self._compare_all(value, encoded.items_of(self.name))
         else:
-            change = self._compare_touched(value, encoded.items_of(self.name), newer)
+            change = self._compare_touched(value, encoded.items_of(self.name))
         return change if change.removed or change.written else None
 
-    def _compare_touched(self, value: TrackedDict, stored: Items, newer: NewerFields) -> EditItems:
+    def _compare_touched(self, value: TrackedDict, stored: Items) -> EditItems:
         """Return the change of the keys that the journal has recorded."""
         encode_key, encode, form = self._keys.encode, self._values.encode, self._values.form
         removed: list[bytes] = []
@@ -289,51 +331,28 @@ class DictAttribute(_Attribute):
                 if new == known and not (form and self._journal.is_settled):
                     continue
                 old = stored[data := encode_key(value.stored_key(key))]
-                if form:
-                    new = _to_store(self._values, old, known, new, newer, f"{self.where}[*]")
                 if new != old:
                     written.append((data, make_patch(old, new)))
         # A dict keeps the order of insertion, so the keys that are new, or were removed and put back, are its last.
         if count := len(value) - len(stored) + len(removed):
             last = [(encode_key(key), encode(each)) for key, each in islice(reversed(dict.items(value)), count)]
-            written += [(key, self._merged(stored.get(key), new, newer)) for key, new in reversed(last)]
-        return self._edit(stored, removed, written, newer) if removed else EditItems(self.name, removed, written)
+            written += reversed(last)
+        return EditItems(self.name, removed, written)
 
-    def _compare_all(self, value: TrackedDict, stored: Items, newer: NewerFields) -> EditItems:
+    def _compare_all(self, value: TrackedDict, stored: Items) -> EditItems:
         """Return the change from the stored items to another dict."""
         written, kept = list[tuple[bytes, Patch]](), set[bytes]()
         remaining, is_in_order = iter(stored), True
         for key, new in self._encode_items(value):
             old = stored.get(key)
-            merged = self._merged(old, new, newer)
             is_in_order = is_in_order and old is not None and key in remaining  # which consumes it up to that key
             if not is_in_order or old is None:
-                written.append((key, merged))
+                written.append((key, new))
                 continue
             kept.add(key)
-            if merged != old:
-                written.append((key, make_patch(old, merged)))
-        return self._edit(stored, [key for key in stored if key not in kept], written, newer)
-
-    def _merged(self, stored: bytes | None, new: bytes, newer: NewerFields) -> bytes:
-        """Return a value with the unknown fields of the one that its key had, if any."""
-        form = self._values.form
-        if not form or stored == new:
-            return new
-        if stored is None:
-            newer.note_added(form)
-            return new
-        known = self._values.encode(self._values.decode_for_state(stored))
-        return newer.merge(form, stored, known, new, f"{self.where}[*]")
-
-    def _edit(
-        self, stored: Items, removed: list[bytes], written: list[tuple[bytes, Patch]], newer: NewerFields
-    ) -> EditItems:
-        """Return a change of this attribute, and note the values that it removes for good."""
-        if removed and self._values.form:
-            for key in set(removed).difference([key for key, _ in written]):
-                newer.note_removed(self._values.form, stored[key], f"{self.where}[*]")
-        return EditItems(self.name, removed, written)
+            if new != old:
+                written.append((key, make_patch(old, new)))
+        return EditItems(self.name, [key for key in stored if key not in kept], written)
 
 
 Attribute: TypeAlias = ValueAttribute | DictAttribute
@@ -351,19 +370,6 @@ def attributes_of(cls: type[StateMachine], journal: Journal) -> dict[str, Attrib
         except Unsupported as error:
             raise InvalidArgument(f"{cls.__qualname__}.{name} {error}") from None
     return found
-
-
-def _to_store(codec: StateCodec, stored: bytes, known: bytes, new: bytes, newer: NewerFields, path: str) -> bytes:
-    """Return the bytes to store for a value that a command has used; see `NewerFields` for the three versions.
-
-    An unchanged value gets the defaults of its new fields, because the command may have assigned just those.
-    """
-    if new != known:
-        return newer.merge(codec.form, stored, known, new, path) if codec.form else new
-    if stored == known or unknown_fields(codec.form, stored, path):
-        return stored
-    codec.decode(new)  # raises if a default has the wrong type
-    return new
 
 
 def _is_array(data: bytes) -> bool:

@@ -1,18 +1,21 @@
-"""Containers within users' values: sets get the same order everywhere, and types that snapshots lose are found."""
+"""Containers within users' values: their defaults, their keys, and the types that snapshots lose."""
 
 import copy
 import dataclasses
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import cache
 from operator import attrgetter, is_
 from typing import Any
 
 import msgspec
 
-from aegis_replication._classes.ordered_sets import OrderedFrozenSet, OrderedSet, as_ordered_set
+SCALAR_TYPES = frozenset((type(None), bool, int, float, str, bytes))
+_PRESERVED_CONTAINER_TYPES = frozenset((dict, list, set, frozenset))
 
-_SCALAR_TYPES = frozenset((type(None), bool, int, float, str, bytes))
-_PRESERVED_CONTAINER_TYPES = frozenset((dict, list, set, frozenset, OrderedSet, OrderedFrozenSet))
+UNEQUAL_KEY = (
+    "a key must be equal to its copy in the state, and a NaN isn't, nor is a local time in the hour of a clock change: "
+    "give it the annotated type, and a datetime in UTC"
+)
 
 _CONTAINER_ADVICE = {
     "defaultdict": "use a dict, and `get(key, 0)` or `setdefault(key, [])` where a key may be missing",
@@ -22,43 +25,70 @@ _CONTAINER_ADVICE = {
 }
 
 
-class ManagedDict(dict[Any, Any]):
-    """The base of the dicts that this package puts into a user's state in place of plain ones."""
+class Managed:
+    """The base of the containers that this package puts into a user's state in place of plain ones."""
 
     __slots__ = ()
 
 
-def in_order(value: Any) -> Any:
-    """Return `value` with the same order in every process for each set within it. Lists and objects change in place."""
-    kind: Any = type(value)
-    if kind in _SCALAR_TYPES:
-        return value
-    if kind is set or kind is frozenset:
-        return as_ordered_set(value)
-    if kind is dict:
-        return {in_order(key): in_order(each) for key, each in value.items()}
-    if kind is list:
-        value[:] = map(in_order, value)
-    elif isinstance(value, tuple):
-        return tuple(map(in_order, value)) if kind is tuple else kind(*map(in_order, value))
+def require_keys_kept(keys: Collection[Any], converted: Collection[Any]) -> None:
+    """Raise TypeError if storing the keys of a dict or a set has merged some, or made one unequal within its type."""
+    if len(keys) != len(converted):
+        raise TypeError("several keys would be stored as one: give them the annotated type, and datetimes in UTC")
+    for key in keys:
+        if key not in converted and type(key) in map(type, converted):
+            raise TypeError(f"{key!r}: {UNEQUAL_KEY}")
+
+
+def require_all_keys_kept(value: Any, copy: Any) -> None:
+    """Do as `require_keys_kept` for each dict and set within `value`. `copy` is the value as it is stored."""
+    kind: Any = type(copy)
+    pairs: Iterable[tuple[Any, Any]] = ()
+    if isinstance(value, set | frozenset) and isinstance(copy, set | frozenset):
+        require_keys_kept(value, copy)
+    elif isinstance(value, dict) and isinstance(copy, dict):
+        if copy.keys() < value.keys() and all(type(key) is str for key in value):  # a typed dict drops other keys
+            value = {key: value[key] for key in copy}
+        require_keys_kept(value, copy)
+        pairs = zip(value.values(), copy.values(), strict=True)
+    elif isinstance(value, list | tuple) and isinstance(copy, list | tuple):
+        pairs = zip(value, copy, strict=False)
     else:
-        for name in _field_names(kind):
-            before = getattr(value, name)
-            after = in_order(before)
-            if after is not before:
-                _set_field(value, name, after)
-    return value
+        pairs = [(getattr(value, name, None), getattr(copy, name)) for name in field_names(kind)]
+    for part, copied in pairs:
+        if type(part) not in SCALAR_TYPES:
+            require_all_keys_kept(part, copied)
+
+
+def holds_objects(value: Any) -> bool:
+    """Return whether `value` is or holds a dataclass or a struct."""
+    if isinstance(value, dict):
+        return any(map(holds_objects, value.items()))
+    if isinstance(value, list | tuple | set | frozenset):
+        return any(map(holds_objects, value))
+    kind: Any = type(value)
+    return bool(field_names(kind))
+
+
+def parts_within(value: Any) -> Iterator[Any]:
+    """Yield `value` and all containers and objects within it, apart from keys and the members of sets."""
+    kind: Any = type(value)
+    yield value
+    if parts_of := _classify_type(kind)[1]:
+        for part in value.values() if isinstance(value, dict) else parts_of(value):
+            if type(part) not in SCALAR_TYPES:
+                yield from parts_within(part)
 
 
 def set_defaults(value: Any) -> Any:
     """Set the fields of dataclasses within `value` that decoding has left to the default on their class; return it."""
     kind: Any = type(value)
     if hasattr(kind, "__dataclass_fields__"):
-        for name in _field_names(kind):
-            _set_field(value, name, getattr(value, name))
-    if parts_of := _classify_type(kind)[1]:
+        for name in field_names(kind):
+            set_field(value, name, getattr(value, name))
+    if parts_of := iter if kind is set or kind is frozenset else _classify_type(kind)[1]:
         for part in (*value, *parts_of(value)) if kind is dict else parts_of(value):
-            if type(part) not in _SCALAR_TYPES:
+            if type(part) not in SCALAR_TYPES:
                 set_defaults(part)
     return value
 
@@ -68,7 +98,7 @@ def needs_copy(default: Any) -> bool:
     if isinstance(default, tuple):
         return any(map(needs_copy, default))
     kind: Any = type(default)
-    return issubclass(kind, (list, dict, set, bytearray)) or bool(_field_names(kind))
+    return issubclass(kind, (list, dict, set, bytearray)) or bool(field_names(kind))
 
 
 def copy_defaults(value: Any, default_ids: frozenset[int]) -> Any:
@@ -78,16 +108,16 @@ def copy_defaults(value: Any, default_ids: frozenset[int]) -> Any:
         return copy.deepcopy(value)
     if kind is list or kind is dict:
         for key, part in enumerate(value) if kind is list else value.items():
-            if type(part) not in _SCALAR_TYPES:
+            if type(part) not in SCALAR_TYPES:
                 value[key] = copy_defaults(part, default_ids)
     elif isinstance(value, tuple):
         parts = [copy_defaults(part, default_ids) for part in value]
         return value if all(map(is_, parts, value)) else tuple.__new__(kind, parts)
     else:
-        for name in _field_names(kind):
+        for name in field_names(kind):
             before = getattr(value, name)
             if (after := copy_defaults(before, default_ids)) is not before:
-                _set_field(value, name, after)
+                set_field(value, name, after)
     return value
 
 
@@ -101,7 +131,7 @@ def find_unpreserved_type(value: Any, *, has_parts: bool = True) -> str:
     if name or parts_of is None or not has_parts:
         return name
     for part in parts_of(value):
-        if type(part) not in _SCALAR_TYPES and (name := find_unpreserved_type(part)):
+        if type(part) not in SCALAR_TYPES and (name := find_unpreserved_type(part)):
             return name
     return ""
 
@@ -115,14 +145,14 @@ def _classify_type(cls: Any) -> tuple[str, Callable[[Any], Iterable[Any]] | None
     if (
         issubclass(cls, (dict, list, set, frozenset))
         and cls not in _PRESERVED_CONTAINER_TYPES
-        and not issubclass(cls, ManagedDict)
+        and not issubclass(cls, Managed)
     ):
         return str(cls.__name__), None
     if issubclass(cls, dict):
         return "", dict.values
     if issubclass(cls, (list, tuple)):
         return "", iter
-    names = _field_names(cls)
+    names = field_names(cls)
     return "", attrgetter(names[0], *names) if names else None  # two names at least, so that it gives a tuple
 
 
@@ -132,7 +162,7 @@ def instead_of(container: str, otherwise: str = "use a plain dict, list or set")
 
 
 @cache
-def _field_names(cls: Any) -> tuple[str, ...]:
+def field_names(cls: Any) -> tuple[str, ...]:
     """Return the names of the fields of a msgspec.Struct or a dataclass; none for any other class."""
     if issubclass(cls, msgspec.Struct):
         names: tuple[str, ...] = cls.__struct_fields__
@@ -140,7 +170,7 @@ def _field_names(cls: Any) -> tuple[str, ...]:
     return tuple(field.name for field in dataclasses.fields(cls)) if dataclasses.is_dataclass(cls) else ()
 
 
-def _set_field(owner: Any, name: str, value: Any) -> None:
+def set_field(owner: Any, name: str, value: Any) -> None:
     """Set a field of an object that may be frozen."""
     if isinstance(owner, msgspec.Struct):
         msgspec.structs.force_setattr(owner, name, value)

@@ -4,24 +4,36 @@ While a command runs, the journal keeps the old value of each key of a dict attr
 mutable value of), and of each other attribute that it wrote (or got, if its value is mutable). When the command
 returns, all these values are settled: checked against their annotation, and replaced by what would come back from a
 snapshot. So each state can be saved, and a replica that restores it has the same state.
+
+A query only has the values that it gets encoded before and after it runs, to find out whether it has changed them.
 """
 
 import logging
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, ItemsView, Iterable, Iterator, ValuesView
 from enum import Enum
-from functools import cache
-from typing import Any, NamedTuple
+from functools import cache, partial
+from itertools import chain, islice
+from typing import Any, Final, NamedTuple, Self
+
+import msgspec
 
 from aegis_replication._base.interruptions import raise_unless_repeated
-from aegis_replication._classes.containers import ManagedDict, find_unpreserved_type, instead_of
-from aegis_replication._classes.ordered_sets import OrderedKeys
-from aegis_replication._classes.shapes import Codec
+from aegis_replication._classes.containers import Managed, find_unpreserved_type, instead_of
+from aegis_replication._classes.fields import split_container
+from aegis_replication._classes.records import NewerFields, is_encoded_as
+from aegis_replication._classes.shapes import StateCodec
 from aegis_replication._keys.instances.classes import IS_OTHER_THREAD
+from aegis_replication._keys.instances.encoded import EncodedInstance
 
 LOG = logging.getLogger("aegis.state_machine")
 
 ABSENT = object()
 """In place of the old value of a key that wasn't there."""
+
+_RUN_VALUES_MAX: Final = 512
+
+encode_unsorted = msgspec.msgpack.Encoder().encode
+"""The fastest encoding of a value. It stays the same while the value isn't changed."""
 
 
 class CallMode(Enum):
@@ -39,7 +51,7 @@ class ReadOnly(TypeError):
 class Journal:
     """The changes that the running command has made to one machine."""
 
-    __slots__ = ("tracked_dicts", "attributes", "mode", "is_settled")
+    __slots__ = ("tracked_dicts", "attributes", "mode", "is_settled", "reads", "before", "stored", "newer_fields")
 
     def __init__(self) -> None:
         self.mode = CallMode.NOTHING
@@ -49,6 +61,10 @@ class Journal:
         self.attributes: dict[str, tuple[Callable[[], Any], Callable[[], bool], Any]] = {}
         # Dict attributes of which single keys were or may have been changed.
         self.tracked_dicts: list[TrackedDict] = []
+        self.reads: list[_Reads] = []  # the values of dict attributes that the running query has got
+        self.before: dict[str, Any] = {}  # a shallow copy of the instance on which the running command began
+        self.stored: EncodedInstance | None = None  # the same state as bytes
+        self.newer_fields: NewerFields = {}  # of the objects that it has got
 
     def require_command(self, what: str) -> None:
         """Raise ReadOnly unless a command is running: nothing else may change `what`."""
@@ -59,10 +75,10 @@ class Journal:
 
     def require_unchanged(self, query: str) -> None:
         """Raise ReadOnly if `query` changed a value that it got. `undo` can then still undo all changes."""
-        if not (self.tracked_dicts or self.attributes):
+        if not (self.tracked_dicts or self.attributes or self.reads):
             self.mode = CallMode.NOTHING
             return
-        if self.settle():
+        if self.settle() or any(each.is_changed() for each in self.reads):
             raise ReadOnly(f"{query} is a @query and changed what it got: make it a @command, or change a copy")
         self.end()
 
@@ -91,6 +107,8 @@ class Journal:
             changed.undo()
         for undo, _, _ in self.attributes.values():
             undo()
+        for each in self.reads:
+            each.undo()
 
     def removals(self) -> "list[Removal]":
         """Return the keys that the running command has removed from each dict."""
@@ -106,7 +124,12 @@ class Journal:
             changed.undo_records, changed.removed_keys = {}, {}
             if changed.insertions is not None and len(changed.insertions) > 2 * len(changed):
                 changed.insertions = None  # most of its keys are gone, and it would keep them alive
-        self.tracked_dicts, self.attributes = [], {}
+        for each in self.reads:
+            each.owner.reads = None
+        self.tracked_dicts, self.attributes, self.reads = [], {}, []
+        self.before, self.stored = {}, None
+        if self.newer_fields:
+            self.newer_fields.clear()
         self.mode = CallMode.NOTHING
 
 
@@ -125,10 +148,14 @@ class Removal(NamedTuple):
 
     def restore_order(self) -> None:
         """After the rollback, give the dict the order that it had before the command."""
-        ranks = {key: rank for rank, key in enumerate(self.insertions[: self.insertions_before])}
-        items = sorted(dict.items(self.owner), key=lambda item: ranks.get(item[0], len(ranks)))
-        dict.clear(self.owner)
-        dict.update(self.owner, items)
+        owner = self.owner
+        newest_first = dict.fromkeys(reversed(self.insertions[: self.insertions_before]))
+        keys = [*filter(owner.__contains__, reversed(newest_first))]
+        if len(keys) < len(owner):
+            keys += [key for key in owner if key not in newest_first]
+        values = [*map(partial(dict.__getitem__, owner), keys)]
+        dict.clear(owner)
+        dict.update(owner, zip(keys, values, strict=True))
         self.owner.insertions = None
 
 
@@ -147,23 +174,38 @@ def _warn_once(where: str, name: str) -> None:
     LOG.warning("%s was given a %s, which becomes a builtin type after the command: %s", where, name, instead_of(name))
 
 
-class TrackedDict(ManagedDict):
+class TrackedDict(dict[Any, Any], Managed):
     """A dict attribute whose values can't change in place. It tells the journal of each key before that changes."""
 
     __slots__ = (
+        "_attribute",
         "_keys",
         "_name",
         "_value_codec",
         "insertions",
         "insertions_before_removal",
         "journal",
+        "reads",
         "removed_keys",
         "undo_records",
     )
 
-    def __init__(self, items: dict[Any, Any], name: str, keys: Codec, values: Codec, journal: Journal) -> None:
-        super().__init__(items)
-        self._name, self._keys, self._value_codec, self.journal = name, keys, values, journal
+    def __new__(cls, /, *items: Any, **named: Any) -> Any:
+        """Return a plain dict. Code such as `dataclasses.asdict` copies a dict by calling the dict's type."""
+        return dict(*items, **named)
+
+    @classmethod
+    def empty(cls, attribute: str, name: str, keys: StateCodec, values: StateCodec, journal: Journal) -> Self:
+        """Return an empty dict for an attribute. `name` is the attribute with its class, for messages."""
+        tracked = dict.__new__(cls)
+        tracked._set_up(attribute, name, keys, values, journal)
+        return tracked
+
+    def _set_up(self, attribute: str, name: str, keys: StateCodec, values: StateCodec, journal: Journal) -> None:
+        """Initialize the dict."""
+        self._attribute, self._name, self._keys, self._value_codec = attribute, name, keys, values
+        self.journal = journal
+        self.reads: _Reads | None = None  # of the running query
         # The `_make_undo_record` of each key before the running command; ABSENT for keys that did not exist.
         self.undo_records: dict[Any, Any] = {}
         # The keys that it removed, each with the very object that was the key: an equal one may be of another type.
@@ -185,7 +227,7 @@ class TrackedDict(ManagedDict):
         if not saved:
             self.journal.tracked_dicts.append(self)
         if key not in saved:
-            saved[key] = self._make_undo_record(dict.__getitem__(self, key)) if key in self else ABSENT
+            saved[key] = self._make_undo_record(key) if key in self else ABSENT
 
     def settle(self) -> bool:
         """Settle the remembered values; returns whether any was changed."""
@@ -222,31 +264,12 @@ class TrackedDict(ManagedDict):
             self.insertions_before_removal = len(self.insertions)
         self.removed_keys[key] = stored_key
 
-    def _normalize_key(self, key: Any) -> Any:
-        """Return a new key as it would come back from a snapshot.
-
-        Raises TypeError if that one is only equal to `key`, as 1.0 is to 1, and not the same.
-        """
-        settled = self._keys.normalized(key)
-        if settled is not key and (
-            type(settled) is not type(self._keys.in_order(key)) or self._keys.encode(settled) != self._keys.encode(key)
-        ):
-            raise TypeError(f"{self._name}[{key!r}]: this key would come back as {settled!r}")
-        if settled != key:
-            self.require_findable(settled)
-        return settled
-
-    def require_findable(self, key: Any) -> None:
-        """Raise TypeError unless a normalized key is equal to its copy. A replica couldn't find its item otherwise."""
-        if not key == self._keys.normalized(key):
-            raise TypeError(f"{self._name}[{key!r}]: a key must be equal to its copy, and a NaN isn't")
-
-    def _make_undo_record(self, value: Any) -> Any:
+    def _make_undo_record(self, key: Any) -> Any:
         """Return the undo record for `_value_from_undo_record`. An immutable value is its own record."""
-        return value
+        return dict.__getitem__(self, key)
 
     def encoded(self, saved: Any) -> bytes:
-        """Return the bytes of the value that `_make_undo_record` was given."""
+        """Return the bytes of the value in an undo record."""
         return self._value_codec.encode(saved)
 
     def stored_key(self, key: Any) -> Any:
@@ -254,7 +277,7 @@ class TrackedDict(ManagedDict):
         return key if type(key) is self._keys.exact_type is not float else _find_equal_key(self, key)
 
     def _value_from_undo_record(self, saved: Any) -> Any:
-        """Return the value that `_make_undo_record` was given, or an equal one."""
+        """Return the value in an undo record, or an equal one."""
         return saved
 
     def _normalize_value(self, key: Any, saved: Any, value: Any) -> bool:
@@ -269,7 +292,10 @@ class TrackedDict(ManagedDict):
     def __setitem__(self, key: Any, value: Any) -> None:
         self.touch(key)
         if key not in self:
-            key = self._normalize_key(key)
+            try:
+                key = self._keys.as_key(key)
+            except TypeError as error:
+                raise TypeError(f"{self._name}[{key!r}]: {error}") from None
             if self.insertions is not None:
                 self.insertions.append(key)
         dict.__setitem__(self, key, value)
@@ -315,10 +341,6 @@ class TrackedDict(ManagedDict):
             self.popitem()
 
     # --- methods that return copies ---
-
-    def keys(self) -> Any:
-        """Return the keys. Sets made of them have the same order on all replicas."""
-        return OrderedKeys(self)
 
     def copy(self) -> dict[Any, Any]:
         """Return a plain dict with the same items."""
@@ -368,46 +390,72 @@ class _KeyProbe:
         return True
 
 
-class TrackedDictOfMutables(TrackedDict):
-    """A dict attribute whose values can change in place. So each value that is handed out may have been changed.
+class TrackedDictOfObjects(TrackedDict):
+    """A dict attribute whose values can change in place or have fields. The journal hears of each that is handed out.
 
     It has an `__iter__` of its own, since C code otherwise copies a dict subclass without calling its methods.
     """
 
     __slots__ = ()
 
-    def _make_undo_record(self, value: Any) -> Any:
-        """Return the value, to recognise it, and its bytes."""
-        return value, self._value_codec.encode(value)
+    def _make_undo_record(self, key: Any) -> Any:
+        """Return the value, to recognise it, and its bytes. From now on, its objects carry their unknown fields."""
+        codec, value, instance = self._value_codec, dict.__getitem__(self, key), self.journal.stored
+        data = codec.encode(value)
+        if codec.form and instance is not None:
+            stored = instance.items_of(self._attribute).get(self._keys.encode(self.stored_key(key)), data)
+            if stored != data:
+                dict.__setitem__(self, key, value := codec.with_newer_fields(value, stored))
+                data = codec.encode(value)
+        return value, data
 
     def encoded(self, saved: Any) -> bytes:
-        """Return the bytes of the value that `_make_undo_record` was given."""
+        """Return the bytes of the value in an undo record."""
         data: bytes = saved[1]
         return data
 
     def _value_from_undo_record(self, saved: Any) -> Any:
-        """Return a value equal to the one that `_make_undo_record` was given."""
-        return self._value_codec.decode_for_state(saved[1])
+        """Return a value equal to the one in an undo record."""
+        return self._value_codec.decode_for_state(saved[1]) if self._value_codec.shape.mutable else saved[0]
 
     def _normalize_value(self, key: Any, saved: Any, value: Any) -> bool:
         """Settle one value; returns whether it was changed."""
-        encoded = self._value_codec.encode(value)
-        # The value is replaced even if its encoding is unchanged, because unequal values may have equal bytes.
-        dict.__setitem__(self, key, self._value_codec.decode_stable(encoded))
-        if saved is not ABSENT and value is saved[0] and encoded == saved[1]:
+        codec = self._value_codec
+        is_same = saved is not ABSENT and value is saved[0]
+        if is_same and not codec.shape.mutable:
             return False
-        warn_of_unpreserved_type(self._name, value, has_parts=self._value_codec.shape.has_parts)
-        return True
-
-    def _track_access(self, key: Any) -> None:
-        """Save the undo record for a value that a command or query is about to access."""
-        if self.journal.mode is not CallMode.NOTHING:
-            self.keep(key)
+        encoded = codec.encode(value)
+        is_changed = not is_same or encoded != saved[1]
+        # The value is replaced even if its encoding is unchanged, because unequal values may have equal bytes.
+        dict.__setitem__(self, key, codec.settled(value, encoded, is_changed=is_changed))
+        if is_changed:
+            warn_of_unpreserved_type(self._name, value, has_parts=codec.shape.has_parts)
+        return is_changed
 
     def __getitem__(self, key: Any) -> Any:
-        if key in self:
-            self._track_access(key)
-        return dict.__getitem__(self, key)
+        value, mode = dict.__getitem__(self, key), self.journal.mode
+        if mode is _COMMAND and self.journal.before.get(self._attribute) is self:  # another thread may read a view
+            if self._value_codec.shape.mutable or not self._is_stored_as(key, value):
+                self.keep(key)
+                return dict.__getitem__(self, key)
+            return value
+        if mode is _QUERY and self._value_codec.shape.mutable:
+            self._watch(key, value)
+        return value
+
+    def _is_stored_as(self, key: Any, value: Any) -> bool:
+        """Return True only if the stored item has the bytes of this value, and so no unknown fields."""
+        instance = self.journal.stored
+        try:
+            return bool(instance and instance.items_of(self._attribute)[encode_unsorted(key)] == encode_unsorted(value))
+        except (KeyError, TypeError, ValueError, OverflowError):
+            return False
+
+    def _watch(self, key: Any, value: Any) -> None:
+        """Note a value that the running query gets."""
+        singles = (self.reads or _Reads(self)).singles
+        if key not in singles:
+            singles[key] = encode_unsorted(value)
 
     def get(self, key: Any, default: Any = None) -> Any:
         """Return the value of a key, or `default`, as a dict does."""
@@ -418,15 +466,109 @@ class TrackedDictOfMutables(TrackedDict):
 
     def values(self) -> Any:
         """Return all values, as a dict does."""
-        self._track_access_to_all()
-        return dict.values(self)
+        return _Values(self)
 
     def items(self) -> Any:
         """Return all items, as a dict does."""
-        self._track_access_to_all()
-        return dict.items(self)
+        return _Items(self)
 
-    def _track_access_to_all(self) -> None:
-        """Save the undo record for every value, because a command or query is about to access all of them."""
-        for key in self:
-            self._track_access(key)
+    def _scan(self, members: Iterator[Any], each_of: Callable[[Any], Any]) -> Iterator[Any]:
+        """Iterate over the values or items. `members` has them all, and `each_of` gets that of one key."""
+        mode = self.journal.mode
+        if mode is _COMMAND:
+            return map(each_of, self)
+        if mode is _QUERY and self._value_codec.shape.mutable:
+            return chain.from_iterable((self.reads or _Reads(self)).in_runs(members))
+        return members
+
+
+_COMMAND, _QUERY = CallMode.COMMAND, CallMode.QUERY  # looking up an enum's member takes longer than a dict's key
+
+
+class _Values(ValuesView[Any]):
+    """The values of a TrackedDictOfObjects."""
+
+    __slots__ = ()
+    _mapping: TrackedDictOfObjects
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._mapping._scan(iter(dict.values(self._mapping)), self._mapping.__getitem__)
+
+    def __reversed__(self) -> Iterator[Any]:
+        return map(self._mapping.__getitem__, reversed(self._mapping))
+
+    def __contains__(self, value: object) -> bool:
+        return value in dict.values(self._mapping)
+
+    def __repr__(self) -> str:
+        return repr(dict.values(self._mapping))
+
+
+class _Items(ItemsView[Any, Any]):
+    """The items of a TrackedDictOfObjects."""
+
+    __slots__ = ()
+    _mapping: TrackedDictOfObjects
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._mapping._scan(iter(dict.items(self._mapping)), self._item_of)
+
+    def __reversed__(self) -> Iterator[Any]:
+        return map(self._item_of, reversed(self._mapping))
+
+    def _item_of(self, key: Any) -> tuple[Any, Any]:
+        """Return a key with its value."""
+        return key, self._mapping[key]
+
+    def __repr__(self) -> str:
+        return repr(dict.items(self._mapping))
+
+
+class _Reads:
+    """The values that the running query has got from one dict, with their bytes at that time.
+
+    A loop gets them in runs of doubling length. So a long loop needs few calls, and a short one encodes few values.
+    """
+
+    __slots__ = ("_count", "_runs", "_unread", "owner", "singles")
+
+    def __init__(self, owner: TrackedDict) -> None:
+        self.owner, owner.reads = owner, self
+        self.singles: dict[Any, bytes] = {}  # the values that it got by their keys
+        self._runs: list[tuple[list[Any], bytes, int]] = []  # values, their bytes, and the number of earlier singles
+        self._unread, self._count = iter(dict.values(owner)), 0  # the values after the runs, and the number in them
+        owner.journal.reads.append(self)
+
+    def in_runs(self, members: Iterator[Any]) -> Iterator[Iterator[Any]]:
+        """Divide the dict's values or items into runs, and note each run before it is handed out."""
+        done = 0
+        while done < len(self.owner):
+            if done == self._count:
+                if not (values := [*islice(self._unread, min(done + 1, _RUN_VALUES_MAX))]):
+                    return
+                self._runs.append((values, encode_unsorted(values), len(self.singles)))
+                self._count += len(values)
+            start, done = done, self._count
+            yield islice(members, done - start)
+
+    def is_changed(self) -> bool:
+        """Return whether the query has changed one of the values."""
+        singles = map(encode_unsorted, map(partial(dict.__getitem__, self.owner), self.singles))
+        is_single_changed = [*singles] != [*self.singles.values()]
+        return is_single_changed or any(encode_unsorted(values) != data for values, data, _ in self._runs)
+
+    def undo(self) -> None:
+        """Put back all values. The earliest record of a value counts, because a later one may hold a change."""
+        owner, singles, earliest = self.owner, iter(self.singles.items()), dict[Any, bytes]()
+        keys, taken = iter(owner), 0
+        for _, data, single_count in self._runs:
+            for key, each in islice(singles, single_count - taken):
+                earliest.setdefault(key, each)
+            taken = single_count
+            for part, key in zip(split_container(data)[1], keys, strict=False):
+                earliest.setdefault(key, bytes(part))
+        for key, each in singles:
+            earliest.setdefault(key, each)
+        for key, data in earliest.items():
+            if not is_encoded_as(dict.__getitem__(owner, key), data):
+                dict.__setitem__(owner, key, owner._value_codec.decode_for_state(data))

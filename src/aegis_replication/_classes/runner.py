@@ -2,8 +2,9 @@
 
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager
-from contextvars import Context
+from contextvars import Context, copy_context
 from copy import copy
+from decimal import getcontext, setcontext
 from functools import partial
 from inspect import getattr_static, signature
 from typing import Any, Final, NamedTuple, Union
@@ -35,19 +36,18 @@ from aegis_replication._classes.attributes import (
     ValueAttribute,
     attributes_of,
 )
-from aegis_replication._classes.containers import copy_defaults, find_unpreserved_type, in_order, instead_of
+from aegis_replication._classes.containers import copy_defaults, find_unpreserved_type, instead_of
 from aegis_replication._classes.failures import (
     Trial,
     confirm_failure,
     failure_from_exception,
 )
 from aegis_replication._classes.fields import format_field_paths
-from aegis_replication._classes.journal import LOG, CallMode, Journal, TrackedDictOfMutables
+from aegis_replication._classes.journal import LOG, CallMode, Journal
 from aegis_replication._classes.legacy.replaying import prepare_replay
-from aegis_replication._classes.newer_fields import NewerFields
-from aegis_replication._classes.shapes import shape_of_call
+from aegis_replication._classes.shapes import Codec, shape_of
 from aegis_replication._classes.type_forms import removed_fields
-from aegis_replication._keys.instances.classes import IS_OTHER_THREAD, NEEDS_NODE, Draft, Instance, Unreadable
+from aegis_replication._keys.instances.classes import IS_OTHER_THREAD, NEEDS_NODE, NO_ROOM, Draft, Instance, Unreadable
 from aegis_replication._keys.instances.encoded import CALLS_TOKEN, EncodedInstance, Value, parts_of
 from aegis_replication._keys.instances.messages import AnyEdit, Change, EditItems, Meanings, Replace
 from aegis_replication.errors import InvalidArgument, InvalidCommand
@@ -67,6 +67,7 @@ class _Target(NamedTuple):
     attribute: str  # the method's name in the class
     bound: Callable[..., Any]
     arguments_of: Callable[[Any], tuple[Any, ...]]
+    answer: Callable[[Any], Any]  # see `Method.answer`
 
 
 class _Raised(NamedTuple):
@@ -85,7 +86,6 @@ class ClassRunner:
         model = instantiate(model) if isinstance(model, type) else model
         self.cls, self.kind = type(model), type(model).__name__
         self._journal = Journal()
-        self._before: Instance | None = None  # while a command runs, a shallow copy of its instance before it
         self._attributes = attributes_of(self.cls, self._journal)
         self.meanings: Meanings = {
             path: each for attribute in self._attributes.values() for path, each in attribute.meanings.possible.items()
@@ -100,7 +100,8 @@ class ClassRunner:
         self._constants[REPLICATION_ATTRIBUTE] = self._replication_state(self._attributes)
         # Whether loading an instance with all attributes never changes what is stored.
         self._is_plain = all(each.is_plain for each in self._attributes.values())
-        self._has_dict_of_mutables = TrackedDictOfMutables in map(type, initial.values())
+        self._has_mutables = any(each.is_mutable for each in self._attributes.values())
+        self._decimal_context = getcontext().copy()
         self._object = object.__new__(self.cls)
         methods = _marked_methods(self.cls)
         self.commands = [each for each in methods.values() if each.kind == COMMAND_KIND]
@@ -108,10 +109,12 @@ class ClassRunner:
             raise InvalidArgument(f"{self.kind} has no @command: nothing could ever change its state")
         self._methods = {(each.kind, each.name): each for each in methods.values()}
         self._targets = {
-            kind: _Target(each, name, getattr(self._object, name), _make_argument_getter(each))
+            kind: _Target(each, name, getattr(self._object, name), _make_argument_getter(each), each.answer)
             for name, each in methods.items()
             for kind in (each.arguments, each.named_arguments)
         }
+        # The codecs of the calls whose arguments msgspec alone may decode with other fields than they were sent with.
+        self._call_codecs = {kind: codec for kind in self._targets if (codec := Codec(kind)).is_loaded_by_parts}
         self._decoders = {kind: _make_decoders(self._methods_of(kind)) for kind in (COMMAND_KIND, QUERY_KIND)}
         self.replayer = prepare_replay(self)
 
@@ -138,18 +141,24 @@ class ClassRunner:
         if name not in self._journal.attributes:
             state = self._object.__dict__
             # A command may already have set it through `vars(self)`, which the journal doesn't notice.
-            value, state[name] = state.get(name), (self._before or state)[name]
+            value, before = state.get(name), (self._journal.before or state)[name]
+            state[name] = before
             try:
                 attributes[name].touch(state)
             finally:
-                state[name] = value
+                if value is not before:
+                    state[name] = value
 
     # --- instances ---
 
     def decode(self, encoded: EncodedInstance) -> Generator[int, None, Instance]:
         """Decode an instance in steps. An attribute that it lacks gets the initial value. Raises Unreadable."""
+        return self._decode(encoded, self._attributes)
+
+    def _decode(self, encoded: EncodedInstance, attributes: dict[str, Attribute]) -> Generator[int, None, Instance]:
+        """Do as `decode` with these attributes."""
         instance, stored = {**self._constants, "clock_ms": encoded.clock_ms}, encoded.values
-        for name, attribute in self._attributes.items():
+        for name, attribute in attributes.items():
             value = stored[name] if name in stored else self._initial.values[name]
             if isinstance(attribute, ValueAttribute):
                 instance[name] = attribute.decode_whole(value)
@@ -189,7 +198,7 @@ class ClassRunner:
                 is_own = attribute is self._attributes[name]
                 value = copy(self._initial.values[name]) if is_own else attribute.encode(draft.instance[name])
             elif attribute.may_need_rewrite(encoded.values[name]):
-                value = yield from attribute.reconcile(draft.instance[name], encoded)
+                value = yield from attribute.reconcile(draft.instance, encoded)
             if value is not None:
                 encoded.set(name, value)
                 rewritten.append(name)
@@ -214,6 +223,8 @@ class ClassRunner:
             if decoded is None:
                 raise InvalidCommand(f"not a {kind} of {self.kind}: nil")
             why = self._targets[type(decoded)].method.has_records and self.explain_unknown_fields(decoded, call)
+            if type(decoded) in self._call_codecs:
+                decoded = self._call_codecs[type(decoded)].decode(call)
         except InvalidCommand:
             raise
         except Exception as error:  # of a user's types, too
@@ -241,61 +252,75 @@ class ClassRunner:
 
     # --- commands ---
 
-    def run_command(self, draft: Draft, command: Any) -> tuple[Any, list[AnyEdit]]:
+    def run_command(self, draft: Draft, command: Any, *, may_grow: bool = True) -> tuple[Any, list[AnyEdit]]:
         """Run a command on `draft.instance`. Return its result or a Failure, and the changes for `draft.encoded`.
 
-        Raises Unreadable if a failed command can't be undone. The draft is then unusable.
+        Without `may_grow`, a command that would enlarge the instance is undone, and its result is NO_ROOM.
+        Raises Unreadable if a command can't be undone. The draft is then unusable.
         """
-        set_state(self._object, draft.instance)
-        draft.instance["index"] = draft.index
+        self._begin(draft)
         try:
-            outcome = self._attempt(command), self._find_changes(draft, self._attributes)
+            outcome = self._attempt(self._targets, command), self._find_changes(draft, self._attributes)
         except KeyboardInterrupt:  # meant for the program, not raised by the command
             raise
         except BaseException as error:
             # The SystemExit of a signal handler must end the program. Its other exceptions just fail the call.
-            decode = (lambda: command) if isinstance(error, SystemExit) else None
-            return self._fail(draft, self._attributes, error, decode)
-        self._journal.end()
-        return outcome
+            repeat = partial(self._attempt, self._targets, command) if isinstance(error, SystemExit) else None
+            return self._fail(draft, self._attributes, error, repeat)
+        if may_grow or draft.encoded.growth_by(outcome[1]) <= 0:
+            self._journal.end()
+            return outcome
+        removals = self._journal.removals()
+        with self._undoing():
+            for each in removals:  # nothing is logged, so the dicts must keep the order of the stored ones
+                each.restore_order()
+        return NO_ROOM, []
 
-    def _attempt(self, command: Any) -> Any:
+    def _begin(self, draft: Draft) -> None:
+        """Make `draft` the state of the next command."""
+        set_state(self._object, draft.instance)
+        draft.instance["index"], self._journal.stored = draft.index, draft.encoded
+
+    def _invoke(self, bound: Callable[..., Any], arguments: tuple[Any, ...]) -> Any:
+        """Call a method with the decimal context that the program had at the start. Needs a Context of its own."""
+        setcontext(self._decimal_context.copy())
+        return bound(*arguments)
+
+    def _attempt(self, targets: dict[Any, _Target], command: Any) -> Any:
         """Run a command and return its result. Its changes stay in the journal."""
-        method, _, bound, arguments_of = self._targets[type(command)]
+        _, _, bound, arguments_of, answer = targets[type(command)]
         state = self._object.__dict__
-        self._before = before = state.copy()
+        self._journal.before = before = state.copy()
         self._journal.mode = CallMode.COMMAND
         try:
-            result = method.answer(Context().run(bound, *arguments_of(command)))
+            result = answer(Context().run(self._invoke, bound, arguments_of(command)))
         finally:
             for name in self._attributes:
                 if state.get(name) is not before[name]:
                     before[REPLICATION_ATTRIBUTE].on_touch(name)
-            self._before = None
         self._journal.settle()  # after `answer` has copied the result, which may be a part of the state
         return result
 
     def _find_changes(self, draft: Draft, attributes: dict[str, Attribute]) -> list[AnyEdit]:
-        """Return the changes that the journal has recorded. Raises TypeError if they would lose stored fields."""
+        """Return the changes that the journal has recorded."""
         changes: list[AnyEdit] = []
-        newer, touched, instance = NewerFields(), self._journal.attributes, draft.instance
+        touched, instance = self._journal.attributes, draft.instance
         for name, attribute in attributes.items():
-            is_used = name in touched or (type(attribute) is DictAttribute and instance[name].undo_records)
-            if is_used and (change := attribute.find_change(instance[name], draft.encoded, newer)) is not None:
+            is_used = name in touched or (isinstance(attribute, DictAttribute) and instance[name].undo_records)
+            if is_used and (change := attribute.find_change(instance[name], draft.encoded)) is not None:
                 changes.append(change)
-        newer.require_kept()
         return changes
 
     def _fail(
-        self, draft: Draft, attributes: dict[str, Attribute], error: BaseException, decode: Callable[[], Any] | None
+        self, draft: Draft, attributes: dict[str, Attribute], error: BaseException, repeat: Callable[[], Any] | None
     ) -> tuple[Failure, list[AnyEdit]]:
-        """Undo a command that has raised, which may reorder dicts. With `decode`, check that the error is its own."""
+        """Undo a command that has raised, which may reorder dicts. With `repeat`, check that the error is its own."""
         first = Trial(error, self._journal.removals())
         with self._undoing():
             changes = self._find_changes(draft, attributes)
-        if decode is None or not can_be_interrupted():
+        if repeat is None or not can_be_interrupted():
             return failure_from_exception(error), changes
-        return confirm_failure(self._journal, first, lambda: self._attempt(decode())), changes
+        return confirm_failure(self._journal, first, repeat), changes
 
     @contextmanager
     def _undoing(self) -> Iterator[None]:
@@ -328,11 +353,11 @@ class ClassRunner:
 
     def _query(self, asked: Any) -> Any:
         """Return the result of a query, or a _Raised if it raises or changes the state."""
-        method, _, bound, arguments_of = self._targets[type(asked)]
+        method, _, bound, arguments_of, answer = self._targets[type(asked)]
         journal = self._journal
         journal.mode = CallMode.QUERY
         try:
-            result = method.answer(Context().run(bound, *arguments_of(asked)))
+            result = answer(Context().run(self._invoke, bound, arguments_of(asked)))
             journal.require_unchanged(method.name)
         except BaseException as error:
             with self._undoing():
@@ -347,7 +372,7 @@ class ClassRunner:
         A query need not be deterministic and leaves the state intact. So an exception that doesn't recur is only
         reported, unless it is meant to end the program.
         """
-        decode = partial(self._decoders[QUERY_KIND][names_arguments(call)], call)
+        decode = partial(self._decode_call, QUERY_KIND, call)
         outcome = self._query(decode()) if can_be_interrupted() else first
         if type(outcome) is _Raised and is_same_kind(outcome.error, first.error):
             return failure_from_exception(outcome.error)
@@ -367,12 +392,12 @@ class ClassRunner:
         asked = self._decoders[QUERY_KIND][names_arguments(call)](call)
         target = self._targets.get(type(asked))
         # Only the journal notices that a query changes a value in place.
-        has_mutables = self._has_dict_of_mutables or instance[REPLICATION_ATTRIBUTE].mutable_attributes
-        if target is None or has_mutables or target.method.has_records:
+        if target is None or self._has_mutables or target.method.has_records:
             return NEEDS_NODE
         twin = object.__new__(self.cls)
         set_state(twin, {**instance, "index": index, REPLICATION_ATTRIBUTE: READ_ONLY})
-        return target.method.answer(getattr(twin, target.attribute)(*target.arguments_of(asked)))
+        bound = getattr(twin, target.attribute)
+        return target.answer(copy_context().run(self._invoke, bound, target.arguments_of(asked)))
 
 
 def _initial_value(model: StateMachine, attribute: Attribute) -> Any:
@@ -397,16 +422,10 @@ def _make_decoders(methods: list[Method]) -> tuple[Callable[[bytes], Any], ...]:
 
 
 def _make_argument_getter(method: Method) -> Callable[[Any], tuple[Any, ...]]:
-    """Return a function that returns the arguments of a call, with ordered sets and without shared defaults."""
-    shape = shape_of_call(method.arguments)
-
-    def arguments_of(call: Any) -> tuple[Any, ...]:
-        """Return the arguments as the method receives them."""
-        if shape.shared_default_ids:
-            call = copy_defaults(call, shape.shared_default_ids)
-        return msgspec.structs.astuple(in_order(call) if shape.has_text_set else call)
-
-    return arguments_of if shape.shared_default_ids or shape.has_text_set else msgspec.structs.astuple
+    """Return a function that returns the arguments of a call, without shared defaults."""
+    if default_ids := shape_of(method.arguments).shared_default_ids:
+        return lambda call: msgspec.structs.astuple(copy_defaults(call, default_ids))
+    return msgspec.structs.astuple
 
 
 def _marked_methods(cls: type) -> dict[str, Method]:

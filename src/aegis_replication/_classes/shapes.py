@@ -5,6 +5,7 @@ bare `dict`, `Any`, a class that it doesn't know) are refused before anything is
 """
 
 from collections.abc import Callable
+from functools import partial
 from operator import or_
 from typing import Annotated, Any, Final, NamedTuple, get_args, get_origin
 
@@ -13,12 +14,17 @@ from msgspec import inspect
 
 from aegis_replication._base.interruptions import raise_unless_own
 from aegis_replication._classes.containers import (
+    UNEQUAL_KEY,
+    Managed,
     copy_defaults,
-    in_order,
     instead_of,
     needs_copy,
+    parts_within,
+    require_all_keys_kept,
+    require_keys_kept,
     set_defaults,
 )
+from aegis_replication._classes.records import Loader, NewerFields, encode_by_parts, is_pydantic_field, make_loader
 from aegis_replication._classes.type_forms import form_of, form_with_records
 
 INT64_RANGE = range(-(2**63), 2**63)
@@ -27,6 +33,7 @@ RESULT_BYTES_MAX = 8 * 1024 * 1024
 """How many bytes of a result one packet to a client can hold."""
 
 _FIXED_SIZE_TYPES = frozenset((bool, int, float, type(None)))
+_ENCODE_ERRORS: Final = (msgspec.MsgspecError, OverflowError, ValueError, TypeError)
 _CONSTANT_FACTORIES: Final = (msgspec.NODEFAULT, list, dict, set, frozenset, tuple, bytearray)
 
 
@@ -34,9 +41,12 @@ class Shape(NamedTuple):
     """The properties of a type that determine how its values are stored."""
 
     mutable: bool = False  # whether values can be changed in place
-    has_set: bool = False  # whether values hold sets, which are sorted so that equal ones have equal bytes
+    has_set: bool = False  # whether values hold sets, which are stored sorted, so that a small change has a small patch
+    has_unsortable_set: bool = False  # whether values hold sets whose members msgspec can't sort
     has_text_set: bool = False  # whether values hold sets that Python orders anew in each process
-    has_other_keys: bool = False  # whether values hold dicts whose keys aren't text, which msgspec can't sort
+    has_dict: bool = False  # whether values hold dicts or typed dicts
+    has_other_keys: bool = False  # whether values hold dicts whose keys aren't text
+    has_pydantic_fields: bool = False  # whether values hold fields whose default is pydantic's `Field(...)`
     has_post_init: bool = False  # whether a user's __post_init__ runs each time that a value is decoded
     has_parts: bool = False  # whether a value can hold others that can be changed in place
     has_defaults: bool = False  # whether values hold dataclasses with optional fields
@@ -89,17 +99,7 @@ _SORTABLE_TYPES = (
 
 def shape_of(hint: Any) -> Shape:
     """Return the shape of the annotation `hint`. Raises Unsupported if it can't be replicated."""
-    shape = _ShapeVisitor().visit(_type_info(hint))
-    if shape.has_set and shape.has_other_keys:
-        raise Unsupported(
-            "holds a set and a dict whose keys aren't text: use tuple keys joined into text, or two attributes"
-        )
-    return shape
-
-
-def shape_of_call(arguments: type) -> Shape:
-    """Return the joint shape of a method's parameters, which unlike one value may mix sets with any dicts."""
-    return _ShapeVisitor().visit(_type_info(arguments))
+    return _ShapeVisitor().visit(_type_info(hint))
 
 
 def key_and_value(hint: Any) -> tuple[Any, Any] | None:
@@ -177,12 +177,15 @@ class _ShapeVisitor:
             case inspect.ListType(item_type=item):
                 return self.visit(item).as_container()
             case inspect.SetType(item_type=item) | inspect.FrozenSetType(item_type=item):
-                _require_sortable(item)
-                is_text = _has_randomized_hash(item)
-                return Shape(mutable=isinstance(info, inspect.SetType), has_set=True, has_text_set=is_text)
+                members = self.visit(item)
+                if members.mutable or not _is_hashable(item):
+                    raise Unsupported("has a set of values that can change or have no hash: freeze them, or use a list")
+                own = Shape(has_set=True, has_unsortable_set=not _is_sortable(item))
+                is_mutable, is_text = isinstance(info, inspect.SetType), _has_randomized_hash(item)
+                return members.merged_with(own).as_container(mutable=is_mutable, has_text_set=is_text)
             case inspect.DictType(key_type=key, value_type=value):
                 other_keys = not isinstance(key, inspect.StrType)
-                return self._visit_all((key, value)).as_container(has_other_keys=other_keys)
+                return self._visit_all((key, value)).as_container(has_dict=True, has_other_keys=other_keys)
             case inspect.StructType(cls=cls, fields=fields):
                 return self._fields(cls, fields, (get_origin(cls) or cls).__struct_config__.frozen)
             case inspect.DataclassType(cls=cls, fields=fields):
@@ -193,7 +196,7 @@ class _ShapeVisitor:
             case inspect.NamedTupleType(cls=cls, fields=fields):
                 return self._fields(cls, fields, True)
             case inspect.TypedDictType(cls=cls, fields=fields):
-                return self._fields(cls, fields, False)
+                return self._fields(cls, fields, False).merged_with(Shape(has_dict=True))
         name = getattr(getattr(info, "cls", None), "__qualname__", type(info).__name__)
         instead = instead_of(name, "use a dataclass, a msgspec.Struct or a builtin type")
         raise Unsupported(f"uses {name}, which has no encoding: {instead}")
@@ -213,7 +216,8 @@ class _ShapeVisitor:
         shape = self._visit_all(tuple(field.type for field in fields)).as_container(
             mutable=not frozen,
             has_post_init=hasattr(get_origin(cls) or cls, "__post_init__"),
-            has_factories=any(field.default_factory not in _CONSTANT_FACTORIES for field in fields),
+            has_factories=any(map(_has_factory, fields)),
+            has_pydantic_fields=any(is_pydantic_field(field.default) for field in fields),
             shared_default_ids=frozenset(
                 id(field.default) for field in fields if needs_copy(field.default) and self.visit(field.type).mutable
             ),
@@ -222,19 +226,27 @@ class _ShapeVisitor:
         return shape
 
 
-def _require_sortable(item: inspect.Type) -> None:
-    """Raise Unsupported unless elements of a set can be sorted: the set's own order differs between processes."""
+def _has_factory(field: inspect.Field) -> bool:
+    """Return whether the default of a field may differ each time."""
+    if is_pydantic_field(field.default):
+        return field.default.default_factory not in (None, *_CONSTANT_FACTORIES)
+    return field.default_factory not in _CONSTANT_FACTORIES
+
+
+def _is_hashable(item: inspect.Type) -> bool:
+    """Return False for a class whose objects can't be members of a set."""
+    cls = getattr(item, "cls", object)
+    return (get_origin(cls) or cls).__hash__ is not None
+
+
+def _is_sortable(item: inspect.Type) -> bool:
+    """Return whether msgspec can sort the members of a set."""
     match item:
         case inspect.TupleType(item_types=types):
-            for each in types:
-                _require_sortable(each)
+            return all(map(_is_sortable, types))
         case inspect.VarTupleType(item_type=each) | inspect.Metadata(type=each):
-            _require_sortable(each)
-        case _ if not isinstance(item, _SORTABLE_TYPES):
-            raise Unsupported(
-                f"has a set of {type(item).__name__.removesuffix('Type')}, which can't be sorted: "
-                "use a set of one of int, str, bytes, float, date, UUID or tuples of these"
-            )
+            return _is_sortable(each)
+    return isinstance(item, _SORTABLE_TYPES)
 
 
 def _has_randomized_hash(item: inspect.Type) -> bool:
@@ -250,48 +262,58 @@ def _has_randomized_hash(item: inspect.Type) -> bool:
 class Codec:
     """Encodes and decodes values of one annotated type. Raises TypeError for values that aren't of this type."""
 
-    __slots__ = ("_decode", "_encode", "exact_type", "form", "shape")
+    __slots__ = ("_decode", "_encode", "_loader", "exact_type", "form", "hint", "is_loaded_by_parts", "shape")
 
-    def __init__(self, hint: Any, *, beside_set: bool = False) -> None:
-        """`beside_set` says that snapshots keep each value together with a set, which sorts the dicts in it too."""
-        self.shape = shape_of(hint)
-        order: Any = "deterministic" if self.shape.has_set or beside_set else None
-        self._encode: Callable[[Any], bytes] = msgspec.msgpack.Encoder(order=order).encode
+    def __init__(self, hint: Any) -> None:
+        self.hint, self.shape = hint, shape_of(hint)
+        self._encode = self._make_encoder()
         self._decode: Callable[[bytes], Any] = msgspec.msgpack.Decoder(hint).decode
         if default_ids := self.shape.shared_default_ids:
             decode = self._decode
             self._decode = lambda data: copy_defaults(decode(data), default_ids)
+        self._loader: Loader | None = None
+        # Whether msgspec alone may give a value other fields than the encoded ones and their defaults.
+        self.is_loaded_by_parts = self.shape.has_post_init or self.shape.has_pydantic_fields
         # The annotation if it is a builtin type whose values come back from a snapshot as they are, else None.
         self.exact_type: Any = hint if hint in (int, str, bytes, bool, float, type(None)) else None
         self.form = form_with_records(hint)
 
-    def encode(self, value: Any) -> bytes:
-        """Return a value as bytes. Equal values give equal bytes.
+    def _make_encoder(self) -> Callable[[Any], bytes]:
+        """Return the fastest function that sorts the sets of this type, and none of its dicts."""
+        shape = self.shape
+        if shape.has_unsortable_set or (shape.has_set and shape.has_dict):
+            return partial(encode_by_parts, newer={})
+        return msgspec.msgpack.Encoder(order="deterministic" if shape.has_set else None).encode
 
-        For that, sets are sorted. If the type has any, dicts beside them are sorted by their keys too. Other dicts keep
-        their order.
-        """
+    def encode(self, value: Any) -> bytes:
+        """Return a value as bytes. Sets are sorted, and dicts keep their order."""
         try:
             return self._encode(value)
-        except (msgspec.MsgspecError, OverflowError, ValueError, TypeError) as error:
+        except _ENCODE_ERRORS as error:
             raise_unless_own(error, self._encode, value)
             raise TypeError(str(error)) from None
 
     def decode(self, data: bytes) -> Any:
-        """Return the value that `encode` wrote."""
+        """Return the value that `encode` wrote. A `__post_init__` runs, but can't change the encoded fields."""
         try:
-            return self._decode(data)
+            value = self._decode(data)
         except (msgspec.MsgspecError, ValueError) as error:
             raise_unless_own(error, self._decode, data)
             raise TypeError(str(error)) from None
+        return self._load(data, {}) if self.is_loaded_by_parts and not self._is_complete(value, data) else value
 
-    def decode_for_state(self, data: bytes) -> Any:
-        """Return the value that `encode` wrote, for use in a state: its sets have the same order on all replicas."""
-        return self.in_order(self.decode(data))
+    def _is_complete(self, value: Any, data: bytes) -> bool:
+        """Return whether a decoded value has exactly the fields in `data`."""
+        try:
+            return self._encode(set_defaults(value) if self.shape.has_pydantic_fields else value) == data
+        except _ENCODE_ERRORS:
+            return False
 
-    def in_order(self, value: Any) -> Any:
-        """Return `value` with the same order on all replicas for its sets, as `decode_for_state` does."""
-        return in_order(value) if self.shape.has_text_set else value
+    def _load(self, data: bytes, newer: NewerFields) -> Any:
+        """Decode valid bytes object by object, and add their unknown fields to `newer`."""
+        self._loader = self._loader or make_loader(_type_info(self.hint))
+        value, default_ids = self._loader(bytes(data), newer), self.shape.shared_default_ids
+        return copy_defaults(value, default_ids) if default_ids else value
 
     def normalized(self, value: Any) -> Any:
         """Return `value` as it would come back from a snapshot. It shares nothing that can change with `value`."""
@@ -299,47 +321,102 @@ class Codec:
         plain = type(value) is exact and (exact is not int or value in INT64_RANGE) and value == value
         if plain and (exact is not str or value.isascii()):  # other text may hold half a surrogate pair
             return value
-        return self.decode_stable(self.encode(value))
+        return self.settled(value, self.encode(value))
 
-    def decode_stable(self, data: bytes) -> Any:
-        """Return the same as `decode_for_state`. Raises TypeError if each decoding would change the value."""
-        value = self.decode_for_state(data)
-        return self.require_stable(value) if self.shape.has_post_init else value
+    def settled(self, value: Any, data: bytes, *, is_changed: bool = True) -> Any:
+        """Do as `normalized` for a value that was encoded as `data`. `is_changed` is False if the state had these."""
+        return self.decode(data)
 
     def require_stable(self, value: Any) -> Any:
-        """Return a decoded value. Raises ChangedByLoading if decoding it again would change it."""
+        """Return a decoded value. Raises ChangedByLoading if a release that keeps such changes would change it."""
         encoded = self.encode(value)
-        if self.encode(self.decode(encoded)) != encoded:
+        try:
+            again = self._decode(encoded)
+        except (msgspec.MsgspecError, ValueError) as error:
+            raise_unless_own(error, self._decode, encoded)
+            raise TypeError(str(error)) from None
+        if self.encode(again) != encoded:
             raise ChangedByLoading("__post_init__ runs whenever a value is loaded, and changes this one each time")
         return value
 
     def answer(self, value: Any) -> Any:
-        """Return `value` as a result: checked and copied, with sorted lists for sets, whose bytes are always equal."""
+        """Return `value` as a result: checked and copied."""
         if type(value) in _FIXED_SIZE_TYPES or (type(value) in (str, bytes) and len(value) <= RESULT_BYTES_MAX // 8):
             return self.normalized(value)  # too short to exceed the limit
         encoded = self.encode(value)
         if len(encoded) > RESULT_BYTES_MAX:  # else the command would be applied, and its client never get the result
             raise TypeError(f"{len(encoded):,} bytes, {RESULT_BYTES_MAX:,} are the most: answer in parts")
-        settled = self.decode(encoded)
-        if self.shape.has_post_init:
-            self.encode(settled)  # which the node will do, too
-        return msgspec.msgpack.decode(self.encode(settled)) if self.shape.has_set else settled
+        return self.decode(encoded)
 
 
 class StateCodec(Codec):
-    """A Codec for attributes. It sets the fields that a decoded dataclass leaves to the defaults on its class.
+    """A Codec for attributes. Objects keep the fields that `newer` has for them, through encoding and decoding."""
 
-    Otherwise such a field would stay absent from the encoding, and a later default would change the stored value.
-    """
+    __slots__ = ("_newer",)
 
-    __slots__ = ()
+    def __init__(self, hint: Any, newer: NewerFields) -> None:
+        super().__init__(hint)
+        self._newer = newer
+
+    def encode(self, value: Any) -> bytes:
+        """Return a value as bytes, with the unknown fields of its objects."""
+        try:
+            data = self._encode(value)
+        except _ENCODE_ERRORS as error:
+            raise_unless_own(error, self._encode, value)
+            raise TypeError(str(error)) from None
+        return encode_by_parts(value, self._newer) if self._newer and self.form else data
 
     def decode_for_state(self, data: bytes) -> Any:
-        """Return the value that `encode` wrote, with all fields set."""
+        """Return the value that `encode` wrote, with the fields set that msgspec leaves to the defaults on a class.
+
+        Otherwise such a field would stay absent from the encoding, and a later default would change the stored value.
+        """
         value = self.decode(data)
-        if self.shape.has_text_set:
-            value = in_order(value)
+        if self._newer and self.form:
+            return self._load(data, self._newer)
         return set_defaults(value) if self.shape.has_defaults else value
+
+    def with_newer_fields(self, value: Any, stored: bytes) -> Any:
+        """Return the decoded `value` of `stored`, or a copy whose objects carry its unknown fields, if it has any."""
+        found: NewerFields = {}
+        copy = self._load(stored, found)
+        self._newer.update(found)
+        return copy if found else value
+
+    def completed(self, value: Any, stored: bytes) -> tuple[Any, bytes]:
+        """Return the decoded `value` of `stored` or a copy, and its bytes with both its defaults and unknown fields."""
+        try:
+            data = self.encode_checked(value)
+            if data != stored and self.form and (copy := self.with_newer_fields(value, stored)) is not value:
+                return copy, self.encode_checked(copy)
+            return value, data
+        finally:
+            self._newer.clear()
+
+    def settled(self, value: Any, data: bytes, *, is_changed: bool = True) -> Any:
+        """Do as `Codec.settled`. Raises TypeError if a dict or set within `value` would lose a key."""
+        if not is_changed and not self._newer:
+            return self.decode(data)  # which has all fields
+        shape = self.shape
+        # Encoding bypasses the methods of a dict attribute within the value, which find its unknown fields.
+        if shape.has_dict and self.form and [each for each in parts_within(value) if isinstance(each, Managed)]:
+            data = self.encode(value)
+        copy = self.decode_for_state(data)
+        if shape.has_other_keys or shape.has_unsortable_set:
+            require_all_keys_kept(value, copy)
+        return copy
+
+    def as_key(self, key: Any) -> Any:
+        """Return a new key of a dict attribute as it is stored. Raises TypeError unless that is equal to `key`."""
+        converted = self.normalized(key)
+        if not converted == key:
+            raise TypeError(f"this key would come back as {converted!r}: {UNEQUAL_KEY}")
+        return converted
+
+    def require_keys_kept(self, keys: Any, converted: Any) -> None:
+        """Raise TypeError unless the keys of a whole dict can be stored as `converted`."""
+        require_keys_kept(keys, converted)
 
     def encode_checked(self, value: Any) -> bytes:
         """Return a decoded value as bytes. Raises TypeError if a default has given it a field of the wrong type."""

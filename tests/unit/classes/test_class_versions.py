@@ -99,21 +99,45 @@ PLACES = {
 }
 
 
-@variants.quick("effects-struct without defaults-nested")
+@variants.quick("struct without defaults-nested")
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize("record", RECORDS)
-def test_older_class_keeps_the_unknown_field_of_an_object_that_it_rewrites(record, place, new_lab):
+def test_logged_call_keeps_an_unknown_field_in_its_place(record, place):
     old, new = RECORDS[record](OLD), RECORDS[record](NEW)
     (old_hint, in_old), (new_hint, in_new) = PLACES[place](old), PLACES[place](new)
-    older = Deploy(
-        old_hint, in_old(old(count=9)), stored(new_hint, in_new(new(count=1, plan="paid")), new_lab), new_lab
-    )
+    older = Deploy(old_hint, in_old(old(count=9)), stored(new_hint, in_new(new(count=1, plan="paid")), Lab), Lab)
 
     for number in (2, 0):
         older.change(assign(lambda _, number=number: in_old(old(count=number))))
 
         newer = Deploy(new_hint, in_new(new(count=9, plan="")), older)
         assert newer.show() == repr(in_new(new(count=number, plan="paid")))
+
+
+def line_in(value):
+    """Return the record within a value of one of PLACES."""
+    if isinstance(value, dict) and "count" not in value:
+        return line_in(next(iter(value.values())))
+    return line_in(value[-1]) if isinstance(value, list | tuple) else getattr(value, "line", value)
+
+
+@variants.quick("struct without defaults-nested", "tagged array-field", "typed dict-named tuple")
+@pytest.mark.parametrize("place", PLACES)
+@pytest.mark.parametrize("record", RECORDS)
+def test_unknown_field_stays_with_a_changed_object_and_is_not_given_to_a_new_one(record, place):
+    old, new = RECORDS[record](OLD), RECORDS[record](NEW)
+    (old_hint, in_old), (new_hint, in_new) = PLACES[place](old), PLACES[place](new)
+    older = Deploy(old_hint, in_old(old(count=9)), stored(new_hint, in_new(new(count=1, plan="paid"))))
+    change = dict.__setitem__ if record == "typed dict" else setattr
+
+    for number in (2, 0):
+        older.change(lambda box: change(line_in(box.held), "count", 5) or 1 / 0)
+        older.change(lambda box, number=number: change(line_in(box.held), "count", number))
+        newer = Deploy(new_hint, in_new(new(count=9, plan="")), older)
+        assert newer.show() == repr(in_new(new(count=number, plan="paid")))
+    older.change(assign(lambda _: in_old(old(count=0))))
+
+    assert "paid" not in str(Deploy(new_hint, in_new(new(count=9, plan="")), older).show())
 
 
 OldLine, Line = RECORDS["dataclass"](OLD), RECORDS["dataclass"](NEW)
@@ -128,7 +152,6 @@ def changed_by_older_class(value, change):
     return result, Deploy(new, type(value)(), older).show()
 
 
-@variants.quick("value7-<lambda>-expected7")
 @pytest.mark.parametrize(
     ("value", "change", "expected"),
     [
@@ -142,28 +165,63 @@ def changed_by_older_class(value, change):
         ({"a": A, "b": B}, lambda lines: lines.update(a=lines.pop("a")), {"b": B, "a": A}),
         ({"a": A, "b": B}, lambda lines: lines.pop("a"), {"b": B}),
         ({"a": A}, lambda lines: lines.update(b=OldLine(3)), {"a": A, "b": Line(3)}),
+        ({"a": A}, lambda lines: lines.update(b=lines.pop("a")), {"b": A}),
+        ({"a": A}, lambda lines: lines.update(b=lines["a"]), {"a": A, "b": A}),
+        ({"a": A}, lambda lines: lines.update(a=OldLine(1)), {"a": Line(1)}),
+        ({"b": B, "c": C}, lambda lines: lines.update(b=lines["c"], c=lines["b"]), {"b": C, "c": B}),
+        ([B, C], lambda lines: lines.pop(0), [C]),
+        ([B, C], list.reverse, [C, B]),
+        ([A, B], lambda lines: [setattr(line, "count", 7) for line in lines], [Line(7, "a"), Line(7, "b")]),
+        ([A, B], lambda lines: lines.append(replace(lines.pop(), count=2)), [A, Line(2)]),
     ],
 )
 def test_unknown_fields_stay_with_their_objects(value, change, expected):
     assert changed_by_older_class(value, change)[1] == repr(expected)
 
 
-@variants.quick("one of two equal removed", "other key")
+@pytest.mark.parametrize("is_frozen", [False, True])
 @pytest.mark.parametrize(
-    ("value", "change"),
+    "move",
     [
-        ([A, B], lambda lines: [setattr(line, "count", 7) for line in lines]),
-        ([A, B], lambda lines: lines.append(replace(lines.pop(0), count=7))),
-        ([B, C], lambda lines: lines.pop(0)),
-        ({"a": A}, lambda lines: lines.update(b=lines.pop("a"))),
+        lambda box: box.done.update(a=box.open.pop("a")),
+        lambda box: box.done.update(box.open),
+        lambda box: setattr(box, "done", box.open),
+        lambda box: setattr(box, "done", {key: each for key, each in box.open.items()}),  # noqa: C416
+        lambda box: box.past.append(box.open),
+        lambda box: box.past.append({"a": box.last}),
     ],
-    ids=["two changed", "moved and changed", "one of two equal removed", "other key"],
 )
-def test_command_fails_if_it_could_lose_an_unknown_field(value, change):
-    result, shown = changed_by_older_class(value, change)
+def test_unknown_field_moves_to_another_attribute_with_its_object(move, is_frozen):
+    def release(fields, *values):
+        line = make_dataclass("Line", fields, frozen=is_frozen)
 
-    assert (result.status, shown) == (FAILED, repr(value))
-    assert "without their field `Box.held[*].plan`" in msgspec.msgpack.decode(result.detail)[1]
+        class Box(aegis.StateMachine):
+            open: dict[str, line] = {"a": line(*values)}  # noqa: RUF012
+            last: line = line(*values)
+            done: dict[str, line] = {}  # noqa: RUF012
+            past: list[dict[str, line]] = []  # noqa: RUF012
+
+            @aegis.command
+            def run(self, moves: bool) -> str:
+                if moves:
+                    move(self)
+                return repr(self.done or (self.past and self.past[0]))
+
+        return Box
+
+    pieces = None
+    for cls, moves in ((release(NEW, 1, "paid"), False), (release(OLD), True), (release(NEW), False)):
+        lab = EffectLab(cls, pieces=pieces)
+        shown, pieces = lab.call(b"k", cls.run, moves), lab.freeze()
+
+    assert shown == "{'a': Line(count=1, plan='paid')}"
+
+
+def test_members_of_a_set_that_differ_only_in_an_unknown_field_fail_the_command():
+    old, new = (make_dataclass("Line", fields, frozen=True) for fields in (OLD, NEW))
+    older = Deploy(set[old], set(), stored(set[new], {new(1, "a"), new(1, "b")}))
+
+    assert older.change(lambda box: box.held.add(old(2))).status == FAILED
 
 
 @variants.quick("dataclass-text")
@@ -183,7 +241,9 @@ def test_removed_fields_does_not_expose_other_unknown_fields():
     line.__removed_fields__ = ["coupon"]
     deploy = Deploy(list[line], [], stored(list[Line], [A, B]))
 
-    assert deploy.change(assign(lambda lines: [*lines, line(3)][-2:])).status == FAILED
+    deploy.change(assign(lambda lines: [*lines, line(3)][-2:]))
+
+    assert Deploy(list[Line], [], deploy).show() == repr([B, Line(3)])
 
 
 # --- meanings ---
@@ -276,6 +336,18 @@ def test_default_of_a_factory_is_stored_by_the_first_command(place):
     deploy.change(lambda box: seen.append(repr(box.held)))
 
     assert [deploy.show(), Deploy(new_hint, initial, deploy).show()] == seen * 2
+
+
+def test_added_field_gets_its_default_from_pydantic():
+    pydantic = pytest.importorskip("pydantic")
+    added = {"bans": pydantic.Field(default_factory=list), "level": pydantic.Field(default=3, gt=0)}
+    hints = {"count": int, "bans": list[str], "level": int}
+    line = pydantic.dataclasses.dataclass(type("Line", (), {"__annotations__": hints, **added}))
+    deploy = Deploy(dict[str, line], {}, stored(dict[str, OldLine], {"a": OldLine(1), "b": OldLine(2)}))
+
+    deploy.change(lambda box: box.held["a"].bans.append("x"))
+
+    assert deploy.show() == repr({"a": line(1, ["x"]), "b": line(2)})
 
 
 # --- aliases of dicts ---

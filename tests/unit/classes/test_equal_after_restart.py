@@ -212,8 +212,8 @@ def test_dict_next_to_set_keeps_its_order_after_restart(node: Node) -> None:
     assert node.ask(Queue.look) == again(node).ask(Queue.look)
 
 
-def test_dict_key_that_would_change_type_on_restore_is_rejected(node: Node) -> None:
-    result: Any = node(Queue.mark, 1, 2)
+def test_logged_call_rejects_a_dict_key_that_would_change_type_on_restore() -> None:
+    result: Any = Node(Queue)(Queue.mark, 1, 2)
 
     assert result == Failure(FAILED, ["TypeError", "Queue.cells[(1, 2)]: this key would come back as (1.0, 2.0)"])
 

@@ -1,4 +1,4 @@
-"""A set in a replicated class has the same order on every replica, under every PYTHONHASHSEED."""
+"""During logged calls, a set has the same order on every replica, under every PYTHONHASHSEED."""
 
 import copy
 import operator
@@ -14,8 +14,7 @@ import msgspec
 import pytest
 
 from aegis_replication._classes.api import StateMachine, command, query
-from aegis_replication._classes.ordered_sets import OrderedFrozenSet, OrderedKeys, OrderedSet
-from tests.support.instance_lab import EffectNode
+from aegis_replication._classes.legacy.ordered_sets import OrderedFrozenSet, OrderedKeys, OrderedSet
 from tests.support.stores import Node
 
 NAMES = ["ada", "bob", "cyd", "dan", "eve", "fay", "gus", "hal", "ida", "jim"]
@@ -133,12 +132,8 @@ def play(new_node: type[Node], restore: bool) -> list[Any]:
     return answers
 
 
-def play_both(restore: bool) -> list[Any]:
-    return [play(each, restore) for each in (EffectNode, Node)]
-
-
 def test_set_order_is_stable_across_hash_seeds_and_restarts() -> None:
-    program = f"import {__name__} as test; print(test.play_both(False)); print(test.play_both(True))"
+    program = f"import {__name__} as test; print(test.play(test.Node, False)); print(test.play(test.Node, True))"
 
     lines = [
         line
@@ -158,7 +153,7 @@ def test_set_order_is_stable_across_hash_seeds_and_restarts() -> None:
     assert set(lines) == {lines[0]}
 
 
-def test_set_of_numbers_keeps_pythons_native_order(new_node: type[Node]) -> None:
+def test_set_of_numbers_keeps_pythons_native_order() -> None:
     """Earlier releases used Python's order, and a restart replays their log."""
 
     class Free(StateMachine):
@@ -179,7 +174,7 @@ def test_set_of_numbers_keeps_pythons_native_order(new_node: type[Node]) -> None
             found.add(number)
         return list(found)
 
-    result = new_node(Free)(Free.take, {900, 4000, 1})
+    result = Node(Free)(Free.take, {900, 4000, 1})
 
     pairs = set(in_python((9, 1), (3, 7))) | {(1, 1)}
     assert result == [in_python(7000, 13, 500, 2), [first for first, _ in pairs], in_python(900, 4000, 1)]

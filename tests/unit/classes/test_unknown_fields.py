@@ -77,6 +77,10 @@ def holder(hint: Any, initial: Any) -> Any:
         @aegis.command
         def touch(self) -> None: ...
 
+        @aegis.command
+        def reassign(self) -> None:
+            self.value = self.value.copy() if type(self.value) is list else self.value
+
         @aegis.query
         def holds(self, value: hint) -> bool:
             return self.value == value
@@ -112,7 +116,6 @@ def applied(cls, command):
 @each_shape
 def test_an_older_class_keeps_an_unknown_field_or_refuses_the_state(record, place):
     old, new, value = versions(record, place)
-    unaware = version(record, place, OLD)[1]
     for residency in (ResidencyLimits(), ResidencyLimits(small_bytes=0)):
         newer = EffectLab(new, residency=residency)
         newer.call(b"k", new.put, value)
@@ -122,7 +125,7 @@ def test_an_older_class_keeps_an_unknown_field_or_refuses_the_state(record, plac
             with pytest.raises(Unreadable, match=r"can't read the stored Holder\.value"):
                 older.call(b"k", old.touch)
         else:
-            assert [older.call(b"k", old.touch), older.call(b"k", old.put, unaware)] == [None, None]
+            assert [older.call(b"k", old.touch), older.call(b"k", old.reassign)] == [None, None]
 
         assert Lab(new, pieces=older.freeze()).query(b"k", new.holds, value) is True
 

@@ -1,7 +1,7 @@
 """The part of a class's runner that only entry formats before FORMAT_EFFECTS need."""
 
 from collections.abc import Callable, Generator, Iterator
-from contextlib import suppress
+from decimal import DefaultContext, setcontext
 from functools import cache, partial
 from typing import Any, Final, Protocol
 
@@ -11,22 +11,31 @@ from aegis_replication._classes.api import (
     Method,
     ReplicationState,
     StateMachine,
+    method_name_in,
     names_arguments,
     resolve_type_hints,
-    set_state,
 )
-from aegis_replication._classes.attributes import Attribute, DictAttribute, ValueAttribute
+from aegis_replication._classes.attributes import Attribute, DictAttribute
 from aegis_replication._classes.failures import run_with_full_stack
 from aegis_replication._classes.journal import Journal
-from aegis_replication._classes.shapes import Unsupported, key_and_value, without_aliases
+from aegis_replication._classes.legacy.newer_fields import FieldsByPlace
+from aegis_replication._classes.legacy.values import (
+    LoggedDictAttribute,
+    LoggedValueAttribute,
+    SortingCodec,
+    in_order,
+    is_sortable,
+)
+from aegis_replication._classes.shapes import key_and_value, shape_of, without_aliases
 from aegis_replication._keys.instances.classes import Draft, Instance
 from aegis_replication._keys.instances.encoded import EncodedInstance
 from aegis_replication._keys.instances.messages import AnyEdit
-from aegis_replication.errors import UNDECODABLE, IncompatibleVersion
+from aegis_replication.errors import UNDECODABLE, IncompatibleVersion, InvalidCommand
 from aegis_replication.state_machine.base import Failure
 from aegis_replication.state_machine.commands import encode_query
 
 _CURE: Final = "run the version that wrote it, or a newer one"
+_NEEDS_EFFECTS: Final = "has a set that needs entry format 9: upgrade all nodes. Nothing was done"
 
 
 class Runner(Protocol):
@@ -40,7 +49,7 @@ class Runner(Protocol):
     _targets: dict[Any, Any]
     _decoders: dict[str, tuple[Callable[[bytes], Any], ...]]
 
-    def decode(self, encoded: EncodedInstance) -> Generator[int, None, Instance]: ...
+    def _decode(self, encoded: EncodedInstance, attributes: dict[str, Attribute]) -> Generator[int, None, Instance]: ...
 
     def decode_command(self, call: bytes) -> Any: ...
 
@@ -48,12 +57,14 @@ class Runner(Protocol):
 
     def _reconcile(self, draft: Draft, attributes: dict[str, Attribute], rewritten: list[str]) -> Iterator[int]: ...
 
-    def _attempt(self, command: Any) -> Any: ...
+    def _begin(self, draft: Draft) -> None: ...
+
+    def _attempt(self, targets: dict[Any, Any], command: Any) -> Any: ...
 
     def _find_changes(self, draft: Draft, attributes: dict[str, Attribute]) -> list[AnyEdit]: ...
 
     def _fail(
-        self, draft: Draft, attributes: dict[str, Attribute], error: BaseException, decode: Callable[[], Any] | None
+        self, draft: Draft, attributes: dict[str, Attribute], error: BaseException, repeat: Callable[[], Any] | None
     ) -> tuple[Failure, list[AnyEdit]]: ...
 
 
@@ -62,25 +73,34 @@ def prepare_replay(runner: Runner) -> Callable[[], "ReplayingRunner"]:
 
     The class's annotations are resolved and checked now, so that an error in them stops a start, and not a replay.
     """
-    return cache(partial(ReplayingRunner, runner, _whole_dicts_of(runner.cls, runner._journal)))
+    return cache(partial(ReplayingRunner, runner, resolve_type_hints(runner.cls, runner.cls.__qualname__)))
 
 
 class ReplayingRunner:
     """The Replayer for a user's class: it runs logged calls exactly as the releases without effects do."""
 
-    def __init__(self, runner: Runner, whole_dicts: dict[str, ValueAttribute]) -> None:
+    def __init__(self, runner: Runner, hints: dict[str, Any]) -> None:
         self._runner = runner
-        # Those releases handle some dicts as a whole, which affects their stored form, their order and their keys.
-        self._whole_dicts = whole_dicts
-        self._old_attributes = runner._attributes | whole_dicts
+        self._old_attributes = {name: _make_attribute(runner, name, hints[name]) for name in runner._attributes}
+        self._targets = {kind: _as_logged(each) for kind, each in runner._targets.items()}
+        types = {name: key_and_value(without_aliases(hints[name])) or [hints[name]] for name in runner._attributes}
+        self._unsortable = [name for name, each in types.items() if not all(map(is_sortable, map(shape_of, each)))]
+        self._unsortable_commands = {
+            method.name
+            for method in (each.method for each in self._targets.values() if each.method.kind == COMMAND_KIND)
+            if shape_of(method.arguments).has_unsortable_set or not is_sortable(method.result.shape)
+        }
         self._old_state = runner._replication_state(self._old_attributes)
 
     def make_draft(self, encoded: EncodedInstance, index: int) -> Generator[int, None, Draft]:
         """Return a draft for `replay`, in steps. Attributes keep the forms that releases without effects read."""
-        draft = Draft(encoded.view or (yield from self._runner.decode(encoded)), encoded, index, [])
-        draft.instance[REPLICATION_ATTRIBUTE] = self._old_state
-        for name, whole in self._whole_dicts.items():
-            draft.instance[name] = whole.normalized(dict(dict.items(draft.instance[name])))
+        instance = yield from self._runner._decode(encoded, self._old_attributes)  # a view has today's values
+        draft = Draft(instance, encoded, index, [])
+        instance[REPLICATION_ATTRIBUTE] = self._old_state
+        for name, attribute in self._old_attributes.items():
+            is_whole_dict = not isinstance(attribute, type(self._runner._attributes[name]))
+            if is_whole_dict or name not in encoded.values:
+                instance[name] = attribute.normalized(instance[name])  # which sorts the dicts beside sets
         yield from self._runner._reconcile(draft, self._old_attributes, [])
         for name, attribute in self._old_attributes.items():
             if isinstance(attribute, DictAttribute):
@@ -89,6 +109,10 @@ class ReplayingRunner:
 
     def by_position(self, call: bytes) -> bytes:
         """Return a call of a command as the log holds it. Raises InvalidCommand."""
+        if self._unsortable:
+            raise InvalidCommand(f"{self._runner.kind}.{self._unsortable[0]} {_NEEDS_EFFECTS}")
+        if (name := method_name_in(call)) in self._unsortable_commands:
+            raise InvalidCommand(f"{self._runner.kind}.{name} {_NEEDS_EFFECTS}")
         if not names_arguments(call):
             return call
         decoded = self._runner.decode_command(call)
@@ -109,10 +133,9 @@ class ReplayingRunner:
             raise IncompatibleVersion(
                 f"the log holds a command that this {runner.kind} doesn't know ({error}): {_CURE}"
             ) from None
-        set_state(runner._object, draft.instance)
-        draft.instance["index"] = draft.index
+        runner._begin(draft)
         try:
-            result = runner._attempt(command)
+            result = runner._attempt(self._targets, command)
         except KeyboardInterrupt:
             raise
         except MemoryError:
@@ -121,7 +144,7 @@ class ReplayingRunner:
                 "such arguments by raising an error, and restart the nodes: the command was not applied anywhere"
             ) from None
         except RecursionError as error:
-            failure, changes = runner._fail(draft, self._old_attributes, error, None)
+            failure, changes = self._fail(draft, error, None)
             if has_full_stack:
                 return failure, changes
             # How much of the stack was left for this call differs between nodes, and from start to start.
@@ -132,21 +155,45 @@ class ReplayingRunner:
             )
             return outcome
         except BaseException as error:
-            return runner._fail(draft, self._old_attributes, error, decode)
+            return self._fail(draft, error, lambda: runner._attempt(self._targets, decode()))
         try:
-            return result, runner._find_changes(draft, self._old_attributes)
+            return result, self._keep_fields(draft, runner._find_changes(draft, self._old_attributes))
         except TypeError as error:
             raise IncompatibleVersion(str(error)) from None
         finally:
             runner._journal.end()
 
+    def _fail(self, draft: Draft, error: BaseException, repeat: Callable[[], Any] | None) -> tuple[Any, list[AnyEdit]]:
+        """Undo a call that has raised, and return its Failure and the changes of order."""
+        failure, changes = self._runner._fail(draft, self._old_attributes, error, repeat)
+        return failure, self._keep_fields(draft, changes)
 
-def _whole_dicts_of(cls: type[StateMachine], journal: Journal) -> dict[str, ValueAttribute]:
-    """Return the dict attributes that releases without effects handle as a whole, because their type is an alias."""
-    hints = resolve_type_hints(cls, cls.__qualname__)
-    found = {}
-    for name in cls._aegis_attributes:
-        if key_and_value(hints[name]) is None and key_and_value(without_aliases(hints[name])):
-            with suppress(Unsupported):  # those releases refuse the class
-                found[name] = ValueAttribute(name, hints[name], f"{cls.__name__}.{name}", journal)
-    return found
+    def _keep_fields(self, draft: Draft, changes: list[AnyEdit]) -> list[AnyEdit]:
+        """Return changes that keep the stored fields which the class lacks. Raises TypeError if they might not."""
+        fields = FieldsByPlace()
+        attributes: dict[str, Any] = self._old_attributes
+        kept = [attributes[each.attribute].keep_fields(each, draft.encoded, fields) for each in changes]
+        fields.require_kept()
+        return kept
+
+
+def _make_attribute(runner: Runner, name: str, hint: Any) -> Attribute:
+    """Return an attribute as releases without effects have it. They handle an aliased dict as a whole."""
+    common = name, hint, f"{runner.kind}.{name}", runner._journal
+    pair = key_and_value(hint)
+    if pair is None and not is_sortable(shape_of(hint)):  # those releases refuse the class
+        pair = key_and_value(without_aliases(hint))
+    return LoggedDictAttribute(*common, *pair) if pair else LoggedValueAttribute(*common)
+
+
+def _as_logged(target: Any) -> Any:
+    """Return a runner's target whose method gets ordered sets and the default decimal context, and sorts its result."""
+    method: Method = target.method
+    has_text_set = shape_of(method.arguments).has_text_set
+
+    def bound(*arguments: Any) -> Any:
+        """Call the method."""
+        setcontext(DefaultContext)  # which sets a copy
+        return target.bound(*(map(in_order, arguments) if has_text_set else arguments))
+
+    return target._replace(bound=bound, answer=partial(method.answer, codec=SortingCodec(method.result.hint)))

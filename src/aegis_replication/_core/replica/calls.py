@@ -20,7 +20,7 @@ from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import Caller, Reply, reply_invalid, reply_with
 from aegis_replication._core.replica.commands import Commands
 from aegis_replication._core.replica.spec import ReplicaLimits
-from aegis_replication._keys.instances.classes import Draft, InstanceClass, Unreadable, explain_missing
+from aegis_replication._keys.instances.classes import NO_ROOM, Draft, InstanceClass, Unreadable, explain_missing
 from aegis_replication._keys.instances.encoded import ABSENT_TOKEN, CALLS_TOKEN, EncodedInstance
 from aegis_replication._keys.instances.messages import (
     SOLE_KEY,
@@ -253,7 +253,7 @@ class Calls:
         command = cls.decode_command(message.call)
         newest = self._newest.get((name, message.key))
         draft = (newest and newest.draft) or (yield from self._load(cls, message.key, is_deleted=newest is not None))
-        state, base = draft.encoded, draft.encoded.token
+        state, base, base_clock_ms = draft.encoded, draft.encoded.token, draft.encoded.clock_ms
         if self.ran_ms != leader.now_ms:
             self.ran_ms, self._clock_ms = leader.now_ms, leader.commands.stamp_ms(leader.now_ms, leader.wall_ms)
         # The clock of a shard that was split off may be behind its parent's.
@@ -261,20 +261,22 @@ class Calls:
         self._token = state.token = token = self._token + 1
         draft.index, state.clock_ms, draft.instance["clock_ms"] = draft.index + 1, clock_ms, clock_ms
         try:
-            result, edits = cls.run_command(draft, command)
+            result, edits = cls.run_command(draft, command, may_grow=not leader.shortage)
         except Unreadable:
             state.token, self._is_current = _NO_STATE, False
             raise
         has_failed = type(result) is Failure
+        if result is NO_ROOM or (leader.shortage and base == ABSENT_TOKEN and not has_failed):
+            # The draft is kept, because clients repeat a refused call, and all others would wait for each decoding.
+            state.token, state.clock_ms, draft.index = base, base_clock_ms, draft.index - 1
+            if newest is None and table is not None and (resident := table.resident(message.key)) is not None:
+                resident.draft = draft
+            return leader.refuse_growth(call.caller)
         if has_failed and base == ABSENT_TOKEN:  # the instance isn't created
             token, changes = ABSENT_TOKEN, list[Change]()
         else:
-            size_bytes = state.size_bytes
             for edit in edits:
                 state.edit(edit)
-            if leader.shortage and (base == ABSENT_TOKEN or state.size_bytes > size_bytes):
-                state.token, self._is_current = _NO_STATE, False
-                return leader.refuse_growth(call.caller)
             changes, draft.unlogged = [*draft.unlogged, *edits], []
         outcome = encode_query(result.detail if has_failed else result)
         meanings = self._meanings_for(cls, base, state, changes) if cls.meanings else {}
@@ -309,7 +311,8 @@ class Calls:
             return (yield from cls.make_draft(EncodedInstance(ABSENT_TOKEN, 0, {}), 0))
         stored, index = table.find(key)
         kept, stored.draft = stored.draft, None
-        if kept is not None and kept.encoded.token == stored.token != CALLS_TOKEN:
+        # The draft of logged calls has the stored instance itself, and follows their rules.
+        if kept is not None and kept.encoded is not stored and kept.encoded.token == stored.token:
             draft: Draft = kept
             return draft
         return (yield from cls.make_draft(stored if table.resident(key) is None else stored.copy(), index))

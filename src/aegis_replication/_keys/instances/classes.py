@@ -20,6 +20,9 @@ It isn't a flag, because the node inherits the context of a call that the query 
 NEEDS_NODE: Final = Failure(REFUSED, "not answered locally")
 """The answer to a query on a caller's thread, if only the node's thread can run it."""
 
+NO_ROOM: Final = Failure(REFUSED, "the command would enlarge its instance")
+"""The result of a command that was undone because it may not add data."""
+
 
 class Unreadable(AegisError):
     """The error for an instance that this node's class can't read. Its text names the attribute and the cause."""
@@ -69,10 +72,11 @@ class InstanceClass(Protocol):
     def decode_command(self, call: bytes) -> Any:
         """Return an encoded call of a command for `run_command`. Raises InvalidCommand."""
 
-    def run_command(self, draft: Draft, command: Any) -> tuple[Any, list[AnyEdit]]:
+    def run_command(self, draft: Draft, command: Any, *, may_grow: bool = True) -> tuple[Any, list[AnyEdit]]:
         """Run a command on `draft.instance`. Return its result or a Failure, and the changes for `draft.encoded`.
 
-        Raises Unreadable if a failed command can't be undone. The draft is then unusable.
+        Without `may_grow`, a command that would enlarge the instance is undone, and its result is NO_ROOM.
+        Raises Unreadable if a command can't be undone. The draft is then unusable.
         """
 
     def run_query(self, instance: Instance, index: int, call: bytes) -> Any:

@@ -103,6 +103,22 @@ class EncodedInstance(msgspec.Struct):
             growth += _framing_bytes(len(items)) - _framing_bytes(count)
         self.size_bytes += growth
 
+    def growth_by(self, changes: Iterable[Edit | EditItems]) -> int:
+        """Return by how many bytes `edit` would enlarge the instance with changes of different attributes."""
+        growth = 0
+        for change in changes:
+            if isinstance(change, Edit):
+                value = as_bytes(self.values[change.attribute])
+                growth += len(apply_patch(value, change.patch)) - len(value)
+                continue
+            items = self.items_of(change.attribute)
+            keys = {*change.removed, *(key for key, _ in change.written)}
+            before = {key: items[key] for key in keys if key in items}
+            after = {key: apply_patch(items.get(key, b""), patch) for key, patch in change.written}
+            growth += sum(map(len, chain(after, after.values()))) - sum(map(len, chain(before, before.values())))
+            growth += _framing_bytes(len(items) + len(after) - len(before)) - _framing_bytes(len(items))
+        return growth
+
     def apply(self, changes: Iterable[Change]) -> Iterator[int]:
         """Apply changes in steps."""
         for change in changes:

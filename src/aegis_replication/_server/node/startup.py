@@ -2,6 +2,7 @@
 
 import secrets
 from collections.abc import Iterable, Mapping
+from contextvars import copy_context
 from functools import partial
 from random import Random
 
@@ -112,10 +113,11 @@ def make_engine(
         return ReplicationEngine(node=node, groups=groups, random=random, now_ms=now_ms(), downtime=downtime)
     options.shards.check_values()
     classes = [cls for machine in machines.values() for cls in classes_of(machine)]
+    context = copy_context()  # a class takes its decimal context from here, also in a shard that is made later
 
     def make_machine() -> Machine:
         """Return the machine for a shard, with the classes of `machines`."""
-        return with_classes(shard_machine(), classes)
+        return context.copy().run(with_classes, shard_machine(), classes)
 
     groups = {CATALOG_GROUP: group_spec(options, storage, CATALOG_GROUP, catalog_machine(), found.get(CATALOG_GROUP))}
     for shard in found.keys() - {CATALOG_GROUP, OWN_GROUP}:

@@ -55,10 +55,10 @@ class RecordingRunner(ClassRunner):
         super().__init__(model)
         self.runs, self._on_run = runs, on_run
 
-    def run_command(self, draft: Draft, command: Any) -> tuple[Any, list[AnyEdit]]:
+    def run_command(self, draft: Draft, command: Any, *, may_grow: bool = True) -> tuple[Any, list[AnyEdit]]:
         """Run a command, and record the states around it."""
         before = self.state_of(draft)
-        result, edits = super().run_command(draft, command)
+        result, edits = super().run_command(draft, command, may_grow=may_grow)
         self.runs[draft.encoded.token] = Run(before, self.state_of(draft), to_model_answer(result))
         self._on_run(command)
         return result, edits

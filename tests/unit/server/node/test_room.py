@@ -2,12 +2,15 @@
 
 import asyncio
 from functools import partial
+from unittest.mock import patch
 
 import msgspec
 import pytest
 
 import aegis_replication as aegis
 from aegis_replication import LocalCluster
+from aegis_replication._classes.runner import ClassRunner
+from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._server.node.room_watch import RoomWatch
 from aegis_replication.crdt import ORSet
 from aegis_replication.errors import DiskFull
@@ -37,6 +40,14 @@ class Seats(aegis.StateMachine):
     @aegis.command
     def free(self, seat: str) -> None:
         del self.taken[seat]
+
+    @aegis.command
+    def move(self, seat: str, other: str) -> None:
+        self.taken[other] = self.taken.pop(seat)
+
+    @aegis.command
+    def order(self) -> tuple[int, list[str]]:
+        return self.index, list(self.taken)
 
     @aegis.query
     def booked(self) -> list[str]:
@@ -84,6 +95,41 @@ async def test_writes_are_refused_with_the_missing_amount_until_there_is_room(ro
     assert await room.db.get("key") is None
     await room.set(2**40)
     await room.db.put("key", "taken")
+
+
+@in_cluster
+async def test_refused_command_is_undone_without_loading_its_instance_again(room):
+    seats, names = room.db.machine(Seats), [letter * 500 for letter in "cab"]
+    for name in names:
+        await seats.book(name)
+    await room.set(-1)
+
+    with patch.object(ClassRunner, "make_draft", side_effect=AssertionError):
+        for refused in (partial(seats.book, "new"), partial(seats.move, names[0], "x" * 501)):
+            with pytest.raises(DiskFull):
+                await refused(timeout=REFUSED_SECONDS)
+        assert await seats.order() == (4, names)
+        await seats.move(names[0], "x" * 500)
+
+    assert await seats.booked() == [*names[1:], "x" * 500]
+
+
+@in_cluster
+async def test_refused_write_is_not_sent_again_just_before_its_timeout(room):
+    await room.set(-1)
+    sent_at, send, loop = [], Exchange.send, asyncio.get_running_loop()
+
+    def note(exchange, call, *arguments):
+        if call.backpressure is not None:
+            sent_at.append(call.deadline - loop.time())
+        send(exchange, call, *arguments)
+
+    with patch.object(Exchange, "send", note):
+        for tenths in range(25, 35):
+            with pytest.raises(DiskFull):
+                await room.db.put("key", "refused", timeout=tenths / 10)
+
+    assert min(sent_at) > 0.24
 
 
 @in_cluster

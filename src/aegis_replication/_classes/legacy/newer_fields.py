@@ -1,4 +1,4 @@
-"""Keeping the stored fields that this version of a class lacks, when one of its commands rewrites a value.
+"""Keeping the stored fields that this version of a class lacks, when a logged call rewrites a value.
 
 The rule is that of an SQL UPDATE: such a field stays with its place, which is an attribute, a dict key or a field. An
 element of a list has no place of its own. It keeps its fields if it is unchanged, or the only one that has changed.
@@ -22,6 +22,7 @@ from aegis_replication._classes.fields import (
     split_container,
     unknown_fields,
 )
+from aegis_replication._classes.shapes import StateCodec
 from aegis_replication._classes.type_forms import TypeForm, record_forms_in
 
 _EMPTY_CONTAINERS: Final = (b"\x80", b"\x90")  # a map and an array
@@ -29,7 +30,7 @@ _EMPTY_CONTAINERS: Final = (b"\x80", b"\x90")  # a map and an array
 _encode = msgspec.msgpack.Encoder().encode
 
 
-class NewerFields:
+class FieldsByPlace:
     """The unknown fields in the values that one command changes.
 
     A value has three versions: as `stored`, as `known` to this class (decoded and encoded again), and the `new` one.
@@ -50,6 +51,16 @@ class NewerFields:
                 "which another version of the class has stored: declare the field, or name it in `__removed_fields__` "
                 "to discard it"
             )
+
+    def edit(self, codec: StateCodec, stored: bytes | None, new: bytes, path: str, *, is_moved: bool = False) -> bytes:
+        """Return the bytes to store for a value that a call has used. `stored` is None for a new place."""
+        if stored is None:
+            self.note_added(codec.form)
+            return new
+        known = codec.encode(codec.decode_for_state(stored))
+        if new != known or is_moved:
+            return self.merge(codec.form, stored, known, new, path)
+        return stored if unknown_fields(codec.form, stored, path) else new
 
     def note_added(self, form: TypeForm) -> None:
         """Note that the command stores a value in a new place."""

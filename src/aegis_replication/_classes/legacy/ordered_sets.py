@@ -8,10 +8,12 @@ from collections.abc import Callable, Iterator, KeysView, Set
 from operator import and_, or_, sub, xor
 from typing import Any
 
+from aegis_replication._classes.containers import Managed
+
 _NUMBER_TYPES = frozenset((bool, int, float))
 
 
-class OrderedSet(set[Any]):
+class OrderedSet(set[Any], Managed):
     """A set whose members come in sorted order."""
 
     _next: list[Any] | None = None
@@ -43,7 +45,7 @@ class OrderedSet(set[Any]):
         return OrderedSet, (list(self),)
 
 
-class OrderedFrozenSet(frozenset[Any]):
+class OrderedFrozenSet(frozenset[Any], Managed):
     """A frozenset whose members come in sorted order."""
 
     def __iter__(self) -> Iterator[Any]:

@@ -1,0 +1,347 @@
+"""A replicated class behaves like the plain object, or its call fails with the cause."""
+
+import decimal
+import enum
+from dataclasses import asdict, dataclass, field
+from datetime import UTC, datetime
+from decimal import Decimal
+from typing import Any, NamedTuple
+from unittest.mock import patch
+from zoneinfo import ZoneInfo
+
+import msgspec
+import pytest
+
+import aegis_replication as aegis
+from aegis_replication import sync
+from aegis_replication._classes import journal
+from aegis_replication._classes.api import call
+from aegis_replication._classes.machine import user_machine_of
+from aegis_replication.state_machine.commands import encode_query
+from tests.support.instance_lab import EffectNode
+from tests.support.stores import Node
+
+
+class Box:
+    """A replica of a class with the attribute `held`, whose methods call any function with the instance."""
+
+    def __init__(self, hint: Any, initial: Any, new_node: Any = EffectNode) -> None:
+        functions = self._functions = []
+
+        class Held(aegis.StateMachine):
+            held: hint = initial
+
+            @aegis.command
+            def change(self) -> str:
+                return repr(functions[-1](self))
+
+            @aegis.query
+            def look(self) -> str:
+                return repr(functions[-1](self))
+
+        self.cls, self.node = Held, new_node(Held)
+
+    def change(self, function: Any) -> Any:
+        self._functions.append(function)
+        return self.node(self.cls.change)
+
+    def look(self, function: Any) -> Any:
+        self._functions.append(function)
+        return self.node.ask(self.cls.look)
+
+    def assert_holds(self, expected: Any) -> None:
+        """Assert that commands and queries see `expected`, also after a restart."""
+        for _ in range(2):
+            seen = []
+            self.look(lambda box, seen=seen: seen.append(box.held == expected))
+            self.change(lambda box, seen=seen: seen.append(box.held == expected))
+            assert seen == [True, True], self.look(lambda box: box.held)
+            self.node = self.node.restarted()
+
+
+class Role(enum.StrEnum):
+    READER = "reader"
+    EDITOR = "editor"
+
+
+class Color(enum.Enum):
+    RED = 1
+    BLUE = 2
+
+
+class Point(NamedTuple):
+    x: int
+    y: int
+
+
+@dataclass(frozen=True)
+class Tag:
+    name: str
+
+
+@dataclass
+class Course:
+    enrolled: set[str] = field(default_factory=set)
+    waiting: dict[str, int] = field(default_factory=dict)
+
+
+# --- sets and dicts ---
+
+
+def test_dict_beside_a_set_keeps_its_order():
+    box = Box(dict[str, Course], {"latin": Course({"b", "a"})})
+
+    for who in ("zoe", "max", "ada"):
+        box.change(lambda held, who=who: held.held["latin"].waiting.update({who: 1}))
+    box.node = box.node.restarted()
+
+    assert box.change(lambda held: [*held.held["latin"].waiting]) == "['zoe', 'max', 'ada']"
+
+
+SETS = {
+    "enums": (set[Color], {Color.RED, Color.BLUE}),
+    "optional": (set[int | None], {1, None}),
+    "datetimes": (set[datetime], {datetime(2026, 1, 1, tzinfo=UTC), datetime(2026, 1, 1)}),
+    "decimals": (set[Decimal], {Decimal("1.5"), Decimal(2)}),
+    "named tuples": (set[Point], {Point(1, 2), Point(0, 3)}),
+    "dataclasses": (frozenset[Tag], frozenset({Tag("a"), Tag("b")})),
+    "sets": (set[frozenset[str]], {frozenset("ab"), frozenset("bc")}),
+    "beside integer keys": (list[dict[int, set[str]]], [{2: {"a"}, 1: {"b"}}]),
+    "as keys": (dict[frozenset[Color], int], {frozenset(Color): 1}),
+}
+
+
+@pytest.mark.parametrize("kind", SETS)
+def test_set_of_any_immutable_type_is_stored(kind):
+    hint, value = SETS[kind]
+    box = Box(hint, type(value)())
+
+    box.change(lambda held: setattr(held, "held", value))
+
+    box.assert_holds(value)
+
+
+def test_logged_calls_refuse_a_set_that_has_no_order_on_all_replicas():
+    box = Box(set[Color], set(), Node)
+    replayer = user_machine_of(box.node.machine).runner.replayer()
+
+    with pytest.raises(aegis.InvalidCommand, match=r"Held\.held has a set that needs entry format 9"):
+        replayer.by_position(encode_query(call(box.cls.change)))
+
+
+def test_new_member_of_a_large_set_has_a_small_effect():
+    box = Box(Course, Course({f"name {number}" for number in range(2_000)}))
+    box.change(id)
+
+    box._functions.append(lambda held: held.held.enrolled.add("ada"))
+
+    assert len(encode_query(box.node.effect(box.cls.change))) < 300
+
+
+@pytest.mark.parametrize(("hint", "key"), [(str, Role.READER), (tuple[int, int], Point(1, 2)), (float, 60)])
+def test_equal_key_of_another_type_is_converted(hint, key):
+    box = Box(dict[hint, int], {})
+
+    for _ in range(2):
+        box.change(lambda held: held.held.update({key: held.held.get(key, 0) + 1}))
+
+    box.assert_holds({key: 2})
+    assert box.change(lambda held: type(next(iter(held.held))) is type(key)) == "False"
+
+
+REPEATED_HOUR = datetime(2026, 10, 25, 2, tzinfo=ZoneInfo("Europe/Berlin"))
+
+
+@pytest.mark.parametrize(
+    ("hint", "initial", "change"),
+    [
+        (dict[datetime, int], {}, lambda box: box.held.update({REPEATED_HOUR: 1})),
+        (dict[datetime, int], {}, lambda box: setattr(box, "held", {REPEATED_HOUR: 1})),
+        (dict[tuple[str, datetime], int], {}, lambda box: box.held.update({("a", REPEATED_HOUR): 1})),
+        (dict[str, dict[datetime, int]], {}, lambda box: box.held.update(a={REPEATED_HOUR: 1})),
+        (set[datetime], set(), lambda box: box.held.add(REPEATED_HOUR)),
+    ],
+)
+def test_key_that_is_unequal_to_its_stored_form_fails_the_command(hint, initial, change):
+    box = Box(hint, initial)
+
+    assert "a datetime in UTC" in box.change(change).detail[1]
+    box.assert_holds(initial)
+
+
+def test_type_of_a_dict_attribute_makes_plain_dicts():
+    box = Box(dict[str, int], {"a": 1})
+
+    assert box.look(lambda held: asdict(Course(set(), held.held))["waiting"]) == "{'a': 1}"
+    assert box.change(lambda held: type(type(held.held)(b=2))) == "<class 'dict'>"
+
+
+# --- __post_init__ ---
+
+
+@dataclass
+class Loan:
+    principal: int
+    owed: int = field(init=False)
+    payments: list[int] = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.owed, self.payments = self.principal, []
+
+
+class LoanStruct(msgspec.Struct, omit_defaults=True):
+    principal: int
+    owed: int = 0
+    payments: list[int] = []
+
+    def __post_init__(self) -> None:
+        self.owed = self.principal
+        self.payments.clear()
+
+
+def repaid(loan: Any) -> Any:
+    loan.owed = 0
+    loan.payments.append(loan.principal)
+    return loan
+
+
+@pytest.mark.parametrize("cls", [Loan, LoanStruct])
+def test_post_init_does_not_undo_a_command(cls):
+    box = Box(dict[str, list[cls | None]], {"ada": [cls(100), None]})
+
+    box.change(lambda held: repaid(held.held["ada"][0]))
+
+    box.assert_holds({"ada": [repaid(cls(100)), None]})
+
+
+def test_post_init_does_not_change_arguments_and_results():
+    class Bank(aegis.StateMachine):
+        @aegis.command
+        def echo(self, loan: Loan) -> Loan:
+            return loan
+
+    node = EffectNode(Bank)
+
+    assert node(Bank.echo, repaid(Loan(100))) == repaid(Loan(100))
+    assert node(Bank.echo, {"principal": 100, "owed": 0, "payments": []}) == Loan(100)
+
+
+@dataclass
+class Book:
+    title: str
+    loans: list[Loan]
+
+    def __post_init__(self) -> None:
+        self.title = self.title.lower()
+        self.by_principal = {each.principal: each for each in self.loans}
+
+
+def test_post_init_still_normalizes_a_new_object_and_derives_its_cache():
+    box = Box(Book | None, None)
+
+    box.change(lambda held: setattr(held, "held", Book("DEBTS", [Loan(1), Loan(2)])))
+    box.change(lambda held: repaid(held.held.by_principal[1]))
+    box.change(lambda held: repaid(held.held.by_principal[2]))
+
+    box.assert_holds(Book("debts", [repaid(Loan(1)), repaid(Loan(2))]))
+
+
+def test_logged_call_still_stores_what_post_init_makes_of_a_value():
+    box = Box(Loan, Loan(100), Node)
+
+    box.change(lambda held: repaid(held.held))
+
+    assert box.look(lambda held: held.held.owed) == "100"
+
+
+# --- the class and its program ---
+
+
+def test_class_may_be_a_dataclass():
+    @dataclass
+    class Counter(aegis.StateMachine):
+        value: int = 5
+        seen: dict[str, int] = {}  # noqa: RUF008
+
+        @aegis.command
+        def bump(self) -> int:
+            self.value += 1
+            return self.value + len(self.seen)
+
+    assert (EffectNode(Counter)(Counter.bump), Counter().bump(), Counter(7).bump()) == (6, 6, 8)
+
+
+class Till(aegis.StateMachine):
+    @aegis.command
+    def sell(self) -> Decimal:
+        return Decimal("0.285").quantize(Decimal("0.01"))
+
+    @aegis.query
+    def quote(self) -> Decimal:
+        return Decimal("0.285").quantize(Decimal("0.01"))
+
+
+async def test_methods_have_the_decimal_context_of_the_nodes_start():
+    with decimal.localcontext(rounding=decimal.ROUND_HALF_UP):
+        db = await aegis.open(machines=[Till]).start()
+
+    try:
+        assert [await db.machine(Till).sell(), await db.machine(Till).quote()] == [Decimal("0.29")] * 2
+    finally:
+        await db.close()
+
+
+def test_blocking_node_has_the_decimal_context_of_the_thread_that_opens_it():
+    with decimal.localcontext(rounding=decimal.ROUND_HALF_UP), sync.open(machines=[Till]) as db:
+        assert [db.machine(Till).sell(), db.machine(Till).quote()] == [Decimal("0.29")] * 2
+
+
+# --- reading ---
+
+
+def many_courses() -> Box:
+    box = Box(dict[int, Course], {number: Course() for number in range(100)})
+    box.change(id)
+    return box
+
+
+@pytest.mark.parametrize("view", ["values", "items"])
+def test_loop_that_ends_at_the_first_item_touches_only_that(view):
+    box = many_courses()
+
+    def first(held):
+        next(iter(getattr(held.held, view)()))
+        return len(held.held.undo_records)
+
+    with patch.object(journal, "encode_unsorted", wraps=journal.encode_unsorted) as encode:
+        box.look(first)
+
+    assert [len(each.args[0]) for each in encode.call_args_list] == [1, 1]
+    assert box.change(first) == "1"
+
+
+def test_query_that_only_reads_replaces_no_value():
+    box = many_courses()
+
+    identities = [box.look(lambda held: [id(each) for each in held.held.values()]) for _ in range(2)]
+
+    assert identities[0] == identities[1]
+
+
+def by_key(box):
+    box.held[70].enrolled.add("by key")
+
+
+def in_loop(box):
+    for each in box.held.values():
+        each.enrolled.add("in a loop")
+
+
+@pytest.mark.parametrize("steps", [(by_key, in_loop), (in_loop, by_key)])
+def test_query_that_changes_a_value_in_several_ways_is_refused_and_undone(steps):
+    box = many_courses()
+
+    answer = box.look(lambda held: [step(held) for step in steps])
+
+    assert answer.detail[0] == "ReadOnly"
+    box.assert_holds({number: Course() for number in range(100)})
