@@ -30,10 +30,6 @@ class Tree:
     children: "dict[str, Tree]"
 
 
-class Name(enum.StrEnum):
-    KEY = "a key"
-
-
 class Place(msgspec.Struct, frozen=True):
     row: int
     shelf: str

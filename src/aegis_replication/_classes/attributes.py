@@ -157,7 +157,7 @@ class ValueAttribute(_Attribute):
                 state[name] = before = codec.with_newer_fields(before, stored)
                 encoded = codec.encode(before)
         journal.attributes[name] = (
-            lambda: state.__setitem__(name, codec.decode_for_state(encoded)),
+            lambda: state.__setitem__(name, codec.decode_for_state(encoded) if self.is_mutable else before),
             lambda: self._settle(state, before, encoded),
             encoded,
         )
@@ -188,6 +188,8 @@ class ValueAttribute(_Attribute):
         if codec.exact_type is not None:  # it has no fields to keep, and reads back as it was stored
             stored, new = as_bytes(encoded.values[self.name]), codec.encode(value)
             return None if new == stored else Edit(self.name, make_patch(stored, new))
+        if not self.is_mutable and value is self._journal.before.get(self.name):  # it was only read
+            return None
         before = self._journal.attributes[self.name][2]
         known, new = before if self.is_watched else codec.encode(before), codec.encode(value)
         if new == known and not (codec.form and self._journal.is_settled):
@@ -327,6 +329,8 @@ class DictAttribute(_Attribute):
             if key in value.removed_keys:
                 removed.append(encode_key(value.removed_keys[key]))
             elif record is not ABSENT:
+                if not self.is_mutable and value.value_from_undo_record(record) is dict.__getitem__(value, key):
+                    continue  # it was only read
                 new, known = encode(dict.__getitem__(value, key)), value.encoded(record)
                 if new == known and not (form and self._journal.is_settled):
                     continue

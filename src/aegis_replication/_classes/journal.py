@@ -248,11 +248,11 @@ class TrackedDict(dict[Any, Any], Managed):
             if key in self.removed_keys or saved is ABSENT:
                 dict.pop(self, key, None)
             else:
-                dict.__setitem__(self, key, self._value_from_undo_record(saved))  # which leaves the key as it is
+                dict.__setitem__(self, key, self.value_from_undo_record(saved))  # which leaves the key as it is
         # The key that was removed last is put back first. So the order is as it was, unless keys behind a removed one
         # stayed. Each of those would have to be put in anew, which takes a second for a million.
         for key, was in reversed(self.removed_keys.items()):
-            dict.__setitem__(self, was, self._value_from_undo_record(self.undo_records[key]))
+            dict.__setitem__(self, was, self.value_from_undo_record(self.undo_records[key]))
             if self.insertions is not None:
                 self.insertions.append(was)
 
@@ -265,7 +265,7 @@ class TrackedDict(dict[Any, Any], Managed):
         self.removed_keys[key] = stored_key
 
     def _make_undo_record(self, key: Any) -> Any:
-        """Return the undo record for `_value_from_undo_record`. An immutable value is its own record."""
+        """Return the undo record for `value_from_undo_record`. An immutable value is its own record."""
         return dict.__getitem__(self, key)
 
     def encoded(self, saved: Any) -> bytes:
@@ -276,7 +276,7 @@ class TrackedDict(dict[Any, Any], Managed):
         """Return the key of this dict that equals `key`, and may have other bytes."""
         return key if type(key) is self._keys.exact_type is not float else _find_equal_key(self, key)
 
-    def _value_from_undo_record(self, saved: Any) -> Any:
+    def value_from_undo_record(self, saved: Any) -> Any:
         """Return the value in an undo record, or an equal one."""
         return saved
 
@@ -414,7 +414,7 @@ class TrackedDictOfObjects(TrackedDict):
         data: bytes = saved[1]
         return data
 
-    def _value_from_undo_record(self, saved: Any) -> Any:
+    def value_from_undo_record(self, saved: Any) -> Any:
         """Return a value equal to the one in an undo record."""
         return self._value_codec.decode_for_state(saved[1]) if self._value_codec.shape.mutable else saved[0]
 

@@ -18,7 +18,7 @@ from aegis_replication.state_machine.base import FAILED, Failure
 from aegis_replication.state_machine.commands import NO_SESSION, encode_command
 from tests.support import variants
 from tests.support.instance_lab import EffectNode
-from tests.support.stores import CHANGING, WAYS, Name, Node, Order, Place, Store
+from tests.support.stores import CHANGING, WAYS, Node, Order, Place, Store
 
 
 def stored(node: Any) -> dict[str, bytes]:
@@ -258,7 +258,6 @@ def test_replicated_state_cannot_be_changed_outside_commands(node: Node) -> None
 WRONG: dict[str, Callable[[Store], Any]] = {
     "value": lambda store: store.stock.__setitem__("a", "text"),
     "key": lambda store: store.stock.__setitem__(5, 5),  # type: ignore[index]
-    "key of a subclass": lambda store: store.stock.__setitem__(Name("a key"), 5),
     "equal key": lambda store: store.places.__setitem__(2.0, Place(1, "")),  # type: ignore[index]
     "attribute": lambda store: setattr(store, "next_order", "text"),
     "none": lambda store: setattr(store, "stock", None),

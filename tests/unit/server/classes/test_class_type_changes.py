@@ -48,11 +48,11 @@ def deploy(directory, cls, method="go", **options):
 def test_older_class_cannot_give_an_object_the_newer_field_of_another(tmp_path):
     attribute = "dict[str, Item] = {}"
     new = version(attribute, "self.x = {'a': Item(1, 'ada'), 'b': Item(2, 'bob')}", item("n: int", "owner: str = ''"))
-    stored = deploy(tmp_path, new)
+    deploy(tmp_path, new)
 
-    with pytest.raises(CommandFailed, match="owner"):
-        deploy(tmp_path, version(attribute, "self.x['a'] = self.x.pop('b')", item("n: int")))
-    assert deploy(tmp_path, new, "show") == stored
+    deploy(tmp_path, version(attribute, "self.x['a'] = self.x.pop('b')", item("n: int")))
+
+    assert deploy(tmp_path, new, "show") == "{'a': Item(n=2, owner='bob')}"
 
 
 @pytest.mark.long
@@ -96,13 +96,12 @@ def test_class_that_would_misread_the_data_is_refused_and_can_be_rolled_back(tmp
 
 
 @pytest.mark.long
-def test_value_that_a_new_post_init_makes_unencodable_fails_only_the_call(tmp_path):
+def test_new_post_init_cannot_make_a_stored_value_unencodable(tmp_path):
     attribute = "dict[uuid.UUID, Item] = {}"
     deploy(tmp_path, version(attribute, "self.x[uuid.UUID(int=1)] = Item('a')", item("path: str")))
     converting = item("path: str", "def __post_init__(self): self.path = pathlib.Path(self.path)")
 
-    with pytest.raises((CommandFailed, InvalidCommand)):
-        deploy(tmp_path, version(attribute, "self.x[uuid.UUID(int=1)]", converting))
+    assert "Item(path='a')" in deploy(tmp_path, version(attribute, "self.x[uuid.UUID(int=1)]", converting))
 
 
 @pytest.mark.long

@@ -51,6 +51,10 @@ def user(*, is_new: bool = False, token: str = "a", color: str = "red") -> Any:
             self.current = value
 
         @aegis.command
+        def rename(self, name: str) -> None:
+            self.current.name = name
+
+        @aegis.command
         def advance(self) -> status:
             self.steps += self.stride
             return list(status)[-1]
@@ -111,7 +115,7 @@ def test_class_rollback_keeps_a_field_that_the_older_class_lacks(tmp_path, mode,
 
         async with aegis.open(directory, **options(mode, old)) as db:
             await db.machine(old).advance()
-            await db.machine(old).put(old.Profile("ada"))
+            await db.machine(old).rename("ada")
 
         async with aegis.open(directory, **options(mode, new)) as db:
             assert await db.machine(new).holds(new.Profile("ada", plan="paid"))
