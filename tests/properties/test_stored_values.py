@@ -295,6 +295,8 @@ def test_value_with_non_idempotent_post_init_is_rejected() -> None:
 
     with pytest.raises(aegis.InvalidCommand, match=r"take: parameter value: __post_init__.*move that change"):
         replica.call(cls.take, value)
+    with pytest.raises(aegis.UnreadableResult, match=r"was applied.*__post_init__.*Move that change"):
+        received(cls.give, replica.call(cls.give))
     assert "__post_init__" in replica.call(cls.make).detail[1]
 
 

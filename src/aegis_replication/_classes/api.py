@@ -37,7 +37,7 @@ from aegis_replication._base.interruptions import raise_unless_own
 from aegis_replication._classes.containers import holds_objects, set_defaults
 from aegis_replication._classes.fields import keep_fields, unknown_fields
 from aegis_replication._classes.journal import LOG, CallMode, Journal
-from aegis_replication._classes.shapes import Codec, Unsupported, shape_of
+from aegis_replication._classes.shapes import ChangedByLoading, Codec, Unsupported, shape_of
 from aegis_replication._classes.signatures import MarkedMethod, P, ProxyCall, R
 from aegis_replication._classes.type_forms import form_with_records
 from aegis_replication.errors import UNDECODABLE, InvalidArgument, InvalidCommand, UnreadableResult
@@ -407,10 +407,18 @@ class Method:
     def decode_result(self, body: bytes) -> Any:
         """Return the result in the body of a reply. Raises UnreadableResult if it isn't of the annotated type."""
         try:
-            return self.result.decode(body)
+            return self._decode_result(body)
         except Exception as error:  # of a user's types, too
-            raise_unless_own(error, self.result.decode, body)
-            raise UnreadableResult(self.name, str(error), is_applied=self.kind == COMMAND_KIND) from error
+            raise_unless_own(error, self._decode_result, body)
+            cure = _POST_INIT_ADVICE.capitalize() if isinstance(error, ChangedByLoading) else ""
+            raise UnreadableResult(self.name, str(error), is_applied=self.kind == COMMAND_KIND, cure=cure) from error
+
+    def _decode_result(self, body: bytes) -> Any:
+        """Return the result in the body of a reply. Raises the errors of its type."""
+        value = self.result.decode(body)
+        if self.result.shape.has_post_init:  # a logged call or an older node has let it change the result
+            self.result.require_stable(self.result.decode_plainly(body))
+        return value
 
 
 @cache

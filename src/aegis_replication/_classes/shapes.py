@@ -295,12 +295,16 @@ class Codec:
 
     def decode(self, data: bytes) -> Any:
         """Return the value that `encode` wrote. A `__post_init__` runs, but can't change the encoded fields."""
+        value = self.decode_plainly(data)
+        return self._load(data, {}) if self.is_loaded_by_parts and not self._is_complete(value, data) else value
+
+    def decode_plainly(self, data: bytes) -> Any:
+        """Return what msgspec and each `__post_init__` make of `data`."""
         try:
-            value = self._decode(data)
+            return self._decode(data)
         except (msgspec.MsgspecError, ValueError) as error:
             raise_unless_own(error, self._decode, data)
             raise TypeError(str(error)) from None
-        return self._load(data, {}) if self.is_loaded_by_parts and not self._is_complete(value, data) else value
 
     def _is_complete(self, value: Any, data: bytes) -> bool:
         """Return whether a decoded value has exactly the fields in `data`."""
@@ -330,12 +334,7 @@ class Codec:
     def require_stable(self, value: Any) -> Any:
         """Return a decoded value. Raises ChangedByLoading if a release that keeps such changes would change it."""
         encoded = self.encode(value)
-        try:
-            again = self._decode(encoded)
-        except (msgspec.MsgspecError, ValueError) as error:
-            raise_unless_own(error, self._decode, encoded)
-            raise TypeError(str(error)) from None
-        if self.encode(again) != encoded:
+        if self.encode(self.decode_plainly(encoded)) != encoded:
             raise ChangedByLoading("__post_init__ runs whenever a value is loaded, and changes this one each time")
         return value
 
@@ -402,6 +401,8 @@ class StateCodec(Codec):
         # Encoding bypasses the methods of a dict attribute within the value, which find its unknown fields.
         if shape.has_dict and self.form and [each for each in parts_within(value) if isinstance(each, Managed)]:
             data = self.encode(value)
+        if shape.has_post_init:  # no result could hold such a value, and an older node would misread it
+            self.require_stable(self.decode_plainly(data))
         copy = self.decode_for_state(data)
         if shape.has_other_keys or shape.has_unsortable_set:
             require_all_keys_kept(value, copy)
