@@ -310,7 +310,7 @@ def test_positions_may_change_until_a_value_has_them():
 
 
 def test_text_value_that_was_never_stored_may_change():
-    old, new = (enum.Enum("Plan", {"free": "f", "paid": value}) for value in ("payed", "paid"))
+    old, new = (enum.Enum("Plan", {"free": "f", "paid": value}) for value in ("settled", "paid"))
 
     assert Deploy(new, new.free, stored(old, old.free)).show() == repr(new.free)
 
