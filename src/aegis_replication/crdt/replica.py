@@ -278,8 +278,16 @@ class Replica(Kind):
         return self.copy()
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickle the replica as its bytes, which have no actor id, clock or subscribers."""
-        return self.from_bytes, (self.to_bytes(),)
+        """Pickle the replica as its bytes, which have no actor id, clock or subscribers, and as `__getstate__`."""
+        return self.from_bytes, (self.to_bytes(),), self.__getstate__()
+
+    def __getstate__(self) -> Any:
+        """Return the attributes that a program's subclass has added, in the form of `object.__getstate__`."""
+        state: Any = super().__getstate__()
+        attributes, slots = state
+        library = [each for each in type(self).__mro__ if each.__module__.startswith(f"{__package__}.")]
+        added = {name: value for name, value in slots.items() if not any(name in vars(each) for each in library)}
+        return (attributes, added) if added else attributes
 
     def __eq__(self, other: object) -> bool:
         """Compare the states, ignoring the replicas' own actor ids."""

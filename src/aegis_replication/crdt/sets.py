@@ -7,7 +7,7 @@ from aegis_replication._base.arguments import several
 from aegis_replication.crdt.counters import fold, larger, net, read_count
 from aegis_replication.crdt.delta import Delta, Round
 from aegis_replication.crdt.flags import read_bool
-from aegis_replication.crdt.kernel import CausalContext, Changes, Shape, Store
+from aegis_replication.crdt.kernel import CausalContext, Changes, Shape, Store, copied
 from aegis_replication.crdt.replica import Replica
 from aegis_replication.crdt.values import Key, canonical, checked_key
 from aegis_replication.vector_clock import Dot
@@ -281,6 +281,16 @@ class Bag(ElementSet):
         self._open_max = 0  # with more, the closed ones are dropped
         # Element -> the length and the `net` of its leaf, for long leaves that were read.
         self._sums: dict[Key, tuple[int, int]] = {}
+
+    def __setstate__(self, state: Any) -> None:
+        """Restore pickled attributes. Those of release 0.3.0 lack the cached sums, and can share leaves."""
+        attributes, slots = state if isinstance(state, tuple) else (state, {})
+        if attributes:
+            vars(self).update(attributes)
+        for name, value in slots.items():
+            setattr(self, name, value)
+        self._store = copied(type(self), self._store)
+        self._sums = {}
 
     def _net(self, element: Key) -> int:
         """Return the adds minus the removes of an element."""

@@ -60,9 +60,10 @@ class CausalHistory(Encodable):
     def __copy__(self) -> Any:
         return self.copy()
 
-    def __reduce__(self) -> tuple[Any, ...]:
-        """Pickle the history as its bytes, so that the result is mutable, like a copy."""
-        return self.from_bytes, (self.to_bytes(),)
+    def __getstate__(self) -> Any:
+        """Return the attributes to pickle. The unpickled history is mutable, like a copy."""
+        state: Any = super().__getstate__()
+        return state[0], state[1] | {"_is_frozen": False}
 
     def __deepcopy__(self, memo: Any) -> Any:
         return self.copy()

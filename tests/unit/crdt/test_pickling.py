@@ -2,12 +2,46 @@
 
 import copy
 import pickle  # noqa: TID251  # users' programs pickle
+from pathlib import Path
 
 import pytest
 
 from aegis_replication._core.objects.methods import Call, change
-from aegis_replication.crdt import KINDS, Bag, Delta, LWWMap, ORMap, ResettableCounter
+from aegis_replication.crdt import KINDS, Bag, Delta, LWWMap, ORMap, ORSet, ResettableCounter
+from aegis_replication.vector_clock import VectorClock, VersionVector
 from tests.fuzz.object_samples import CALLS
+
+GOLDEN = Path(__file__).parents[2] / "golden" / "crdts-0.3.0.pickle"
+
+
+class Owned:
+    """A mixin with a slot, an instance dict and a constructor of its own."""
+
+    __slots__ = ()
+
+    def __init__(self, owner, shop):
+        super().__init__()
+        self.owner, self.shop, self.itself = owner, shop, self
+
+
+class Cart(Owned, ORSet):
+    __slots__ = ("__dict__", "shop")
+
+
+class Basket(Owned, Bag):
+    __slots__ = ("__dict__", "shop")
+
+
+class Stock(Owned, Bag):
+    pass
+
+
+class Stamp(Owned, VectorClock):
+    __slots__ = ("__dict__", "shop")
+
+
+class Seen(Owned, VersionVector):
+    pass
 
 
 def pickled(value):
@@ -88,3 +122,26 @@ def test_exported_context_is_mutable_even_if_the_original_was_hashed(export):
     hash(context)
 
     assert export(context).event("a") == ("a", 2)
+
+
+@pytest.mark.parametrize("kind", [Cart, Basket, Stock, Stamp, Seen])
+def test_pickled_subclass_keeps_its_attributes(kind):
+    original = kind("ada", "north")
+
+    sent = pickled(original)
+
+    assert (type(sent), sent, sent.owner, sent.shop) == (kind, original, "ada", "north")
+    assert sent.itself is sent
+
+
+def test_pickles_of_an_earlier_release_can_be_updated_independently():
+    """The file has a Bag, its copy and its delta, a counter and a clock. The two bags share a leaf."""
+    bag, other, delta, counter, clock = pickle.loads(GOLDEN.read_bytes())
+
+    bag.add("x")
+    other.add("x", 10)
+    other.merge(delta)
+    counter.increment()
+
+    assert (bag.value(), other.value()) == ({"x": 3}, {"x": 12})
+    assert (counter.value(), clock.increment("a").to_dict()) == (2, {"a": 2})
