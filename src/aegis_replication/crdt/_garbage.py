@@ -28,9 +28,10 @@ _DOTS_PER_DELTA: Final = 512
 class Garbage:
     """The garbage of one state. Merging `deltas` in order removes it, and none of them changes the value."""
 
-    __slots__ = ("_stable_cut", "_removed_dots", "_kind", "_actors_not_to_fold", "deltas", "dot_count", "has_orphans")
-
-    def __init__(self, kind: type[Kind], cut: CausalContext, unfolded: Container[str] = ()) -> None:
+    def __init__(
+        self, kind: type[Kind], cut: CausalContext, unfolded: Container[str] = (), closed: Container[str] = ()
+    ) -> None:
+        self._closed_actors = closed  # actors that can't add to their tallies in the cut, here or elsewhere
         self._actors_not_to_fold = unfolded  # actors whose totals must not be added up
         self._kind, self._stable_cut = kind, cut
         self._removed_dots: list[Dot] = []  # for the next delta
@@ -86,8 +87,11 @@ class Garbage:
 
     def _is_final(self, dot: Dot, entry: Any) -> bool:
         """Return whether all updates in a counter's entry are stable, and the entry may be added up."""
-        last = (dot[0], entry.last) if type(entry) is Tally else dot
-        return last in self._stable_cut and dot[0] not in self._actors_not_to_fold
+        if dot[0] in self._actors_not_to_fold:
+            return False
+        if type(entry) is Tally:
+            return dot[0] in self._closed_actors and (dot[0], entry.last) in self._stable_cut
+        return dot in self._stable_cut
 
     def _search_sequence(self, store: Store) -> Steps[None]:
         """Drop the deleted inserts that position no other insert, and then the deletes that have no target left."""

@@ -2,7 +2,7 @@
 
 A process adds its updates of a ResettableCounter, or of an element of a Bag, to one `Tally`. A removal through another
 node must not drop that entry, because its owner may be adding to it. It marks the amounts that it has seen as undone.
-Only the owner drops a tally, or the collector once the owner has closed it. See docs/internals/why-it-is-safe.md.
+Only the owner drops a tally, or the collector once a member has closed it. See docs/internals/why-it-is-safe.md.
 """
 
 from collections.abc import Container, Iterable

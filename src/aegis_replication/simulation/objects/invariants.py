@@ -6,7 +6,7 @@ The reference model of an object is the join of its changes, with no actor forgo
 from collections import defaultdict
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
@@ -30,6 +30,8 @@ from aegis_replication.simulation.checkers.invariants import InvariantChecker
 from aegis_replication.simulation.host import Host
 from aegis_replication.storage.base import FORMAT_OBJECTS
 from aegis_replication.vector_clock import Dot
+
+_OPERATORS: Final = range(900, 1000)  # the connections of `Cluster.add_operator`, whose replies have another form
 
 
 class ObjectModel:
@@ -191,9 +193,9 @@ class ObjectChecker(InvariantChecker):
                 advance(told, _versions_in(decode_gossip(message.body)))
                 if not self.hosts[target].peer_info.features & wire.SERVES_OBJECTS:
                     raise InvariantBroken("older programs get no gossip", f"{host.node} sends some to {target}")
-        for _, packet in effects.replies:
+        for connection, packet in effects.replies:
             _, status, body = wire.decode_reply(packet[wire.LENGTH.size :])
-            if status == wire.OK:
+            if status == wire.OK and connection not in _OPERATORS:
                 advance(told, msgspec.msgpack.decode(body, type=Answer).marks)
         if not covers(self.durable[host.node], told):
             detail = f"{host.node} tells of {told}, and has flushed {self.durable[host.node]}"

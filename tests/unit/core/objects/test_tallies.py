@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from aegis_replication._core.consensus.changes import AddLearner, Remove
 from aegis_replication._core.objects import store as store_module
 from aegis_replication._core.objects import tallies
 from aegis_replication._core.objects.methods import DELETE, Call
@@ -13,6 +14,7 @@ from aegis_replication._core.objects.store import ObjectLimits, ObjectStore
 from aegis_replication.crdt import Bag, Delta, ORMap, ResettableCounter
 from aegis_replication.errors import LimitExceeded, Unavailable, UndecodableBytes
 from aegis_replication.log import FORMAT_TALLIES
+from aegis_replication.simulation.cluster import Cluster
 from aegis_replication.vector_clock.codec import COUNT_MAX, pack
 from tests.golden.make_tallies import VALUE
 from tests.support.object_lab import Lab, finish, story
@@ -26,6 +28,21 @@ COUNTS = {
     "map": ("ORMap", Call((("x", "ResettableCounter"),), "decrement", (), {}), Call((), "remove", ("x",), {})),
     "bag in a map": ("ORMap", Call((("x", "Bag"),), "add", (1,), {}), Call((), DELETE, (), {})),
 }
+
+
+class ElectingLab(Lab):
+    """A lab that elects a leader, so that its members can change."""
+
+    def _make_host(self, name, *, is_initial_voter):
+        host = super()._make_host(name, is_initial_voter=is_initial_voter)
+        host.settings.config = host.settings.config.with_election_timeout(300)
+        return host
+
+    def _deliver(self, source, target, packet):
+        if any(target == operator.site for operator in self.operators.values()):
+            Cluster._deliver(self, source, target, packet)
+        else:
+            super()._deliver(source, target, packet)
 
 
 def pair():
@@ -138,6 +155,89 @@ def test_collection_drops_an_element_that_was_removed_as_often_as_added():
     lab.run(4_000)
 
     assert [entry_count(lab.objects(node).store, *BAG) for node in lab.nodes] == [0] * 3
+
+
+def cut_off_with_unsent_increments(lab):
+    """Give node c a tally of 2 that all nodes have, and 2 more increments in it that only c has."""
+    lab.leader()
+    lab.run(1_000)  # a new cluster needs all its nodes for the first election
+    lab.stop("b")  # so that no collection closes the tally
+    count_through(lab, "ccc")
+    lab.run(1_000)
+    lab.isolate("c")
+    count_through(lab, "cc")
+    lab.stop("c")
+    lab.heal()
+    lab.start("b")
+    lab.run(5_000)
+
+
+def copy_of(store):
+    return finish(read_copy(store.freeze({})))
+
+
+@pytest.mark.parametrize(("removal", "expected"), [(None, 5), ("reset", 2), (DELETE, 2)])
+def test_unsent_increments_of_a_removed_node_count_when_it_is_added_again(removal, expected):
+    lab = ElectingLab(**EAGER)
+    cut_off_with_unsent_increments(lab)
+    assert lab.administer(Remove("c"))
+    if removal:
+        lab.do("a", COUNTER, removal)
+    lab.run(4_000)
+
+    lab.start("c")
+    assert lab.administer(AddLearner("c"))
+    lab.run(6_000)
+
+    assert lab.values(COUNTER) == [expected] * 3
+    assert entry_count(lab.objects("a").store, *COUNTER) == 1
+
+
+def test_export_of_a_removed_node_adds_its_unsent_increments_after_a_collection():
+    lab = ElectingLab(**EAGER)
+    cut_off_with_unsent_increments(lab)
+    objects, seen, horizon = copy_of(lab.objects("c").store)
+    assert lab.administer(Remove("c"))
+    lab.run(4_000)
+    store = lab.objects("a").store
+
+    assert not store.horizon.conflicts(store.seen, horizon, seen)
+    finish(store.merge_copy(objects, seen, horizon))
+
+    assert lab.replica("a", COUNTER).value() == 5
+
+
+def test_tallies_of_the_earlier_processes_of_a_member_are_added_up():
+    lab = Lab(**EAGER)
+    lab.stop("b")
+    for _ in range(3):
+        count_through(lab, "ccc")
+        lab.restart("c")
+
+    lab.start("b")
+    lab.run(6_000)
+
+    assert (lab.values(COUNTER), entry_count(lab.objects("a").store, *COUNTER)) == ([9] * 3, 1)
+
+
+def test_export_conflicts_with_a_copy_of_its_directory_that_has_added_up_its_tally():
+    lab = Lab(**EAGER | {"ended_actors": 8})
+    lab.stop("b")
+    count_through(lab, "ccc")
+    lab.run(1_000)
+    older = lab.hosts["c"].disk.copy()
+    lab.isolate("c")
+    count_through(lab, "cc")
+    _, seen, horizon = copy_of(lab.objects("c").store)
+
+    lab.restore_disk_copy("c", older)
+    lab.heal()
+    lab.start("b")
+    lab.run(6_000)
+
+    store = lab.objects("a").store
+    assert entry_count(store, *COUNTER) == 1
+    assert store.horizon.conflicts(store.seen, horizon, seen)
 
 
 def test_late_removal_does_not_bring_back_a_tally_of_a_forgotten_actor():

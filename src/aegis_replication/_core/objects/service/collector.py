@@ -11,6 +11,8 @@ from typing import Final
 import msgspec
 
 from aegis_replication._base.ids import NodeId
+from aegis_replication._core.objects import tallies
+from aegis_replication._core.objects.actors import directory_of
 from aegis_replication._core.objects.lifecycle import COLLECTOR_ACTOR, EMPTY_LIFECYCLE, Control, Lifecycle
 from aegis_replication._core.objects.records import Work, encode_change
 from aegis_replication._core.objects.service.gossip import SILENT_MS, Gossip, Probe, Report
@@ -136,6 +138,14 @@ class Collector:
         complete = [actor for actor, last in round.cut.items() if seen[actor] == last]
         return {actor for actor in complete if actor.removeprefix(COLLECTOR_ACTOR) not in running}
 
+    def _actors_of_members(self, round: _Round, stored: Stored) -> set[str]:
+        """Return an object's actors that run or ran on a member's data directory.
+
+        The reports cover all their changes. Any other actor may have added to its tallies outside the cluster.
+        """
+        directories = {*map(directory_of, [self._store.actor, *(each.actor for each in round.reports.values())])}
+        return {actor for actor in state_of(stored.replica).context.actors if directory_of(actor) in directories}
+
     # --- sweeping ---
 
     def _sweep(self, round: _Round, unswept: list[ObjectId]) -> Work:
@@ -157,14 +167,12 @@ class Collector:
             return
         if not stored.exists:
             if covers(round.cut, stored.marks):
-                state = state_of(stored.replica)  # its only entries are spent tallies
-                purge = Delta(state.kind, {}, (yield from live_dots(state.kind, state.store)))
-                yield from self._emit(id, purge, forget={*stored.marks}, retired=round.ended & stored.marks.keys())
+                yield from self._purge(round, id, stored)
             else:
                 store.unswept[id] = None
             return
         if plan and plan.fenced and covers(round.cut, plan.fenced):
-            yield from self._compact(id, stored, plan.cut, plan.ended & round.ended)
+            yield from self._compact(round, id, stored, plan)
             if state_of(stored.replica).context == plan.cut:
                 return
             plan = None
@@ -175,11 +183,20 @@ class Collector:
                 yield from self._emit(id, lifecycle=Lifecycle(fence=plan.generation))
                 plan.fenced = dict(stored.marks)
 
+    def _purge(self, round: _Round, id: ObjectId, stored: Stored) -> Work:
+        """Drop a tombstone, unless a node that returns to the cluster could add to one of its tallies."""
+        state = state_of(stored.replica)  # its only entries are spent tallies
+        dots = yield from live_dots(state.kind, state.store)
+        # The later changes of an imported actor need another import, which its retirement forbids.
+        if not {*dots.actors}.difference(self._actors_of_members(round, stored), self._store.horizon.imported):
+            retired = round.ended & stored.marks.keys()
+            yield from self._emit(id, Delta(state.kind, {}, dots), forget={*stored.marks}, retired=retired)
+
     def _plan(self, round: _Round, id: ObjectId, stored: Stored) -> Steps[_Plan | None]:
         """If an object has enough garbage, begin a new generation of it and return the plan."""
         limits, state = self._store.limits, state_of(stored.replica)
         imported = self._store.horizon.imported
-        garbage = Garbage(state.kind, state.context, imported)
+        garbage = Garbage(state.kind, state.context, imported, self._actors_of_members(round, stored))
         yield from garbage.find(state.store)
         ended = spare = round.ended.intersection([*stored.marks, *state.context.actors]).difference(imported)
         if len(ended) >= limits.ended_actors and not stored.fold(ended):
@@ -193,10 +210,16 @@ class Collector:
         yield from self._emit(id, lifecycle=Lifecycle(generation=plan.generation))
         return plan
 
-    def _compact(self, id: ObjectId, stored: Stored, cut: CausalContext, ended: set[str]) -> Work:
-        """Remove an object's garbage below the stable `cut`, and the `ended` actors that it no longer needs."""
-        garbage = Garbage(type(stored.replica), cut, self._store.horizon.imported)
-        yield from garbage.find(state_of(stored.replica).store)
+    def _compact(self, round: _Round, id: ObjectId, stored: Stored, plan: _Plan) -> Work:
+        """Remove an object's garbage below the plan's cut, and the ended actors that it no longer needs."""
+        state, horizon, ended = state_of(stored.replica), self._store.horizon, plan.ended & round.ended
+        closed = self._actors_of_members(round, stored).difference(horizon.imported)
+        garbage = Garbage(state.kind, plan.cut, horizon.imported, closed)
+        yield from garbage.find(state.store)
+        # If a directory is a copy, its earlier process may still run on the original. Retiring it forbids that import.
+        owners = {each.dot[0] for each in (yield from tallies.find(state.kind, state.store))}
+        if retired := (owners & closed & round.ended).difference(horizon.retired):
+            yield from self._emit(id, retired=retired)
         for delta in garbage.deltas:
             yield from self._emit(id, delta)
         if len(ended) >= self._store.limits.ended_actors:

@@ -1,6 +1,5 @@
 """The engine's service for CRDT objects. It takes the events of the node's own group, and returns effects."""
 
-from base64 import urlsafe_b64encode
 from collections import deque
 from collections.abc import Callable
 from math import inf
@@ -8,6 +7,7 @@ from random import Random
 from typing import Final
 
 from aegis_replication._base.ids import NodeId
+from aegis_replication._core.objects.actors import new_actor
 from aegis_replication._core.objects.records import Work
 from aegis_replication._core.objects.service.clients import Clients
 from aegis_replication._core.objects.service.collector import Collector
@@ -29,11 +29,6 @@ _LONG_STEP_COST: Final = 256  # no further step follows such a one in the same t
 _WARNING_PAUSE_MS: Final = 60_000.0
 
 
-def new_actor(random: Random) -> str:
-    """Return a new actor id (66 random bits), under which one process changes objects."""
-    return urlsafe_b64encode(random.randbytes(9)).decode()[:11]
-
-
 class ObjectService:
     """Runs object jobs in order, in bounded steps. `home` provides the time, the members and the connected peers.
 
@@ -45,7 +40,8 @@ class ObjectService:
         self, home: Replica, random: Random, departure: Callable[[], str], limits: ObjectLimits | None = None
     ) -> None:
         self._home = home
-        self.store = ObjectStore(new_actor(random), limits or ObjectLimits(), self._entry_format)
+        actor = new_actor(random, home.node, home.raft.peer_infos[home.node].incarnation)
+        self.store = ObjectStore(actor, limits or ObjectLimits(), self._entry_format)
         self.log = ObjectLog(home.node, self.store)
         self.gossip = Gossip(self.store, self.log, random, self._warn, lambda: self.collector.members())
         self.collector: Collector = Collector(home, self.store, self.log, self.gossip)

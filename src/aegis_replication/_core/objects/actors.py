@@ -1,0 +1,23 @@
+"""The actor ids under which processes change objects."""
+
+from base64 import urlsafe_b64encode
+from hashlib import blake2b
+from random import Random
+from typing import Final
+
+from aegis_replication._base.ids import NodeId
+
+_RANDOM_CHARACTERS: Final = 11  # 66 bits
+_DIRECTORY_CHARACTERS: Final = 6  # 36 bits, which only have to tell a cluster's directories apart
+
+
+def new_actor(random: Random, node: NodeId, incarnation: int) -> str:
+    """Return a new actor id: a random part, and a tag that all processes of one data directory share."""
+    directory = blake2b(f"{incarnation}:{node}".encode(), digest_size=6).digest()
+    unique, tag = (urlsafe_b64encode(each).decode() for each in (random.randbytes(9), directory))
+    return unique[:_RANDOM_CHARACTERS] + tag[:_DIRECTORY_CHARACTERS]
+
+
+def directory_of(actor: str) -> str:
+    """Return the tag of an actor's data directory. It is empty for the releases that write no tallies."""
+    return actor[_RANDOM_CHARACTERS:]
