@@ -32,10 +32,12 @@ from aegis_replication._core.protocol import wire
 from aegis_replication.errors import (
     UNDECODABLE,
     AegisError,
+    ContextTooOld,
     DeadlineExceeded,
     DiskFull,
     IncompatibleVersion,
     InvalidArgument,
+    InvalidCommand,
     LimitExceeded,
     NodeBehind,
     NodeFailed,
@@ -63,6 +65,11 @@ _REMEDIES: Final = {  # by the request, and the unit of the limit that it exceed
     (Import, "bytes"): "delete objects at the source, and export again",
 }
 _ANSWER: Final = msgspec.msgpack.Decoder(Answer)
+_OLD_CONTEXT_ENDING: Final = ": read again"  # of a node's ContextTooOld, which has no status that older clients know
+
+
+class _ObjectContextTooOld(ContextTooOld, InvalidCommand):
+    """A node has refused a read context. Programs written for earlier releases catch it as InvalidCommand."""
 
 
 class _NodeSession:
@@ -266,6 +273,10 @@ class ObjectCalls:
             raise call_error(ProtocolError, what, f"malformed reply from {link.address}: {error}") from None
         except LimitExceeded as error:
             raise _with_remedy(error, request) from None
+        except InvalidCommand as error:
+            if str(error).endswith(_OLD_CONTEXT_ENDING):
+                raise _ObjectContextTooOld(*error.args) from None
+            raise
         except DeadlineExceeded:
             if seconds >= ANSWER_SECONDS and link.received_at <= sent_at:
                 exchange.links.drop(link, f"{link.address} didn't respond for {seconds:.1f} s")

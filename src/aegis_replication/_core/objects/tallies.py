@@ -127,7 +127,7 @@ def _totals_read(dot: Dot, tally: Tally, read: CausalContext | None) -> tuple[in
         return tally.plus, tally.minus
     plus, minus = map(read.highest, _total_names(dot))
     if not plus and not minus:
-        raise ContextTooOld("the counter has changed since the read, whose context lacks its totals: read it again")
+        raise ContextTooOld("the counter has changed since the read, whose context lacks its totals: read again")
     return min(plus, tally.plus), min(minus, tally.minus)
 
 

@@ -12,7 +12,7 @@ from aegis_replication._core.objects.methods import DELETE, Call
 from aegis_replication._core.objects.records import read_copy
 from aegis_replication._core.objects.store import ObjectLimits, ObjectStore
 from aegis_replication.crdt import Bag, Delta, ORMap, ResettableCounter
-from aegis_replication.errors import LimitExceeded, Unavailable, UndecodableBytes
+from aegis_replication.errors import ContextTooOld, InvalidCommand, LimitExceeded, Unavailable, UndecodableBytes
 from aegis_replication.log import FORMAT_TALLIES
 from aegis_replication.simulation.cluster import Cluster
 from aegis_replication.vector_clock.codec import COUNT_MAX, pack
@@ -282,9 +282,10 @@ def test_context_without_the_totals_of_a_changed_tally_is_refused(monkeypatch):
 
         await likes.discard("y", context=read.context)
         await likes.discard("z", context=read.context)
-        with pytest.raises(Exception, match="read it again"):
+        with pytest.raises(ContextTooOld, match="lacks its totals") as refusal:
             await likes.discard("x", context=read.context)
 
+        assert isinstance(refusal.value, InvalidCommand)
         assert await likes.value() == {"x": 3, "z": 1}
 
     run()
