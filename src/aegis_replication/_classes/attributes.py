@@ -133,11 +133,17 @@ class ValueAttribute(_Attribute):
         """Tell the journal how to notice and undo a query's change of the value."""
         name, value = self.name, state[self.name]
         encoded = encode_unsorted(value)
-        self._journal.attributes[name] = (
-            lambda: is_encoded_as(value, encoded) or setitem(state, name, self._codec.decode_for_state(encoded)),
-            lambda: not is_encoded_as(value, encoded),
-            encoded,
-        )
+
+        def reload() -> None:
+            """Replace the value. A change can leave its bytes equal, as that of a time zone does."""
+            state[name] = self._codec.decode_for_state(encoded)
+
+        def settle() -> bool:
+            """Reload the value, and return whether the query has changed its bytes."""
+            reload()
+            return not is_encoded_as(value, encoded)
+
+        self._journal.attributes[name] = reload, settle, encoded
 
     def _keep(self, state: dict[str, Any]) -> None:
         """Tell the journal how to settle and undo a command's change. The value's objects get their unknown fields."""
@@ -219,7 +225,7 @@ class DictAttribute(_Attribute):
         """Return a dict as it would come back from a snapshot. Raises TypeError if it is not of its type."""
         if not isinstance(value, dict):
             raise TypeError(f"{self.where}: expected a dict, got {type(value).__name__}")
-        pairs = value.items() if isinstance(value, TrackedDict) else dict.items(value)
+        pairs = value.items()
         try:
             items = {self._keys.normalized(key): self._values.normalized(each) for key, each in pairs}
             if not self._has_plain_keys:

@@ -80,6 +80,8 @@ class Journal:
             return
         if self.settle() or any(each.is_changed() for each in self.reads):
             raise ReadOnly(f"{query} is a @query and changed what it got: make it a @command, or change a copy")
+        for each in self.reads:
+            each.reload_singles()
         self.end()
 
     def settle(self) -> bool:
@@ -557,6 +559,11 @@ class _Reads:
         is_single_changed = [*singles] != [*self.singles.values()]
         return is_single_changed or any(encode_unsorted(values) != data for values, data, _ in self._runs)
 
+    def reload_singles(self) -> None:
+        """Replace the values that were got by key. A change can leave their bytes equal, as one of a time zone does."""
+        for key, data in self.singles.items():
+            dict.__setitem__(self.owner, key, self.owner._value_codec.decode_for_state(data))
+
     def undo(self) -> None:
         """Put back all values. The earliest record of a value counts, because a later one may hold a change."""
         owner, singles, earliest = self.owner, iter(self.singles.items()), dict[Any, bytes]()
@@ -570,5 +577,5 @@ class _Reads:
         for key, each in singles:
             earliest.setdefault(key, each)
         for key, data in earliest.items():
-            if not is_encoded_as(dict.__getitem__(owner, key), data):
+            if key in self.singles or not is_encoded_as(dict.__getitem__(owner, key), data):
                 dict.__setitem__(owner, key, owner._value_codec.decode_for_state(data))

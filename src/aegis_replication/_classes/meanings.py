@@ -14,6 +14,7 @@ from aegis_replication._classes.shapes import is_dict_only_as_container
 from aegis_replication._classes.type_forms import removed_fields
 from aegis_replication._keys.instances.encoded import Value, as_bytes
 from aegis_replication._keys.instances.messages import FIELDS_SUFFIX, Change, EditItems, Meanings
+from aegis_replication.errors import UNDECODABLE
 
 _RECORD_TYPES: Final = (inspect.StructType, inspect.DataclassType, inspect.NamedTupleType, inspect.TypedDictType)
 
@@ -34,7 +35,11 @@ class AttributeMeanings:
             return {}
         if isinstance(change, EditItems) and not isinstance(value, bytes):
             value = {key: value[key] for key, _ in change.written}
-        return _without(self._of([msgpack.decode(as_bytes(value))]), recorded)
+        try:
+            values = [msgpack.decode(as_bytes(value))]
+        except UNDECODABLE:  # a key is an object, which can't be decoded without its type
+            return _without(self.possible, recorded)
+        return _without(self._of(values), recorded)
 
     def _of(self, values: _Values) -> Meanings:
         """Return the meanings on which `values` of the attribute rely."""
@@ -77,7 +82,8 @@ def _numbered_members(cls: Any, values: _Values) -> dict[str, str]:
     numbers = {name: each.value for name, each in cls.__members__.items() if isinstance(each.value, int)}
     stored = {*numbers.values()} if values is None else {each for each in values if type(each) is int}
     if issubclass(cls, Flag):
-        stored |= {number for number in numbers.values() for each in stored if number & each}
+        bits = [number for number in numbers.values() if number.bit_count() == 1]  # a mask may grow
+        stored = {bit for bit in bits for each in stored if bit & each}
     return {name: repr(number) for name, number in numbers.items() if number in stored}
 
 

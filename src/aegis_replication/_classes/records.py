@@ -237,7 +237,8 @@ class _RecordLoader:
         before = {name: _encode(values[name]) for name in stored}
         record = self._build(values)
         for name, data in before.items():
-            if not is_encoded_as(getattr(record, name, None), data):
+            part = getattr(record, name, None)
+            if (newer and part is not values[name]) or not is_encoded_as(part, data):  # a copy lacks unknown fields
                 is_intact = is_encoded_as(values[name], data)
                 set_field(record, name, values[name] if is_intact else self._loaders[name](stored[name], newer))
         return record

@@ -3,7 +3,9 @@
 import enum
 import sys
 import typing
+from collections import OrderedDict
 from dataclasses import field, make_dataclass, replace
+from datetime import UTC, datetime, timedelta, timezone
 from itertools import count
 from typing import Annotated, Any, Final, NamedTuple, NewType, TypedDict
 
@@ -303,6 +305,52 @@ def test_flag_keeps_its_number_once_it_is_stored_in_a_combination():
     old, new = enum.Flag("Right", ["read", "write"]), enum.Flag("Right", ["read", "delete"])
 
     assert "write = 2" in Deploy(new, new.read, stored(old, old.read | old.write)).show().detail
+
+
+def test_mask_of_a_flag_may_grow():
+    old = enum.Flag("Right", {"read": 1, "write": 2, "all": 3})
+    new = enum.Flag("Right", {"read": 1, "write": 2, "delete": 4, "all": 7})
+
+    assert Deploy(new, new.read, stored(old, old.all)).show() == repr(new.read | new.write)
+
+
+def test_object_can_be_the_key_of_a_nested_dict():
+    cell = make_dataclass("Cell", [("row", int)], frozen=True)
+
+    assert stored(list[dict[cell, int]], [{cell(1): 2}]).show() == "[{Cell(row=1): 2}]"
+
+
+def test_ordered_dict_that_becomes_an_attribute_keeps_its_order():
+    deploy, moved = stored(dict[str, int], {}), OrderedDict(a=1, b=2)
+    moved.move_to_end("a")
+
+    deploy.change(assign(lambda _: moved))
+
+    assert deploy.show() == "{'b': 2, 'a': 1}"
+
+
+@pytest.mark.parametrize("hint", [list, dict])
+def test_query_leaves_no_change_that_keeps_the_bytes_equal(hint):
+    class Clock(aegis.StateMachine):
+        __annotations__ = {"held": list[list[datetime]] if hint is list else dict[int, list[datetime]]}
+
+        def __init__(self) -> None:
+            times = [datetime(2026, 1, 31, 23, tzinfo=UTC)]
+            self.held = [times] if hint is list else {0: times}
+
+        @aegis.command
+        def touch(self) -> None:
+            pass
+
+        @aegis.query
+        def day(self) -> int:
+            times = self.held[0]
+            day, times[0] = times[0].day, times[0].astimezone(timezone(timedelta(hours=9)))
+            return day
+
+    machine, asked = EffectLab(Clock).machine, encode_query(QueryInstance("Clock", b"k", encode_query(call(Clock.day))))
+
+    assert [machine.query(asked) for _ in range(2)] == [31, 31]
 
 
 def test_positions_may_change_until_a_value_has_them():
