@@ -180,6 +180,18 @@ def test_script_without_classes_keeps_no_class_in_service(site):
 
 
 @long
+def test_job_with_classes_restarts_no_node_that_only_scripts_use(site):
+    first, script = site.start(release := site.install(1)), site.start(release, "script")
+    assert (first("add"), script("count")) == (1, 1)
+    node = node_of(site.data)
+
+    first("close")
+    second = site.start(release)
+
+    assert (second("add"), node_of(site.data)) == (2, node)
+
+
+@long
 def test_classes_get_the_variables_of_the_application_although_a_script_was_first(site):
     release = site.install(1, "import os; PRICE = int(os.environ.get('PRICE', 0))")
     (release / "shop.py").write_text((release / "shop.py").read_text().replace("return 1", "return PRICE"))

@@ -14,10 +14,11 @@ import msgspec
 
 from aegis_replication._base.forks import close_socket_on_fork
 
-Request: TypeAlias = Literal["state", "connect", "connect classes", "stop", "stop-if-unused"]
+Request: TypeAlias = Literal["state", "connect", "connect classes", "connect plain", "guest", "stop", "stop-if-unused"]
 """A control request, which is sent as one line. "connect" announces a client, and also asks what the node runs.
 
-A process that has classes adds "classes". `SharedFiles.hold` sends the only other request.
+A process adds "classes" if it has any, or else "plain". It sends "guest" if it then uses a node that has other classes
+than its own. `SharedFiles.hold` sends the only other request.
 """
 
 PROCESS_NAME: Final = "aegis-shared-node"

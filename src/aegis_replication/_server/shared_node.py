@@ -54,7 +54,8 @@ _CONNECT_CHECKS: Final = 30  # the further time for an announced client, whose e
 class SharedNode:
     """Runs the node of `order` until it has no clients, fails, or must make way for another.
 
-    Each process that has the node's classes holds them by an open socket. Once none does, the node serves nobody.
+    Each process that has the node's classes holds them by an open socket. Once none does, the node runs no class.
+    It then stops if it has had *guests*, processes with other code, so that they start their own.
 
     The classes are imported, and the constructor checks the settings, so that their errors leave a running node alone.
     """
@@ -75,6 +76,7 @@ class SharedNode:
         self._number = order.given_ns
         # A starter of release 0.3.0 holds nothing. It runs this code after an upgrade in place.
         self._hold_count, self._was_held = int(order.is_held), order.is_held
+        self._has_guests = SOLE_CLASS in classes  # without its `state_machine`, a node is of no use
         self._wishes = replace(wishes, code=replace(code, classes=places))
         self._stop = asyncio.Event()
         self._unused_checks = -_CONNECT_CHECKS  # counted, so that a pause of this process doesn't end it
@@ -119,6 +121,7 @@ class SharedNode:
         """Return when the node is to stop."""
         while not (self._stop.is_set() or failed.done() or self._is_abandoned()):
             was_released = self._is_released
+            self._withhold_classes()  # also in new shards
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._stop.wait(), _CHECK_SECONDS)
             if was_released:  # a client may have been announced before the last holder left
@@ -164,6 +167,17 @@ class SharedNode:
         """Whether the last process that has the node's classes has left."""
         return self._was_held and not self._hold_count
 
+    @property
+    def _must_make_way(self) -> bool:
+        """Whether the node's clients may need their own code, now that no process has the node's."""
+        return self._is_released and self._has_guests
+
+    def _withhold_classes(self) -> None:
+        """Refuse the calls of classes as a node without them does, while the node runs on for such processes."""
+        for replica in self._database.node.engine.replicas.values():
+            if (calls := replica.class_services.calls) is not None:
+                calls.instances.are_withheld = self._is_released and not self._has_guests
+
     def _on_starter_left(self) -> None:
         """End the starter's hold. It writes nothing, so its socket is readable only once it is closed."""
         asyncio.get_running_loop().remove_reader(REPORT_DESCRIPTOR)
@@ -173,6 +187,7 @@ class SharedNode:
         """Count a process that has the node's code, until it closes its connection."""
         self._date_code(max(opened_ns, self._wishes.code.opened_ns))
         self._hold_count, self._was_held = self._hold_count + 1, True
+        self._withhold_classes()
         try:
             writer.write(HELD)
             with contextlib.suppress(asyncio.CancelledError):  # asyncio would log it when the node stops
@@ -181,15 +196,16 @@ class SharedNode:
             self._end_hold()
 
     def _end_hold(self) -> None:
-        """Forget a holder. After the last one, the node waits for another only if nobody else is connected."""
+        """Forget a holder. After the last one, the node waits for another unless a guest may be connected."""
         self._hold_count -= 1
         if self._is_released:
             self._date_code(0)
+            self._withhold_classes()
             asyncio.get_running_loop().call_later(_CLOSE_SECONDS, self._stop_if_serving_others)
 
     def _stop_if_serving_others(self) -> None:
         """Stop the node if it has clients, but none that has its classes. Their next call starts another."""
-        if self._is_released and self._port.open_connections:
+        if self._must_make_way and self._port.open_connections:
             self._stop.set()
 
     def _date_code(self, opened_ns: int) -> None:
@@ -221,14 +237,17 @@ class SharedNode:
                     await self._hold(opened_ns, reader, writer)
                 return
             is_unwanted = request == "stop"
+            if request == "guest" or (request == "connect" and not words):  # release 0.3.0 doesn't say what it has
+                self._has_guests = True
+                self._withhold_classes()
             if request == "connect":
                 self._unused_checks = -_CONNECT_CHECKS
                 wishes = msgspec.to_builtins(self._wishes)
                 answer = Answer(wishes=wishes, sources=self._sources.current(), node=self._number)
-                is_unwanted = self._is_released and not words  # only a process with classes can hold them again
+                is_unwanted = self._must_make_way and words != ["classes"]  # else it holds the code, or replaces it
             elif request == "stop-if-unused":
                 await asyncio.sleep(_CLOSE_SECONDS)
-                is_unwanted = self._is_released or not self._port.open_connections
+                is_unwanted = self._must_make_way or not self._port.open_connections
             if is_unwanted:
                 self._stop.set()
             answer = replace(answer, is_stopping=self._stop.is_set())

@@ -16,7 +16,7 @@ _BOOLEANS: Final = {"true": True, "false": False}
 
 Readers = Mapping[str, Callable[[str], Any]]
 
-_DIRECTORY_PARAMETERS: Final[Readers] = {"timeout": float, "store": str, "memory_bytes": int}
+_DIRECTORY_PARAMETERS: Final[Readers] = {"timeout": float, "store": str, "memory_bytes": int, "format_highest": int}
 _CLUSTER_PARAMETERS: Final[Readers] = {
     "timeout": float,
     "cluster": str,
@@ -37,7 +37,7 @@ def client_for(location: str | os.PathLike[str], *, token: str = "") -> sync.Cli
         db = client_for("aegis://n1:7480,n2:7480?tls_cert=certs/shop.crt")
 
     * A path, or "aegis:///" and an absolute path, opens a shared directory. The URL takes the parameters `timeout`,
-      `store` and `memory_bytes` of `open`.
+      `store`, `memory_bytes` and `format_highest` of `open`.
     * "aegis://" or "grpc://" and addresses connect to a cluster. The URL takes `timeout`, `cluster` and `insecure` of
       `connect`; `tls_cert`, `tls_key` and `tls_ca`, the files of `Tls`; and `token_file`, which holds a user's token.
     * "memory://" opens a database for tests, which only this process sees, and which ends with it.

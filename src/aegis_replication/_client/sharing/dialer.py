@@ -130,7 +130,7 @@ class SharedDialer(TcpDialer):
     def _plan(self) -> _Plan | None:
         """Return the node to start; None if the running one is to be used. Blocks, and raises OSError."""
         own, root, running = self._wishes, self.files.root, None
-        answer = self.files.ask("connect classes" if own.code.classes else "connect")
+        answer = self.files.ask("connect classes" if own.code.classes else "connect plain")
         if answer is not None and answer.is_stalled:
             raise Unavailable(f"the node of {root} doesn't answer: it is paused or overloaded")
         if answer is not None and not answer.is_stopping:
@@ -141,6 +141,8 @@ class SharedDialer(TcpDialer):
                 self._keep_hold(hold)
                 return None
             if running.wishes == self._tolerated or (own.are_settings_met_by(running.wishes) and will_do(own, running)):
+                if own.code.classes:
+                    self.files.ask("guest")
                 return None
             if (obstacle := self._obstacle_to_replacing(running.wishes)) is not None:
                 if (stopped := self.files.stop()) is not None and not stopped.is_stopping:

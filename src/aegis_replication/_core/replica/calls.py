@@ -246,7 +246,7 @@ class Calls:
         """Run a command and log its effect, or return its refusal. Raises InvalidCommand or Unreadable."""
         leader, name = self._leader, message.class_name
         cls, table = self.instances.classes.get(name), self.instances.tables.get(name)
-        if cls is None:
+        if cls is None or self.instances.are_withheld:
             raise InvalidCommand(f"{explain_missing(leader.node, name)}. Nothing was done")
         if table is not None and table.conflict:
             raise Unreadable(table.conflict)

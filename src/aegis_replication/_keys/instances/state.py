@@ -75,6 +75,7 @@ class Instances:
         self.legacy = LoggedCalls()
         self.is_sole = False  # whether the only class is the group's `state_machine`
         self.refused_count = 0  # of the stale effects that this process has met
+        self.are_withheld = False  # whether calls are refused as if the node had no classes
         self.has_run_query = False  # since the replica has last reset this
         self.residency = ResidencyLimits()
         self._is_comparing = False
@@ -188,7 +189,7 @@ class Instances:
     def answer(self, name: str, key: bytes, call: bytes) -> Any:
         """Return the result of a query on an instance, or a Failure."""
         cls, table = self.classes.get(name), self.tables.get(name)
-        if cls is None:
+        if cls is None or self.are_withheld:
             return Failure(INVALID, explain_missing("the node that was asked", name))
         if table is not None and table.conflict:
             return Failure(INVALID, table.conflict)
