@@ -192,6 +192,18 @@ def test_job_with_classes_restarts_no_node_that_only_scripts_use(site):
 
 
 @long
+def test_restart_brings_new_variables_although_a_script_keeps_the_node_running(site):
+    release = site.install(1, "import os; PRICE = int(os.environ['PRICE'])")
+    (release / "shop.py").write_text((release / "shop.py").read_text().replace("return 1", "return PRICE"))
+    before, script = site.start(release, PRICE="10"), site.start(release, "script", PRICE="0")
+    assert (before("release"), script("count")) == (10, 1)
+
+    before("close")
+
+    assert site.start(release, PRICE="20")("release") == 20
+
+
+@long
 def test_classes_get_the_variables_of_the_application_although_a_script_was_first(site):
     release = site.install(1, "import os; PRICE = int(os.environ.get('PRICE', 0))")
     (release / "shop.py").write_text((release / "shop.py").read_text().replace("return 1", "return PRICE"))

@@ -134,16 +134,13 @@ class ValueAttribute(_Attribute):
         name, value = self.name, state[self.name]
         encoded = encode_unsorted(value)
 
-        def reload() -> None:
-            """Replace the value. A change can leave its bytes equal, as that of a time zone does."""
-            state[name] = self._codec.decode_for_state(encoded)
+        def undo() -> bool:
+            """Put the value back, and return whether the query has changed its bytes. A new time zone doesn't."""
+            if (is_changed := not is_encoded_as(value, encoded)) or self._codec.shape.has_datetime:
+                state[name] = self._codec.decode_for_state(encoded)
+            return is_changed
 
-        def settle() -> bool:
-            """Reload the value, and return whether the query has changed its bytes."""
-            reload()
-            return not is_encoded_as(value, encoded)
-
-        self._journal.attributes[name] = reload, settle, encoded
+        self._journal.attributes[name] = undo, undo, encoded
 
     def _keep(self, state: dict[str, Any]) -> None:
         """Tell the journal how to settle and undo a command's change. The value's objects get their unknown fields."""

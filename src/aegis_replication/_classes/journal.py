@@ -560,8 +560,8 @@ class _Reads:
         return is_single_changed or any(encode_unsorted(values) != data for values, data, _ in self._runs)
 
     def reload_singles(self) -> None:
-        """Replace the values that were got by key. A change can leave their bytes equal, as one of a time zone does."""
-        for key, data in self.singles.items():
+        """Replace the values that were got by key, if a new time zone could have left their bytes equal."""
+        for key, data in self.singles.items() if self.owner._value_codec.shape.has_datetime else ():
             dict.__setitem__(self.owner, key, self.owner._value_codec.decode_for_state(data))
 
     def undo(self) -> None:
@@ -576,6 +576,7 @@ class _Reads:
                 earliest.setdefault(key, bytes(part))
         for key, each in singles:
             earliest.setdefault(key, each)
+        self.reload_singles()
         for key, data in earliest.items():
-            if key in self.singles or not is_encoded_as(dict.__getitem__(owner, key), data):
+            if not is_encoded_as(dict.__getitem__(owner, key), data):
                 dict.__setitem__(owner, key, owner._value_codec.decode_for_state(data))

@@ -82,8 +82,10 @@ def _numbered_members(cls: Any, values: _Values) -> dict[str, str]:
     numbers = {name: each.value for name, each in cls.__members__.items() if isinstance(each.value, int)}
     stored = {*numbers.values()} if values is None else {each for each in values if type(each) is int}
     if issubclass(cls, Flag):
-        bits = [number for number in numbers.values() if number.bit_count() == 1]  # a mask may grow
-        stored = {bit for bit in bits for each in stored if bit & each}
+        named_bits = sum({number for number in numbers.values() if number.bit_count() == 1})
+        # A mask whose bits all have names may grow.
+        own = [number for number in numbers.values() if number.bit_count() == 1 or number & ~named_bits]
+        stored = {number for number in own for each in stored if number & each}
     return {name: repr(number) for name, number in numbers.items() if number in stored}
 
 

@@ -51,6 +51,7 @@ class Shape(NamedTuple):
     has_parts: bool = False  # whether a value can hold others that can be changed in place
     has_defaults: bool = False  # whether values hold dataclasses with optional fields
     has_factories: bool = False  # whether values hold fields whose default may differ each time
+    has_datetime: bool = False  # whether values hold datetimes, whose bytes don't show their time zone
     shared_default_ids: frozenset[int] = frozenset()  # of the mutable defaults, which msgspec doesn't copy
 
     def merged_with(self, other: "Shape") -> "Shape":
@@ -165,7 +166,7 @@ class _ShapeVisitor:
             case inspect.AnyType():
                 raise Unsupported("is not fully typed: specify the element types, such as dict[str, int] or list[str]")
             case _ if isinstance(info, _ATOMIC_TYPES):
-                return Shape()
+                return Shape(has_datetime=isinstance(info, inspect.DateTimeType))
             case inspect.ByteArrayType():
                 return Shape(mutable=True)
             case inspect.UnionType(types=types):

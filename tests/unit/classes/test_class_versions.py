@@ -7,6 +7,7 @@ from collections import OrderedDict
 from dataclasses import field, make_dataclass, replace
 from datetime import UTC, datetime, timedelta, timezone
 from itertools import count
+from random import Random
 from typing import Annotated, Any, Final, NamedTuple, NewType, TypedDict
 
 import msgspec
@@ -305,6 +306,18 @@ def test_flag_keeps_its_number_once_it_is_stored_in_a_combination():
     old, new = enum.Flag("Right", ["read", "write"]), enum.Flag("Right", ["read", "delete"])
 
     assert "write = 2" in Deploy(new, new.read, stored(old, old.read | old.write)).show().detail
+
+
+def test_flag_of_several_unnamed_bits_keeps_its_number():
+    old, new = (enum.Flag("Right", {"read": 1, "edit": edit, "admin": 30 - edit}) for edit in (6, 24))
+
+    assert "edit = 6" in Deploy(new, new.read, stored(old, old.edit)).show().detail
+
+
+def test_queries_see_a_set_in_one_order():
+    deploy = stored(set[int], set(Random(1).sample(range(10**6), 300)))
+
+    assert len({deploy.show() for _ in range(4)}) == 1
 
 
 def test_mask_of_a_flag_may_grow():

@@ -39,7 +39,8 @@ def has_code(own: Code, running: Description) -> bool:
     """Return whether a process has classes, and a node runs them from the same files."""
     theirs = running.wishes.code
     is_alike = bool(own.classes) and own.classes.items() <= theirs.classes.items() and own.package == theirs.package
-    return is_alike and running.takes_holds and are_own(running.sources)
+    is_fresh = theirs.opened_ns or own.environment == theirs.environment  # a restart may be meant to change a variable
+    return is_alike and bool(is_fresh) and running.takes_holds and are_own(running.sources)
 
 
 def will_do(own: Wishes, running: Description) -> bool:

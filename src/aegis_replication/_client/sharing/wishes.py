@@ -5,6 +5,7 @@ therefore gets the union of what they ask for, and the process that was opened l
 """
 
 import contextlib
+import hashlib
 import os
 import sys
 import time
@@ -44,6 +45,7 @@ class Code(msgspec.Struct, frozen=True):
     classes: dict[str, ClassPlace] = {}  # by the names under which their instances are stored
     opened_ns: int = 0  # of the latest process that has held it; 0 once none does
     working_directory: str = ""  # of that process; release 0.2.0 gives none
+    environment: str = ""  # a digest of the variables of the process that has started the node
 
     def folders(self) -> set[str]:
         """Return the folders of the classes."""
@@ -70,7 +72,7 @@ class Wishes(msgspec.Struct, frozen=True):
         Processes without a common class or folder are two programs, and not two releases of one.
         """
         own, theirs = self.code.classes.keys(), running.code.classes.keys()
-        folders = running.code.folders()
+        folders = running.code.folders() if running.code.opened_ns else set()  # else no process has them any more
         are_unrelated = folders and own.isdisjoint(theirs) and self.code.folders().isdisjoint(folders)
         if own and (are_unrelated or (SOLE_CLASS in own) != (SOLE_CLASS in theirs)):
             return f"this process has {_listed(own)}, but the others have {_listed(theirs)}"
@@ -109,7 +111,8 @@ def own_code() -> Code:
     for each in sys.path:
         with contextlib.suppress(FileNotFoundError):  # the working directory may change, or be deleted already
             import_path.append(os.path.realpath(each))  # a link may be moved to the next release
-    return Code(interpreter(), tuple(import_path), folder_of(__name__), working_directory=working_directory)
+    environment = hashlib.sha256(repr(sorted(os.environb.items())).encode()).hexdigest()
+    return Code(interpreter(), tuple(import_path), folder_of(__name__), {}, 0, working_directory, environment)
 
 
 def not_shared_error(argument: str) -> ConfigError:

@@ -208,6 +208,8 @@ class Calls:
     def _process(self, call: _Call) -> _Work:
         """Turn a call into a command of the log, or yield its refusal. Raises InvalidArgument."""
         raft, message = self._leader.raft, call.message
+        if self.instances.are_withheld and isinstance(message, CallInstance) and self._is_new(call):
+            raise InvalidCommand(f"{explain_missing(self._leader.node, message.class_name)}. Nothing was done")
         while raft.configurations.current.format < FORMAT_EFFECTS:
             if raft.next_format < FORMAT_EFFECTS:
                 yield from self._log_call(SessionCommand(call.session, call.sequence, call.floor, message), call.caller)
@@ -246,7 +248,7 @@ class Calls:
         """Run a command and log its effect, or return its refusal. Raises InvalidCommand or Unreadable."""
         leader, name = self._leader, message.class_name
         cls, table = self.instances.classes.get(name), self.instances.tables.get(name)
-        if cls is None or self.instances.are_withheld:
+        if cls is None:
             raise InvalidCommand(f"{explain_missing(leader.node, name)}. Nothing was done")
         if table is not None and table.conflict:
             raise Unreadable(table.conflict)
