@@ -37,7 +37,7 @@ class TenantsMachine(SqlMachine):
     def __init__(self, replica: aegis.ReplicaInfo) -> None:
         super().__init__(replica.directory)
         self._replica = replica
-        self.handlers = {**self.handlers, ForTenant: lambda command: self._apply(command.request)}
+        self.handlers = {**self.handlers, ForTenant: lambda command: self._apply(self._accept(command))}
 
     def check(self, command: ForTenant | Execute | Transaction) -> None:
         super().check(self._accept(command))

@@ -110,7 +110,9 @@ def _recording_logs(history: History, problems: list[str]) -> Iterator[None]:
     def handle(logger: logging.Logger, record: logging.LogRecord) -> None:
         line = logging.Formatter().format(record)
         history.events.append(f"{record.created % 1e6:.6f} {record.levelname} {line}")
-        if record.levelno >= logging.ERROR and not line.endswith(": killed"):  # a kill fails the node's disk first
+        # A kill fails the node's disk first, and an outage can outlast the claim of a job whose block is running.
+        is_expected = line.endswith(": killed") or "errors.ClaimLost: " in line.rpartition("\n")[2]
+        if record.levelno >= logging.ERROR and not is_expected:
             problems.append(line)
 
     with patch.multiple(logging.Logger, handle=handle, isEnabledFor=lambda logger, level: level >= logging.INFO):

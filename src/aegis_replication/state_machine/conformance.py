@@ -1,7 +1,7 @@
 """Checks that a program's CommandMachine or DurableCommandMachine keeps its contract."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from inspect import isgeneratorfunction
 from itertools import islice
 from typing import Any, TypeAlias, cast
@@ -316,19 +316,22 @@ def _check_session_rows(make: Make, entries: Sequence[Entry]) -> None:
         payload = join_commands([encode_command(name * SESSION_BYTES, 0, 0, None)])
         return make_entry(_GROUP, _TERM, index, Kind.COMMANDS, payload, count=1, stamp=at_ms << 16)
 
-    machine = _machine_after_entries(make, "sessions", [opening(b"a", 1, 1), opening(b"b", 2, 2)])
-    machine = _reopen(make, "sessions", machine)
-    _must(machine.session_count == 2, "`commit` gets only the session rows that have changed, and must keep the others")
+    def stored_count() -> int:
+        """Return the number of sessions that a new machine finds."""
+        with closing(_Machine(make("sessions"))) as machine:
+            return machine.session_count
+
+    _machine_after_entries(make, "sessions", [opening(b"a", 1, 1), opening(b"b", 2, 2)]).close()
+    _must(stored_count() == 2, "`commit` gets only the session rows that have changed, and must keep the others")
     rule = "`commit` must delete each session row whose value is None"
     try:
-        machine.apply(opening(b"c", 3, 3 * IDLE_MS))
-        machine = _reopen(make, "sessions", machine)
+        with closing(_Machine(make("sessions"))) as machine:
+            machine.apply(opening(b"c", 3, 3 * IDLE_MS))
+        count = stored_count()
     except Exception as error:
         _must(False, f"{rule} ({error!r})")
-    _must(machine.session_count == 1, rule)
+    _must(count == 1, rule)
     source = _machine_after_entries(make, "other sessions", [opening(b"d", 4, 4)])
-    machine.restore_at(source.freeze(), EntryId(_TERM, 4))
-    machine = _reopen(make, "sessions", machine)
-    _must(machine.session_count == 1, "`restore_at` must remove the session rows that it isn't given")
-    source.close()
-    machine.close()
+    with closing(source), closing(_Machine(make("sessions"))) as machine:
+        machine.restore_at(source.freeze(), EntryId(_TERM, 4))
+    _must(stored_count() == 1, "`restore_at` must remove the session rows that it isn't given")
