@@ -133,6 +133,7 @@ class Accounts(DurableCommandMachine):
 
         def pieces() -> Iterator[bytes]:
             try:
+                yield b""
                 if VERSION > 1:  # a snapshot that names no version has version 1
                     yield msgspec.msgpack.encode(VERSION)
                 if first is not None:
@@ -142,7 +143,8 @@ class Accounts(DurableCommandMachine):
             finally:
                 reader.close()
 
-        return pieces()
+        next(started := pieces())  # so that the reader is closed even if no piece is ever read
+        return started
 
     def restore_at(self, pieces: Iterable[bytes], term: int, index: int, rows: Mapping[bytes, bytes | None]) -> None:
         self._db.execute("pragma synchronous = full")
