@@ -327,10 +327,10 @@ def _check_session_rows(make: Make, entries: Sequence[Entry]) -> None:
     try:
         with closing(_Machine(make("sessions"))) as machine:
             machine.apply(opening(b"c", 3, 3 * IDLE_MS))
-        count = stored_count()
+        is_deleted = stored_count() == 1
     except Exception as error:
-        _must(False, f"{rule} ({error!r})")
-    _must(count == 1, rule)
+        is_deleted, rule = False, f"{rule} ({error!r})"
+    _must(is_deleted, rule)
     source = _machine_after_entries(make, "other sessions", [opening(b"d", 4, 4)])
     with closing(source), closing(_Machine(make("sessions"))) as machine:
         machine.restore_at(source.freeze(), EntryId(_TERM, 4))
