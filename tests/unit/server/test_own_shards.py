@@ -44,6 +44,8 @@ def raising_in(method, is_due):
     def factory(replica):
         def guarded(call, *arguments):
             if is_due(replica):
+                if method == "close":
+                    call()  # Python warns of a connection that stays open
                 raise OSError(f"{method} is broken")
             return call(*arguments)
 
