@@ -60,6 +60,15 @@ async def test_directory_with_the_files_of_an_own_machine_stays_usable(tmp_path:
         assert await db.call(bank.Deposit("ada", 1)) == DEPOSITS + 1
 
 
+async def test_directory_with_the_shards_of_an_own_machine_stays_usable(tmp_path: Path) -> None:
+    unpack("machine-shards-1.tar.xz", tmp_path, "./")
+
+    assert (tmp_path / "machines" / "kind").read_text() == "accounts"
+    async with aegis.open(tmp_path, state_machine=aegis.PerReplica(bank.accounts)) as db:
+        assert await db.call(bank.Deposit("ada", 1), key="ada") == DEPOSITS + 1
+        assert len(await db.shard_map()) == 2
+
+
 @pytest.mark.usefixtures("small_segments")
 async def test_users_tokens_and_roles_of_earlier_release_stay_valid(tmp_path: Path) -> None:
     directory = shutil.copytree(Path(__file__).with_name("users-1"), tmp_path / "users")
