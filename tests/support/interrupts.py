@@ -1,5 +1,6 @@
 """A stand-in for a signal handler, which raises an exception at a chosen line of the code under test."""
 
+import gc
 import sys
 from collections.abc import Callable
 from types import FrameType
@@ -17,13 +18,16 @@ class Interrupter:
 
     def call(self, function: Callable[..., Any], *arguments: Any) -> Any:
         """Return `function(*arguments)`, and count its lines."""
-        outer = sys.gettrace()
+        outer, was_collecting = sys.gettrace(), gc.isenabled()
+        gc.disable()  # Python would swallow an exception in one of the collector's callbacks
         if not self.where:
             sys.settrace(self._trace)
         try:
             return function(*arguments)
         finally:
             sys.settrace(outer)
+            if was_collecting:
+                gc.enable()
 
     def _trace(self, frame: FrameType, event: str, argument: object) -> Any:
         if event == "line":
