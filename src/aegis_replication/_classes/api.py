@@ -247,7 +247,7 @@ REPLICATION_ATTRIBUTE = "_aegis_replicated"
 
 
 class ReplicationState:
-    """What an instance has once it is replicated: its journal, and the attributes whose reads it must hear of."""
+    """The tracking state of a replicated instance: its journal, and the attributes whose reads it must hear of."""
 
     __slots__ = ("journal", "on_touch", "watched_attributes")
 

@@ -1,4 +1,4 @@
-"""What PyInstaller must bundle. The package imports many modules by name, which its analysis can't follow.
+"""The PyInstaller hook. It lists the modules that the package imports by name, which an analysis can't follow.
 
 This file doesn't use PyInstaller's helpers, so that a tool which imports every module needs no PyInstaller.
 """

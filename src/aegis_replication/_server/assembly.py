@@ -33,9 +33,9 @@ from aegis_replication._server.machines import MachineLike as MachineLike
 from aegis_replication._server.machines import check_factory, fixed_shards, make_machine, require_no_machine_files
 from aegis_replication._server.node import Node, NodeOptions
 from aegis_replication._server.node.cluster_kind import greet_cluster
-from aegis_replication._server.node.machine_files import MachineFiles
+from aegis_replication._server.node.machine_files import MachineFiles, close_machines
 from aegis_replication._server.node.metrics import node_metrics
-from aegis_replication._server.node.startup import bootstrap_settings, check_store, close_machines, shard_commands
+from aegis_replication._server.node.startup import bootstrap_settings, check_store, shard_commands
 from aegis_replication._server.observability.early_warnings import EarlyWarnings
 from aegis_replication._server.observability.memory_limit import MemoryLimit
 from aegis_replication._server.observability.metrics import MetricSample

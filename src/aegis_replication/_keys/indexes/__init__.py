@@ -1,1 +1,1 @@
-"""What a key-value machine knows of indexes: the marks of bypassing writes, and the reads of lookups."""
+"""Index support in the key-value machine: the marks of bypassing writes, and the reads of lookups."""

@@ -8,7 +8,7 @@ import tempfile
 import threading
 import time
 import weakref
-from collections.abc import Container, Mapping
+from collections.abc import Container, Iterable, Mapping
 from contextlib import ExitStack, suppress
 from functools import partial
 from itertools import islice
@@ -124,7 +124,7 @@ class MachineFiles:
     def drop(self, shard: GroupId) -> None:
         """Close the machine of a replica whose log is gone, and delete its files."""
         try:
-            _close(self._machines.pop(shard, None))
+            close_machines([self._machines.pop(shard, None)])
         except Exception as error:  # its files are no longer needed, and the other shards are unaffected
             self._log_error(shard, error)
         self._delete(self._root / str(shard))
@@ -162,7 +162,7 @@ class MachineFiles:
             for thread in self._deletions:
                 closing.callback(thread.join)
             while self._machines:
-                closing.callback(_close, self._machines.popitem()[1])
+                closing.callback(close_machines, [self._machines.popitem()[1]])
 
 
 class _DirectorySize:
@@ -181,10 +181,11 @@ class _DirectorySize:
         return self._size_bytes
 
 
-def _close(machine: Machine | None) -> None:
-    """Close a machine if it has its own storage."""
-    if isinstance(machine, DurableMachine):
-        machine.close()
+def close_machines(machines: Iterable[Machine | None]) -> None:
+    """Close the machines that keep files of their own."""
+    for machine in machines:
+        if isinstance(machine, DurableMachine):
+            machine.close()
 
 
 def _root_of(storage: Storage) -> Path:

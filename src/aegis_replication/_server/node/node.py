@@ -50,7 +50,7 @@ from aegis_replication._server.node.client_ports import open_tunnel, reply_all
 from aegis_replication._server.node.clock_file import load_downtime
 from aegis_replication._server.node.event_streams import BUFFERED_EVENTS_DEFAULT, EventStream
 from aegis_replication._server.node.guard import Guard
-from aegis_replication._server.node.machine_files import MachineFiles
+from aegis_replication._server.node.machine_files import MachineFiles, close_machines
 from aegis_replication._server.node.notifications import STAYS_UNSHARDED_TEXT, CatalogNotifications, Notifications
 from aegis_replication._server.node.overdue_work import OverdueWork
 from aegis_replication._server.node.probes import NOT_RUNNING, Checks, Phase, Readiness, liveness_checks, replica_status
@@ -59,7 +59,6 @@ from aegis_replication._server.node.settings import NodeSettings
 from aegis_replication._server.node.stall_timer import StallTimer
 from aegis_replication._server.node.startup import (
     NodeOptions,
-    close_machines,
     load_objects,
     make_engine,
     open_store,

@@ -31,7 +31,7 @@ from aegis_replication.config.sharding import ShardSettings
 from aegis_replication.errors import ConfigError
 from aegis_replication.log import NOTHING, HardState, RecoveredGroup
 from aegis_replication.shard.catalog import Sharding
-from aegis_replication.state_machine.base import DurableMachine, Machine
+from aegis_replication.state_machine.base import Machine
 from aegis_replication.state_machine.own import own_machine_of
 from aegis_replication.storage._disk_store.node_state import DiskState
 from aegis_replication.storage._disk_store.opening import require_engine
@@ -246,10 +246,3 @@ def peer_mismatch_warning(config: RaftConfig, home: Replica) -> str:
 def _names(nodes: Iterable[NodeId]) -> str:
     """Return the names of nodes as text, in order."""
     return ", ".join(sorted(nodes))
-
-
-def close_machines(machines: Iterable[Machine]) -> None:
-    """Close the machines that keep files of their own."""
-    for machine in machines:
-        if isinstance(machine, DurableMachine):
-            machine.close()
