@@ -9,6 +9,7 @@ from weakref import WeakValueDictionary
 from aegis_replication._base.forks import notice_fork
 from aegis_replication._base.short_paths import move_to_loop, running_loop
 from aegis_replication._client.arguments import Result, deadline_in, seconds_of, seconds_until
+from aegis_replication._client.held_jobs import HeldJobs
 from aegis_replication._client.indexed_ranges import IndexedRanges
 from aegis_replication._client.rpc.address_book import AddressBook, ClusterIdentity
 from aegis_replication._client.rpc.calls import ShardSplit
@@ -60,6 +61,7 @@ class ClientBase:
         self._key_router: ShardedRouter | None = None  # None: no node has reported yet whether there are shards
         self._queue_clocks: dict[bytes, Any] = {}  # by prefix, the least recently used first
         self._claimers = WeakValueDictionary[tuple[bytes, int], Any]()  # kept alive by their callers and tasks
+        self._held_jobs = HeldJobs()
 
     def _seconds(self, timeout: float | None) -> float:
         """Return the validated `timeout` of a call, or the client's default for None.

@@ -9,14 +9,16 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from aegis_replication._client.base import ClientBase
 
-RELEASE_SECONDS: Final = 1.0  # how long a worker or client that is stopping tries to return its jobs
+RELEASE_SECONDS: Final = 1.0  # how long a stopping worker waits for its job's return, and a client for its claims
 CLOSE_SECONDS: Final = 1.0  # how long a closing client keeps sweeping
 
 
 async def finish_claims(client: ClientBase) -> None:
-    """Before `client` closes, try briefly to release the jobs that it has claimed for no caller."""
+    """Before `client` closes, withdraw its claims, and wait up to its timeout for the writes that end its jobs."""
+    client._held_jobs.begin_closing()
     if claimers := [*client._claimers.values()]:
         await asyncio.wait([client._exchange.spawn(each.finish()) for each in claimers], timeout=RELEASE_SECONDS)
+    await client._held_jobs.wait()
 
 
 class Sweeps:

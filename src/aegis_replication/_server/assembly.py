@@ -80,6 +80,7 @@ class NodeParts(msgspec.Struct, frozen=True, kw_only=True):
     transport: PeerTransport | MemoryNetwork | None = None  # None: the peer port, if the configuration has one
     local_ports: LocalPorts | None = None  # where to register a client port in memory; None: the node has none
     socket_path: str = ""  # of a Unix socket for the processes that share the directory
+    has_earlier_clients: bool = False  # whether processes that used the previous node may come back to that socket
     credentials: Credentials | None = None  # set by `checked_parts`
     random: Random | None = None  # seeds the election timeouts of each start
     joins: bool = False  # whether new storage waits to be added to a cluster, even without `cluster.join`
@@ -196,7 +197,8 @@ async def build_node(config: NodeConfig, parts: NodeParts, opened: contextlib.Ex
             joins=bool(config.cluster.join),
             checks_peers=parts.checks_peers,
             is_alone=peer_port is None and parts.transport is None,
-            has_remote_clients=bool(client_port or peer_port) or parts.transport is not None,
+            has_remote_clients=bool(client_port or peer_port or parts.has_earlier_clients)
+            or parts.transport is not None,
             is_manageable=bool(client_port) or parts.has_client,
             has_default_network=parts.has_default_network,
             rescue_digest=rescue_digest,

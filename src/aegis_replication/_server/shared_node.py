@@ -83,7 +83,7 @@ class SharedNode:
         self._port: UnixClientPort
         self._sockets: dict[str, os.stat_result] = {}  # this node's, by their paths
         self._watchdog: asyncio.TimerHandle | None = None
-        self._database = self._open(dict(classes))
+        self._database = self._open(dict(classes), has_earlier_clients=order.is_restart or order.is_takeover)
 
     async def run(self) -> None:
         """Take over from a running node, report the start, and stop in the end."""
@@ -128,7 +128,7 @@ class SharedNode:
                 self._stop_if_serving_others()
         self._stop.set()
 
-    def _open(self, classes: dict[str, type[StateMachine]]) -> Database:
+    def _open(self, classes: dict[str, type[StateMachine]], *, has_earlier_clients: bool) -> Database:
         """Return the database, not yet started. Raises ConfigError, or WrongIdentity."""
         wishes, root = self._wishes, self._files.root
         arguments = {**wishes.settings, "node.data": root}
@@ -140,7 +140,11 @@ class SharedNode:
         raft = {key: tuple(value) if isinstance(value, list) else value for key, value in wishes.raft.items()}
         sole = classes.pop(SOLE_CLASS, None)
         parts = NodeParts(
-            storage=root, machines=[*classes.values()], state_machine=sole, socket_path=self._files.clients
+            storage=root,
+            machines=[*classes.values()],
+            state_machine=sole,
+            socket_path=self._files.clients,
+            has_earlier_clients=has_earlier_clients,
         )
         member = embed(config_from_arguments(None, arguments, (), raft), parts)  # type: ignore[arg-type]
         member.on_started = self._on_started

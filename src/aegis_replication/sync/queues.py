@@ -3,9 +3,9 @@
 import asyncio
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
-from typing import Any, Generic, Self
+from typing import Any, Generic, Self, cast
 
 from aegis_replication._base.loop_thread import LoopThread
 from aegis_replication._client.arguments import async_form
@@ -14,6 +14,7 @@ from aegis_replication._client.guards import Ttl
 from aegis_replication._client.queues import job, queue
 from aegis_replication._client.queues.failures import stops_worker
 from aegis_replication._client.queues.inspection import DeadLetter, JobInfo, JobPage, QueuedState, QueueStats
+from aegis_replication.errors import AegisError
 from aegis_replication.sync._blocks import enter_block
 from aegis_replication.sync._twin import Twin
 from aegis_replication.sync.transactions import Transaction
@@ -67,7 +68,12 @@ class Job(Twin[job.Job[T]], Generic[T]):
 
     def __enter__(self) -> Self:
         enter = partial(self._inner._enter, threading.current_thread(), sys.exception())
-        enter_block(self._thread, enter, lambda: self._inner._leave(asyncio.CancelledError(), is_stop=True))
+        try:
+            enter_block(self._thread, enter, lambda: self._inner._leave(asyncio.CancelledError(), is_stop=True))
+        except BaseException as error:
+            if not isinstance(error, AegisError):
+                self._thread.call_close(self._inner._return_unstarted())
+            raise
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
@@ -88,15 +94,30 @@ class Queue(Twin[queue.Queue[T]], Generic[T]):
 
     def get(self, *, timeout: float | None = None) -> Job[T] | None:
         """Claim the next job, or return None after `timeout` seconds. 0 tries once, and None waits indefinitely."""
-        claimed = self._thread.call(self._inner._get(threading.current_thread(), timeout))
-        return None if claimed is None else Job(claimed, self._thread)
+        return self._take(partial(self._inner._get, threading.current_thread(), timeout))
+
+    def _take(self, claim: Callable[[], Awaitable[job.Job[T] | None]]) -> Job[T] | None:
+        """Return the job of `claim`. If the caller is interrupted although there is one, return it to the queue."""
+        taken: Job[T] | None = None
+
+        async def take() -> Job[T] | None:
+            nonlocal taken
+            if (claimed := await claim()) is not None:
+                taken = Job(claimed, self._thread)
+            return taken
+
+        async def give_back() -> None:
+            if taken is not None:
+                await taken._inner._return_unstarted()
+
+        return enter_block(self._thread, take, give_back)
 
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> Job[T]:
         try:
-            return Job(self._thread.call(self._inner._next(threading.current_thread())), self._thread)
+            return cast("Job[T]", self._take(partial(self._inner._next, threading.current_thread())))
         except StopAsyncIteration:
             raise StopIteration from None
 

@@ -43,6 +43,18 @@ def test_node_gets_the_sharding_of_its_starter(tmp_path):
     assert node._database._member.config.shard_settings().sharding == sharding
 
 
+@pytest.mark.parametrize("cause", [{}, {"is_restart": True}, {"is_takeover": True}])
+def test_node_gives_workers_time_to_reconnect_only_if_the_previous_one_had_clients(tmp_path, cause):
+    database = SharedNode(Order(str(tmp_path), wishes_of({"node.data": tmp_path}, {}, (), None), **cause), {})._database
+
+    async def has_remote_clients():
+        async with database:
+            return database.node.options.has_remote_clients
+
+    (tmp_path / "shared").mkdir(exist_ok=True)
+    assert asyncio.run(has_remote_clients()) == bool(cause)
+
+
 def test_notes_are_taken_from_a_launch_record_until_they_change(tmp_path):
     (files := SharedFiles(str(tmp_path))).make_folder()
     wishes = '{"raft": {"format_highest": 8}, "code": {"classes": {"": {"spec": "shop:Till", "folder": "/v1"}}}}'

@@ -40,6 +40,8 @@ class JobClaim:
         self.id = self._body.id
         self._is_lost = False
         self._on_lost: Callable[[], object] = bool  # sets the event of a blocking Job
+        self._on_over: Callable[[], object] = bool  # called when the claim has ended or is lost
+        self._redelivery: Delivery | None = None  # a later claim of this client, which no write has used yet
         self._label = f"job {self.id!r} of {queue.keys.label}"
         self._visibility_ms = queue.visibility_ms
         self._received_at = delivery.received_at
@@ -77,6 +79,7 @@ class JobClaim:
         self._is_lost = True
         self.lost.set()
         self._on_lost()
+        self._on_over()
         if self._was_entered:
             advice = "this process has stalled or couldn't reach the cluster for that long: raise visibility="
         else:
@@ -164,11 +167,21 @@ class JobClaim:
 
     async def _swap(self, value: bytes, deadline: float) -> None:
         """Write `value` if the receipt is current, and keep the new one."""
-        swap, write = CompareAndSet(self._key, value, None, self._version), self._queue.client._write
         self._last_value = value
-        if self._is_ended or not (done := await write(swap, QUORUM, seconds_until(deadline), name=self._label)):
-            raise self._lose()
-        self._version = done.version
+        while not self._is_ended:
+            swap = CompareAndSet(self._key, value, None, self._receipt())
+            if done := await self._queue.client._write(swap, QUORUM, seconds_until(deadline), name=self._label):
+                self._version = done.version
+                return
+            if self._redelivery is None:
+                break
+        raise self._lose()
+
+    def _receipt(self) -> int:
+        """Return the version for the next write. If this client has claimed the job again, adopt that claim."""
+        if self._redelivery is not None:
+            self._version, self._redelivery = self._redelivery.job.version, None
+        return self._version
 
     async def _acquire(self, deadline: float) -> None:
         """Acquire `_writing`, and make sure that `_version` is the current receipt."""
@@ -205,6 +218,7 @@ class JobClaim:
     def _note_end(self, batch: Batch) -> None:
         """Record that `batch` has ended the claim, and log if it has made the job a dead letter."""
         self._is_ended = True
+        self._on_over()
         if self._letter is not None:
             (key, error), self._letter = self._letter, None
             if any(isinstance(each, Put) and each.key == key for each in batch.operations):
@@ -227,10 +241,13 @@ class JobCommit:
             for job in sorted(self.jobs, key=attrgetter("_key")) if self.jobs[1:] else self.jobs:
                 await job._acquire(deadline)
                 held.append(job)
-            deletions = [CompareAndSet(job._key, None, None, job._version) for job in held]
-            is_alone = not (deletions[1:] or command.operations or command.conditions)  # a batch would cost more
-            batch = deletions[0] if is_alone else Batch((*deletions, *command.operations), command.conditions)
-            result = self._note(command, await write(batch, consistency, seconds_until(deadline), name=name))
+            while True:
+                deletions = [CompareAndSet(job._key, None, None, job._receipt()) for job in held]
+                is_alone = not (deletions[1:] or command.operations or command.conditions)  # a batch would cost more
+                batch = deletions[0] if is_alone else Batch((*deletions, *command.operations), command.conditions)
+                result = self._note(command, await write(batch, consistency, seconds_until(deadline), name=name))
+                if result.succeeded or not any(job._redelivery for job in held):
+                    break
         except OutcomeUnknown as error:
             convert_settled(error, lambda settled: self._note(command, settled))
             raise

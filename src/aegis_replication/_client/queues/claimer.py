@@ -3,7 +3,7 @@
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import Coroutine, Iterable, Sequence
 from contextlib import nullcontext
 from contextvars import Context
 from functools import partial
@@ -65,12 +65,13 @@ class Claimer:
         self._held: dict[Shard, tuple[Call, Router]] = {}  # the requests of `_waits`, until they are withdrawn
         self._releases: set[asyncio.Task[None]] = set()
         self._outage_began_at: float | None = None
-        self.running: dict[object, Callable[[], Coroutine[Any, Any, None]]] = {}  # the jobs in blocks, with refunds
-        self.is_closing = False
+        self._offered: deque[Delivery] = deque()  # for the next callers
 
     async def get(self, seconds: float | None) -> Delivery | None:
         """Return a claimed job, or None after `seconds`. With 0, try once, and raise the error of an outage."""
         loop = self._client._exchange.check_usable()
+        if self._offered:
+            return self._offered.popleft()
         caller: asyncio.Future[Delivery] = loop.create_future()
         self._callers[caller] = inf if seconds is None else loop.time() + seconds
         try:
@@ -89,7 +90,7 @@ class Claimer:
             return caller.result() if caller.done() else None
         except asyncio.CancelledError:
             if caller.done() and not caller.cancelled() and not caller.exception():
-                self._deliver([caller.result()])
+                self.deliver([caller.result()])
             raise
         finally:
             is_early = self._callers.pop(caller, inf) > loop.time()  # otherwise the waits end by themselves
@@ -97,20 +98,23 @@ class Claimer:
                 self._withdraw()
 
     async def finish(self) -> None:
-        """Before the client closes, fail the callers, and undo the attempts of the jobs that no block has finished."""
-        self.is_closing = True
-        for refund in self.running.values():
-            self.release_later(refund())
+        """Before the client closes, fail the callers, and withdraw the claims that wait for them."""
         self._fail(ClientClosed(_CLOSED))
         self._withdraw()
         if self._server is not None:
             await asyncio.wait([self._server, *self._waits.values()])
-        while self._releases:
-            await asyncio.wait(self._releases)
+
+    def offer(self, delivery: Delivery) -> None:
+        """Give the next caller a job that needs no release, because it is hidden without an attempt."""
+        if any(not caller.done() for caller in self._callers):
+            self.deliver([delivery])
+        else:
+            self._offered.append(delivery)
 
     def release_later(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run `work`, which returns a job, before the next round and before the client closes."""
         self._releases.add(task := self._spawn(work))
+        self._client._held_jobs.add_write(task, self._client.timeout)
         task.add_done_callback(self._releases.discard)
         task.add_done_callback(ignore_error)  # the claim lapses
         return task
@@ -235,7 +239,7 @@ class Claimer:
         """Deliver the jobs of a claim, and return whether there were any."""
         claimed: Claimed = Claim.decode_result(reply)
         received_at = deadline_in(0)
-        self._deliver([Delivery(job, requested_at, received_at, self) for job in claimed.jobs])
+        self.deliver([Delivery(job, requested_at, received_at, self) for job in claimed.jobs])
         return bool(claimed.jobs)
 
     async def _abandon(self, call: Call, requested_at: float) -> None:
@@ -266,10 +270,12 @@ class Claimer:
             if call.link is not None and not call.future.done():
                 router.send(call)
 
-    def _deliver(self, deliveries: Iterable[Delivery]) -> None:
-        """Give each job to the next caller, or release it if there is none."""
+    def deliver(self, deliveries: Iterable[Delivery]) -> None:
+        """Give each job to the next caller, or release it if there is none. A running job gets its own new claim."""
         for delivery in deliveries:
-            if caller := next((each for each in self._callers if not each.done()), None):
+            if (running := self._client._held_jobs.by_key.get(delivery.job.key)) and not running._is_lost:
+                running._redelivery = delivery
+            elif caller := next((each for each in self._callers if not each.done()), None):
                 del self._callers[caller]
                 caller.set_result(delivery)
             elif not self._client._exchange.is_closed:

@@ -3,39 +3,31 @@
 import asyncio
 import os
 import sys
-from contextvars import Context
 from functools import partial
+from math import inf
 from typing import Any, Final, Generic, Self
 
 from msgspec.structs import replace
 
 from aegis_replication._base.forks import is_inherited, notice_fork
-from aegis_replication._client.arguments import deadline_in, seconds_until
+from aegis_replication._client.arguments import deadline_in
 from aegis_replication._client.collections.codecs import T
 from aegis_replication._client.guards import Ttl, ttl_ms_of
-from aegis_replication._client.outcomes import convert_settled
-from aegis_replication._client.queues.claim import AGE_AT_ENTRY, JobClaim, JobCommit
+from aegis_replication._client.queues.claim import AGE_AT_ENTRY
 from aegis_replication._client.queues.claimer import OUTAGE, RELEASE_SECONDS, Delivery, log
-from aegis_replication._client.queues.failures import ERROR_CHARACTERS_MAX, error_text, lacks_room, stops_worker
-from aegis_replication._client.queues.layout import Body, parse
+from aegis_replication._client.queues.ending import JobEnding, Outcome, Writes
+from aegis_replication._client.queues.failures import error_text, lacks_room, stops_worker
 from aegis_replication._client.queues.settings import VISIBILITY_MS_MIN, QueueSettings
 from aegis_replication._client.rpc.levels import QUORUM
-from aegis_replication._client.rpc.timeouts import RETRY_SECONDS
 from aegis_replication._client.transactions.attempt import Attempt
 from aegis_replication._client.transactions.enclosing import enclosing_attempts
 from aegis_replication._core.transactions.atomic_commit import TransactionState
 from aegis_replication.errors import (
-    AegisError,
     ClaimLost,
     Conflict,
     InvalidArgument,
-    LimitExceeded,
-    OutcomeUnknown,
-    readable,
 )
-from aegis_replication.state_machine.commands import Batch, Delete, KeyValue, Put
-
-BACKOFF_MS_MAX: Final = 3_600_000
+from aegis_replication.state_machine.commands import Put
 
 RETURNS_UNQUESTIONED: Final = 2
 """How often in a row a job is returned at once to its place in the queue.
@@ -44,9 +36,10 @@ After that, the job itself is the likely cause: it exceeds a timeout around its 
 the front without using an attempt, it would then keep all other jobs waiting for ever.
 """
 
-_UNCANCEL_POLL_SECONDS: Final = 0.01  # asyncio has no callback for `Task.uncancel`
+RETURNS_MAX: Final = 10
+"""How often in a row a job is returned without using an attempt, so that one which stops every worker is buried."""
 
-Writes = list[Put | Delete]
+_UNCANCEL_POLL_SECONDS: Final = 0.01  # asyncio has no callback for `Task.uncancel`
 
 _BLOCKS: Final[dict[object, list["Job[Any]"]]] = {}  # the jobs whose blocks each task or thread runs, outermost first
 
@@ -61,7 +54,7 @@ def note_progress(owner: object) -> None:
         jobs[-1]._inner_error = None
 
 
-class Job(JobClaim, Generic[T]):
+class Job(JobEnding, Generic[T]):
     """A job that `Queue.get` has claimed, with its `value`, its `id` and the number of this `attempt`, from 1.
 
     `async with job` raises ClaimLost unless the job is still claimed. It extends the claim until the block ends, and
@@ -79,9 +72,7 @@ class Job(JobClaim, Generic[T]):
 
     def __init__(self, queue: QueueSettings, delivery: Delivery) -> None:
         super().__init__(queue, delivery)
-        self._claimer = delivery.claimer
         self._transaction: Attempt | None = None  # the last one that was told to end the job
-        self._is_in_block = False
         # Of the latest block:
         self._process = 0  # not necessarily the one that has claimed the job
         self._enclosing: list[Attempt] = []
@@ -139,30 +130,47 @@ class Job(JobClaim, Generic[T]):
             await self._extend(deadline)
         except (*OUTAGE, asyncio.CancelledError):
             if not (client := self._queue.client)._exchange.is_closed:
-                self._claimer.release_later(self._rewrite(self._body, self.attempt - 1, 0, client._deadline(None)))
+                undo = self._rewrite(self._body, self.attempt - 1, 0, client._deadline(None))
+                self._delivery.claimer.release_later(undo)
             self._is_lost = True
             raise
 
-    async def _wait_for(self, rival: JobClaim, deadline: float) -> None:
-        """Undo the attempt, and hide the job for as long as `rival` has run so far, within limits."""
-        now_ms, read_at = await self._read_clock(deadline)
-        delay_ms = min(max(int((read_at - rival._received_at) * 1000), VISIBILITY_MS_MIN), self._visibility_ms)
-        await self._rewrite(self._body, self.attempt - 1, now_ms + delay_ms, deadline)
+    def _offer(self) -> None:
+        """Give this hidden job to the client's next `get`, which extends its claim and so counts the attempt."""
+        job, _, _, claimer = self._delivery
+        claimer.offer(Delivery(replace(job, version=self._version), -inf, deadline_in(0), claimer))
 
-    async def _bury_lapsed(self, attempts: int, deadline: float) -> None:
-        """Make the job a dead letter, because the claim of the last of its `attempts` has lapsed."""
-        error = (
-            f"attempt {attempts} was not finished: its claim lapsed, because the worker died, stalled, "
-            "couldn't reach the cluster, or didn't start the job in time"
-        )
+    async def _bury_exhausted(self, attempts: int, deadline: float) -> None:
+        """Make the job a dead letter, because it has used `attempts`, and this worker allows no more."""
+        if self._body.follows_lapse(attempts + 1):
+            error = (
+                f"attempt {attempts} was not finished: its claim lapsed, because the worker died, stalled, "
+                "couldn't reach the cluster, or didn't start the job in time"
+            )
+        else:
+            error = f"attempt {attempts} has failed, and the next worker had attempts={self._queue.attempts}"
         if self._body.error:
             error += f"; before that: {self._body.error}"
         await self._end(self._burial(error, attempts), deadline, QUORUM)
 
+    async def _return_unstarted(self) -> None:
+        """Return the job without using its attempt, because the worker was stopped on its way to the block."""
+
+        async def unclaimed(deadline: float) -> Writes:
+            """Return the write that undoes the claim."""
+            return [Put(self._key, self._body.stored(self.attempt - 1))]
+
+        if not (self._is_in_block or self._is_lost):
+            await self._conclude(unclaimed, RELEASE_SECONDS)
+
     # --- the block ---
 
     async def __aenter__(self) -> Self:
-        return await self._enter(asyncio.current_task(), sys.exception())
+        try:
+            return await self._enter(asyncio.current_task(), sys.exception())
+        except asyncio.CancelledError:
+            await self._return_unstarted()
+            raise
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
         is_cancelled = error is not None and _cancellations() > self._cancellations
@@ -174,6 +182,8 @@ class Job(JobClaim, Generic[T]):
         """Begin the block in the task or thread `owner`."""
         if self._is_in_block:
             raise InvalidArgument(f"{self._label} is already in a with block: enter it only once")
+        if self._outcome is not None:
+            raise ClaimLost(f"the last block of {self._label} has already ended it; nothing was written")
         notice_fork()
         if not (exchange := self._queue.client._exchange).has_loop:  # this is the first call of a forked child
             exchange.check_usable()
@@ -223,13 +233,20 @@ class Job(JobClaim, Generic[T]):
         if not self._is_in_block or is_inherited(self._process):
             return
         self._is_in_block = False
+        self._stop_extending()
+        try:
+            await self._end_block(error, is_stop=is_stop)
+        finally:
+            self._let_go()
+
+    async def _end_block(self, error: BaseException | None, *, is_stop: bool) -> None:
+        """Acknowledge, retry or return the job, depending on how its block has ended."""
         owner = self._owner
         outer = self._unnest()
-        self._stop_holding()
         failure, self._inner_error = self._inner_error if error is None else error, None
         if failure is None:
             # Most jobs have no transaction, and save the calls of `_finish`.
-            await (self._finish() if self._enclosing or self._transaction else self._conclude(None))
+            await (self._finish() if self._enclosing or self._transaction else self._conclude(self._success))
             if self._timer is not None:  # it is held until a transaction around the block has ended
                 self._owner = owner
             return
@@ -245,7 +262,7 @@ class Job(JobClaim, Generic[T]):
         elif error is not None:
             attempts = self._queue.attempts
             log.error("%s: attempt %d of %d has failed", self._label, self.attempt, attempts, exc_info=error)
-            await self._conclude(text)
+            await self._conclude(partial(self._retrial, text, None))
         elif not self._is_ended:
             await self._fail_attempt(f"the block of another job inside its own has raised {text}")
 
@@ -259,14 +276,9 @@ class Job(JobClaim, Generic[T]):
             del _BLOCKS[owner]
         return jobs[position - 1] if position else None
 
-    def _stop_holding(self) -> None:
-        """Stop extending the claim, and don't refund it when the client closes."""
-        self._claimer.running.pop(self, None)
-        self._stop_extending()
-
     def _hold(self) -> None:
-        """Extend the claim from now on, and refund it if the client closes."""
-        self._claimer.running[self] = self._refund
+        """Extend the claim from now on, and keep the client from handing out the job again."""
+        self._queue.client._held_jobs.by_key[self._key] = self
         self._start_extending()
 
     def _transactions(self) -> list[Attempt]:
@@ -284,7 +296,7 @@ class Job(JobClaim, Generic[T]):
                 self._hold()
                 return
         if all(state is TransactionState.COMMITTED for state in states):
-            await self._conclude(None)
+            await self._conclude(self._success)
         elif TransactionState.ABORTED in states or TransactionState.UNKNOWN in states:
             is_known = TransactionState.ABORTED in states
             await self._fail_attempt(f"its transaction {'did not commit' if is_known else 'may not have committed'}")
@@ -294,9 +306,15 @@ class Job(JobClaim, Generic[T]):
         """Continue `_finish` when a transaction around the block has ended."""
         if self._is_in_block:
             return
-        self._stop_holding()
-        if self._is_ended or self._is_lost:
-            return
+        self._stop_extending()
+        try:
+            if not (self._is_ended or self._is_lost):
+                await self._follow_transaction(error)
+        finally:
+            self._let_go()
+
+    async def _follow_transaction(self, error: BaseException | None) -> None:
+        """End the job as the transaction around its block has ended."""
         # An error such as CommitIncomplete follows a commit.
         if error is None or all(each.state is TransactionState.COMMITTED for each in self._transactions()):
             await self._finish()
@@ -309,56 +327,18 @@ class Job(JobClaim, Generic[T]):
 
     async def _wait_for_room(self, error: BaseException) -> None:
         """Postpone the job without using its attempt. A full cluster would otherwise bury all jobs that store data."""
-        if self._is_ended:
-            return
-        deadline = self._queue.client._deadline(None)
-        try:
-            await self._end(await self._postponement(max(self._queue.backoff_ms / 1000, 1), deadline), deadline, QUORUM)
+        if not self._is_ended:
             log.warning("%s was postponed: %s", self._label, error_text(error))
-        except AegisError as failure:
-            log.warning("%s couldn't be postponed, and has used an attempt: %s", self._label, failure)
+            await self._conclude(partial(self._postponement, max(self._queue.backoff_ms / 1000, 1)))
 
     async def _fail_attempt(self, error: str) -> None:
         """Log a failure that no exception of the block shows, and retry the job."""
+        await self._conclude(self._logged_failure(error))
+
+    def _logged_failure(self, error: str) -> Outcome:
+        """Log that the attempt has failed with `error`, and return that outcome."""
         log.error("%s: attempt %d of %d has failed: %s", self._label, self.attempt, self._queue.attempts, error)
-        await self._conclude(error)
-
-    async def _conclude(self, error: str | None) -> None:
-        """Acknowledge the job, or fail its attempt with `error`, unless it has ended. Log if that is impossible."""
-        if self._is_ended:
-            return
-        deadline = deadline_in(max(self._visibility_ms / 1000, self._queue.client.timeout))
-        try:
-            await self._write_outcome(error, deadline)
-        except AegisError as failure:
-            exchange = self._queue.client._exchange
-            if isinstance(failure, OUTAGE) and not exchange.is_closed:
-                log.warning("%s has ended, but may run again unless the cluster answers: %s", self._label, failure)
-                Context().run(exchange.spawn, self._conclude_after_outage(error, failure))
-            else:
-                log.warning("%s may run again: %s", self._label, failure)
-
-    async def _write_outcome(self, error: str | None, deadline: float) -> None:
-        """Acknowledge the job, or fail its attempt with `error`."""
-        writes = self._removal() if error is None else await self._retrial(error, None, deadline)
-        await self._end(writes, deadline, QUORUM)  # no caller could handle NotEverywhere
-
-    async def _conclude_after_outage(self, error: str | None, failure: AegisError) -> None:
-        """Repeat the write of `_conclude` until the cluster answers. The worker needn't wait, so it can be stopped."""
-        unsettled = failure if isinstance(failure, OutcomeUnknown) else None
-        while not self._is_ended:
-            try:
-                if unsettled is not None and unsettled.settler is not None:
-                    await unsettled.settle()  # marks the job as ended if the write was applied
-                    unsettled = None
-                else:
-                    await self._write_outcome(error, self._queue.client._deadline(None))
-            except OUTAGE as again:
-                unsettled = again if isinstance(again, OutcomeUnknown) else unsettled
-                await asyncio.sleep(RETRY_SECONDS)
-            except AegisError as final:
-                log.warning("%s may run again: %s", self._label, final)
-                return
+        return partial(self._retrial, error, None)
 
     # --- a worker that stops ---
 
@@ -368,103 +348,41 @@ class Job(JobClaim, Generic[T]):
             return
         task = asyncio.current_task()
         if self._body.returns >= RETURNS_UNQUESTIONED and task is not None and task.cancelling() > self._cancellations:
-            self._claimer.release_later(self._stop_unless_uncancelled(task))
-        else:  # neither a second cancellation nor the closing of the client may cut this short
-            await asyncio.wait([self._claimer.release_later(self._give_back(type(error).__name__))])
+            self._hand_over(partial(self._return_unless_uncancelled, task))
+        else:
+            await self._conclude(self._logged_return(type(error).__name__), RELEASE_SECONDS)
 
-    async def _stop_unless_uncancelled(self, task: "asyncio.Task[Any]") -> None:
+    async def _return_unless_uncancelled(self, task: "asyncio.Task[Any]", deadline: float) -> Writes:
         """Fail the attempt if the cancellation of `task` is withdrawn, as by a timeout. Otherwise return the job."""
-        deadline = deadline_in(RELEASE_SECONDS)
+        held, last_poll = self._queue.client._held_jobs, deadline_in(RELEASE_SECONDS)
         while task.cancelling() > self._cancellations:
-            if task.done() or self._claimer.is_closing or deadline <= deadline_in(0):
-                await self._give_back("CancelledError")
-                return
+            if task.done() or held.is_closing or last_poll <= deadline_in(0):
+                self._outcome = self._logged_return("CancelledError")
+                break
             await asyncio.wait([task], timeout=_UNCANCEL_POLL_SECONDS)
-        await self._fail_attempt("it was cancelled by a timeout, task group or lock around its block")
+        else:
+            self._outcome = self._logged_failure("it was cancelled by a timeout, task group or lock around its block")
+        return await self._outcome(deadline)
 
-    async def _give_back(self, cause: str) -> None:
-        """Make the job available again: at its place, or behind the due jobs if it has been returned too often."""
-        body, deadline = self._unclaimed(returns=self._body.returns + 1), deadline_in(RELEASE_SECONDS)
-        try:
+    def _logged_return(self, cause: str) -> Outcome:
+        """Log that `cause` has stopped the job's worker, and return the outcome that makes the job available again."""
+        body, attempts, advice = self._unclaimed(returns=self._body.returns + 1), self.attempt - 1, ""
+        if body.returns > RETURNS_MAX:
+            return self._logged_failure(f"{cause} stopped its worker, after {RETURNS_MAX} earlier stops in a row")
+
+        async def returned(deadline: float) -> Writes:
+            """Return the writes that put the job at its place, or behind the due jobs after many returns."""
             if body.returns <= RETURNS_UNQUESTIONED:
-                await self._rewrite(body, self.attempt - 1, 0, deadline)
-                self._is_ended = True
-                advice = ""
-            else:
-                await self._end(await self._move(body, self.attempt - 1, 0, deadline), deadline, QUORUM)
-                advice = (
-                    f". That has happened {body.returns} times: if the job is the cause, move the timeout into its "
-                    "block, or catch SystemExit there"
-                )
-            log.warning("%s was returned to the queue, because %s stopped its worker%s", self._label, cause, advice)
-        except AegisError as failure:
-            log.warning("%s couldn't be returned to the queue, and has used an attempt: %s", self._label, failure)
+                return [Put(self._key, body.stored(attempts))]
+            return await self._move(body, attempts, 0, deadline)
 
-    async def _refund(self) -> None:
-        """Undo the attempt, because the client closes during the block. The block may run on, so the claim stays."""
-        if not (self._is_ended or is_inherited(self._process)):
-            self._stop_extending()
-            now_ms, _ = await self._read_clock(deadline := deadline_in(RELEASE_SECONDS))
-            await self._rewrite(self._body, self.attempt - 1, now_ms + self._visibility_ms, deadline)
-            log.warning("%s returns when its claim lapses: the client has closed during its block", self._label)
-
-    # --- the writes that accompany the deletion of the job's key ---
-
-    def _removal(self) -> Writes:
-        """Return the writes that remove the job from the queue."""
-        return [Delete(self._queue.keys.unique(self.id))] if self._body.is_unique else []
-
-    def _burial(self, error: str | BaseException, attempts: int) -> Writes:
-        """Return the writes that make the job a dead letter."""
-        if not isinstance(error, str | BaseException):
-            raise InvalidArgument(f"error = {error!r:.60}: give text or an exception")
-        text = readable(error)[:ERROR_CHARACTERS_MAX] if isinstance(error, str) else error_text(error)
-        key = self._queue.keys.dead(self.id) + self._key.removeprefix(self._queue.keys.jobs)
-        self._letter = key, text
-        return [*self._removal(), Put(key, self._unclaimed(error=text, returns=0, ended_attempts=0).stored(attempts))]
-
-    async def _retrial(self, error: str | None, delay: Ttl | None, deadline: float) -> Writes:
-        """Return the writes that queue the job again, or bury it after its last attempt."""
-        queue = self._queue
-        backoff_ms = min(queue.backoff_ms << min(self.attempt - 1, 32), max(BACKOFF_MS_MAX, queue.backoff_ms))
-        delay_ms = backoff_ms if delay is None else ttl_ms_of(delay, 0, "delay")
-        error = self._body.error if error is None else error
-        if self.attempt >= queue.attempts:
-            return self._burial(error or "retry() was called in the last attempt", self.attempt)
-        return await self._move(self._unclaimed(error=error), self.attempt, delay_ms, deadline)
-
-    async def _postponement(self, delay: Ttl, deadline: float) -> Writes:
-        """Return the writes that queue the job again without using its attempt."""
-        return await self._move(self._unclaimed(returns=0), self.attempt - 1, ttl_ms_of(delay, 0, "delay"), deadline)
-
-    async def _move(self, body: Body, attempts: int, delay_ms: int, deadline: float) -> Writes:
-        """Return the writes that give the job a new due time."""
-        keys, key = self._queue.keys, await self._queue.clock.new_key(delay_ms, deadline)
-        put = Put(key, replace(body, ended_attempts=attempts).stored(attempts))
-        return [put, Put(keys.unique(self.id), keys.hint(key))] if body.is_unique else [put]
-
-    def _unclaimed(self, **changes: Any) -> Body:
-        """Return the job's body with `changes`, and without the time of a claim."""
-        return replace(self._body, claimed_attempt=0, claimed_at_ms=0, **changes)
-
-    async def _end(self, writes: Writes, deadline: float, level: str | None = None) -> None:
-        """Delete the job's key together with `writes`. An error text that makes the value too large is left out."""
-        commit = partial(JobCommit(self), self._queue.client._write)
-        try:
-            try:
-                await commit(Batch(tuple(writes)), level, seconds_until(deadline), name=self._label)
-            except LimitExceeded:
-                await commit(Batch(tuple(map(self._bare, writes))), level, seconds_until(deadline), name=self._label)
-        except OutcomeUnknown as error:
-            convert_settled(error, lambda result: None)
-            raise
-
-    def _bare(self, write: Put | Delete) -> Put | Delete:
-        """Return `write` with the smallest value that holds the job."""
-        if isinstance(write, Delete) or (self._body.is_unique and write.key == self._queue.keys.unique(self.id)):
-            return write
-        attempts, body = parse(KeyValue(write.key, write.value, 0))
-        return Put(write.key, body.bare().stored(attempts))
+        if body.returns > RETURNS_UNQUESTIONED:
+            advice = (
+                f". That has happened {body.returns} times: if the job is the cause, move the timeout into its "
+                "block, or catch SystemExit there"
+            )
+        log.warning("%s was returned to the queue, because %s stopped its worker%s", self._label, cause, advice)
+        return returned
 
 
 def _cancellations() -> int:

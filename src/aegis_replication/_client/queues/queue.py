@@ -30,6 +30,7 @@ from aegis_replication._client.queues.layout import Body, generated_id, names_pr
 from aegis_replication._client.queues.search import JobSearch
 from aegis_replication._client.queues.settings import QueueSettings
 from aegis_replication._client.queues.suspects import current_suspects
+from aegis_replication._client.rpc.levels import QUORUM
 from aegis_replication._client.spans import range_query, resumed, scan_query
 from aegis_replication._client.transactions.enclosing import enclosing_attempts
 from aegis_replication._client.transactions.transaction import Transaction, attempt_of
@@ -120,28 +121,32 @@ class Queue(Generic[T]):
             return self._client._deadline(deadline and max(seconds_until(deadline), REQUEST_SECONDS_MIN))
 
         attempts, body = self._settings.attempts, job._body
+        if job._key in self._client._held_jobs.by_key:  # its block runs on, although it has lost its claim
+            await job._hide(limit())
+            return False
         is_repeated = job.attempt > attempts and body.lacks_start_of(attempts)  # see suspects.py
         if is_repeated:
             job.attempt = attempts
         elif job.attempt > attempts:
-            await job._bury_lapsed(job.attempt - 1, limit())
+            await job._bury_exhausted(job.attempt - 1, limit())
             return False
         is_suspect, is_last = body.follows_lapse(job.attempt), job.attempt == attempts
-        if is_suspect and (rival := current_suspects().admit(job, owner, is_last_attempt=is_last)):
-            await job._wait_for(rival, limit())
+        if is_suspect and not (suspects := current_suspects()).admit(job, owner):
+            await job._hide(limit())
+            suspects.add_waiting(job)
             return False
         # An old reply may have waited, as for a process that was suspended.
         if (is_suspect and is_last) or job._is_older_than(AGE_AT_GET):
             await job._extend_or_return(limit())
         if is_repeated and job._is_bare:  # it has no room for the record, so the attempt may have run
-            await job._bury_lapsed(attempts, limit())
+            await job._bury_exhausted(attempts, limit())
             return False
         try:
             job.value = self._schema.decode(self._keys.prefix, body.data)
         except InvalidValue as invalid:  # a worker of another version may be able to decode it
             error = f"it can't be decoded: {error_text(invalid.__cause__ or invalid)}"
             log.error("%s has failed: %s", job._label, error)
-            await job._write_outcome(error, limit())
+            await job._end(await job._retrial(error, None, deadline := limit()), deadline, QUORUM)
             return False
         return True
 

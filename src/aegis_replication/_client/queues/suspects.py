@@ -5,6 +5,9 @@ the cause. A job whose previous claim has lapsed is a *suspect*. Its last attemp
 the cause fails in that attempt too. Earlier attempts run as usual: most lapses come from a kill, and running all of
 that process's jobs one at a time could take hours.
 
+A suspect that has to wait is hidden for one visibility, and its client starts it as soon as its turn comes. If that
+takes longer, or the process dies, the job is claimed again as usual.
+
 The wait must not become a deadlock. A task or thread therefore never waits for a job whose block it has entered, and
 nobody waits for one that has run for longer than ALONE_SECONDS_MAX.
 
@@ -17,7 +20,7 @@ The rule covers an event loop, which all blocking clients of a process share.
 import asyncio
 from itertools import chain
 from typing import Any, Final
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary
 
 from aegis_replication._base.short_paths import loop_time
 from aegis_replication._client.queues.job import Job
@@ -31,18 +34,41 @@ class Suspects:
     def __init__(self) -> None:
         self._in_last_attempt: WeakSet[Job[Any]] = WeakSet()
         self._in_earlier_attempt: WeakSet[Job[Any]] = WeakSet()
+        self._waiting = WeakValueDictionary[int, Job[Any]]()  # by `id`; the loop's timers keep them alive
 
-    def admit(self, job: Job[Any], owner: object, *, is_last_attempt: bool) -> Job[Any] | None:
-        """Add the `job` that the task or thread `owner` gets, unless it has to wait. Return for which job, or None."""
-        rivals = chain(self._in_last_attempt, self._in_earlier_attempt if is_last_attempt else ())
+    def admit(self, job: Job[Any], owner: object) -> bool:
+        """Add the `job` that the task or thread `owner` gets, and return True, unless it has to wait."""
+        if self._has_rival(job, owner):
+            return False
+        (self._in_last_attempt if _is_last(job) else self._in_earlier_attempt).add(job)
+        job._on_over = self._offer_next
+        self._offer_next()  # earlier attempts run side by side
+        return True
+
+    def add_waiting(self, job: Job[Any]) -> None:
+        """Offer the hidden `job` to its client when its turn comes, unless its visibility has passed by then."""
+        self._waiting[id(job)] = job
+        asyncio.get_running_loop().call_later(job._visibility_ms / 1000, lambda: self._waiting.pop(id(job), None))
+        self._offer_next()  # its rival may have ended while it was being hidden
+
+    def _offer_next(self) -> None:
+        """Offer the first waiting job that may run now."""
+        for job in self._waiting.values():
+            if not (job._queue.client._exchange.is_closed or self._has_rival(job, self)):
+                del self._waiting[id(job)]
+                job._offer()
+                return
+
+    def _has_rival(self, job: Job[Any], owner: object) -> bool:
+        """Return whether `job` must wait for a suspect that doesn't belong to `owner`."""
+        rivals = chain(self._in_last_attempt, self._in_earlier_attempt if _is_last(job) else ())
         since = loop_time() - ALONE_SECONDS_MAX
-        running = next(
-            (each for each in rivals if each._is_held and each._owner is not owner and each._received_at > since),
-            None,
-        )
-        if running is None:
-            (self._in_last_attempt if is_last_attempt else self._in_earlier_attempt).add(job)
-        return running
+        return any(each._is_held and each._owner is not owner and each._received_at > since for each in rivals)
+
+
+def _is_last(job: Job[Any]) -> bool:
+    """Return whether `job` is in its last attempt."""
+    return job.attempt == job._queue.attempts
 
 
 _BY_LOOP: Final = WeakKeyDictionary[asyncio.AbstractEventLoop, Suspects]()

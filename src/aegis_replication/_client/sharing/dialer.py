@@ -185,7 +185,7 @@ class SharedDialer(TcpDialer):
             (order, tolerable), launch = plan, None
             try:
                 with storage_errors(self.files.root):
-                    launch = Launch(self.files, replace(order, owner=owner), start_lock)
+                    launch = Launch(self.files, replace(order, owner=owner, is_restart=self._has_served), start_lock)
                 locked.close()  # only the node holds the lock now, so a pause of this process delays no other
                 self._keep_hold(await launch.wait_ready())
             except AegisError as error:

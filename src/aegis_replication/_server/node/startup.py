@@ -52,7 +52,7 @@ class NodeOptions(msgspec.Struct, frozen=True, kw_only=True):
     joins: bool = False  # whether the node asks to join a cluster, even if its directory was created to bootstrap one
     checks_peers: bool = True  # whether the node warns if its peers aren't the members that its directory knows
     is_alone: bool = False  # whether the node has neither a peer port nor peers in its process
-    has_remote_clients: bool = True  # False if each client either ends with the node, or starts it again
+    has_remote_clients: bool = True  # False if no client of the previous start can be running
     is_manageable: bool = True  # False if no client can reach the node, not even one of its own program
     has_default_network: bool = False  # whether peers are sought in this process because they have no addresses
     rescue_digest: bytes = b""  # of a token that this node takes for an admin's, whatever the access rules say

@@ -11,7 +11,7 @@ from aegis_replication._client.queues import suspects
 from aegis_replication.state_machine.limits import KeyValueLimits
 from tests.support import variants
 from tests.support.interruptions import SteppedThreads
-from tests.support.queue_stories import LAYOUTS, _nodes_in_virtual_time, _virtual_wall_clock, story  # noqa: F401
+from tests.support.queue_stories import LAYOUTS, _nodes_in_virtual_time, _virtual_wall_clock, now, story  # noqa: F401
 from tests.support.virtual_time import run
 
 
@@ -173,6 +173,31 @@ async def test_suspect_waits_for_another_only_for_a_limited_time(cluster, db):
             inner = [await get_in_another_task(queue, seconds) for seconds in (4, 3)]
 
     assert [job and job.attempt for job in inner] == [None, 2]
+
+
+@story()
+async def test_suspects_wait_for_their_turn_without_writes_or_pauses(cluster, db):
+    queue, count = db.queue("q", int, visibility=100, attempts=2), 20
+    for number in range(count):
+        await queue.put(number)
+        await queue.get()
+    await asyncio.sleep(101)
+    began, first_version, ends = now(), await db.put("mark", ""), []
+
+    async def work():
+        async for job in queue:
+            async with job:
+                await asyncio.sleep(2)
+            ends.append(round(now() - began))
+
+    workers = [asyncio.create_task(work()) for _ in range(4)]
+    await asyncio.sleep(2 * count + 1)
+
+    assert ends == [*range(2, 2 * count + 1, 2)]
+    assert await db.put("mark", "") - first_version <= 5 * count
+    for worker in workers:
+        worker.cancel()
+    await asyncio.wait(workers)
 
 
 @story()

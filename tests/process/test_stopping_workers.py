@@ -1,0 +1,98 @@
+"""The workers that the guide on queues shows are stopped as systemd does it: all processes get SIGTERM at once."""
+
+import os
+import re
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from aegis_replication import sync
+from tests.support.shared_nodes import no_node_left, node_of
+from tests.support.waiting import HUNG_SECONDS
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="uses /proc")
+
+GUIDE = (Path(__file__).parents[2] / "docs/how-to/queues.md").read_text()
+SNIPPETS = [each for each in re.findall(r"```python.*?\n(.*?)```", GUIDE, re.DOTALL) if "signal" in each]
+POOL, BLOCKING, ASYNC = SNIPPETS  # a further one needs a test too
+
+# What the guide defines in earlier snippets. Its work reports that it has begun, and lasts until the input ends.
+PROLOGUE = """
+import asyncio, os
+from dataclasses import dataclass
+import aegis_replication as aegis
+
+@dataclass
+class Mail:
+    to: str
+
+def print(*words):
+    os.write(1, b"working\\n")
+    os.read(0, 1)
+
+async def send(message):
+    os.write(1, b"working\\n")
+    await asyncio.Event().wait()
+"""
+UNCLOSED = """
+import signal
+from aegis_replication import sync
+signal.signal(signal.SIGTERM, signal.default_int_handler)
+try:
+    with sync.open("data", shared=True).queue("mail", Mail).get():
+        print()
+except KeyboardInterrupt:
+    pass
+"""
+
+
+@pytest.fixture
+def directory(tmp_path):
+    with no_node_left(tmp_path / "data") as directory:
+        with sync.open(directory) as db:
+            db.queue("mail", dict[str, str]).put({"to": "ada"}, id="ada")
+        yield directory
+
+
+def start(directory, snippet):
+    """Return the process of a worker that is in the block of its job."""
+    snippet = snippet.replace('sync.connect("127.0.0.1:7480")', 'sync.open("data", shared=True)')
+    options = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "start_new_session": True}
+    worker = subprocess.Popen([sys.executable, "-c", PROLOGUE + snippet], cwd=directory.parent, **options)
+    assert worker.stdout.readline() == b"working\n"
+    return worker
+
+
+def terminate(worker, directory):
+    os.kill(node_of(directory), signal.SIGTERM)  # it has a process group of its own
+    os.killpg(worker.pid, signal.SIGTERM)
+
+
+def jobs_left(directory):
+    with sync.open(directory, shared=True) as db:
+        return [(each.state, each.attempts) for each in db.queue("mail", dict[str, str]).jobs()]
+
+
+@pytest.mark.parametrize(
+    "snippet",
+    [BLOCKING, pytest.param(ASYNC, marks=pytest.mark.long), pytest.param(UNCLOSED, marks=pytest.mark.long)],
+    ids=["blocking", "async", "unclosed client"],
+)
+def test_interrupted_worker_returns_its_job_without_an_attempt(directory, snippet):
+    with start(directory, snippet) as worker:
+        terminate(worker, directory)
+        assert worker.wait(HUNG_SECONDS) == 0
+
+    assert jobs_left(directory) == [("waiting", 0)]
+
+
+@pytest.mark.long
+def test_worker_with_a_stop_flag_finishes_its_job(directory):
+    with start(directory, POOL) as worker:
+        terminate(worker, directory)
+        worker.communicate(timeout=HUNG_SECONDS)
+
+    assert (worker.returncode, jobs_left(directory)) == (0, [])
