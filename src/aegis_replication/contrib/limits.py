@@ -18,14 +18,13 @@ import msgspec
 from limits.errors import ConfigurationError
 
 from aegis_replication import sync
+from aegis_replication.contrib._grammar import parse
 from aegis_replication.contrib._keys import digest
-from aegis_replication.contrib._locations import client_for
+from aegis_replication.contrib._locations import client_at
 from aegis_replication.errors import AegisError, ConfigError
 
 __all__ = ["Storage", "AsyncStorage"]
 
-_ROOT: Final = "limits/"
-_CHECK_KEY: Final = _ROOT + "check"
 _CHECK_SECONDS: Final = 1.0  # a limiter checks within a request
 
 
@@ -68,7 +67,8 @@ class Storage(limits.storage.Storage, limits.storage.MovingWindowSupport, limits
         if options:
             raise ConfigurationError(f"unknown storage option {min(options)!r}: give settings as the URI's parameters")
         try:
-            self._db = client_for(uri, token=token)
+            location = parse(uri)
+            self._db, self._root = client_at(location, token), f"{location.prefix}limits/"
         except ConfigError as error:
             raise ConfigurationError(str(error)) from None
 
@@ -80,32 +80,36 @@ class Storage(limits.storage.Storage, limits.storage.MovingWindowSupport, limits
     def check(self) -> bool:
         """Return whether the database takes a write. A full one doesn't, so a limiter keeps to its fallback."""
         try:
-            self._db.put(_CHECK_KEY, "", ttl=1, timeout=_CHECK_SECONDS)
+            self._db.put(self._root + "check", "", ttl=1, timeout=_CHECK_SECONDS)
         except AegisError:
             return False
         return True
 
     def reset(self) -> int:
-        """Clear all limits, and return the number of deleted keys."""
-        return self._db.delete_range(prefix=_ROOT + "{")
+        """Clear all limits of the site, and return the number of deleted keys."""
+        return self._db.delete_range(prefix=self._root + "{")
 
     def clear(self, key: str) -> None:
         """Clear one limit, whatever its strategy."""
-        self._db.delete_range(prefix=_prefix(key))
+        self._db.delete_range(prefix=self._prefix(key))
+
+    def _prefix(self, key: str) -> str:
+        """Return the prefix of a limit's keys. The braces keep them in one shard."""
+        return f"{self._root}{{{digest(key)}}}/"
 
     # --- fixed window ---
 
     def incr(self, key: str, expiry: int, amount: int = 1) -> int:
         """Add `amount` to a counter that expires `expiry` seconds after its first hit, and return the sum."""
-        return self._db.increment(_prefix(key) + "fixed", amount, ttl=expiry)
+        return self._db.increment(self._prefix(key) + "fixed", amount, ttl=expiry)
 
     def get(self, key: str) -> int:
         """Return the value of a counter."""
-        return _count(self._db.get(_prefix(key) + "fixed"))
+        return _count(self._db.get(self._prefix(key) + "fixed"))
 
     def get_expiry(self, key: str) -> float:
         """Return the time at which a counter expires."""
-        return time.time() + (self._db.ttl(_prefix(key) + "fixed") or 0)
+        return time.time() + (self._db.ttl(self._prefix(key) + "fixed") or 0)
 
     # --- moving window ---
     # Each hit is a key of its own, and "total" has the cost of all hits. The oldest hit that hasn't expired therefore
@@ -113,7 +117,7 @@ class Storage(limits.storage.Storage, limits.storage.MovingWindowSupport, limits
 
     def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
         """Record a hit of the cost `amount` and return True, unless that exceeds `limit` within `expiry` seconds."""
-        prefix = _prefix(key)
+        prefix = self._prefix(key)
 
         def acquire(tx: sync.Transaction) -> bool:
             total = _count(tx.get(prefix + "total"))
@@ -129,7 +133,7 @@ class Storage(limits.storage.Storage, limits.storage.MovingWindowSupport, limits
 
     def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
         """Return the time of the oldest hit in the window, and the cost of all hits in it."""
-        prefix = _prefix(key)
+        prefix = self._prefix(key)
         return self._moving_window(prefix, _count(self._db.get(prefix + "total")))
 
     def _moving_window(self, prefix: str, total: int) -> tuple[float, int]:
@@ -143,7 +147,7 @@ class Storage(limits.storage.Storage, limits.storage.MovingWindowSupport, limits
 
     def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
         """Record a hit of the cost `amount` and return True, unless the weighted count would exceed `limit`."""
-        name = _prefix(key) + "sliding"
+        name = self._prefix(key) + "sliding"
 
         def acquire(tx: sync.Transaction) -> bool:
             found, now = tx.get(name), time.time()
@@ -159,14 +163,14 @@ class Storage(limits.storage.Storage, limits.storage.MovingWindowSupport, limits
 
     def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
         """Return the count of the previous window and its seconds left, and the same for the current window."""
-        found, now = self._db.get(_prefix(key) + "sliding"), time.time()
+        found, now = self._db.get(self._prefix(key) + "sliding"), time.time()
         windows = _windows(found, now, expiry)
         seconds_left = windows.seconds_left(now, expiry)
         return windows.previous, seconds_left if windows.previous else 0.0, windows.current, seconds_left + expiry
 
     def clear_sliding_window(self, key: str, expiry: int) -> None:
         """Clear the counters of a sliding window."""
-        self._db.delete(_prefix(key) + "sliding")
+        self._db.delete(self._prefix(key) + "sliding")
 
 
 class AsyncStorage(
@@ -190,7 +194,7 @@ class AsyncStorage(
         return await asyncio.to_thread(self._blocking.check)
 
     async def reset(self) -> int:
-        """Clear all limits, and return the number of deleted keys."""
+        """Clear all limits of the site, and return the number of deleted keys."""
         return await asyncio.to_thread(self._blocking.reset)
 
     async def clear(self, key: str) -> None:
@@ -228,11 +232,6 @@ class AsyncStorage(
     async def clear_sliding_window(self, key: str, expiry: int) -> None:
         """Clear the counters of a sliding window."""
         await asyncio.to_thread(self._blocking.clear_sliding_window, key, expiry)
-
-
-def _prefix(key: str) -> str:
-    """Return the prefix of a limit's keys. The braces keep them in one shard."""
-    return f"{_ROOT}{{{digest(key)}}}/"
 
 
 def _count(found: sync.KeyValue | None) -> int:

@@ -4,7 +4,7 @@ import django
 import pytest
 from django.conf import settings
 
-from aegis_replication.contrib import _locations
+from aegis_replication.contrib import _grammar, _locations
 
 
 @pytest.fixture(autouse=True)
@@ -13,6 +13,8 @@ def own_clients():
     yield
     while _locations._clients:
         _locations._clients.popitem()[1].close()
+    _locations._handed_out.clear()
+    _grammar._parse.cache_clear()
 
 
 @pytest.fixture(scope="session")

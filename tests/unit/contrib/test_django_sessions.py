@@ -1,11 +1,16 @@
 """Tests of the session engine for Django. `make test-frameworks` runs Django's own tests of sessions."""
 
+import time
+from datetime import timedelta
+from types import SimpleNamespace
+
 import pytest
 from django.contrib.sessions.backends.base import CreateError, UpdateError
 from django.test import override_settings
+from django.utils import timezone
 
 from aegis_replication import sync
-from aegis_replication.contrib.django import client
+from aegis_replication.contrib.django import client, sessions
 from aegis_replication.contrib.django.sessions import SessionStore
 from tests.support.free_ports import NOBODY
 
@@ -76,3 +81,30 @@ def test_unknown_cookie_of_any_length_gives_an_empty_session():
 def test_outage_raises_instead_of_logging_out():
     with override_settings(AEGIS_TEST_LOCATION=f"aegis://{NOBODY}?timeout=0.05"), pytest.raises(sync.Unavailable):
         SessionStore("a" * 32).load()
+
+
+@pytest.mark.parametrize("use_tz", [True, False])
+@pytest.mark.parametrize("expiry", [None, 0, 3600, timedelta(hours=1)])
+@pytest.mark.parametrize(("seconds", "data"), [(3000, "ada"), (3602, None)])
+def test_session_expires_by_the_clock_of_the_process(monkeypatch, use_tz, expiry, seconds, data):
+    with override_settings(USE_TZ=use_tz, SESSION_COOKIE_AGE=60 if expiry else 3600):
+        session = saved(user="ada")
+        session.set_expiry(expiry)
+        session.save()
+        later, later_date = time.time() + seconds, timezone.now() + timedelta(seconds=seconds)
+        monkeypatch.setattr(sessions, "time", SimpleNamespace(time=lambda: later))
+        monkeypatch.setattr(timezone, "now", lambda: later_date)
+
+        loaded = SessionStore(session.session_key)
+
+        assert (loaded.get("user"), loaded.session_key) == (data, data and session.session_key)
+
+
+def test_site_has_its_own_sessions():
+    with override_settings(AEGIS_TEST_LOCATION="memory://?site=staging"):
+        key = saved(user="ada").session_key
+        assert SessionStore(key).load() == {"user": "ada"}
+
+    for other in "memory://", "memory://?site=production":
+        with override_settings(AEGIS_TEST_LOCATION=other):
+            assert SessionStore(key).load() == {}

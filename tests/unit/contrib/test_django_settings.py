@@ -1,15 +1,20 @@
 """Tests of the settings of the Django application, and of their checks."""
 
+import os
 import sys
 
+import django
 import pytest
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
+from django.core.management.base import SystemCheckError
 from django.test import override_settings
+from django.test.runner import DiscoverRunner
 from django.test.utils import setup_test_environment, teardown_test_environment
 
 from aegis_replication.contrib import client_for
 from aegis_replication.contrib.django import clear_test_data, client
+from aegis_replication.contrib.django.sessions import SessionStore
 
 pytestmark = pytest.mark.usefixtures("django_project")
 
@@ -62,8 +67,10 @@ def test_any_runner_with_djangos_test_environment_gets_the_database_in_memory(tm
         (f"{__file__}/data", "E002"),
         ("data", "W001"),
         ("memory://", "W002"),
+        (f"{__file__}?timeout=2", "E002"),
+        ("memory://?site=shop", "W002"),
     ],
-    ids=["valid", "missing", "no-scheme", "file", "relative", "memory"],
+    ids=["valid", "missing", "no-scheme", "file", "relative", "memory", "file-with-parameter", "memory-with-site"],
 )
 def test_check_reports_a_wrong_location(location, found):
     with override_settings(AEGIS_LOCATION=location, TASKS={}):
@@ -74,3 +81,69 @@ def test_check_reports_a_wrong_location(location, found):
 def test_clear_test_data_refuses_the_real_database():
     with override_settings(AEGIS_LOCATION="memory://"), pytest.raises(ImproperlyConfigured, match="real data"):
         clear_test_data()
+
+
+@pytest.mark.usefixtures("outside_pytest")
+@pytest.mark.parametrize("below", ["", "lib/shop"])
+def test_check_warns_of_a_directory_that_this_user_cannot_write(tmp_path, monkeypatch, below):
+    monkeypatch.setattr(os, "access", lambda path, _: path != tmp_path)  # root may write everywhere
+
+    with override_settings(AEGIS_LOCATION=tmp_path / below, TASKS={}):
+        assert [each.id for each in checks.run_checks()] == ["aegis.W003"]
+
+
+def test_check_warns_that_tasks_need_django_6(monkeypatch):
+    monkeypatch.setattr(django, "VERSION", (5, 2, 0, "final", 0))
+
+    assert [each.id for each in checks.run_checks()] == ["aegis.W004"]
+
+
+def start_tests(request):
+    """Do what Django's test runner does before the first test."""
+    setup_test_environment()
+    request.addfinalizer(teardown_test_environment)
+    DiscoverRunner(verbosity=0).run_checks([])
+
+
+@pytest.mark.usefixtures("outside_pytest")
+@pytest.mark.parametrize("hand_out", [lambda _: client(), lambda path: client_for(f"aegis://{path}/?timeout=2")])
+def test_process_that_has_handed_out_the_real_client_refuses_to_run_tests(tmp_path, request, hand_out):
+    with override_settings(AEGIS_LOCATION=tmp_path):
+        hand_out(tmp_path)
+
+        with pytest.raises(SystemCheckError, match=r"aegis\.E005"):
+            start_tests(request)
+        with pytest.raises(ImproperlyConfigured, match="could change the real data"):  # for a runner without checks
+            clear_test_data()
+
+
+@pytest.mark.usefixtures("outside_pytest")
+def test_process_that_has_only_checked_the_real_location_runs_tests(tmp_path, request):
+    with override_settings(AEGIS_LOCATION=tmp_path):
+        checks.run_checks()
+
+        start_tests(request)
+
+        assert client() is client_for("memory://")
+
+
+@pytest.mark.usefixtures("outside_pytest")
+@pytest.mark.parametrize("is_in_memory", [True, False])
+def test_process_runs_tests_if_their_settings_name_the_location(tmp_path, request, is_in_memory):
+    location = "memory://" if is_in_memory else tmp_path
+    with override_settings(AEGIS_LOCATION=location, AEGIS_TEST_LOCATION=location):
+        early = client()
+
+        start_tests(request)
+
+        assert client() is early
+
+
+def test_clear_test_data_keeps_the_data_of_other_sites():
+    (other := SessionStore()).create()
+    with override_settings(AEGIS_TEST_LOCATION="memory://?site=test"):
+        SessionStore().create()
+
+        clear_test_data()
+
+    assert (other.exists(other.session_key), client().count()) == (True, 1)

@@ -284,6 +284,46 @@ def test_clear_test_data_removes_the_tasks_of_an_earlier_test(tasks):
     assert work() == []
 
 
+def test_worker_runs_only_the_tasks_of_its_site(tasks):
+    staging = override_settings(AEGIS_TEST_LOCATION="memory://?site=staging")
+    with staging:
+        result = tasks.add.enqueue(1)
+
+    for other in "memory://", "memory://?site=production":
+        with override_settings(AEGIS_TEST_LOCATION=other):
+            assert work() == []
+            with pytest.raises(TaskResultDoesNotExist):
+                result.refresh()
+    with staging:
+        work()
+        assert refreshed(result).return_value == 1
+
+
+def test_task_is_cancelled_by_its_id(tasks):
+    result = tasks.add.enqueue(1)
+
+    assert client().queue("django.default.default", str).cancel(result.id)
+
+    assert work() == []
+
+
+def test_location_raises_the_limit_of_a_tasks_arguments(tasks):
+    with override_settings(AEGIS_TEST_LOCATION="memory://?value_bytes=4000000"):
+        result = tasks.repeat.enqueue("x" * 1_500_000, 1)
+        work()
+
+        assert len(refreshed(result).return_value) == 1_500_000
+
+
+def test_deferred_task_runs_when_it_is_enqueued_again_for_now(tasks):
+    result = tasks.add.using(run_after=timezone.now() + timedelta(days=1)).enqueue(1, right=2)
+
+    due = result.task.using(run_after=timezone.now()).enqueue(*result.args, **result.kwargs)
+    work()
+
+    assert refreshed(due).return_value == 3
+
+
 def test_worker_needs_names_if_the_backend_takes_any_queue(tasks):
     with with_backend(QUEUES=[]), pytest.raises(CommandError, match="give --queue-name"):
         work()

@@ -87,3 +87,16 @@ def test_check_fails_if_writes_are_refused(storage, monkeypatch):
     monkeypatch.setattr(sync.Client, "put", Mock(side_effect=sync.DiskFull("no room")))
 
     assert not storage.check()
+
+
+def test_site_counts_and_resets_only_its_own_limits():
+    unnamed, staging, production = (
+        backend.Storage(f"memory://{query}") for query in ("", "?site=staging", "?site=production")
+    )
+    for amount, each in enumerate((unnamed, staging, production), 1):
+        each.incr("ada", 3600, amount)
+
+    unnamed.reset()
+    staging.reset()
+
+    assert [each.get("ada") for each in (unnamed, staging, production)] == [0, 0, 3]

@@ -1,5 +1,6 @@
 """Tests of `client_for`."""
 
+import inspect
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -7,6 +8,7 @@ from functools import partial
 import pytest
 
 from aegis_replication import sync
+from aegis_replication.config import RaftOptions
 from aegis_replication.contrib import client_for
 
 TOKEN = "t" * 32
@@ -31,7 +33,10 @@ def calls(monkeypatch):
     ("location", "call"),
     [
         ("data", ("open", "data", {"shared": True})),
-        ("/srv/a?b%20c", ("open", "/srv/a?b%20c", {"shared": True})),
+        ("/srv/b%20c?timeout=2&site=shop", ("open", "/srv/b%20c", {"shared": True, "timeout": 2})),
+        ("aegis:///srv/a%3Fb=c", ("open", "/srv/a?b=c", {"shared": True})),
+        ("data?shards=auto&pre_vote=true", ("open", "data", {"shared": True, "shards": "auto", "pre_vote": True})),
+        ("memory://?value_bytes=2000000", ("open", {"value_bytes": 2_000_000})),
         ("aegis:///srv/my%20shop?timeout=2.5", ("open", "/srv/my shop", {"shared": True, "timeout": 2.5})),
         ("aegis://n1:7480,[::1]:7480?cluster=shop", ("connect", "aegis://n1:7480,[::1]:7480", {"cluster": "shop"})),
         ("aegis://n1?insecure=False", ("connect", "aegis://n1", {})),
@@ -78,6 +83,13 @@ def test_threads_get_one_client_for_a_location(tmp_path):
         ("aegis://n1?token=secret", "unknown parameter 'token': use one of .*token_file"),
         ("aegis://n1?token_file=secret", "token_file can't be read"),
         ("aegis://n1?timeout=secret", "timeout is invalid"),
+        ("?timeout=2", "give a directory"),
+        ("data?timeout", "timeout is invalid"),
+        ("data?patience=secret", "unknown parameter 'patience'"),
+        ("/srv/what?/data", "%3F"),
+        ("data?site=", "site is invalid"),
+        ("aegis://n1?site=secret/b", "site is invalid"),
+        ("aegis://n1?value_bytes=2000000", "unknown parameter 'value_bytes'"),
         ("aegis:///srv/shop?tls_ca=ca.crt", "unknown parameter 'tls_ca'"),
     ],
 )
@@ -91,3 +103,34 @@ def test_invalid_location_is_refused_without_quoting_a_token(location, message):
 def test_invalid_token_is_refused(tmp_path):
     with pytest.raises(sync.ConfigError, match="not a token"):
         client_for(tmp_path, token="short")
+
+
+def test_directory_takes_each_setting_of_a_shared_open(tmp_path):
+    unshared = "config peers listen advertise peer_listen peer_advertise http transport tls insecure join joins"
+    no_settings = "path shared state_machine machines own_thread token raft"
+    names = {*inspect.signature(sync.open).parameters, *RaftOptions.__annotations__}
+
+    with pytest.raises(sync.ConfigError) as raised:
+        client_for(f"{tmp_path}?unknown=1")
+
+    accepted = str(raised.value).partition("use one of ")[2].partition(".")[0].split(", ")
+    assert names - {*accepted} == {*unshared.split(), *no_settings.split()}
+
+
+def test_existing_directory_whose_path_looks_like_parameters_is_refused(tmp_path):
+    (directory := tmp_path / "data?timeout=2").mkdir()
+
+    with pytest.raises(sync.ConfigError, match=r"existing directory.*%3F"):
+        client_for(directory)
+
+
+def test_existing_directory_with_a_question_mark_and_no_parameters_opens(calls, tmp_path):
+    (directory := tmp_path / "what?" / "data").mkdir(parents=True)
+
+    client_for(directory)
+
+    assert calls == [("open", str(directory), {"shared": True})]
+
+
+def test_database_in_memory_is_the_same_with_a_token_or_a_site():
+    assert client_for("memory://", token=TOKEN) is client_for("memory://?site=shop") is client_for("memory://")

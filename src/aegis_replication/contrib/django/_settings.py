@@ -1,66 +1,102 @@
-"""The client that Django's settings name, and the system check of those settings."""
+"""The location and the client that Django's settings name."""
 
 import os
 import sys
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Final
 
 from django.conf import settings
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 
 from aegis_replication import sync
-from aegis_replication.contrib._locations import MEMORY, client_for, directory_of
+from aegis_replication.contrib._grammar import MEMORY, Location, parse
+from aegis_replication.contrib._locations import client_at, has_handed_out, new_client
 from aegis_replication.errors import ConfigError
+
+_REFUSAL: Final = (
+    "these tests could change the real data, because this process has already handed out a client for AEGIS_LOCATION. "
+    "Get the client from aegis_replication.contrib.django.client(), and run the tests with `manage.py test` or pytest; "
+    f"or give them settings with AEGIS_LOCATION = {MEMORY!r}"
+)
 
 
 def client() -> sync.Client:
     """Return this process's client for `AEGIS_LOCATION`, or for `AEGIS_TEST_LOCATION` in a run of tests.
 
-    Raises ImproperlyConfigured if the setting is missing or invalid.
+    Raises ImproperlyConfigured if the setting is missing or invalid, and in the tests of a process that has already
+    handed out a client for `AEGIS_LOCATION`.
     """
-    name, location = _location()
-    try:
-        return client_for(location, token=getattr(settings, "AEGIS_TOKEN", None) or "")
-    except ConfigError as error:
-        raise ImproperlyConfigured(f"{name}: {error}") from None
+    if _tests_reach_real_data():
+        raise ImproperlyConfigured(_REFUSAL)
+    with _naming_the_setting():
+        return client_at(location(), _token())
 
 
 def clear_test_data() -> None:
-    """Delete all keys of the tests' database, with its sessions and tasks. Raises ImproperlyConfigured elsewhere."""
-    if not _is_testing():
+    """Delete all keys of the tests' database. If their location names a site, delete only the keys of that site.
+
+    Raises ImproperlyConfigured outside a run of tests.
+    """
+    if not is_testing():
         raise ImproperlyConfigured("clear_test_data() would delete the real data: call it only in a run of tests")
-    client().delete_range(start="")
+    if prefix := location().prefix:
+        client().delete_range(prefix=prefix)
+    else:
+        client().delete_range(start="")
 
 
-def check_location(**_: object) -> list[checks.CheckMessage]:
-    """Return the faults of the location's setting. This doesn't connect, so it also works in a build."""
+def location() -> Location:
+    """Return the location that applies to this process. Raises ImproperlyConfigured."""
+    with _naming_the_setting():
+        return parse(getattr(settings, setting_name(), MEMORY if is_testing() else None))
+
+
+def setting_name() -> str:
+    """Return the name of the setting that applies to this process."""
+    return "AEGIS_TEST_LOCATION" if is_testing() else "AEGIS_LOCATION"
+
+
+def trial_client() -> closing[sync.Client]:
+    """Return a block with a client for a system check, which doesn't count as handed out. Raises as `client` does."""
+    with _naming_the_setting():
+        return closing(new_client(location(), _token()))
+
+
+@checks.register  # here, because `client` and the session engine also work without the application
+def check_tests(**_: object) -> list[checks.CheckMessage]:
+    """Return an error if tests could reach the real data. Django's test runner calls this before the first test."""
+    return [checks.Error(_REFUSAL, id="aegis.E005")] if _tests_reach_real_data() else []
+
+
+def _tests_reach_real_data() -> bool:
+    """Return whether this process runs tests, and has handed out a client for real data that isn't meant for them."""
+    if not is_testing():
+        return False
     try:
-        client()
-    except ImproperlyConfigured as error:
-        return [checks.Error(str(error), id="aegis.E001")]
-    name, location = _location()
-    if location == MEMORY and not _is_testing():
-        return [checks.Warning(f"{name} gives each process a database of its own, which ends with it", id="aegis.W002")]
-    if (directory := directory_of(os.fspath(location))) is None:
-        return []
-    path = Path(directory).expanduser()
-    if file := next((each for each in (path, *path.parents) if os.path.isfile(each)), None):
-        return [checks.Error(f"{name}: {file} is not a directory", id="aegis.E002")]
-    if not path.is_absolute():
-        why = f"{name} is a relative path, so each working directory gets a database of its own"
-        return [checks.Warning(why, hint=f"Write BASE_DIR / {directory!r}.", id="aegis.W001")]
-    return []
+        real = parse(getattr(settings, "AEGIS_LOCATION", None))
+        return real.place != MEMORY and has_handed_out(real) and not real.has_data_of(location())
+    except (ConfigError, ImproperlyConfigured):  # tests need no real location, and their own is checked elsewhere
+        return False
 
 
-def _location() -> tuple[str, Any]:
-    """Return the name and the value of the setting that applies to this process."""
-    if _is_testing():
-        return "AEGIS_TEST_LOCATION", getattr(settings, "AEGIS_TEST_LOCATION", MEMORY)
-    return "AEGIS_LOCATION", getattr(settings, "AEGIS_LOCATION", None)
+def _token() -> str:
+    """Return the setting `AEGIS_TOKEN`, or ""."""
+    return getattr(settings, "AEGIS_TOKEN", None) or ""
 
 
-def _is_testing() -> bool:
+@contextmanager
+def _naming_the_setting() -> Iterator[None]:
+    """Turn the ConfigError of a location into ImproperlyConfigured."""
+    try:
+        yield
+    except ConfigError as error:
+        raise ImproperlyConfigured(f"{setting_name()}: {error}") from None
+
+
+def is_testing() -> bool:
     """Return whether this process is `manage.py test` or pytest, or has set up Django's test environment.
 
     The last alone comes too late for a model's module, which may keep the client that it gets at its import.

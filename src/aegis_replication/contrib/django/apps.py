@@ -6,7 +6,7 @@ from importlib import import_module
 from django.apps import AppConfig
 from django.core import checks
 
-from aegis_replication.contrib.django._settings import check_location
+from aegis_replication.contrib.django._checks import check_django_version, check_location
 
 
 class AegisConfig(AppConfig):
@@ -18,5 +18,6 @@ class AegisConfig(AppConfig):
     def ready(self) -> None:
         """Register the system checks. Django checks the backends of tasks only if that package has been imported."""
         checks.register(check_location)
+        checks.register(check_django_version)
         with suppress(ModuleNotFoundError):  # before Django 6
             import_module("django.tasks")

@@ -3,15 +3,22 @@
 SESSION_ENGINE = "aegis_replication.contrib.django.sessions"
 """
 
-from typing import Any
+import re
+import time
+from datetime import timedelta
+from typing import Any, Final
 
 from django.contrib.sessions.backends.base import CreateError, SessionBase, UpdateError
+from django.core.signing import b62_decode
+from django.utils import timezone
 
 from aegis_replication import sync
 from aegis_replication.contrib._keys import TTL_SECONDS_MAX, digest
-from aegis_replication.contrib.django._settings import client
+from aegis_replication.contrib.django._settings import client, location
 
 __all__ = ["SessionStore"]
+
+_SIGNED: Final = re.compile(r"[^:]*:(?P<time>[0-9A-Za-z]{1,6}):[^:]*")  # the data, a time, and the signature
 
 
 class SessionStore(SessionBase):
@@ -28,13 +35,22 @@ class SessionStore(SessionBase):
         return bool(session_key and client().get(_key(session_key)))
 
     def load(self) -> dict[str, Any]:
-        """Return the session's data. If it isn't stored, forget its key, so that a client can't choose one."""
-        if self.session_key is None or (found := client().get(_key(self.session_key))) is None:
-            self._session_key = None
-            return {}
-        self._version = found.version
-        data: dict[str, Any] = self.decode(found.value.decode(errors="replace"))
-        return data
+        """Return the session's data. If there is none, forget its key, so that a client can't choose one."""
+        if self.session_key is not None and (found := client().get(_key(self.session_key))) is not None:
+            data: dict[str, Any] = self.decode(stored := found.value.decode(errors="replace"))
+            if not self._has_expired(stored, data):
+                self._version = found.version
+                return data
+        self._session_key = None
+        return {}
+
+    def _has_expired(self, stored: str, data: dict[str, Any]) -> bool:
+        """Return whether a session is too old by this process's clock. The key's ttl follows the database's clock."""
+        if (signed := _SIGNED.fullmatch(stored)) is None:  # a subclass has an encoding of its own
+            return False
+        age = time.time() - (b62_decode(signed["time"]) + 1)  # the signature's time is rounded down
+        saved_at = timezone.now() - timedelta(seconds=age)
+        return age >= self.get_expiry_age(modification=saved_at, expiry=data.get("_session_expiry"))
 
     def create(self) -> None:
         """Store the session under a new key."""
@@ -83,4 +99,4 @@ class SessionStore(SessionBase):
 
 def _key(session_key: str) -> str:
     """Return the database's key for a session."""
-    return f"sessions/{digest(session_key)}"
+    return f"{location().prefix}sessions/{digest(session_key)}"

@@ -22,7 +22,7 @@ from django.utils.json import normalize_json
 from aegis_replication import sync
 from aegis_replication.contrib._keys import TTL_SECONDS_MAX, digest
 from aegis_replication.contrib.django._records import Call, Progress, import_task, now
-from aegis_replication.contrib.django._settings import client
+from aegis_replication.contrib.django._settings import client, location, trial_client
 from aegis_replication.errors import InvalidArgument
 
 __all__ = ["Backend", "WorkerLost"]
@@ -91,7 +91,7 @@ class Backend(BaseTaskBackend):
 
         def store(tx: sync.Transaction) -> None:
             tx.put(self._keys(call.id)[0], call.encode())
-            queue.within(tx).put(call.id, delay=delay)
+            queue.within(tx).put(call.id, delay=delay, id=call.id)
 
         client().transact(store)
         result = call.result(Progress(), task)
@@ -112,8 +112,9 @@ class Backend(BaseTaskBackend):
             return [checks.Error(why, hint=f"Add {_APP!r} to INSTALLED_APPS.", id="aegis.E003")]
         try:
             self._options  # noqa: B018
-            for name in self.queues:
-                self._queue(name)
+            with trial_client() as db:
+                for name in self.queues:
+                    self._queue(name, db)
         except (ImproperlyConfigured, InvalidArgument) as error:
             return [checks.Error(f"TASKS[{self.alias!r}] is unusable: {error}", id="aegis.E004")]
         return []
@@ -129,14 +130,15 @@ class Backend(BaseTaskBackend):
         except msgspec.ValidationError as error:
             raise ImproperlyConfigured(f"OPTIONS takes result_ttl, visibility and attempts: {error}") from None
 
-    def _queue(self, name: str) -> sync.Queue[str]:
-        """Return the queue of the ids of the tasks that have the queue name `name`."""
+    def _queue(self, name: str, db: sync.Client | None = None) -> sync.Queue[str]:
+        """Return the queue of the ids of the tasks that have the queue name `name`. `db` defaults to `client()`."""
         alias, visibility = self.alias.replace(".", "%2E"), self._options.visibility  # no two backends share a queue
-        return client().queue(f"django.{alias}.{name}", str, visibility=visibility, attempts=_DELIVERIES_MAX)
+        db, root = client() if db is None else db, f"{location().prefix}queues"
+        return db.queue(f"django.{alias}.{name}", str, root=root, visibility=visibility, attempts=_DELIVERIES_MAX)
 
     def _keys(self, result_id: str) -> tuple[str, str]:
         """Return the keys of a task's call and of its progress. The braces keep them in one shard."""
-        prefix = f"tasks/{self.alias}/{{{digest(result_id)}}}/"
+        prefix = f"{location().prefix}tasks/{self.alias}/{{{digest(result_id)}}}/"
         return prefix + "call", prefix + "progress"
 
     def _read(self, result_id: str) -> list[sync.KeyValue | None]:
