@@ -169,7 +169,7 @@ from accounts import db, register
 register("Ada", "ada@example.org")
 db.close()
 """
-OPEN = 'db = client_for(os.environ.get("AEGIS_LOCATION", "data"))\n'
+OPEN = 'db = client_for(os.environ.get("SHOP_LOCATION", "data"))\n'
 
 
 class Site:
@@ -182,7 +182,7 @@ class Site:
         self.counts: list[int] = []
         self.workers: set[str] = set()
         self.log: Callable[[], str] = str
-        project.environment["AEGIS_LOCATION"] = f"aegis://{project.directory}/data?timeout=120"
+        project.environment["SHOP_LOCATION"] = f"aegis://{project.directory}/data?timeout=120"
         self.extend("database.py", COUNTER)
         self.extend("flask_app.py", FLASK_COUNTER)
         self.extend("django_app.py", DJANGO_COUNTER)
@@ -244,7 +244,7 @@ def use_cluster(project, address: str) -> None:
     """Point the page's files at a cluster."""
     if not (project.directory / "database.py").exists():
         project.copy_files("how-to/web-frameworks.md")
-    project.environment["AEGIS_LOCATION"] = f"aegis://{address}?timeout={0.1 if address == NOBODY else 120}"
+    project.environment["SHOP_LOCATION"] = f"aegis://{address}?timeout={0.1 if address == NOBODY else 120}"
 
 
 @pytest.fixture
