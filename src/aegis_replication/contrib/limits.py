@@ -25,6 +25,7 @@ from aegis_replication.errors import AegisError, ConfigError
 
 __all__ = ["Storage", "AsyncStorage"]
 
+_ROOT: Final = "limits/"
 _CHECK_SECONDS: Final = 1.0  # a limiter checks within a request
 
 
@@ -68,7 +69,7 @@ class Storage(limits.storage.Storage, limits.storage.MovingWindowSupport, limits
             raise ConfigurationError(f"unknown storage option {min(options)!r}: give settings as the URI's parameters")
         try:
             location = parse(uri)
-            self._db, self._root = client_at(location, token), f"{location.prefix}limits/"
+            self._db, self._root = client_at(location, token), location.prefix + _ROOT
         except ConfigError as error:
             raise ConfigurationError(str(error)) from None
 
