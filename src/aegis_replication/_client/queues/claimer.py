@@ -17,13 +17,13 @@ from aegis_replication._client.arguments import deadline_in
 from aegis_replication._client.base import ClientBase
 from aegis_replication._client.closing import RELEASE_SECONDS as RELEASE_SECONDS
 from aegis_replication._client.queues.layout import QueueKeys, parse, span_of
-from aegis_replication._client.rpc.calls import Call, ShardSplit
+from aegis_replication._client.rpc.calls import LOOK_MS, Call, ShardSplit
 from aegis_replication._client.rpc.router import Router
 from aegis_replication._client.rpc.timeouts import RETRY_SECONDS
 from aegis_replication._client.sharding.topology import Topology
 from aegis_replication.errors import AegisError, DeadlineExceeded, OutcomeUnknown, Retryable, Unavailable
 from aegis_replication.shard.map import Shard
-from aegis_replication.state_machine.commands import CompareAndSet, KeyValue
+from aegis_replication.state_machine.commands import CompareAndSet, KeyValue, Stats
 from aegis_replication.state_machine.coordination import WAIT_MS_MAX
 from aegis_replication.state_machine.queue_layout import JOBS_PER_CLAIM_MAX, Claim, Claimed
 
@@ -51,7 +51,8 @@ class Claimer:
     """Claims jobs for the waiting callers, and serves those in their order of arrival.
 
     While there are callers, one task makes sure that each shard of the queue has a Claim that waits for a single job.
-    Whenever one lacks it, the task first runs a round, which claims a job for every caller without waiting.
+    Whenever one lacks it, the task first runs a round, which claims a job for every caller without waiting. Neither
+    adds an entry to the log unless it finds a job. Only the withdrawal of a waiting Claim does.
     """
 
     def __init__(self, client: ClientBase, keys: QueueKeys, visibility_ms: int) -> None:
@@ -85,6 +86,8 @@ class Claimer:
             await asyncio.wait(either, timeout=limit, return_when=asyncio.FIRST_COMPLETED)
             if not caller.done() and (left := self._callers[caller] - loop.time()) > 0:
                 await asyncio.wait([caller], timeout=left)
+            if not caller.done():
+                self._callers[caller] = -inf  # a timer can fire early
             if not caller.done() and not seconds and (outage := first_round.result()):
                 raise outage
             return caller.result() if caller.done() else None
@@ -110,6 +113,13 @@ class Claimer:
             self.deliver([delivery])
         else:
             self._offered.append(delivery)
+
+    async def wait_idle(self) -> None:
+        """Wait until the claims of the callers that have left are answered, and their jobs are released."""
+        while tasks := [each for each in (self._server, *self._waits.values()) if each and not each.done()]:
+            await asyncio.wait(tasks)
+        while self._releases:
+            await asyncio.wait(self._releases)
 
     def release_later(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run `work`, which returns a job, before the next round and before the client closes."""
@@ -184,8 +194,7 @@ class Claimer:
             while shards and self._callers:
                 shard = shards.popleft()
                 try:
-                    count = min(len(self._callers) - (shard in self._held), JOBS_PER_CLAIM_MAX)
-                    if await self._claim(topology, shard, count):
+                    if await self._look(topology, shard) or await self._look_after_read(topology, shard):
                         shards.appendleft(shard)
                 except ShardSplit:
                     shards.extendleft(reversed(await topology.parts(shard, span_of(self._keys.jobs))))
@@ -195,6 +204,18 @@ class Claimer:
                 if shard not in self._waits and self._seconds_left() > 0 and not topology.exchange.is_closed:
                     self._waits[shard] = self._spawn(self._wait(topology, shard))
                     self._waits[shard].add_done_callback(partial(self._on_wait_ended, shard))
+
+    async def _look(self, topology: Topology, shard: Shard) -> bool:
+        """Claim the available jobs of `shard` for the callers, and return whether there were any."""
+        if not self._callers:
+            return False
+        count = max(len(self._callers) - (shard in self._held), 1)  # a claim for no job would be logged
+        return await self._claim(topology, shard, min(count, JOBS_PER_CLAIM_MAX), LOOK_MS)
+
+    async def _look_after_read(self, topology: Topology, shard: Shard) -> bool:
+        """Do as `_look` once a read has confirmed the leader. One that is cut off or deposed also finds no job."""
+        await topology.group(shard).send_query(Stats(), topology.seconds, topology.name)
+        return await self._look(topology, shard)
 
     async def _wait(self, topology: Topology, shard: Shard) -> None:
         """Wait in `shard` until it has a job, or the callers' time is up. A round finds and handles any error again."""
@@ -213,17 +234,17 @@ class Claimer:
         del self._waits[shard]
         self._changed.set()
 
-    async def _claim(self, topology: Topology, shard: Shard, count: int, wait_ms: int = 0) -> bool:
+    async def _claim(self, topology: Topology, shard: Shard, count: int, wait_ms: int) -> bool:
         """Claim up to `count` jobs in `shard`, deliver them, and return whether there were any."""
         start, end = self._keys.jobs, self._keys.jobs[:-1] + b"0"
         if topology.layout.map.strategy == "range":
             start, end = max(start, shard.start), min(end, shard.end or end)
         claim, group = Claim(self._keys.jobs, start, end, count, self._visibility_ms, wait_ms), topology.group(shard)
         seconds = topology.seconds + 2 * wait_ms / 1000  # a new leader begins the wait anew
-        requested_at = deadline_in(0)
-        with group.spare_writer() if wait_ms else nullcontext(group.writer) as writer:
+        requested_at, is_held = deadline_in(0), wait_ms > LOOK_MS
+        with group.spare_writer() if is_held else nullcontext(group.writer) as writer:
             call = writer.write(claim, seconds, topology.name)
-            if wait_ms:
+            if is_held:
                 self._held[shard] = call, group.router
             try:
                 reply = await call.future
@@ -231,7 +252,7 @@ class Claimer:
                 await self._abandon(call, requested_at)
                 raise
             finally:
-                if wait_ms:
+                if is_held:
                     self._held.pop(shard, None)
         return self._take_reply(reply, requested_at)
 

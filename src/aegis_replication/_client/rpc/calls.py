@@ -57,6 +57,8 @@ from aegis_replication.transport.addresses import is_unreachable
 Refusal: TypeAlias = Callable[[], AegisError]
 """A factory for the error that calls raise while a client is unusable. Each call gets a new instance."""
 
+LOOK_MS: Final = 1  # the shortest wait of a claim. Without a wait, the leader logs a claim even if it finds no job.
+
 LIST_USERS: Final = "list users"  # the only ACCESS call that changes nothing
 
 OPEN_SESSION: Final = "open session"
@@ -145,17 +147,17 @@ class Call:
     @property
     def is_held(self) -> bool:
         """Whether the leader may hold the request, so that a late reply says nothing about the leader."""
-        return type(self.request) is Claim and self.request.wait_ms > 0
+        return type(self.request) is Claim and self.request.wait_ms > LOOK_MS
 
     @property
     def needs_majority(self) -> bool:
         """Whether an OK reply proves that its node leads: a majority has confirmed it, or has granted it a lease.
 
-        A leader answers all other kinds of requests alone. So it does if a held claim finds no job, or a Prepare
-        meets a lock.
+        A leader answers all other kinds of requests alone. So it does if a claim that may wait finds no job, or a
+        Prepare meets a lock.
         """
         if self.kind == wire.COMMAND:
-            return not self.is_held if type(self.request) is Claim else type(self.request) is not Prepare
+            return not self.request.wait_ms if type(self.request) is Claim else type(self.request) is not Prepare
         return self.kind == wire.QUERY
 
     @property

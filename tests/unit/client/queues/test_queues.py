@@ -368,7 +368,7 @@ async def test_idle_workers_send_one_waiting_claim_and_do_not_look_for_another_l
     with recorded_claims() as claims, patch.object(Leadership, "_find_successor") as search:
         assert await asyncio.gather(*[queue.get(timeout=4) for _ in range(32)]) == [None] * 32
 
-    assert [each.count for each in claims if each.wait_ms not in range(1, 100)] == [32, 1]  # timers round
+    assert [each.count for each in claims if each.wait_ms not in range(1, 100)] == [1]  # looks, and timers round
     assert search.call_count == 0
 
 
