@@ -1,5 +1,10 @@
 """Workers as real processes, with long tasks and signals."""
 
+import os
+import signal
+
+import pytest
+
 from tests.frameworks.serving import evaluate, exit_code, lines, needs_tasks, start_worker
 from tests.support.projects import Project
 from tests.support.waiting import until
@@ -56,3 +61,21 @@ def test_at_sigterm_a_worker_exits_with_0_after_its_current_task(project: Projec
     assert outcome(project, task) == "SUCCESSFUL 1"
     assert exit_code(worker) == 0
     assert lines(project, "shipped") == []
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+def test_a_signal_to_the_whole_service_lets_the_task_finish_once(project: Project, number: int) -> None:
+    worker = start_worker(project)
+    task = start_holding(project)
+    nodes = project.shared_nodes()
+    assert nodes
+
+    os.killpg(worker.pid, number)
+    for pid in nodes:  # the node has a process group of its own, but systemd signals it too
+        os.kill(pid, number)
+    until("the node has ended", lambda: not {*nodes} & {*project.shared_nodes()})
+    (project.directory / "released").touch()
+
+    assert exit_code(worker) == 0
+    assert outcome(project, task) == "SUCCESSFUL 1"
+    assert lines(project, "started") == [str(worker.pid)]

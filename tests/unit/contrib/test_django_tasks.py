@@ -3,20 +3,25 @@
 import importlib
 import io
 import signal
+import threading
+from collections import deque
 from datetime import timedelta
 from functools import partial
-from unittest.mock import Mock
+from unittest.mock import Mock, call
 
 import pytest
 from django.core import checks
 from django.core.management import CommandError, call_command
+from django.db import connections
 from django.test import override_settings
 from django.utils import timezone
 
 from aegis_replication import sync
+from aegis_replication._client.queues.claimer import Claimer
 from aegis_replication._client.rpc.groups import Group
 from aegis_replication._server.node.room_watch import RoomWatch
 from aegis_replication.contrib.django import clear_test_data, client
+from aegis_replication.contrib.django.management.commands import aegis_worker
 from tests.support.free_ports import NOBODY
 from tests.support.waiting import until
 
@@ -26,7 +31,7 @@ from django.tasks import signals  # noqa: E402
 from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist  # noqa: E402
 
 from aegis_replication.contrib.django import _records, _worker  # noqa: E402
-from aegis_replication.contrib.django.tasks import WorkerLost  # noqa: E402
+from aegis_replication.contrib.django.tasks import Backend, WorkerLost  # noqa: E402
 
 
 @pytest.fixture
@@ -161,13 +166,54 @@ def test_worker_ends_if_it_may_not_store_a_result(tasks, monkeypatch):
     assert refreshed(result).status == "READY"
 
 
-def test_idle_worker_reports_an_outage(tasks, monkeypatch, caplog):
-    monkeypatch.setattr(sync.Queue, "get", lambda *_, **__: signal.raise_signal(signal.SIGTERM))
+def test_worker_reports_an_outage_at_its_start_and_can_be_stopped_in_it(tasks, monkeypatch):
+    warning = Mock(side_effect=lambda *_: signal.raise_signal(signal.SIGTERM))
+    monkeypatch.setattr(_worker.log, "warning", warning)
+    monkeypatch.setattr(_worker, "_RETRY_SECONDS", 0)
 
     with override_settings(AEGIS_TEST_LOCATION=f"aegis://{NOBODY}?timeout=0.05"):
         work(batch=False)
 
-    assert "waits for the database" in caplog.text
+    assert [each.args[0] for each in warning.call_args_list] == ["worker %s waits for the database: %s"]
+
+
+def test_idle_worker_ends_if_it_may_not_read_the_tasks(tasks, monkeypatch):
+    monkeypatch.setattr(sync.Client, "get_many", Mock(side_effect=sync.PermissionDenied("needs the role read")))
+
+    with pytest.raises(CommandError, match="needs the role read"):
+        work(batch=False)
+
+
+def test_signal_ends_an_idle_worker_which_leaves_the_next_task_alone(tasks, monkeypatch):
+    wait, main = Claimer._wait, threading.get_ident()
+    monkeypatch.setattr(Claimer, "_wait", lambda *args: signal.pthread_kill(main, signal.SIGTERM) or wait(*args))
+
+    assert work(batch=False, queue_name="mail") == []
+
+    tasks.add.using(queue_name="mail").enqueue(1)
+    assert client().queue("django.default.mail", str).get(timeout=0).attempt == 1
+
+
+def test_worker_returns_a_task_that_it_has_claimed_but_not_started_at_a_signal(tasks, monkeypatch):
+    result, read = tasks.add.enqueue(1), Backend._read
+    with monkeypatch.context() as patches:
+        patches.setattr(Backend, "_read", lambda *args: signal.raise_signal(signal.SIGTERM) or read(*args))
+
+        assert work() == []
+
+    assert refreshed(result).status == "READY"
+    assert client().queue("django.default.default", str).get(timeout=0).attempt == 1
+
+
+@pytest.mark.parametrize("is_captured", [False, True])
+def test_worker_clears_the_log_of_queries_unless_a_test_captures_them(tasks, monkeypatch, is_captured):
+    monkeypatch.setattr(connection := connections["default"], "force_debug_cursor", is_captured)
+    monkeypatch.setattr(connection, "queries_log", deque([{"sql": "SELECT 1"}]))
+    tasks.add.enqueue(1)
+
+    work()
+
+    assert len(connection.queries) == is_captured
 
 
 def test_task_can_terminate_a_process_that_it_forks(tasks, request):
@@ -199,20 +245,16 @@ def test_first_signal_stops_the_worker_after_its_task(tasks):
     assert (refreshed(running).return_value, refreshed(waiting).status) == ("finished", "READY")
 
 
-def test_second_signal_kills_the_worker(tasks, monkeypatch):
+@pytest.mark.parametrize(("seconds", "exits"), [(0.9, []), (1.0, [call(128 + signal.SIGTERM)])])
+def test_second_signal_kills_the_worker_unless_it_follows_within_a_second(tasks, monkeypatch, capfd, seconds, exits):
     tasks.send_sigterm.enqueue(2)
+    monkeypatch.setattr(aegis_worker, "time", Mock(monotonic=Mock(side_effect=[0, seconds])))
     monkeypatch.setattr("os._exit", exit_process := Mock())
 
     work()
 
-    exit_process.assert_called_once_with(128 + signal.SIGTERM)
-
-
-def test_each_queue_keeps_its_turn_after_a_probe(tasks, monkeypatch):
-    results = [tasks.add.enqueue(0), tasks.send_sigterm.using(queue_name="mail").enqueue(1)]
-    monkeypatch.setattr(_worker, "_PROBE_SECONDS", 0)
-
-    assert [line.split()[0] for line in work(batch=False)] == [each.id for each in results]
+    assert exit_process.call_args_list == exits
+    assert capfd.readouterr().err.count("is stopping after its current task") == 1
 
 
 def test_worker_survives_a_module_that_exits_at_its_import(tasks, monkeypatch):

@@ -15,7 +15,7 @@ from aegis_replication._client.collections.schema import Schema
 from aegis_replication._client.guards import Ttl, ttl_ms_of
 from aegis_replication._client.outcomes import convert_settled, settled_as
 from aegis_replication._client.queues.claim import AGE_AT_GET, JobCommit
-from aegis_replication._client.queues.claimer import OUTAGE, REQUEST_SECONDS_MIN, ClientClosed, log
+from aegis_replication._client.queues.claimer import OUTAGE, REQUEST_SECONDS_MIN, ClientClosed, Delivery, log
 from aegis_replication._client.queues.failures import error_text
 from aegis_replication._client.queues.inspection import (
     DeadLetter,
@@ -103,15 +103,19 @@ class Queue(Generic[T]):
         for attempt in enclosing_attempts():
             await attempt.confirm_early()  # a rerun would leave the job claimed
         while claimed := await self._settings.claimer.get(seconds_until(deadline) if deadline else seconds):
-            job: Job[T] = Job(self._settings, claimed)
-            try:
-                if await self._prepare(job, owner, deadline):
-                    return job
-            except (ClaimLost, *OUTAGE):  # the next worker tries again
-                pass
+            if job := await self._accept(claimed, owner, deadline):
+                return job
             if deadline and deadline <= deadline_in(0):
                 break
         return None
+
+    async def _accept(self, claimed: Delivery, owner: object, deadline: float | None) -> Job[T] | None:
+        """Return the job of a delivery, or None if it can't run now."""
+        job: Job[T] = Job(self._settings, claimed)
+        try:
+            return job if await self._prepare(job, owner, deadline) else None
+        except (ClaimLost, *OUTAGE):  # the next worker tries again
+            return None
 
     async def _prepare(self, job: Job[T], owner: object, deadline: float | None) -> bool:
         """Decode a claimed job and return True. If it can't run now, bury, retry or return it instead."""

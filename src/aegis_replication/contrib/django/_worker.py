@@ -9,7 +9,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from django.db import connections, reset_queries
+from django.db import connections
 from django.tasks import TaskContext, TaskResult
 from django.tasks.signals import task_finished, task_started
 from django.utils.json import normalize_json
@@ -19,16 +19,12 @@ from aegis_replication.contrib.django._records import Call, Progress, import_tas
 from aegis_replication.contrib.django._settings import client
 from aegis_replication.contrib.django.tasks import Backend, WorkerLost
 from aegis_replication.errors import AegisError, ClaimLost, DeadlineExceeded, DiskFull, OutcomeUnknown, Retryable
+from aegis_replication.sync._queue_wait import QueueWait
 
 log = logging.getLogger("aegis.tasks")
 
 T = TypeVar("T")
 
-# A client waits on one queue at a time, so a worker of several waits on each in turn.
-_SOLE_WAIT_SECONDS: Final = 0.5  # until a request to stop is noticed
-_IDLE_WAIT_SECONDS: Final = 0.05
-_BUSY_WAIT_SECONDS: Final = 0.001
-_PROBE_SECONDS: Final = 10.0  # between two checks of an idle worker, because waiting for a job hides an outage
 _RETRY_SECONDS: Final = 0.5
 _FULL_TIMEOUT_SECONDS: Final = 0.1
 _IMPORT_ATTEMPTS: Final = 10  # whose backoff adds up to 17 minutes, in which a deploy may bring the task's code
@@ -36,13 +32,12 @@ _OUTAGES: Final = (Retryable, DeadlineExceeded, OutcomeUnknown)
 
 
 class Worker:
-    """Runs the tasks of `queue_names` on the calling thread, until `is_stopping` is set."""
+    """Runs the tasks of `queue_names` on the calling thread, until `stop` is called."""
 
     def __init__(self, backend: Backend, queue_names: Sequence[str]) -> None:
         self.id = str(uuid.uuid4())
-        self.is_stopping = False
         self._backend, self._db = backend, client()
-        self._queues = [backend._queue(name) for name in queue_names]
+        self._wait = QueueWait([backend._queue(name) for name in queue_names])
         self._is_full = False  # whether the last write has found no room, so that the next one needn't wait long
 
     def run(self, *, is_batch: bool) -> Iterator["TaskResult[Any, Any]"]:
@@ -50,26 +45,20 @@ class Worker:
 
         Raises the database's errors, except those of an outage outside a batch.
         """
-        misses, probe_at = 0, 0.0  # `misses` counts the queues in a row that had no task
-        for queue in itertools.cycle(self._queues):
-            is_idle = misses >= len(self._queues)
-            if self.is_stopping or (is_batch and is_idle):
-                return
-            if not is_batch and time.monotonic() >= probe_at:
-                self._probe()
-                probe_at = time.monotonic() + _PROBE_SECONDS
-            shared_seconds = _IDLE_WAIT_SECONDS if is_idle else _BUSY_WAIT_SECONDS
-            job = queue.get(timeout=0 if is_batch else shared_seconds if self._queues[1:] else _SOLE_WAIT_SECONDS)
-            misses = misses + 1 if job is None else 0
-            if job is not None and (result := self._run_job(queue, job)) is not None:
+        if not is_batch:
+            self._patiently(self._check_access)
+        while found := self._wait.get(waits=not is_batch):
+            if (result := self._run_job(*found)) is not None:
                 yield result
 
-    def _probe(self) -> None:
-        """Log a warning if the database doesn't answer. Raises PermissionDenied if the tasks can't be read."""
-        try:
+    def stop(self) -> None:
+        """Make `run` end after the current task, or at once if there is none. A signal handler may call this."""
+        self._wait.stop()
+
+    def _check_access(self, _: AegisError | None) -> None:
+        """Raise PermissionDenied if the tasks can't be read. Finding that out with a job would use its attempt."""
+        if not self._wait.is_stopped:
             self._backend._read("")
-        except _OUTAGES as error:
-            log.warning("worker %s waits for the database: %s", self.id, error)
 
     def _run_job(self, queue: sync.Queue[str], job: sync.Job[str]) -> "TaskResult[Any, Any] | None":
         """Run the task of a job while its claim is renewed. Return its result, or None if it is left to others."""
@@ -119,6 +108,9 @@ class Worker:
         call = Call.decode(found_call)
         if (progress.last_attempted_at, progress.worker_ids[-1:]) == (at, [self.id]):  # only the reply was lost
             return call, progress
+        if self._wait.is_stopped:  # since the job was claimed, which an outage can make a long time
+            job.postpone(0)
+            return None
         attempts = self._backend._options.attempts
         # The job's count covers the deaths that leave no mark: during the import, or in a full database.
         if len(progress.worker_ids) >= attempts or job.attempt > attempts + _IMPORT_ATTEMPTS:
@@ -197,14 +189,15 @@ class Worker:
                 first, self._is_full = first or error, False  # the short timeout may have been the cause
                 time.sleep(_RETRY_SECONDS)
             else:
-                if first is not None:
+                if first is not None and not self._wait.is_stopped:
                     log.warning("worker %s has reached the database again", self.id)
                 return result
 
 
 def _recycle_connections() -> None:
-    """Close the ORM's broken and old connections, as around a request. A test's transaction stays open."""
-    reset_queries()
+    """Close the ORM's broken and old connections, as around a request. Leave those that a test uses."""
     for connection in connections.all(initialized_only=True):
+        if not connection.force_debug_cursor:  # as under assertNumQueries
+            connection.queries_log.clear()
         if not connection.in_atomic_block:
             connection.close_if_unusable_or_obsolete()

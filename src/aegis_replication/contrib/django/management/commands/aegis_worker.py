@@ -3,18 +3,18 @@
 import os
 import signal
 import threading
+import time
 from argparse import ArgumentParser
-from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import Any
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any, Final
 
+import django
 from django.core.management.base import BaseCommand, CommandError
-from django.tasks import DEFAULT_TASK_BACKEND_ALIAS, task_backends
-from django.tasks.exceptions import InvalidTaskBackend
 
-from aegis_replication.contrib.django._worker import Worker
-from aegis_replication.contrib.django.tasks import Backend
 from aegis_replication.errors import AegisError
+
+_REPEAT_SECONDS: Final = 1.0  # a signal to a process group arrives twice if a launcher such as `uv run` forwards it
 
 
 class Command(BaseCommand):
@@ -22,12 +22,12 @@ class Command(BaseCommand):
 
     help = (
         "Run the tasks of a backend, one at a time. After SIGTERM or Ctrl-C, the running task is finished first. "
-        "A second signal kills the worker, and another one runs the task again."
+        "A further signal, a second or more later, kills the worker, and another worker runs the task again."
     )
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Declare the command's options."""
-        parser.add_argument("--backend", default=DEFAULT_TASK_BACKEND_ALIAS, help="the backend's alias in TASKS")
+        parser.add_argument("--backend", default="default", help="the backend's alias in TASKS")
         parser.add_argument(
             "--queue-name", default="*", help="the queues, separated by commas; by default, all the backend's QUEUES"
         )
@@ -35,11 +35,18 @@ class Command(BaseCommand):
 
     def handle(self, *, backend: str, queue_name: str, batch: bool, verbosity: int, **_: Any) -> None:
         """Run the worker, and print a line for each task."""
-        chosen = _backend(backend)
-        names = _queue_names(chosen, queue_name)
+        if django.VERSION < (6,):
+            raise CommandError(f"tasks need Django 6 and Python 3.12 or later, but this is Django {django.__version__}")
+        # Both import `django.tasks`, which Django 5.2 lacks.
+        from aegis_replication.contrib.django._worker import Worker
+        from aegis_replication.contrib.django.management._options import backend_of, queue_names
+
+        chosen = backend_of(backend)
+        names = queue_names(chosen, queue_name)
         try:
             worker = Worker(chosen, names)
-            with _stopping_at_signals(worker):
+            notice = f"worker {worker.id} is stopping after its current task; a further signal kills it\n"
+            with _stopping_at_signals(worker.stop, notice if verbosity else ""):
                 self._report(verbosity, f"worker {worker.id} runs the tasks of: {', '.join(names)}")
                 for result in worker.run(is_batch=batch):
                     errors = [each.exception_class_path for each in result.errors]
@@ -54,39 +61,24 @@ class Command(BaseCommand):
             self.stdout.flush()
 
 
-def _backend(alias: str) -> Backend:
-    """Return the backend that TASKS has under `alias`. Raises CommandError if it is missing, or of another class."""
-    try:
-        backend = task_backends[alias]
-    except InvalidTaskBackend as error:
-        raise CommandError(f"TASKS[{alias!r}]: {error}") from None
-    if not isinstance(backend, Backend):
-        raise CommandError(f"TASKS[{alias!r}] has another BACKEND: set it to '{Backend.__module__}.Backend'")
-    return backend
-
-
-def _queue_names(backend: Backend, given: str) -> list[str]:
-    """Return the queues that --queue-name has `given`. Raises CommandError for none, or for an unknown one."""
-    known = sorted(backend.queues)
-    names = known if given == "*" else [name.strip() for name in given.split(",") if name.strip()]
-    if not names:
-        raise CommandError("the worker has no queues: list them in the backend's QUEUES, or give --queue-name")
-    if known and (unknown := sorted({*names} - {*known})):
-        raise CommandError(f"TASKS[{backend.alias!r}] has no queue {unknown[0]!r}: give some of {', '.join(known)}")
-    return names
-
-
 @contextmanager
-def _stopping_at_signals(worker: Worker) -> Iterator[None]:
-    """Let the first signal stop `worker` after its task, and the second kill it. Only the main thread gets signals.
+def _stopping_at_signals(stop: Callable[[], None], notice: str) -> Iterator[None]:
+    """Let the first signal call `stop` and print `notice`, and a later one kill the process.
 
-    An exception wouldn't do for the second: an async task runs on in another thread, while its job is returned.
+    Only the main thread gets signals. An exception wouldn't do for the kill: an async task runs on in another thread,
+    while its job is returned.
     """
+    stopped_at: float | None = None
 
-    def stop(number: int, _: object) -> None:
-        if worker.is_stopping:
+    def handle(number: int, _: object) -> None:
+        nonlocal stopped_at
+        if stopped_at is None:
+            stopped_at = time.monotonic()
+            stop()
+            with suppress(OSError):
+                os.write(2, notice.encode())  # sys.stderr raises if the signal has interrupted a write to it
+        elif time.monotonic() - stopped_at >= _REPEAT_SECONDS:
             os._exit(128 + number)  # the first process of a container would ignore the signal's default action
-        worker.is_stopping = True
 
     def restore() -> None:
         while earlier:
@@ -95,7 +87,7 @@ def _stopping_at_signals(worker: Worker) -> Iterator[None]:
     earlier: dict[int, Any] = {}
     if threading.current_thread() is threading.main_thread():
         for number in (signal.SIGINT, signal.SIGTERM):
-            earlier[number] = signal.signal(number, stop)
+            earlier[number] = signal.signal(number, handle)
         os.register_at_fork(after_in_child=restore)  # or else a task couldn't terminate the processes that it forks
     try:
         yield
