@@ -104,6 +104,7 @@ async def test_stop_ends_the_wait_and_leaves_no_claim_behind(cluster, db):
 
         wait.stop()
         found = await task
+        assert found or not worker._exchange.calls, "the process could end before its claims are withdrawn"
         await put
 
         assert await wait.get(None, waits=True) is None
