@@ -253,6 +253,52 @@ def test_lock_loss_sends_sigterm_then_sigkill_to_all_descendants(jobs: Jobs, los
     assert b"the command was stopped" in err
 
 
+@long
+def test_command_survives_a_restart_of_the_node_with_the_default_ttl(jobs: Jobs, monkeypatch: Any) -> None:
+    address, key = f"127.0.0.1:{free_ports(1)[0]}", "locks/{job}/holder/0"
+    monkeypatch.setenv("AEGIS_ENDPOINTS", address)
+    with sync.open("data", listen=address, timeout=60) as db:
+        words = [*LOCK, "--", "bash", "-c", f"echo started; {UNTIL_RELEASED}"]
+        jobs.started.append(process := subprocess.Popen(words, stdout=subprocess.PIPE, bufsize=0))
+        line_of(process)
+        assert (db.ttl(key) or 0) > 10
+
+    with sync.open("data", listen=address, timeout=60) as db:
+        seen = [db.ttl(key) or 0.0]
+        until("a renewal", lambda: seen.append(db.ttl(key) or 0.0) or seen[-1] > seen[-2])
+        release()
+
+        assert process.wait(HUNG_SECONDS) == 0
+
+
+@pytest.mark.parametrize("code", [0, pytest.param(75, marks=long)])
+def test_skipped_run_exits_with_the_conflict_exit_code(jobs: Jobs, code: int) -> None:
+    with jobs.db.lock("job"):
+        process = jobs.start("echo ran", "--wait", "0", "--conflict-exit-code", str(code))
+        out, err = process.communicate(timeout=HUNG_SECONDS)
+
+    assert (out, process.returncode) == (b"", code)
+    assert b"is held by others" in err
+
+
+@long
+def test_stopped_run_exits_with_5_despite_a_conflict_exit_code(jobs: Jobs) -> None:
+    process = jobs.start(f"echo started; {UNTIL_RELEASED}", "--conflict-exit-code", "0")
+    line_of(process)
+
+    jobs.db.delete_range(prefix="locks/")
+
+    assert process.wait(HUNG_SECONDS) == 5
+
+
+@long
+@pytest.mark.parametrize(("flags", "code"), [((), 5), (("--conflict-exit-code", "0"), 3)])
+def test_outage_is_not_reported_with_the_conflict_exit_code(jobs: Jobs, flags: tuple[str, ...], code: int) -> None:
+    jobs.db.close()
+
+    assert jobs.start("true", "--wait", "0.1", *flags).wait(HUNG_SECONDS) == code
+
+
 @pytest.mark.parametrize("victim", ["group", *(pytest.param(each, marks=long) for each in ("aegis", "holder"))])
 def test_no_descendant_outlives_a_killed_lock_command(jobs: Jobs, victim: str) -> None:
     process = jobs.start(f"echo $PPID; {ESCAPING}")

@@ -11,6 +11,7 @@ from typing import Final
 from aegis_replication._base import clock
 from aegis_replication._client.coordination.lease import Lease
 from aegis_replication._client.coordination.lock import Held
+from aegis_replication._core.consensus.cluster_settings import SAFE_LEASE_FRACTION
 from aegis_replication._server.observability.writing import print_stderr
 from aegis_replication.cli.descendants import descendants, has_only_nodes, kill_descendants, send
 from aegis_replication.cli.job_processes import Job
@@ -22,9 +23,12 @@ _POLL_INTERVAL_SECONDS: Final = 0.02
 _DAEMON_SCAN_INTERVAL_SECONDS: Final = 0.25
 _RELAY_SECONDS: Final = 0.5  # the report of a signal for the group may come this much later than its effect
 _KILL_WAIT_SECONDS: Final = 1.0  # the wait for killed processes; one may belong to another user, or hang in the kernel
-# The remaining shares of the ttl at which the processes get SIGTERM and SIGKILL.
-_TERMINATE_SHARE: Final = 0.3
-_KILL_SHARE: Final = 0.1
+_RENEWAL_INTERVAL_SECONDS: Final = 1.0
+# The shares of the ttl since the last renewal at which the processes get SIGTERM and SIGKILL. Both must be below
+# SAFE_LEASE_FRACTION, at which the client stops trusting the lease, and releases the lock.
+_TERMINATE_SHARE: Final = 0.7
+_KILL_SHARE: Final = 0.8
+_GRACE_SHARE: Final = 0.2  # the share of the ttl between the two signals if the lock is lost without warning
 
 
 class Supervisor:
@@ -74,6 +78,7 @@ class Supervisor:
                 self._reap()
                 if not self._is_suspended:  # a job that was suspended while it waited must not block the others
                     self._lease = held.lease
+                    held.lease._renew_every(_RENEWAL_INTERVAL_SECONDS)
                     self._job.start(held.token)
                     await finished.wait()
             while self._is_suspended and self._lease is None:  # noqa: ASYNC110  # `run` polls the state too
@@ -116,10 +121,10 @@ class Supervisor:
 
     def _supervise_step(self, lease: Lease) -> bool:
         """Stop the processes or let the front exit, if that is due. Return whether to keep waiting for them."""
-        now, status, remaining = clock.now_seconds(), self._exit_status, lease.remaining
-        if not self._is_lock_lost and remaining < lease.ttl * _TERMINATE_SHARE:
+        now, status = clock.now_seconds(), self._exit_status
+        if not self._is_lock_lost and (grace_seconds := seconds_to_stop(lease.ttl, lease.remaining)) is not None:
             self._is_lock_lost = True
-            self._stop((remaining or lease.ttl * _TERMINATE_SHARE) * (1 - _KILL_SHARE / _TERMINATE_SHARE))
+            self._stop(grace_seconds)
         if now >= self._kill_at:
             self._kill()
             if status == 0 and not self._is_lock_lost:
@@ -163,3 +168,14 @@ class Supervisor:
         with suppress(ProcessLookupError):
             return {os.getsid(pid) != self._job.session for pid in descendants()} == {True}
         return False
+
+
+def seconds_to_stop(ttl: float, remaining: float) -> float | None:
+    """Return the seconds from SIGTERM to SIGKILL if the processes must stop now; None if they may run on.
+
+    `remaining` is the time for which the lock's lease can still be trusted.
+    """
+    if not remaining:
+        return ttl * _GRACE_SHARE
+    since_renewal = ttl * SAFE_LEASE_FRACTION - remaining
+    return None if since_renewal < ttl * _TERMINATE_SHARE else max(ttl * _KILL_SHARE - since_renewal, 0.0)

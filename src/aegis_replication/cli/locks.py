@@ -8,13 +8,13 @@ from contextlib import asynccontextmanager
 from aegis_replication._client.client import Client
 from aegis_replication._client.coordination.election import Leader
 from aegis_replication._client.coordination.lock import Held
-from aegis_replication.cli.job_processes import run_job
+from aegis_replication.cli.job_processes import Job, run_job
 from aegis_replication.cli.job_supervisor import Supervisor
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.options import Flag, make_command
 from aegis_replication.cli.output import print_bytes, print_json, say, text_or_base64
 from aegis_replication.cli.target import CLIENT_OPTIONS, TARGET, ClientOptions, Target
-from aegis_replication.errors import InvalidArgument
+from aegis_replication.errors import InvalidArgument, NotAcquired, Unavailable
 
 app = make_command("lock", "aegis lock nightly --wait 0 -- ./report.sh")
 elect_app = make_command("elect", "aegis elect scheduler", "aegis elect scheduler --observe")
@@ -26,8 +26,9 @@ def lock(
     /,
     *command: str,
     slots: int = 1,
-    ttl: float = 10.0,
+    ttl: float = 60.0,
     wait: float | None = None,
+    conflict_exit_code: int | None = None,
     ignore_daemons: Flag = False,
     target: Target = TARGET,
 ) -> int:
@@ -45,14 +46,20 @@ def lock(
     slots
         The number of clients that can hold the lock at the same time.
     ttl
-        The time in seconds after which the lock of an unreachable holder expires.
+        The time in seconds after which the lock of an unreachable holder expires. COMMAND is stopped if the lock can't
+        be renewed for 70% of this time.
     wait
         The maximum time in seconds to wait for the lock. 0 tries once. Default: no limit.
+    conflict_exit_code
+        The exit code, from 0 to 255, if COMMAND is skipped because others hold the lock. With this option, 5 means that
+        the lock was lost, and a cluster that doesn't answer within --wait gives 3.
     ignore_daemons
         Don't keep the lock for daemons that COMMAND leaves running, such as gpg-agent.
     """
     if not command or not command[0]:
         raise InvalidArgument("no command was given: use `aegis lock NAME -- COMMAND`")
+    if conflict_exit_code is not None and not 0 <= conflict_exit_code <= 255:
+        raise InvalidArgument(f"--conflict-exit-code {conflict_exit_code}: give a number from 0 to 255")
     _ = target.token  # its file may be the terminal, which the process that holds the lock doesn't have
 
     @asynccontextmanager
@@ -60,9 +67,18 @@ def lock(
         async with target.connect() as db, db.semaphore(os.fsencode(name), slots, ttl=ttl, timeout=wait) as held:
             yield held
 
-    return run_job(
-        command, lambda job: run(Supervisor(job, ignore_daemons=ignore_daemons).run(holding), handles_signals=True)
-    )
+    def hold(job: Job) -> int:
+        try:
+            return run(Supervisor(job, ignore_daemons=ignore_daemons).run(holding), handles_signals=True)
+        except NotAcquired as error:
+            if conflict_exit_code is None:
+                raise
+            if isinstance(error, Unavailable):  # an outage must look neither like a busy lock nor like a lost one
+                raise Unavailable(str(error)) from None
+            say(f"aegis: {error}")
+            return conflict_exit_code
+
+    return run_job(command, hold)
 
 
 @elect_app.default

@@ -101,6 +101,10 @@ class Lease:
                 raise
         return self._topology
 
+    def _renew_every(self, seconds: float) -> None:
+        """Renew the lease at least this often, so that more of its ttl is left when an outage begins."""
+        self._validity.interval_ms = min(self._validity.interval_ms, seconds * 1000)
+
     def _guard_task(self) -> None:
         """Arrange for the current task to be cancelled if the lease is lost."""
         self._body = BlockCancellation(self._name, self._interrupted)
