@@ -120,6 +120,7 @@ _HOMES = {
     "NodeBehind": "errors",
     "WrongObjectType": "errors",
     "Unavailable": "errors",
+    "Unusable": "errors",
     "OutcomeUnknown": "errors",
     "DeadlineExceeded": "errors",
     "DiskFull": "errors",

@@ -119,6 +119,7 @@ from aegis_replication.errors import Unauthenticated as Unauthenticated
 from aegis_replication.errors import Unavailable as Unavailable
 from aegis_replication.errors import UniqueViolation as UniqueViolation
 from aegis_replication.errors import UnreadableResult as UnreadableResult
+from aegis_replication.errors import Unusable as Unusable
 from aegis_replication.errors import WrongIdentity as WrongIdentity
 from aegis_replication.errors import WrongObjectType as WrongObjectType
 from aegis_replication.hash import HashRing as HashRing

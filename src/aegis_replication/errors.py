@@ -1,6 +1,7 @@
 """The errors of this package. Each message says what happened, where, and what to do now.
 
-All derive from `AegisError`. A `Retryable` error means that the call had no effect and can be retried.
+All derive from `AegisError`. A `Retryable` error means that the call had no effect, so a retry is safe.
+After `Unusable`, a retry is also useless.
 """
 
 import errno
@@ -186,7 +187,7 @@ class ClaimLost(AegisError):
 
 
 class Retryable(AegisError):
-    """The base of errors that guarantee that the call had no effect, so it is safe to retry."""
+    """The base of errors that guarantee that the call had no effect, so it is safe to retry. See `Unusable`."""
 
 
 class NotLeader(Retryable):
@@ -233,6 +234,14 @@ class ChangePending(Retryable):
 
 class Unavailable(Retryable):
     """No node was reachable, or there was no leader, until the call timed out. The call had no effect."""
+
+
+class Unusable(Unavailable):
+    """The call had no effect, and waiting won't help: the object that it was made on can't be used.
+
+    The client, watch or mirror is closed, the embedded node isn't started, or the shared directory was removed or
+    replaced. A retry loop must catch this error before `Retryable` or `Unavailable`, and end.
+    """
 
 
 class NodeBehind(Unavailable):

@@ -58,6 +58,7 @@ from aegis_replication.errors import (
     OutcomeUnknown,
     Overloaded,
     Unavailable,
+    Unusable,
 )
 from aegis_replication.state_machine import compat
 from aegis_replication.state_machine.commands import (
@@ -263,7 +264,7 @@ class RaftNode:
     async def wait_leader(self, *, timeout: float = TIMEOUT_SECONDS) -> NodeId:
         """Wait until this node knows a leader.
 
-        Raises Unavailable after `timeout` seconds or if the node is stopped, and NodeFailed if it has failed.
+        Raises Unavailable after `timeout` seconds, Unusable if the node is stopped, and NodeFailed if it has failed.
         """
         notice_fork()
         try:
@@ -282,8 +283,9 @@ class RaftNode:
         if self._parent_pid:
             return used_after_fork_error(self._parent_pid)
         if self._member.is_running and self._member.has_loop_ended:
-            return Unavailable(f"the event loop of node {self.id} has ended: start and use it in one asyncio.run()")
-        return self._member.failure or Unavailable(f"node {self.id} isn't running: await start() first")
+            return Unusable(f"the event loop of node {self.id} has ended: start and use it in one asyncio.run()")
+        kind = Unavailable if self._member.may_be_starting else Unusable
+        return self._member.failure or kind(f"node {self.id} isn't running: await start() first")
 
     def events(self, *, buffer: int = BUFFERED_EVENTS_DEFAULT) -> EventStream:
         """Return an async iterator over this node's future events, defined in aegis_replication.events.

@@ -33,6 +33,11 @@ class LifecycleLock:
         self._lock = asyncio.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
 
+    @property
+    def is_busy(self) -> bool:
+        """Whether a start or a stop is in progress."""
+        return self._lock.locked()
+
     def held(self) -> asyncio.Lock:
         """Return the lock of the running event loop, for `async with`."""
         loop = asyncio.get_running_loop()

@@ -20,7 +20,7 @@ from aegis_replication._base.greenlets import greenlet_runner, threads_are_green
 from aegis_replication._base.handler_errors import note_interruption
 from aegis_replication._base.interruptions import handles_signals
 from aegis_replication._base.short_paths import running_loop
-from aegis_replication.errors import AegisError, OutcomeUnknown, Unavailable
+from aegis_replication.errors import AegisError, OutcomeUnknown, Unavailable, Unusable
 
 T = TypeVar("T")
 
@@ -57,7 +57,7 @@ class LoopThread:
     def start(self) -> None:
         """Start the thread, and return when its loop runs. It may be started again after `stop`."""
         if sys.is_finalizing():
-            raise Unavailable("the interpreter is shutting down: make this call earlier, at the latest with atexit")
+            raise Unusable("the interpreter is shutting down: make this call earlier, at the latest with atexit")
         self._ready.clear()
         self._start_error = None
         self._is_notified, self._wake_chain = False, _WakeChain()
@@ -115,7 +115,7 @@ class LoopThread:
             raise RuntimeError("this call would deadlock: call it from another thread, or use the async API")
         if not self.is_alive:
             notice_fork()
-            stopped = Unavailable("the background thread has stopped: open or connect again")
+            stopped = Unusable("the background thread has stopped: open or connect again")
             # Raised through `work`, which may have sent a write from this thread, and then has another error.
             work.throw(stopped if os.getpid() == self._pid else used_after_fork_error(self._pid))
         job = _Job(work)

@@ -210,6 +210,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
 
     * `InvalidArgument`, including `LimitExceeded` and `InvalidCommand`: correct the arguments.
     * `Unavailable`: there is no leader, or no node is reachable. The call had no effect.
+    * `Unusable`, a kind of `Unavailable`: the client is closed, or its shared directory is gone. Don't retry.
     * `Overloaded`, `DiskFull`: backpressure or a full disk persisted until the timeout. The call had no effect.
     * `OutcomeUnknown`: a write was sent but got no reply in time. It may have been applied, or may still be; the
       error's `settle()` determines the outcome. The outcome of a cancelled write is also unknown.
@@ -911,8 +912,8 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
     async def close(self) -> None:
         """Close all connections. Leaving the `async with` block calls this method.
 
-        In-flight writes raise OutcomeUnknown; other pending calls raise Unavailable or DeadlineExceeded. Any event loop
-        may close the client, and a cancelled `close` still closes it.
+        In-flight writes raise OutcomeUnknown; other pending calls raise Unusable or DeadlineExceeded, and later calls
+        Unusable. Any event loop may close the client, and a cancelled `close` still closes it.
         """
         notice_fork()
         exchange = self._exchange

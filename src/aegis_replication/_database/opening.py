@@ -24,7 +24,7 @@ from aegis_replication._client.sharing.dialer import SharedDialer
 from aegis_replication._client.sharing.wishes import not_shared_error, wishes_of
 from aegis_replication._core.consensus.cluster_settings import DefaultLevel
 from aegis_replication._database import server
-from aegis_replication.errors import AegisError, ConfigError, InvalidArgument, NodeFailed, Unavailable
+from aegis_replication.errors import AegisError, ConfigError, InvalidArgument, NodeFailed, Unavailable, Unusable
 from aegis_replication.shard.catalog import Sharding
 from aegis_replication.transport.kinds import TransportKind, dialed_by
 from aegis_replication.transport.tls import Tls
@@ -195,7 +195,8 @@ class Database(Client):
         endpoints = [member.id] if config.peer_listen else [member.id, *config.peers]
         login = Login(token, insecure=True)  # the node itself refuses to leave this machine unencrypted
         super().__init__(LocalDialer(member.local_ports, dialer), endpoints, login=login, timeout=timeout)
-        self._exchange.refuse(_not_started_error)
+        self._lifecycle_lock = LifecycleLock()
+        self._exchange.refuse(partial(_not_started_error, self._lifecycle_lock))
         self._member, self._replicas.preferred = member, member.id
         self._member.on_failed = self._on_node_failed
         self._thread = LoopThread(f"aegis-{member.id}") if own_thread else None
@@ -207,7 +208,6 @@ class Database(Client):
         self._process = os.getpid()
         self._starting: asyncio.Task[None] | None = None  # a start on demand that is under way
         self._starting_process = 0
-        self._lifecycle_lock = LifecycleLock()
 
     @property
     def node(self) -> "server.Node":
@@ -236,7 +236,7 @@ class Database(Client):
     async def wait_failed(self) -> NodeFailed | None:
         """Wait until the node stops. Return the error if it failed, or None if the database was closed."""
         if self._loop is None:
-            raise _not_started_error()
+            raise _not_started_error(self._lifecycle_lock)
         self._member.require_own()
         return await asyncio.shield(self._node_ended)
 
@@ -301,7 +301,7 @@ class Database(Client):
 
         def refuse(ended: asyncio.Future[NodeFailed | None]) -> None:
             """End the wait if the node fails while it replays its log."""
-            client._exchange.refuse(_not_started_error)
+            client._exchange.refuse(_closed_error)
 
         self._node_ended.add_done_callback(refuse)
         try:
@@ -427,14 +427,15 @@ class _SharedDatabase(SharedClient, Database):
         await self.close()
 
 
-def _closed_error() -> Unavailable:
+def _closed_error() -> Unusable:
     """Return the error of calls to a database that was closed before it had started."""
-    return Unavailable("this database is closed: call open() again")
+    return Unusable("this database is closed: call open() again")
 
 
-def _not_started_error() -> Unavailable:
-    """Return the error of calls before `start`."""
-    return Unavailable("this database isn't started: use it in `async with open(...) as db`, or call start()")
+def _not_started_error(lifecycle: LifecycleLock) -> Unavailable:
+    """Return the error of calls before `start` has returned. Waiting helps only if it has been called."""
+    kind = Unavailable if lifecycle.is_busy else Unusable
+    return kind("this database isn't started: use it in `async with open(...) as db`, or call start()")
 
 
 def _copy_error(error: NodeFailed) -> NodeFailed:

@@ -25,6 +25,7 @@ from aegis_replication.errors import (
     Retryable,
     Unauthenticated,
     Unavailable,
+    Unusable,
 )
 from aegis_replication.state_machine.coordination import (
     ANY_OWNER,
@@ -123,8 +124,8 @@ class Backend:
         while True:
             try:
                 return await attempt()
-            except (Retryable, DeadlineExceeded, OutcomeUnknown):
-                if requires_leader or self.is_stopping:
+            except (Retryable, DeadlineExceeded, OutcomeUnknown) as error:
+                if requires_leader or self.is_stopping or isinstance(error, Unusable):
                     raise EtcdError(NO_LEADER) from None
             await asyncio.sleep(RETRY_SECONDS)
 

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from aegis_replication._core.coordination.client.cursors import Span
 from aegis_replication._core.coordination.server.polls import common_prefix
-from aegis_replication.errors import AegisError, DeadlineExceeded, PermissionDenied, Retryable
+from aegis_replication.errors import AegisError, DeadlineExceeded, PermissionDenied, Retryable, Unusable
 from aegis_replication.state_machine.commands import REPLY_BYTES_MAX, prefix_end
 from aegis_replication.state_machine.coordination import WAIT_MS_MAX, ChangePage, Changes, Header, KeyChange, Select
 
@@ -240,6 +240,8 @@ class _Feed:
             first, began = self.next_revision, now()
             try:
                 await self._fetch(self._feeds.poll, WAIT_MS_MAX)
+            except Unusable:
+                break
             except (Retryable, DeadlineExceeded):
                 for each in self.members():
                     each.inbox.has_outage.set()

@@ -95,6 +95,11 @@ class EmbeddedNode:
         return self._node
 
     @property
+    def may_be_starting(self) -> bool:
+        """Whether a start, restart or stop is in progress, after which the node may run."""
+        return self.is_restarting or self._lifecycle_lock.is_busy
+
+    @property
     def is_running(self) -> bool:
         """Whether the node was started in this process, and neither was asked to stop nor has failed."""
         return self._is_started and not self._is_draining and self.node.failure is None and not self.is_inherited

@@ -19,7 +19,7 @@ from aegis_replication.cli.exit_codes import NotFound
 from aegis_replication.cli.options import make_command, subcommand
 from aegis_replication.cli.output import print_bytes, print_record, print_rows
 from aegis_replication.cli.target import CLIENT_OPTIONS, TARGET, ClientOptions, Target
-from aegis_replication.errors import DeadlineExceeded, InvalidArgument, LeaseLost, OutcomeUnknown, Retryable
+from aegis_replication.errors import DeadlineExceeded, InvalidArgument, LeaseLost, OutcomeUnknown, Retryable, Unusable
 from aegis_replication.shard.map import Shard
 from aegis_replication.state_machine.coordination import LEASE_TTL_MS_MIN, Compact, LimitHistory, TrackingStats
 
@@ -63,8 +63,8 @@ def keep(id: LeaseId, /, *, target: Target = TARGET) -> None:
         while True:
             try:
                 [ttl_ms] = min((await topology.each(lambda at: lease_requests.renew(topology, at, number))).values())
-            except (Retryable, DeadlineExceeded, OutcomeUnknown):
-                if now() >= retry_until:
+            except (Retryable, DeadlineExceeded, OutcomeUnknown) as error:
+                if isinstance(error, Unusable) or now() >= retry_until:
                     raise
                 await asyncio.sleep(_RETRY_SECONDS)
                 continue

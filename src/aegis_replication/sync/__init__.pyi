@@ -85,6 +85,7 @@ from aegis_replication import Unauthenticated as Unauthenticated
 from aegis_replication import Unavailable as Unavailable
 from aegis_replication import UniqueViolation as UniqueViolation
 from aegis_replication import UnreadableResult as UnreadableResult
+from aegis_replication import Unusable as Unusable
 from aegis_replication import VectorClock as VectorClock
 from aegis_replication import WriteLevel as WriteLevel
 from aegis_replication import WrongIdentity as WrongIdentity

@@ -12,7 +12,7 @@ from aegis_replication._client.admin.object_backup import ObjectBackup
 from aegis_replication._client.rpc.exchange import ASK_SECONDS, Exchange
 from aegis_replication._client.rpc.routes import RouteTable
 from aegis_replication._core.protocol.backup_head import BackupHead
-from aegis_replication.errors import Unavailable
+from aegis_replication.errors import Unavailable, Unusable
 from aegis_replication.shard.backups import (
     PAUSE_MS,
     PAUSE_MS_MAX,
@@ -54,6 +54,8 @@ class ShardBackup:
                 head = await self._freeze(attempt)
                 await attempt.copy(objects.describe(head))
                 break
+            except Unusable:
+                raise
             except TRANSIENT_ERRORS as error:
                 # A node that was lost during a long copy, or one split after another, doesn't use up the time.
                 if head is not None or 0 < shards < len(self._shards):

@@ -32,6 +32,7 @@ from aegis_replication.errors import (
     OutcomeUnknown,
     Retryable,
     Unavailable,
+    Unusable,
 )
 from aegis_replication.shard.map import Shard
 from aegis_replication.state_machine.commands import Batch, CheckRange, Condition, Store
@@ -319,8 +320,8 @@ class Lock:
 
 
 async def pause_after(error: AegisError, topology: Topology | None) -> None:
-    """Pause before a wait resumes after `error`. Raises if the client is closed, or has never reached a node."""
-    if topology is None:  # more likely a wrong address than an outage
+    """Pause before a wait resumes after `error`. Raises if the client is unusable, or has never reached a node."""
+    if isinstance(error, Unusable) or topology is None:  # the latter is more likely a wrong address than an outage
         raise error
     topology.exchange.check_usable()
     await asyncio.sleep(RETRY_SECONDS)

@@ -13,7 +13,7 @@ from aegis_replication._client.coordination.watch import Watch, starting
 from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.timeouts import RETRY_SECONDS
 from aegis_replication._core.coordination.client.feed import Change
-from aegis_replication.errors import Compacted, InvalidArgument, Retryable, Unavailable
+from aegis_replication.errors import Compacted, InvalidArgument, Retryable, Unusable
 from aegis_replication.state_machine.commands import text_key
 
 
@@ -100,7 +100,7 @@ class Mirror(Mapping[Any, bytes]):
         """Raise unless the mirror still follows the cluster."""
         self._contents()
         if self._task is None or self._task.done():
-            raise Unavailable("this mirror or its client is closed: create a new one")
+            raise Unusable("this mirror or its client is closed: create a new one")
 
     async def _load(self) -> Watch:
         """Replace the contents by the current keys, and return the watch that continues from them."""
@@ -131,6 +131,8 @@ class Mirror(Mapping[Any, bytes]):
             try:
                 async with watch or await self._load() as changes:
                     await self._apply(changes)
+            except Unusable:
+                raise
             except (Compacted, Retryable):
                 watch, self._is_current = None, False
                 exchange.check_usable()

@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -13,7 +12,7 @@ from aegis_replication._client.rpc.calls import ShardSplit
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS
 from aegis_replication._client.sharding.topology import Topology
 from aegis_replication._core.coordination.client.validity import Validity
-from aegis_replication.errors import OutcomeUnknown, PermissionDenied, Retryable
+from aegis_replication.errors import OutcomeUnknown, PermissionDenied, Retryable, Unusable
 from aegis_replication.shard.map import Shard
 from aegis_replication.state_machine.coordination import LEASES_PER_RENEWAL_MAX
 
@@ -50,17 +49,24 @@ class Renewals:
             await asyncio.sleep(CHECK_SECONDS)
             for ended in [each for each in leases if each.validity.is_ended]:
                 del leases[ended]
-            with suppress(Retryable, OutcomeUnknown):
-                try:
-                    await _renew_due(topology, shard, leases)
-                except ShardSplit:
-                    parts = await topology.parts(shard)
-                    for lease in leases:
-                        lease.validity.on_split(shard, parts)
-                        for part in parts:
-                            self.add(topology, part, lease)
-                    leases.clear()
+            try:
+                await self._renew_or_move(topology, shard, leases)
+            except (Retryable, OutcomeUnknown) as error:
+                if isinstance(error, Unusable):
+                    raise
         del self._kept[shard]
+
+    async def _renew_or_move(self, topology: Topology, shard: Shard, leases: dict[Kept, None]) -> None:
+        """Renew the leases that are due. If `shard` has split or merged, move all of them to its successors."""
+        try:
+            await _renew_due(topology, shard, leases)
+        except ShardSplit:
+            parts = await topology.parts(shard)
+            for lease in leases:
+                lease.validity.on_split(shard, parts)
+                for part in parts:
+                    self.add(topology, part, lease)
+            leases.clear()
 
     def _on_ended(self, shard: Shard, leases: dict[Kept, None], task: "asyncio.Task[None]") -> None:
         """If renewal has failed permanently, report the leases as lost."""

@@ -25,7 +25,7 @@ from aegis_replication._core.coordination.client.cursors import (
     position_in,
 )
 from aegis_replication._core.coordination.client.feed import Change, Feed
-from aegis_replication.errors import DeadlineExceeded, InvalidArgument, Unavailable
+from aegis_replication.errors import DeadlineExceeded, InvalidArgument, Unavailable, Unusable
 from aegis_replication.shard.map import Shard
 from aegis_replication.state_machine.coordination import WAIT_MS_MAX, Changes, Select
 from aegis_replication.state_machine.message import contains
@@ -77,18 +77,18 @@ class Watch:
         return bool(self._positions) and all(each.listing is None for each in self._positions.values())
 
     async def get(self, *, timeout: float | None = None) -> Change | None:
-        """Return the next change, or None after `timeout` seconds. Raises Unavailable if the watch is closed."""
+        """Return the next change, or None after `timeout` seconds. Raises Unusable if the watch is closed."""
         seconds = None if timeout is None else seconds_of(timeout)
         return self._take() if await self._wait_for_change(seconds) else None
 
     async def _wait_for_change(self, seconds: float | None) -> bool:
-        """Wait until `_take` has a change. Return False on timeout. Raises Unavailable if the watch is closed."""
+        """Wait until `_take` has a change. Return False on timeout. Raises Unusable if the watch is closed."""
         limit = asyncio.timeout(seconds)
         try:
             async with limit:
                 while not self._ready:
                     if self._is_closed:
-                        raise Unavailable("this watch is closed: call watch() again, with since= to resume")
+                        raise Unusable("this watch is closed: call watch() again, with since= to resume")
                     await self._advance()
         except TimeoutError:
             if not limit.expired():
@@ -209,6 +209,8 @@ class Watch:
             return
         try:
             self._accept(oldest, fetch.result())
+        except Unusable:
+            raise
         except (DeadlineExceeded, Unavailable) as error:
             if self._timeout is not None:
                 raise Unavailable(str(error)) from None

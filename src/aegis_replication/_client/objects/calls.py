@@ -47,6 +47,7 @@ from aegis_replication.errors import (
     ProtocolError,
     Refused,
     Unavailable,
+    Unusable,
 )
 
 ANSWER_SECONDS: Final = 3.0  # timeout of one node, before calls fail over
@@ -184,6 +185,8 @@ class ObjectCalls:
                 except Declined as error:
                     last_error = refusal = call_error(_ERRORS.get(error.status, Unavailable), what, str(error))
                     keeps_node = error.status in (wire.SESSION_EXPIRED, wire.OVERLOADED)
+                except Unusable:
+                    raise
                 except (Unavailable, DeadlineExceeded) as error:
                     last_error, keeps_node = call_error(type(error), what, cause_text(error)), False
                     self._addresses.pop(node or "", None)
@@ -230,6 +233,8 @@ class ObjectCalls:
                 _, report = await exchange.ask_status(address, _seconds_left(deadline, exchange.ask_seconds(address)))
             except (Refused, ProtocolError) as error:
                 refusals.append(error)
+            except Unusable:
+                raise
             except (Unavailable, DeadlineExceeded):
                 pass
             else:

@@ -349,7 +349,7 @@ def cause_text(error: AegisError) -> str:
     return getattr(error, "why", "") or str(error)
 
 
-def no_reply_error(call: Call, why: str) -> AegisError:
+def no_reply_error(call: Call, why: str, if_unsent: type[Unavailable] = Unavailable) -> AegisError:
     """Return the error of a call that got no reply: OutcomeUnknown if it may have been applied."""
     if call.is_mutating and (call.may_have_applied or call.link is not None):
         if call.link is None and call.sender is not None and call.request is not OPEN_SESSION:
@@ -360,7 +360,7 @@ def no_reply_error(call: Call, why: str) -> AegisError:
     if call.backpressure is not None:
         return call_error(type(call.backpressure), call.what, f"{why}; {call.backpressure}")
     assert call.sender is not None, f"{call.what} has neither a link nor a sender"
-    return call_error(Unavailable, call.what, f"{why}; {call.sender.last_error}")
+    return call_error(if_unsent, call.what, f"{why}; {call.sender.last_error}")
 
 
 REFUSED_BEFORE_LOGGING: Final = (wire.INVALID, wire.LIMIT_EXCEEDED, wire.UNAUTHENTICATED, wire.DENIED)

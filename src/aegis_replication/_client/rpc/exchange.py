@@ -44,6 +44,7 @@ from aegis_replication.errors import (
     ProtocolError,
     Refused,
     Unavailable,
+    Unusable,
 )
 
 T = TypeVar("T")
@@ -134,7 +135,7 @@ class Exchange:
         elif self.loop is not running:
             raise InvalidArgument("this client was already used on another event loop: create one client for each loop")
         if self.is_closed:
-            raise Unavailable("this client is closed: create a new one")
+            raise Unusable("this client is closed: create a new one")
         return running
 
     def is_usable_on(self, loop: asyncio.AbstractEventLoop | None) -> bool:
@@ -146,7 +147,7 @@ class Exchange:
     ) -> Call:
         """Return a call that ends within `timeout` seconds, whether it is sent or not.
 
-        Raises Unavailable if the client is closed, and Overloaded if too many calls are pending. Internal calls are
+        Raises Unusable if the client is closed, and Overloaded if too many calls are pending. Internal calls are
         exempt from that limit, because the other calls depend on them.
         """
         running = self._usable_loop()
@@ -232,12 +233,18 @@ class Exchange:
         if not call.future.done():
             call.future.set_exception(error)
 
-    def fail_unsent(self, why: str) -> None:
-        """End the calls that wait for a connection, as if they had timed out. Those that may be applied go on."""
+    def fail_unsent(self, error: Unavailable) -> None:
+        """End the calls that wait for a connection with copies of `error`.
+
+        Writes that may have been applied go on. If `error` is Unusable, they raise OutcomeUnknown instead.
+        """
         for child in self._children:
-            child.fail_unsent(why)
-        for call in [each for each in self.calls.values() if each.link is None and not each.may_have_applied]:
-            self.fail(call, Unavailable(f"{call.what}: {why}"))
+            child.fail_unsent(error)
+        for call in [each for each in self.calls.values() if each.link is None]:
+            if not call.may_have_applied:
+                self.fail(call, type(error)(f"{call.what}: {error}"))
+            elif isinstance(error, Unusable):
+                self.fail(call, refusal_error(call, error))
         self.on_calls_ended()
 
     def call_after_ended(self, function: Callable[[], None]) -> None:
@@ -537,7 +544,7 @@ class Exchange:
             for task in self._tasks:
                 task.cancel()
             for call in [*self.calls.values()]:
-                self.fail(call, no_reply_error(call, "the client was closed"))
+                self.fail(call, no_reply_error(call, "the client was closed", Unusable))
         self.links.close()
 
     async def wait_closed(self) -> None:

@@ -14,7 +14,7 @@ from aegis_replication._client.rpc.dialing import Dialer, LinkOpener, dial_slot
 from aegis_replication._client.rpc.link import Link
 from aegis_replication._core.consensus.cluster_settings import ClusterSettings
 from aegis_replication._core.protocol import wire
-from aegis_replication.errors import Refused, Unavailable
+from aegis_replication.errors import Refused, Unavailable, Unusable
 from aegis_replication.transport.dialing import no_answer
 from aegis_replication.transport.kinds import wait_streams_closed
 
@@ -87,6 +87,8 @@ class Links:
         """
         try:
             link = self._links.get(address) or await self._connect(address, timeout)
+        except Unusable:
+            raise
         except Unavailable as error:
             if why := self._addresses.tunnel_error(address):
                 raise Unavailable(f"{error} ({why})") from None
@@ -153,9 +155,9 @@ class Links:
             del self._attempts[address]
 
     def _check_open(self) -> None:
-        """Raise Unavailable after `close`."""
+        """Raise Unusable after `close`."""
         if self._is_closed:
-            raise Unavailable("this client is closed: create a new one")
+            raise Unusable("this client is closed: create a new one")
 
     def _verify(self, link: Link) -> None:
         """Raise Refused if `link` leads to another cluster, and mark it as unverified if that isn't known yet."""

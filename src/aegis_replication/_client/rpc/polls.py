@@ -12,7 +12,7 @@ from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.groups import Group
 from aegis_replication._client.rpc.replicas import CONNECT_SECONDS, Replicas, SilentReplica
 from aegis_replication._core.coordination.client.feed import POLL_AGE_MS
-from aegis_replication.errors import AegisError, Compacted, DeadlineExceeded, Overloaded, Unavailable
+from aegis_replication.errors import AegisError, Compacted, DeadlineExceeded, Overloaded, Unavailable, Unusable
 from aegis_replication.state_machine.commands import encode_query
 from aegis_replication.state_machine.coordination import WAIT_MS_MAX, Changes
 from aegis_replication.state_machine.limits import INTEGER_HIGHEST
@@ -77,7 +77,7 @@ class Polls:
                     if pause and not address:
                         await asyncio.sleep(pause)
                     return await self._read(group, query, wait, seconds, address)
-            except ShardSplit:
+            except (ShardSplit, Unusable):
                 raise
             except Compacted:  # a replica that has just loaded a snapshot knows less about trimmed rows than others
                 if address == group.router.leader_address:

@@ -10,7 +10,7 @@ from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.locators import Locator
 from aegis_replication._client.rpc.timeouts import failover_seconds
 from aegis_replication._core.protocol import wire
-from aegis_replication.errors import DeadlineExceeded, ProtocolError, Refused, Unavailable
+from aegis_replication.errors import DeadlineExceeded, ProtocolError, Refused, Unavailable, Unusable
 from aegis_replication.shard.catalog import SHARDS_MAX
 
 CONNECT_SECONDS: Final = 1.0
@@ -84,6 +84,8 @@ class Replicas:
                 if error.status == wire.OUTDATED:
                     raise ShardSplit(what, locator.group, deadline) from None
                 last_error = f"{address} {_REFUSALS[error.status]}" if error.status in _REFUSALS else str(error)
+            except Unusable:
+                raise
             except (Unavailable, DeadlineExceeded) as error:
                 last_error = cause_text(error)
                 if link is not None and isinstance(error, DeadlineExceeded):

@@ -12,7 +12,7 @@ from aegis_replication._client.rpc.tokens import Login
 from aegis_replication._client.sharding.shards import ShardedRouter
 from aegis_replication._client.sharing.dialer import SharedDialer
 from aegis_replication._client.sharing.wishes import Wishes, own_code
-from aegis_replication.errors import AegisError, Unavailable
+from aegis_replication.errors import AegisError, Unavailable, Unusable
 
 
 class SharedClient(Client):
@@ -37,8 +37,11 @@ class SharedClient(Client):
         notice_fork()
         if (self._key_router is None or self._dialer.failure is not None) and not self._exchange.is_closed:
             await move_to_loop()
-            with contextlib.suppress(Unavailable):  # a paused or killed node is retried until the call's timeout
+            try:
                 await self._dialer.ensure_node()
+            except Unavailable as error:  # a paused or killed node is retried until the call's timeout
+                if isinstance(error, Unusable):
+                    raise
         try:
             return await super()._route(request, timeout)
         except Unavailable as error:

@@ -29,7 +29,15 @@ from aegis_replication._client.rpc.tokens import Login
 from aegis_replication._client.sharing.launch import Launch
 from aegis_replication._client.sharing.succession import Description, Order, has_code, is_earlier, order_for, will_do
 from aegis_replication._client.sharing.wishes import Wishes
-from aegis_replication.errors import AegisError, ConfigError, DirectoryInUse, StorageError, Unavailable
+from aegis_replication.errors import (
+    AegisError,
+    ConfigError,
+    DirectoryInUse,
+    Refused,
+    StorageError,
+    Unavailable,
+    Unusable,
+)
 from aegis_replication.transport.client_connection import ClientConnection, OnLost, OnReplies, connect_socket
 
 _POLL_SECONDS: Final = 0.01
@@ -38,6 +46,10 @@ _RETRY_TAKEOVER_SECONDS: Final = 60.0  # after one that had stopped the node of 
 
 _TRANSIENT: Final = (Unavailable, DirectoryInUse)
 """The errors of a start that was killed, or found the directory still held by a killed node."""
+
+
+class _DirectoryGone(Unusable, StorageError):
+    """The database that a client has used was removed or replaced."""
 
 
 class _Plan(NamedTuple):
@@ -56,7 +68,7 @@ class SharedDialer(TcpDialer):
         self._wishes, self._creates = wishes, creates
         self._has_served = False  # whether a node was reached. The directory must then not be created again.
         self.identity = ClusterIdentity()  # of the database that the client has used
-        self.on_failed: Callable[[str], None] = lambda why: None  # hears why waiting for a node is useless
+        self.on_failed: Callable[[Unavailable], None] = lambda error: None  # hears why waiting for a node is useless
         self.failure: AegisError | None = None  # of the last start, until a node is reached
         self._retry_at = self._retry_takeover_at = 0.0
         self._tolerated: Wishes | None = None  # of a node that this process has failed to add its classes to
@@ -65,7 +77,7 @@ class SharedDialer(TcpDialer):
         self._starting: asyncio.Task[None] | None = None  # shared by concurrent calls, and outlasts cancelled ones
 
     async def dial(self, address: str, *, timeout: float, on_replies: OnReplies, on_lost: OnLost) -> ClientConnection:
-        """Return a connection to the node. Raises Unavailable."""
+        """Return a connection to the node. Raises Unusable if this client can never have one, or else Unavailable."""
         try:
             await self.ensure_node()
             async with asyncio.timeout(timeout):
@@ -78,9 +90,12 @@ class SharedDialer(TcpDialer):
         except OSError as error:
             raise Unavailable(f"the node of {self.files.root} doesn't answer ({error!r}): try again") from None
         except AegisError as error:
-            if not isinstance(error, _TRANSIENT):
-                self.on_failed(str(error))
-            raise Unavailable(str(error)) from error
+            # A node that can't start may do so once its files are corrected. One that refuses is another database's.
+            is_final = isinstance(error, Unusable | Refused)
+            failure = (Unusable if is_final else Unavailable)(str(error))
+            if is_final or not isinstance(error, _TRANSIENT):
+                self.on_failed(failure)
+            raise failure from error
 
     def explain_silence(self) -> str:
         """Say why `dial` hasn't returned yet."""
@@ -115,7 +130,7 @@ class SharedDialer(TcpDialer):
             task.add_done_callback(ignore_error)
         await asyncio.wait([task])
         if task.cancelled():
-            raise Unavailable("this database is closed: call open() again")
+            raise Unusable("this database is closed: call open() again")
         if isinstance(error := task.exception(), AegisError):
             raise _copy_of(error)
         task.result()
@@ -166,9 +181,9 @@ class SharedDialer(TcpDialer):
             return ConfigError(f"{self.files.root} is shared, and {conflict}: give the same classes in all processes")
         return self.failure if time.monotonic() < self._retry_takeover_at else None
 
-    def _removed_error(self) -> StorageError:
+    def _removed_error(self) -> _DirectoryGone:
         """Return the error for a database that this client has used, and that is gone."""
-        return StorageError(f"{self.files.root} was removed or replaced while it was in use: restart the application")
+        return _DirectoryGone(f"{self.files.root} was removed or replaced while it was in use: restart the application")
 
     async def _start_node(self) -> bool:
         """Start the planned node. Return False if it fails, but the running one may do instead."""

@@ -33,7 +33,7 @@ class CollectionWatch(Keyed[T, K]):
         return self._watch.is_synced
 
     def get(self, *, timeout: float | None = None) -> EntryChange[T, K] | None:
-        """Return the next change, or None after `timeout` seconds. Raises Unavailable if the watch is closed."""
+        """Return the next change, or None after `timeout` seconds. Raises Unusable if the watch is closed."""
         change = self._watch.get(timeout=timeout)
         return None if change is None else self._schema.change(change)
 
