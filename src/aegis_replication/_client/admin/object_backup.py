@@ -43,7 +43,7 @@ async def fetch_objects(exchange: Exchange, seconds: float) -> ObjectBackup:
     """Return the cluster's objects, with `seconds` for each step. If a node fails, the next one is asked."""
     nodes = await ask_statuses(exchange, seconds, is_adaptive=True)
     if all(each.error for each in nodes):
-        nodes = await ask_statuses(exchange, seconds, is_adaptive=False, raises_unusable=True)
+        nodes = await ask_statuses(exchange, seconds, is_adaptive=False)
     holders = [each for each in nodes if each.has_object_changes]
     if not holders and not all(each.error for each in nodes):
         return ObjectBackup()

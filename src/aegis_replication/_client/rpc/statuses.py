@@ -12,7 +12,7 @@ from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.links import SETUP_SECONDS_MAX
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.status import ObjectStatus, parse_status
-from aegis_replication.errors import AegisError, Unusable
+from aegis_replication.errors import AegisError
 
 
 class NodeStatus(msgspec.Struct, frozen=True):
@@ -48,13 +48,10 @@ class NodeStatus(msgspec.Struct, frozen=True):
         return ObjectStatus() if objects is msgspec.UNSET else objects
 
 
-async def ask_statuses(
-    exchange: Exchange, seconds: float, *, is_adaptive: bool, raises_unusable: bool = False
-) -> tuple[NodeStatus, ...]:
+async def ask_statuses(exchange: Exchange, seconds: float, *, is_adaptive: bool) -> tuple[NodeStatus, ...]:
     """Return one status of each node, ordered by name. Former addresses that don't answer are left out.
 
     All nodes must reply within `seconds`; `is_adaptive` shortens each node's timeout according to its latency.
-    Each error is reported in its node's status, except for Unusable with `raises_unusable`.
     """
     deadline = deadline_in(seconds)
 
@@ -67,8 +64,6 @@ async def ask_statuses(
             )
             exchange.note_status(link, body)
         except AegisError as error:
-            if raises_unusable and isinstance(error, Unusable):
-                raise
             return NodeStatus(address, error=str(error))
         return NodeStatus(address, msgspec.msgpack.decode(body))  # with the fields of newer releases
 
