@@ -13,7 +13,7 @@ from aegis_replication._base.asyncio_tools import ignore_error
 from aegis_replication._base.short_paths import loop_time
 from aegis_replication._client.arguments import deadline_in, seconds_until
 from aegis_replication._client.outcomes import convert_settled
-from aegis_replication._client.queues.claimer import OUTAGE, ClientClosed, Delivery, log
+from aegis_replication._client.queues.claimer import ClientClosed, Delivery, is_outage, log
 from aegis_replication._client.queues.layout import Body, parse
 from aegis_replication._client.queues.settings import QueueSettings
 from aegis_replication._client.rpc.groups import Write
@@ -117,12 +117,11 @@ class JobClaim:
             now_ms, read_at = await self._read_clock(deadline := client._deadline(None))
             if timer is not None and self._timer is timer:
                 await self._extend_from(now_ms, read_at, deadline)
-        except OUTAGE:
-            pass
         except AegisError as error:
-            if not self._is_ended and self._timer is timer:
-                log.warning("the block of %s continues without a claim: %s", self._label, error)
-            return
+            if not is_outage(error):
+                if not self._is_ended and self._timer is timer:
+                    log.warning("the block of %s continues without a claim: %s", self._label, error)
+                return
         if timer is not None and self._timer is timer and not client._exchange.is_closed:
             self._start_extending(earliest)
 

@@ -8,7 +8,7 @@ from contextlib import nullcontext
 from contextvars import Context
 from functools import partial
 from math import ceil, inf
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeGuard
 
 from msgspec.structs import replace
 
@@ -21,7 +21,7 @@ from aegis_replication._client.rpc.calls import LOOK_MS, Call, ShardSplit
 from aegis_replication._client.rpc.router import Router
 from aegis_replication._client.rpc.timeouts import RETRY_SECONDS
 from aegis_replication._client.sharding.topology import Topology
-from aegis_replication.errors import AegisError, DeadlineExceeded, OutcomeUnknown, Retryable, Unavailable
+from aegis_replication.errors import AegisError, DeadlineExceeded, OutcomeUnknown, Retryable, Unavailable, Unusable
 from aegis_replication.shard.map import Shard
 from aegis_replication.state_machine.commands import CompareAndSet, KeyValue, Stats
 from aegis_replication.state_machine.coordination import WAIT_MS_MAX
@@ -43,8 +43,13 @@ class Delivery(NamedTuple):
     claimer: "Claimer"
 
 
-class ClientClosed(Unavailable):
+class ClientClosed(Unusable):
     """The client was closed while a caller waited for a job."""
+
+
+def is_outage(error: BaseException) -> TypeGuard[AegisError]:
+    """Return whether a request that has failed with `error` may succeed later."""
+    return isinstance(error, OUTAGE) and not isinstance(error, Unusable)
 
 
 class Claimer:
@@ -166,11 +171,11 @@ class Claimer:
         outage = None
         try:
             await self._round()
-        except OUTAGE as error:
-            outage = Unavailable(f"{error.what}: {error.why}") if isinstance(error, OutcomeUnknown) else error
         except Exception as error:
-            self._fail(error)
-            return None
+            if not is_outage(error):
+                self._fail(error)
+                return None
+            outage = Unavailable(f"{error.what}: {error.why}") if isinstance(error, OutcomeUnknown) else error
         self._note_outage(outage)
         return outage
 

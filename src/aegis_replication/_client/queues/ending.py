@@ -12,7 +12,7 @@ from aegis_replication._client.arguments import deadline_in, seconds_until
 from aegis_replication._client.guards import Ttl, ttl_ms_of
 from aegis_replication._client.outcomes import convert_settled
 from aegis_replication._client.queues.claim import JobClaim, JobCommit
-from aegis_replication._client.queues.claimer import OUTAGE, Delivery, log
+from aegis_replication._client.queues.claimer import Delivery, is_outage, log
 from aegis_replication._client.queues.failures import ERROR_CHARACTERS_MAX, error_text
 from aegis_replication._client.queues.layout import Body, parse
 from aegis_replication._client.queues.settings import QueueSettings
@@ -76,8 +76,8 @@ class JobEnding(JobClaim):
                     else:
                         deadline = deadline_in(self._patience_seconds)
                         await self._end(await self._outcome(deadline), deadline, QUORUM)  # nobody sees NotEverywhere
-                except OUTAGE as error:
-                    if exchange.is_closed:
+                except AegisError as error:
+                    if not is_outage(error):
                         raise
                     if not is_logged:
                         log.warning(

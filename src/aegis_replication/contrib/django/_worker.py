@@ -18,7 +18,15 @@ from aegis_replication import sync
 from aegis_replication.contrib.django._records import Call, Progress, import_task, now
 from aegis_replication.contrib.django._settings import client
 from aegis_replication.contrib.django.tasks import Backend, WorkerLost
-from aegis_replication.errors import AegisError, ClaimLost, DeadlineExceeded, DiskFull, OutcomeUnknown, Retryable
+from aegis_replication.errors import (
+    AegisError,
+    ClaimLost,
+    DeadlineExceeded,
+    DiskFull,
+    OutcomeUnknown,
+    Retryable,
+    Unusable,
+)
 from aegis_replication.sync._queue_wait import QueueWait
 
 log = logging.getLogger("aegis.tasks")
@@ -182,7 +190,7 @@ class Worker:
             try:
                 result = attempt(first)
             except _OUTAGES as error:
-                if isinstance(error, DiskFull):
+                if isinstance(error, DiskFull | Unusable):
                     raise
                 if first is None:
                     log.warning("worker %s waits for the database: %s", self.id, error)
