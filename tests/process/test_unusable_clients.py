@@ -45,6 +45,8 @@ def calls_of(db, tmp_path):
         "watch": lambda: enter(db.watch("a")),
         "mirror": lambda: enter(db.mirror("a")),
         "enqueue": lambda: db.queue("q", str).put("job"),
+        "job": lambda: db.queue("q", str).get(),
+        "job with a timeout": lambda: db.queue("q", str).get(timeout=HUNG_SECONDS / 2),
         "members": db.members,
         "crdt": lambda: db.crdt("hits", aegis.GCounter).increment(),
         "crdts": db.crdts,
@@ -158,6 +160,9 @@ async def test_waits_end_with_unusable_when_the_directory_is_removed(directory):
         queued = await blocks.enter_async_context(db.watch(prefix="locks/"))
         waiter = asyncio.create_task(enter(db.lock("e", ttl=600)))
         await anext(queued)
+        await db.queue("q", str).put("job")
+        job = await (await db.queue("q", str).get()).__aenter__()
+        worker = asyncio.create_task(anext(db.queue("q", str)))
 
         async def follow_mirror():
             await mirror.changed()
@@ -168,9 +173,11 @@ async def test_waits_end_with_unusable_when_the_directory_is_removed(directory):
             "mirror": follow_mirror,
             "observe": lambda: anext(leaders),
             "lock": lambda: waiter,
+            "worker": lambda: worker,
         }
         with await asyncio.to_thread(remove, directory, None):
             assert await other_outcomes(waits) == {}
+            await asyncio.wait_for(job.__aexit__(None, None, None), HUNG_SECONDS)  # it doesn't repeat the write
 
 
 @pytest.mark.long

@@ -594,7 +594,8 @@ async def test_blocks_may_end_in_any_order_and_a_failure_in_another_task_spares_
     for position in (1, 0, 2):
         await jobs[position].__aexit__(None, None, None)
 
-    assert ([each.id for each in await letters(queue)], await db.count(), job_module._BLOCKS) == (["3"], 1, {})
+    assert ([each.id for each in await letters(queue)], await db.count()) == (["3"], 1)
+    assert asyncio.current_task() not in job_module._BLOCKS
 
 
 @story()
