@@ -166,6 +166,14 @@ def test_worker_ends_if_it_may_not_store_a_result(tasks, monkeypatch):
     assert refreshed(result).status == "READY"
 
 
+def test_worker_ends_if_its_client_becomes_unusable_while_it_holds_a_task(tasks, monkeypatch):
+    tasks.add.enqueue(1)
+    monkeypatch.setattr(sync.Client, "cas", Mock(side_effect=sync.Unusable("this client is closed")))
+
+    with pytest.raises(CommandError, match="is closed"):
+        work(batch=False)
+
+
 def test_worker_reports_an_outage_at_its_start_and_can_be_stopped_in_it(tasks, monkeypatch):
     warning = Mock(side_effect=lambda *_: signal.raise_signal(signal.SIGTERM))
     monkeypatch.setattr(_worker.log, "warning", warning)
