@@ -1,4 +1,4 @@
-"""The workers that the guide on queues shows are stopped as systemd does it: all processes get SIGTERM at once."""
+"""The workers that the guides show are stopped as systemd does it: all processes get SIGTERM at once."""
 
 import os
 import re
@@ -15,9 +15,15 @@ from tests.support.waiting import HUNG_SECONDS
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="uses /proc")
 
-GUIDE = (Path(__file__).parents[2] / "docs/how-to/queues.md").read_text()
-SNIPPETS = [each for each in re.findall(r"```python.*?\n(.*?)```", GUIDE, re.DOTALL) if "signal" in each]
-POOL, BLOCKING, ASYNC = SNIPPETS  # a further one needs a test too
+
+def snippets_of(page):
+    """Return the snippets of a guide that handle a signal."""
+    text = (Path(__file__).parents[2] / "docs/how-to" / page).read_text()
+    return [each for each in re.findall(r"```python.*?\n(.*?)```", text, re.DOTALL) if "import signal" in each]
+
+
+POOL, BLOCKING, ASYNC = snippets_of("queues.md")  # a further one needs a test too
+[WEB] = snippets_of("web-frameworks.md")
 
 # What the guide defines in earlier snippets. Its work reports that it has begun, and lasts until the input ends.
 PROLOGUE = """
@@ -29,7 +35,7 @@ import aegis_replication as aegis
 class Mail:
     to: str
 
-def print(*words):
+def print(*words, flush=False):
     os.write(1, b"working\\n")
     os.read(0, 1)
 
@@ -37,15 +43,12 @@ async def send(message):
     os.write(1, b"working\\n")
     await asyncio.Event().wait()
 """
-UNCLOSED = """
-import signal
+# The project of the web worker, which never closes its client.
+PROJECT = """
+import sys
+from unittest.mock import Mock
 from aegis_replication import sync
-signal.signal(signal.SIGTERM, signal.default_int_handler)
-try:
-    with sync.open("data", shared=True).queue("mail", Mail).get():
-        print()
-except KeyboardInterrupt:
-    pass
+sys.modules.update(django=Mock(), accounts=Mock(welcomes=sync.open("data", shared=True).queue("mail", Mail)))
 """
 
 
@@ -78,8 +81,8 @@ def jobs_left(directory):
 
 @pytest.mark.parametrize(
     "snippet",
-    [BLOCKING, pytest.param(ASYNC, marks=pytest.mark.long), pytest.param(UNCLOSED, marks=pytest.mark.long)],
-    ids=["blocking", "async", "unclosed client"],
+    [BLOCKING, pytest.param(ASYNC, marks=pytest.mark.long), pytest.param(PROJECT + WEB, marks=pytest.mark.long)],
+    ids=["blocking", "async", "web"],
 )
 def test_interrupted_worker_returns_its_job_without_an_attempt(directory, snippet):
     with start(directory, snippet) as worker:

@@ -68,10 +68,10 @@ class Location:
         """Whether the nodes run by themselves, so that the location has no settings for them."""
         return not self.is_directory and self.place != MEMORY
 
-    def has_data_of(self, other: "Location") -> bool:
-        """Return whether both locations name the same place and site."""
+    def has_place_of(self, other: "Location") -> bool:
+        """Return whether both locations name the same database. Sites share all keys but those of the backends."""
         places = {os.path.realpath(each.place) if each.is_directory else each.place for each in (self, other)}
-        return len(places) == 1 and self.site == other.site
+        return len(places) == 1
 
     def arguments(self) -> dict[str, Any]:
         """Return the values of the parameters. Errors quote no value, which might be a misplaced token."""

@@ -1,6 +1,7 @@
 """Keep one client for each location in each process."""
 
 import os
+from collections.abc import Callable
 from typing import Final
 
 from aegis_replication import sync
@@ -9,6 +10,9 @@ from aegis_replication.errors import ConfigError, InvalidArgument
 
 _clients: Final[dict[tuple[object, ...], sync.Client]] = {}
 _handed_out: Final[set[Location]] = set()
+
+GUARDS: Final[list[Callable[[Location], None]]] = []
+"""The functions that may refuse to hand out the client of a location, by raising."""
 
 
 def client_for(location: str | os.PathLike[str], *, token: str = "") -> sync.Client:
@@ -21,7 +25,8 @@ def client_for(location: str | os.PathLike[str], *, token: str = "") -> sync.Cli
 
     * A path, or "aegis:///" and an absolute path, opens a shared directory. It takes the settings of a shared `open`:
       `store`, `value_bytes`, `memory_bytes`, `consistency_level`, `shards`, `node_id`, `host`, `zone`, and those of
-      RaftConfig. If the path itself has a "?", use the URL, and write "%3F".
+      RaftConfig that are one value, such as `election_timeout_min`. They apply to all sites of the directory. If the
+      path itself has a "?", use the URL, and write "%3F".
     * "aegis://" or "grpc://" and addresses connect to a cluster. It takes `insecure` of `connect`; and `tls_cert`,
       `tls_key` and `tls_ca`, the files of `Tls`.
     * "memory://" opens a database for tests, which only this process sees, and which ends with it. It takes the
@@ -38,6 +43,8 @@ def client_for(location: str | os.PathLike[str], *, token: str = "") -> sync.Cli
 
 def client_at(location: Location, token: str) -> sync.Client:
     """Do as `client_for`, for a parsed location."""
+    for guard in GUARDS:
+        guard(location)
     # A database in memory has no users, and is the only one whose client doesn't survive a fork.
     key = location.place, location.parameters, os.getpid() if location.place == MEMORY else token
     if (client := _clients.get(key)) is None:
@@ -50,8 +57,8 @@ def client_at(location: Location, token: str) -> sync.Client:
 
 
 def has_handed_out(location: Location) -> bool:
-    """Return whether this process has given out a client for the place and site of `location`."""
-    return any(location.has_data_of(each) for each in _handed_out.copy())
+    """Return whether this process has given out a client for the place of `location`, with any site."""
+    return any(location.has_place_of(each) for each in _handed_out.copy())
 
 
 def new_client(location: Location, token: str) -> sync.Client:

@@ -1,8 +1,6 @@
 """Tests of the session engine for Django. `make test-frameworks` runs Django's own tests of sessions."""
 
-import time
 from datetime import timedelta
-from types import SimpleNamespace
 
 import pytest
 from django.contrib.sessions.backends.base import CreateError, UpdateError
@@ -10,7 +8,7 @@ from django.test import override_settings
 from django.utils import timezone
 
 from aegis_replication import sync
-from aegis_replication.contrib.django import client, sessions
+from aegis_replication.contrib.django import client
 from aegis_replication.contrib.django.sessions import SessionStore
 from tests.support.free_ports import NOBODY
 
@@ -91,13 +89,20 @@ def test_session_expires_by_the_clock_of_the_process(monkeypatch, use_tz, expiry
         session = saved(user="ada")
         session.set_expiry(expiry)
         session.save()
-        later, later_date = time.time() + seconds, timezone.now() + timedelta(seconds=seconds)
-        monkeypatch.setattr(sessions, "time", SimpleNamespace(time=lambda: later))
-        monkeypatch.setattr(timezone, "now", lambda: later_date)
+        later = timezone.now() + timedelta(seconds=seconds)
+        monkeypatch.setattr(timezone, "now", lambda: later)
 
         loaded = SessionStore(session.session_key)
 
         assert (loaded.get("user"), loaded.session_key) == (data, data and session.session_key)
+
+
+def test_stored_session_keeps_its_age_whatever_the_reader_would_give_it():
+    class Remembering(SessionStore):
+        def get_session_cookie_age(self):
+            return 3600 if self.get("remember") else -1
+
+    assert Remembering(saved(user="ada").session_key).load() == {"user": "ada"}
 
 
 def test_site_has_its_own_sessions():

@@ -117,6 +117,15 @@ def test_process_that_has_handed_out_the_real_client_refuses_to_run_tests(tmp_pa
             clear_test_data()
 
 
+@pytest.mark.parametrize("site", ["", "?site=production"])
+def test_running_tests_get_no_client_for_the_real_database(tmp_path, site):
+    with override_settings(AEGIS_LOCATION=f"{tmp_path}{site}"):
+        with pytest.raises(ImproperlyConfigured, match="could change the real data"):
+            client_for(tmp_path)
+        with override_settings(AEGIS_TEST_LOCATION=f"{tmp_path}?site=test"), pytest.raises(ImproperlyConfigured):
+            clear_test_data()
+
+
 @pytest.mark.usefixtures("outside_pytest")
 def test_process_that_has_only_checked_the_real_location_runs_tests(tmp_path, request):
     with override_settings(AEGIS_LOCATION=tmp_path):

@@ -13,24 +13,22 @@ from django.core.exceptions import ImproperlyConfigured
 
 from aegis_replication import sync
 from aegis_replication.contrib._grammar import MEMORY, Location, parse
-from aegis_replication.contrib._locations import client_at, has_handed_out, new_client
+from aegis_replication.contrib._locations import GUARDS, client_at, has_handed_out, new_client
 from aegis_replication.errors import ConfigError
 
 _REFUSAL: Final = (
-    "these tests could change the real data, because this process has already handed out a client for AEGIS_LOCATION. "
-    "Get the client from aegis_replication.contrib.django.client(), and run the tests with `manage.py test` or pytest; "
-    f"or give them settings with AEGIS_LOCATION = {MEMORY!r}"
+    "these tests could change the real data, because this process uses a client for the database of AEGIS_LOCATION. "
+    "Get each client from aegis_replication.contrib.django.client(), and give AEGIS_TEST_LOCATION another database, "
+    f"not only another site. Or give the tests settings with AEGIS_LOCATION = {MEMORY!r}. If the data may be changed, "
+    "give both settings the same value"
 )
 
 
 def client() -> sync.Client:
     """Return this process's client for `AEGIS_LOCATION`, or for `AEGIS_TEST_LOCATION` in a run of tests.
 
-    Raises ImproperlyConfigured if the setting is missing or invalid, and in the tests of a process that has already
-    handed out a client for `AEGIS_LOCATION`.
+    Raises ImproperlyConfigured if the setting is missing or invalid, and if tests could reach the real data.
     """
-    if _tests_reach_real_data():
-        raise ImproperlyConfigured(_REFUSAL)
     with _naming_the_setting():
         return client_at(location(), _token())
 
@@ -68,18 +66,29 @@ def trial_client() -> closing[sync.Client]:
 @checks.register  # here, because `client` and the session engine also work without the application
 def check_tests(**_: object) -> list[checks.CheckMessage]:
     """Return an error if tests could reach the real data. Django's test runner calls this before the first test."""
-    return [checks.Error(_REFUSAL, id="aegis.E005")] if _tests_reach_real_data() else []
+    return [checks.Error(_REFUSAL, id="aegis.E005")] if _tests_reach_real_data(None) else []
 
 
-def _tests_reach_real_data() -> bool:
-    """Return whether this process runs tests, and has handed out a client for real data that isn't meant for them."""
+def _refuse_real_data(wanted: Location) -> None:
+    """Raise ImproperlyConfigured if tests could reach the real data once the client of `wanted` is handed out."""
+    if _tests_reach_real_data(wanted):
+        raise ImproperlyConfigured(_REFUSAL)
+
+
+GUARDS.append(_refuse_real_data)  # a module may ask for its client at any time, and pytest runs no system checks
+
+
+def _tests_reach_real_data(wanted: Location | None) -> bool:
+    """Return whether this process runs tests, and has or wants a client for real data that isn't meant for them."""
     if not is_testing():
         return False
     try:
-        real = parse(getattr(settings, "AEGIS_LOCATION", None))
-        return real.place != MEMORY and has_handed_out(real) and not real.has_data_of(location())
+        real, own = parse(getattr(settings, "AEGIS_LOCATION", None)), location()
     except (ConfigError, ImproperlyConfigured):  # tests need no real location, and their own is checked elsewhere
         return False
+    if real.place == MEMORY or (real.has_place_of(own) and real.site == own.site):
+        return False
+    return has_handed_out(real) or any(real.has_place_of(each) for each in (own, wanted or own))
 
 
 def _token() -> str:

@@ -3,13 +3,10 @@
 SESSION_ENGINE = "aegis_replication.contrib.django.sessions"
 """
 
-import re
-import time
-from datetime import timedelta
+import math
 from typing import Any, Final
 
 from django.contrib.sessions.backends.base import CreateError, SessionBase, UpdateError
-from django.core.signing import b62_decode
 from django.utils import timezone
 
 from aegis_replication import sync
@@ -18,7 +15,8 @@ from aegis_replication.contrib.django._settings import client, location
 
 __all__ = ["SessionStore"]
 
-_SIGNED: Final = re.compile(r"[^:]*:(?P<time>[0-9A-Za-z]{1,6}):[^:]*")  # the data, a time, and the signature
+# The name under which the stored data holds its deadline by Django's clock. The key's ttl follows the database's clock.
+_DEADLINE: Final = "_aegis_deadline"
 
 
 class SessionStore(SessionBase):
@@ -37,20 +35,12 @@ class SessionStore(SessionBase):
     def load(self) -> dict[str, Any]:
         """Return the session's data. If there is none, forget its key, so that a client can't choose one."""
         if self.session_key is not None and (found := client().get(_key(self.session_key))) is not None:
-            data: dict[str, Any] = self.decode(stored := found.value.decode(errors="replace"))
-            if not self._has_expired(stored, data):
+            data: dict[str, Any] = self.decode(found.value.decode(errors="replace"))
+            if timezone.now().timestamp() < data.pop(_DEADLINE, math.inf):
                 self._version = found.version
                 return data
         self._session_key = None
         return {}
-
-    def _has_expired(self, stored: str, data: dict[str, Any]) -> bool:
-        """Return whether a session is too old by this process's clock. The key's ttl follows the database's clock."""
-        if (signed := _SIGNED.fullmatch(stored)) is None:  # a subclass has an encoding of its own
-            return False
-        age = time.time() - (b62_decode(signed["time"]) + 1)  # the signature's time is rounded down
-        saved_at = timezone.now() - timedelta(seconds=age)
-        return age >= self.get_expiry_age(modification=saved_at, expiry=data.get("_session_expiry"))
 
     def create(self) -> None:
         """Store the session under a new key."""
@@ -68,10 +58,11 @@ class SessionStore(SessionBase):
         if self.session_key is None:
             return self.create()
         db, key = client(), _key(self.session_key)
-        data = self.encode(self._get_session(no_load=must_create))  # type: ignore[attr-defined]
+        values = self._get_session(no_load=must_create)  # type: ignore[attr-defined]
         ttl = min(self.get_expiry_age(), TTL_SECONDS_MAX)
         if ttl <= 0:
             return None if must_create else self.delete()
+        data = self.encode({**values, _DEADLINE: math.ceil(timezone.now().timestamp() + ttl)})
 
         def overwrite(tx: sync.Transaction) -> None:
             """Replace what a concurrent request has saved, as Django's engines do, but never undo a logout."""
