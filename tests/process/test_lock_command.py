@@ -271,6 +271,19 @@ def test_command_survives_a_restart_of_the_node_with_the_default_ttl(jobs: Jobs,
         assert process.wait(HUNG_SECONDS) == 0
 
 
+@long
+def test_lock_command_warns_if_a_signal_ends_its_wait_for_the_release(jobs: Jobs) -> None:
+    process = jobs.start(f"echo $$; {UNTIL_RELEASED}", ttl=600)
+    shell = int(line_of(process))
+    jobs.db.close()
+    release()
+    until("the command ends", lambda: have_ended(shell))
+
+    until("aegis ends", lambda: process.terminate() or process.poll() is not None)
+
+    assert (process.returncode, b"couldn't be released" in process.stderr.read()) == (0, True)
+
+
 @pytest.mark.parametrize("code", [0, pytest.param(75, marks=long)])
 def test_skipped_run_exits_with_the_conflict_exit_code(jobs: Jobs, code: int) -> None:
     with jobs.db.lock("job"):

@@ -24,6 +24,7 @@ _DAEMON_SCAN_INTERVAL_SECONDS: Final = 0.25
 _RELAY_SECONDS: Final = 0.5  # the report of a signal for the group may come this much later than its effect
 _KILL_WAIT_SECONDS: Final = 1.0  # the wait for killed processes; one may belong to another user, or hang in the kernel
 _RENEWAL_INTERVAL_SECONDS: Final = 1.0
+_RELEASE_POLL_SECONDS: Final = 1.0  # so long that a late signal doesn't cut an ordinary release short
 # The shares of the ttl since the last renewal at which the processes get SIGTERM and SIGKILL. Both must be below
 # SAFE_LEASE_FRACTION, at which the client stops trusting the lease, and releases the lock.
 _TERMINATE_SHARE: Final = 0.7
@@ -62,7 +63,7 @@ class Supervisor:
             raise KeyboardInterrupt
         finished.set()
         try:
-            await holding
+            await self._wait_for_release(holding)
         except LeaseLost:
             if not self._is_lock_lost:
                 raise
@@ -70,6 +71,14 @@ class Supervisor:
             raise LeaseLost("the lock was lost or could not be renewed, so the command was stopped: check the cluster")
         assert self._exit_status is not None, f"process {self._job.pid} still runs"
         return self._exit_status
+
+    async def _wait_for_release(self, holding: asyncio.Task[None]) -> None:
+        """Wait until `holding` has released the lock. A further signal ends that wait, which an outage makes long."""
+        while not (await asyncio.wait([holding], timeout=_RELEASE_POLL_SECONDS))[0]:
+            if self._job.take_signals():
+                holding.cancel()
+        if not holding.cancelled():
+            holding.result()
 
     async def _hold_lock(self, lock: _MakeLock, finished: asyncio.Event) -> None:
         """Acquire the lock, start the command, and release the lock when `finished` is set."""

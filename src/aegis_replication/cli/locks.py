@@ -1,10 +1,12 @@
 """The commands `aegis lock` and `aegis elect`."""
 
+import asyncio
 import os
 import socket
 from collections.abc import AsyncIterator, Collection, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 
+from aegis_replication._client.arguments import deadline_in
 from aegis_replication._client.client import Client
 from aegis_replication._client.coordination.election import Leader
 from aegis_replication._client.coordination.lock import Held
@@ -52,7 +54,7 @@ def lock(
         The maximum time in seconds to wait for the lock. 0 tries once. Default: no limit.
     conflict_exit_code
         The exit code, from 0 to 255, if COMMAND is skipped because others hold the lock. With this option, 5 means that
-        the lock was lost, and a cluster that doesn't answer within --wait gives 3.
+        the lock was lost, and a cluster that never answers gives 3.
     ignore_daemons
         Don't keep the lock for daemons that COMMAND leaves running, such as gpg-agent.
     """
@@ -64,7 +66,10 @@ def lock(
 
     @asynccontextmanager
     async def holding() -> AsyncIterator[Held]:
-        async with target.connect() as db, db.semaphore(os.fsencode(name), slots, ttl=ttl, timeout=wait) as held:
+        async with (
+            target.connect() as db,
+            _released(db.semaphore(os.fsencode(name), slots, ttl=ttl, timeout=wait)) as held,
+        ):
             yield held
 
     def hold(job: Job) -> int:
@@ -79,6 +84,21 @@ def lock(
             return conflict_exit_code
 
     return run_job(command, hold)
+
+
+@asynccontextmanager
+async def _released(lock: AbstractAsyncContextManager[Held]) -> AsyncIterator[Held]:
+    """Hold `lock`, and then wait for its release as long as its lease lasts, as through a restart. Warn if it fails."""
+    lease = None
+    try:
+        async with lock as held:
+            yield held
+            lease, valid_until = held.lease, deadline_in(held.lease.remaining)
+        if lease._revoking is not None:
+            await asyncio.wait([lease._revoking], timeout=max(valid_until - deadline_in(0), 0))
+    finally:
+        if lease is not None and lease._revoking is not None and not lease._revoking.done():
+            say(f"aegis: the lock couldn't be released, so it can stay taken for up to {lease.ttl:g} s")
 
 
 @elect_app.default

@@ -98,11 +98,10 @@ def test_session_expires_by_the_clock_of_the_process(monkeypatch, use_tz, expiry
 
 
 def test_stored_session_keeps_its_age_whatever_the_reader_would_give_it():
-    class Remembering(SessionStore):
-        def get_session_cookie_age(self):
-            return 3600 if self.get("remember") else -1
+    session = SessionStore(saved(user="ada").session_key)
+    session.get_session_cookie_age = lambda: 3600 if session.get("remember") else -1
 
-    assert Remembering(saved(user="ada").session_key).load() == {"user": "ada"}
+    assert session.load() == {"user": "ada"}
 
 
 def test_site_has_its_own_sessions():

@@ -89,7 +89,7 @@ class JobEnding(JobClaim):
             log.warning("%s may run again: %s", self._label, error)
         except asyncio.CancelledError:
             if exchange.is_closed:
-                log.warning("%s may run again: the client was closed before the cluster had answered", self._label)
+                log.warning("%s may run again, and has used an attempt: the client has closed unanswered", self._label)
             raise
         self._outcome = self._ending = None
         self._let_go()

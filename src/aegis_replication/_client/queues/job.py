@@ -129,11 +129,14 @@ class Job(JobEnding, Generic[T]):
         try:
             await self._extend(deadline)
         except (*OUTAGE, asyncio.CancelledError):
-            if not (client := self._queue.client)._exchange.is_closed:
-                undo = self._rewrite(self._body, self.attempt - 1, 0, client._deadline(None))
-                self._delivery.claimer.release_later(undo)
+            self._release_later()
             self._is_lost = True
             raise
+
+    def _release_later(self) -> None:
+        """Have the client make the job available again, without using its attempt."""
+        if not (client := self._queue.client)._exchange.is_closed:
+            self._delivery.claimer.release_later(self._rewrite(self._body, self.attempt - 1, 0, client._deadline(None)))
 
     def _offer(self) -> None:
         """Give this hidden job to the client's next `get`, which extends its claim and so counts the attempt."""
@@ -262,6 +265,7 @@ class Job(JobEnding, Generic[T]):
         elif error is not None:
             attempts = self._queue.attempts
             log.error("%s: attempt %d of %d has failed", self._label, self.attempt, attempts, exc_info=error)
+            self._body = replace(self._body, returns=0)
             await self._conclude(partial(self._retrial, text, None))
         elif not self._is_ended:
             await self._fail_attempt(f"the block of another job inside its own has raised {text}")
@@ -367,7 +371,7 @@ class Job(JobEnding, Generic[T]):
     def _logged_return(self, cause: str) -> Outcome:
         """Log that `cause` has stopped the job's worker, and return the outcome that makes the job available again."""
         body, attempts, advice = self._unclaimed(returns=self._body.returns + 1), self.attempt - 1, ""
-        if body.returns > RETURNS_MAX:
+        if body.returns > RETURNS_MAX and cause != "KeyboardInterrupt":  # no job causes that
             return self._logged_failure(f"{cause} stopped its worker, after {RETURNS_MAX} earlier stops in a row")
 
         async def returned(deadline: float) -> Writes:
@@ -381,7 +385,7 @@ class Job(JobEnding, Generic[T]):
                 f". That has happened {body.returns} times: if the job is the cause, move the timeout into its "
                 "block, or catch SystemExit there"
             )
-        log.warning("%s was returned to the queue, because %s stopped its worker%s", self._label, cause, advice)
+        log.warning("%s returns to the queue, because %s stopped its worker%s", self._label, cause, advice)
         return returned
 
 

@@ -6,7 +6,7 @@ the cause fails in that attempt too. Earlier attempts run as usual: most lapses 
 that process's jobs one at a time could take hours.
 
 A suspect that has to wait is hidden for one visibility, and its client starts it as soon as its turn comes. If that
-takes longer, or the process dies, the job is claimed again as usual.
+takes longer, or the client ends, the job is claimed again as usual.
 
 The wait must not become a deadlock. A task or thread therefore never waits for a job whose block it has entered, and
 nobody waits for one that has run for longer than ALONE_SECONDS_MAX.
@@ -48,13 +48,14 @@ class Suspects:
     def add_waiting(self, job: Job[Any]) -> None:
         """Offer the hidden `job` to its client when its turn comes, unless its visibility has passed by then."""
         self._waiting[id(job)] = job
+        job._queue.client._held_jobs.hidden.add(job)
         asyncio.get_running_loop().call_later(job._visibility_ms / 1000, lambda: self._waiting.pop(id(job), None))
         self._offer_next()  # its rival may have ended while it was being hidden
 
     def _offer_next(self) -> None:
         """Offer the first waiting job that may run now."""
         for job in self._waiting.values():
-            if not (job._queue.client._exchange.is_closed or self._has_rival(job, self)):
+            if not (job._queue.client._held_jobs.is_closing or self._has_rival(job, self)):
                 del self._waiting[id(job)]
                 job._offer()
                 return

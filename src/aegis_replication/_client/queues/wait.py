@@ -5,12 +5,14 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final, Generic
 
+from aegis_replication._client.arguments import deadline_in
 from aegis_replication._client.collections.codecs import T
 from aegis_replication._client.queues.claimer import RELEASE_SECONDS, Delivery
 from aegis_replication._client.queues.job import Job
 from aegis_replication._client.queues.queue import Queue
 
 _LOOK_SECONDS: Final = 0.001  # with 0, a queue whose shard is down would hold up the others for the client's timeout
+_EMPTY_SECONDS: Final = 0.25  # for which a queue that was empty is skipped, so that it doesn't slow the busy ones
 
 
 class QueueWait(Generic[T]):
@@ -19,6 +21,7 @@ class QueueWait(Generic[T]):
     def __init__(self, queues: Iterable[Queue[T]]) -> None:
         self.is_stopped = False
         self._queues = list(queues)  # the one that was served last is at the end
+        self._empty_until: dict[Queue[T], float] = {}
         self._task: asyncio.Task[tuple[Queue[T], Job[T]] | None] | None = None  # of the current `get`
 
     async def get(self, owner: object, *, waits: bool) -> tuple[Queue[T], Job[T]] | None:
@@ -51,8 +54,11 @@ class QueueWait(Generic[T]):
     async def _next(self, owner: object, waits: bool) -> tuple[Queue[T], Job[T]] | None:
         """Return a job of the first queue that has one. If none has, wait on all."""
         for queue in self._queues:
+            if waits and self._empty_until.get(queue, 0) > deadline_in(0):
+                continue
             if job := await queue._get(owner, _LOOK_SECONDS if waits else 0):
                 return self._served(queue), job
+            self._empty_until[queue] = deadline_in(_EMPTY_SECONDS)
         while waits:
             queue, delivery = await self._first_delivery()
             if job := await queue._accept(delivery, owner, None):
@@ -75,6 +81,7 @@ class QueueWait(Generic[T]):
 
     def _served(self, queue: Queue[T]) -> Queue[T]:
         """Move `queue` behind the others, and return it."""
+        self._empty_until.pop(queue, None)
         self._queues.remove(queue)
         self._queues.append(queue)
         return queue

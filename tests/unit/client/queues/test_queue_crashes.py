@@ -201,6 +201,18 @@ async def test_suspects_wait_for_their_turn_without_writes_or_pauses(cluster, db
 
 
 @story()
+async def test_closing_client_releases_the_suspects_that_wait_in_it(cluster, db):
+    await queue_of_suspects(db)
+    queue = (deployed := cluster.client()).queue("q", int, visibility=600, attempts=2)
+    async with await queue.get():
+        assert await get_in_another_task(queue, 1) is None
+
+    await deployed.close()
+
+    assert (await db.queue("q", int).stats()).waiting == 2
+
+
+@story()
 async def test_last_attempts_of_jobs_that_have_raised_run_together(cluster, db):
     queue = db.queue("q", int, attempts=2)
     for number in range(2):

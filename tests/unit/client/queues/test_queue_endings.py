@@ -194,13 +194,26 @@ async def test_job_that_stops_each_worker_becomes_a_dead_letter(cluster, db):
     await queue.put(1)
 
     while job := await queue.get(timeout=1):
-        with suppress(KeyboardInterrupt):
+        with suppress(SystemExit):
             async with job:
                 runs += 1
-                raise KeyboardInterrupt
+                raise SystemExit
 
     [letter] = [each async for each in queue.dead_letters()]
-    assert (runs, letter.error[:36]) == (RETURNS_MAX + 2, "KeyboardInterrupt stopped its worker")
+    assert (runs, letter.error[:29]) == (RETURNS_MAX + 2, "SystemExit stopped its worker")
+
+
+@story()
+async def test_only_stops_in_a_row_that_a_job_can_cause_use_attempts(cluster, db):
+    queue = db.queue("q", int, attempts=2, backoff=0)
+    await queue.put(1)
+
+    for error in [*[SystemExit] * RETURNS_MAX, LookupError, *[SystemExit] * RETURNS_MAX, *[KeyboardInterrupt] * 3]:
+        with suppress(error):
+            async with await queue.get(timeout=1):
+                raise error
+
+    assert (await queue.get(timeout=1)).attempt == 2
 
 
 @story()

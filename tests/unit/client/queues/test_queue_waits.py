@@ -136,3 +136,16 @@ async def test_wait_raises_when_its_client_closes(cluster, db):
 
     with pytest.raises(aegis.Unavailable, match="closed"):
         await task
+
+
+@story()
+async def test_empty_queues_do_not_slow_a_busy_one(cluster, db):
+    wait = QueueWait(queues := queues_of(db))
+    for _ in range(20):
+        await queues[0].put("job")
+
+    with patch.object(queues[1], "_get", wraps=queues[1]._get) as look:
+        for _ in range(20):
+            await (await wait.get(None, waits=True))[1].ack()
+
+    assert look.call_count == 1

@@ -373,7 +373,7 @@ async def test_cancelled_workers_use_no_attempt_however_often(cluster, db):
             await asyncio.sleep(1)
             await cancel(worker)
 
-    assert ((await queue.get(timeout=0)).attempt, logged("was returned")) == (1, 10)
+    assert ((await queue.get(timeout=0)).attempt, logged("returns to the queue")) == (1, 10)
     assert await queue.put(2, id="a") is None
 
 
