@@ -9,7 +9,7 @@ import atexit
 import os
 from contextlib import suppress
 from typing import Any, Final
-from weakref import WeakSet
+from weakref import WeakSet, WeakValueDictionary
 
 
 class HeldJobs:
@@ -17,7 +17,7 @@ class HeldJobs:
 
     def __init__(self) -> None:
         self.by_key: dict[bytes, Any] = {}  # each is a Job
-        self.hidden = WeakSet[Any]()  # the jobs that wait for their turn in this client
+        self.hidden = WeakValueDictionary[bytes, Any]()  # the jobs that wait for their turn in this client
         self.is_closing = False
         self._seconds = 0.0  # for which the client's end waits for `_writes`
         self._writes: set[asyncio.Task[None]] = set()
@@ -35,7 +35,7 @@ class HeldJobs:
         self.is_closing = True
         for job in [*self.by_key.values()]:
             job._on_client_closing()
-        for job in [*self.hidden]:
+        for job in [*self.hidden.values()]:
             job._release_later()
 
     async def wait(self) -> None:

@@ -24,7 +24,8 @@ _DAEMON_SCAN_INTERVAL_SECONDS: Final = 0.25
 _RELAY_SECONDS: Final = 0.5  # the report of a signal for the group may come this much later than its effect
 _KILL_WAIT_SECONDS: Final = 1.0  # the wait for killed processes; one may belong to another user, or hang in the kernel
 _RENEWAL_INTERVAL_SECONDS: Final = 1.0
-_RELEASE_POLL_SECONDS: Final = 1.0  # so long that a late signal doesn't cut an ordinary release short
+_RELEASE_POLL_SECONDS: Final = 5.0  # so long that a signal doesn't cut an ordinary release short
+_STOP_SIGNALS: Final = {signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGKILL}
 # The shares of the ttl since the last renewal at which the processes get SIGTERM and SIGKILL. Both must be below
 # SAFE_LEASE_FRACTION, at which the client stops trusting the lease, and releases the lock.
 _TERMINATE_SHARE: Final = 0.7
@@ -73,9 +74,10 @@ class Supervisor:
         return self._exit_status
 
     async def _wait_for_release(self, holding: asyncio.Task[None]) -> None:
-        """Wait until `holding` has released the lock. A further signal ends that wait, which an outage makes long."""
+        """Wait until `holding` has released the lock. A request to stop ends that wait, which an outage makes long."""
         while not (await asyncio.wait([holding], timeout=_RELEASE_POLL_SECONDS))[0]:
-            if self._job.take_signals():
+            self._received_signals |= {number for number, _ in self._job.take_signals()}
+            if (self._received_signals & _STOP_SIGNALS) - {*self._job.ignored}:
                 holding.cancel()
         if not holding.cancelled():
             holding.result()

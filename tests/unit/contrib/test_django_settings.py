@@ -5,6 +5,7 @@ import sys
 
 import django
 import pytest
+from django.apps import apps
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import SystemCheckError
@@ -115,6 +116,8 @@ def test_process_that_has_handed_out_the_real_client_refuses_to_run_tests(tmp_pa
             start_tests(request)
         with pytest.raises(ImproperlyConfigured, match="could change the real data"):  # for a runner without checks
             clear_test_data()
+        with pytest.raises(ImproperlyConfigured, match="could change the real data"):  # for a later `django.setup()`
+            next(iter(apps.get_app_configs())).ready()
 
 
 @pytest.mark.parametrize("site", ["", "?site=production"])

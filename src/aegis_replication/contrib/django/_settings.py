@@ -69,13 +69,13 @@ def check_tests(**_: object) -> list[checks.CheckMessage]:
     return [checks.Error(_REFUSAL, id="aegis.E005")] if _tests_reach_real_data(None) else []
 
 
-def _refuse_real_data(wanted: Location) -> None:
-    """Raise ImproperlyConfigured if tests could reach the real data once the client of `wanted` is handed out."""
+def refuse_real_data(wanted: Location | None = None) -> None:
+    """Raise ImproperlyConfigured if tests could reach the real data, with the client of `wanted` or earlier ones."""
     if _tests_reach_real_data(wanted):
         raise ImproperlyConfigured(_REFUSAL)
 
 
-GUARDS.append(_refuse_real_data)  # a module may ask for its client at any time, and pytest runs no system checks
+GUARDS.append(refuse_real_data)  # a module may ask for its client at any time, and pytest runs no system checks
 
 
 def _tests_reach_real_data(wanted: Location | None) -> bool:
