@@ -83,7 +83,7 @@ PROXIES = {"instance": "InstanceProxy", "machine": "MachineProxy"}
 # Each comes with what its body needs.
 COPIED = {
     "transact": "from aegis_replication._client.transactions.work_results import blocking_result\n"
-    "from aegis_replication._client.transactions.own_writes import running\n"
+    "from aegis_replication._client.transactions.own_writes import Running\n"
     "from aegis_replication._client.transactions.transaction import Retrying, defer_confirmation",
     "collection": "",
 }

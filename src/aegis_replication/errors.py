@@ -204,7 +204,7 @@ class NotLeader(Retryable):
 
 
 class Conflict(Retryable):
-    """A transaction can't commit because another writer changed `key` after the transaction read it.
+    """A transaction can't commit because `key` was changed by another writer, or expired, after it was read.
 
     `key` may also be the start of a range that has changed, or a key that an older transaction has reserved.
     Nothing was written. Run the whole transaction again; `transact` does that.

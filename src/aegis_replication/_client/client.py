@@ -59,7 +59,7 @@ from aegis_replication._client.sharding.snapshot import Snapshot
 from aegis_replication._client.spans import at_most, range_query, scan_query
 from aegis_replication._client.transactions.attempt import Found
 from aegis_replication._client.transactions.decisions import LogKeys
-from aegis_replication._client.transactions.own_writes import running
+from aegis_replication._client.transactions.own_writes import Running
 from aegis_replication._client.transactions.recovery import Recovery, RecoveryReport
 from aegis_replication._client.transactions.resources import Resource
 from aegis_replication._client.transactions.transaction import Retrying, Transaction, defer_confirmation
@@ -730,7 +730,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         while True:
             try:
                 async with tx:
-                    with running(work, tx):
+                    with Running(work, tx):
                         return await awaitable_result(work, tx)
             except (Exception, SystemExit) as error:
                 with Retrying(tx, error) as failure:

@@ -1,21 +1,28 @@
 """The results that `settle` returns for calls whose result differs from that of their write."""
 
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable
+from contextlib import ContextDecorator
 from inspect import isawaitable
 from typing import Any
 
 from aegis_replication.errors import OutcomeUnknown, Settled
 
 
-@contextmanager
-def settled_as(convert: Callable[[Any], Any]) -> Iterator[None]:
-    """Make an OutcomeUnknown from the block settle to `convert(result)`, in the async and in the blocking API."""
-    try:
-        yield
-    except OutcomeUnknown as error:
-        convert_settled(error, convert)
-        raise
+class settled_as(ContextDecorator):
+    """Makes an OutcomeUnknown from the block settle to `convert(result)`, in the async and in the blocking API.
+
+    `contextlib.contextmanager` would set `__traceback__` on a signal handler's exception, which can be frozen.
+    """
+
+    def __init__(self, convert: Callable[[Any], Any]) -> None:
+        self._convert = convert
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if isinstance(error, OutcomeUnknown):
+            convert_settled(error, self._convert)
 
 
 def convert_settled(error: OutcomeUnknown, convert: Callable[[Any], Any]) -> None:

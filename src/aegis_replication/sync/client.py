@@ -28,7 +28,7 @@ from aegis_replication._client.guards import LeaseLike, Ttl
 from aegis_replication._client.objects.signatures import Kind
 from aegis_replication._client.rpc.statuses import NodeStatus
 from aegis_replication._client.transactions.attempt import Found
-from aegis_replication._client.transactions.own_writes import running
+from aegis_replication._client.transactions.own_writes import Running
 from aegis_replication._client.transactions.recovery import RecoveryReport
 from aegis_replication._client.transactions.resources import Resource
 from aegis_replication._client.transactions.transaction import Retrying, defer_confirmation
@@ -950,7 +950,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         defer_confirmation(tx)
         while True:
             try:
-                with tx, running(work, tx):
+                with tx, Running(work, tx):
                     return blocking_result(work, tx)
             except (Exception, SystemExit) as error:
                 with Retrying(tx, error) as failure:

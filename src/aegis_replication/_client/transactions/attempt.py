@@ -10,7 +10,9 @@ from typing import Any, Final, Protocol, TypeAlias, TypeVar, cast
 from msgspec import Struct
 from msgspec.structs import astuple, replace
 
+from aegis_replication._base.asyncio_tools import ignore_error
 from aegis_replication._base.forks import is_inherited, require_own
+from aegis_replication._base.handler_errors import is_interruption
 from aegis_replication._base.short_paths import loop_time, move_to_loop, running_loop
 from aegis_replication._client.guards import Guards, LeaseLike, Ttl
 from aegis_replication._client.rpc.groups import Write
@@ -30,10 +32,12 @@ from aegis_replication._core.transactions.atomic_commit import TransactionState
 from aegis_replication.errors import (
     Conflict,
     DeadlineExceeded,
+    DiskFull,
     InvalidArgument,
     LimitExceeded,
     NotEverywhere,
     OutcomeUnknown,
+    Overloaded,
     PermissionDenied,
     TransactionEnded,
     Unavailable,
@@ -66,6 +70,8 @@ SENDS_MAX: Final = 5
 
 NO_CLIENT: Final = "this transaction has no client: create it with db.transaction()"
 UNCOMMITTED: Final = (TransactionState.PREPARING, TransactionState.ABORTED)
+
+_TIMEOUTS: Final = (DeadlineExceeded, DiskFull, Overloaded, Unavailable)  # the ways in which a request runs out of time
 
 Found: TypeAlias = list[KeyValue | None]
 
@@ -112,8 +118,10 @@ class Attempt:
         # Time, by the loop's clock. The timeout covers all attempts, from the first request on.
         self.seconds = seconds  # None: each request has the client's timeout
         self.deadline: float | None = earlier.deadline if earlier else None
-        self.begun_at: float | None = None  # the time of this attempt's first request
-        self.submitted_at: float | None = None
+        self._begun_at = loop_time()
+        self._has_sent_request = False
+        self._submitted_at: float | None = None  # when the commit was sent last
+        self._grace_until = 0.0  # the checks of an aborted attempt may outlast the deadline
 
         # Reads.
         self.read: dict[bytes, KeyValue | None] = {}  # each key as it was read from the cluster
@@ -121,6 +129,9 @@ class Attempt:
         self.confirmation: Confirmation = Confirmation(earlier.confirmation if earlier else None)
         self.ticket: Ticket | None = earlier.ticket if earlier else None  # from the first reservation on
         self.ahead: ReadAhead | None = None  # the values that came with this attempt's reservation
+        self.has_refused_write = False  # whether a write was refused because a key exists, whose ttl may have ended
+        self._checks: asyncio.Task[None] | None = None  # the validation that `_end` has started
+        self.is_handed_over = False  # whether `Retries` has taken charge of the reservations
 
         # Writes.
         self.written: dict[bytes, bytes | None] = {}  # the new value of each key; None: it is to be removed
@@ -258,28 +269,28 @@ class Attempt:
         has_writes = self.written or self.ranges.cleared or self.enlistment
         if not (has_writes or self._needs_validation() or any(each.has_writes for each in self._hooks.values())):
             self.state = TransactionState.ABORTED  # unless the confirmation succeeds
-            self.release()
+            self.release()  # there are no checks to send
             await self.confirm()
             self.state = TransactionState.COMMITTED
             return
-        self.state, is_conflict = TransactionState.COMMITTING, False
+        self.state = TransactionState.COMMITTING
         try:
             await (self.enlistment.commit(self._submit) if self.enlistment else self._submit())
         except NotEverywhere:  # committed on a majority, although not applied by every voter
-            self.state = TransactionState.COMMITTED
+            self._end(TransactionState.COMMITTED)
             raise
         except (OutcomeUnknown, asyncio.CancelledError):
-            self.state = TransactionState.UNKNOWN
+            self._end(TransactionState.UNKNOWN)
+            raise
+        except Conflict:  # the error itself says that the reads were outdated
+            self.state, self.confirmation.is_due = TransactionState.ABORTED, False
+            if not self.is_retried:  # a retry that lost its turn would disturb the next owner
+                self.release()
             raise
         except BaseException as error:
-            self.state, is_conflict = TransactionState.ABORTED, isinstance(error, Conflict)
+            self._end(TransactionState.ABORTED, error)
             raise
-        finally:
-            if is_conflict:  # the error itself says that the reads were outdated
-                self.confirmation.is_due = False
-            if not (is_conflict and self.is_retried):  # a retry that lost its turn would disturb the next owner
-                self.release()
-        self.state = TransactionState.COMMITTED
+        self._end(TransactionState.COMMITTED)
 
     async def _submit(self, decision: Batch | None = None) -> None:
         """Send the writes as one batch, conditional on what was read. `decision` joins that batch."""
@@ -323,26 +334,46 @@ class Attempt:
             command = Batch((*command.operations, *self.ticket.priorities()), command.conditions)
         return cast("BatchResult", await self.requests.write(command, level, timeout, name=name))
 
-    async def rollback(self) -> None:
-        """End the attempt without writing anything, unless it has ended."""
+    async def rollback(self, error: BaseException | None = None) -> None:
+        """End the attempt without writing anything, unless it has ended. `error` is the reason, if that is known."""
         if self.state is TransactionState.PREPARING and not is_inherited(self.process):
-            self.state = TransactionState.ABORTED
-            self.release()
+            self._end(TransactionState.ABORTED, error)
             if self.enlistment:
                 await self.enlistment.rollback()
+
+    def _end(self, state: TransactionState, error: BaseException | None = None) -> None:
+        """Enter the final `state`, and give up the turn once the checks have been sent, with the commit or alone.
+
+        Otherwise the writers that wait for the turn would outdate the reads before `validate` checks them. The checks
+        run in a task, because a program's own retry loop may never ask for their result.
+        """
+        self.state = state
+        is_in_doubt = state is TransactionState.ABORTED and (error is None or self.calls_for_validation(error))
+        if is_in_doubt and self.is_retried and self.ticket and self.ticket.is_held and self._needs_validation():
+            self._checks = asyncio.create_task(self._check_in_turn())
+            self._checks.add_done_callback(ignore_error)
+        else:
+            self.release()
+
+    async def _check_in_turn(self) -> None:
+        """Send the checks, and then release the reservations, unless the retry loop has taken charge of them."""
+        try:
+            await self._check()
+        finally:
+            if not self.is_handed_over:
+                self.release()
 
     # --- reservations ---
 
     async def reserve(self) -> bool:
         """Wait until the keys of this attempt are reserved. Return False on timeout, or if that is impossible."""
-        if self.requests.keyspace is None or self.begun_at is None:
+        if self.requests.keyspace is None or not self._has_sent_request:
             return False
         if self.deadline is not None and self.deadline <= loop_time():
-            self.release()
             return False
         ticket = self.ticket = self.ticket or Ticket()
         ticket.keys = self._keys_to_reserve(ticket.keys)
-        work_seconds = (self.submitted_at or loop_time()) - self.begun_at
+        work_seconds = (self._submitted_at or loop_time()) - self._begun_at
         return await self.requests.keyspace.reserve(ticket, ticket.keys, work_seconds, self.time_left())
 
     async def take_turn(self) -> bool:
@@ -392,22 +423,32 @@ class Attempt:
             if self.state in UNCOMMITTED:  # otherwise the commit validates the reads
                 raise TransactionEnded(TransactionState.ABORTED.value) from error
 
+    def calls_for_validation(self, error: BaseException) -> bool:
+        """Return whether `validate` must decide if `error`, which has aborted this attempt, reaches the caller."""
+        if not isinstance(error, Exception | SystemExit) or isinstance(error, Conflict) or is_interruption(error):
+            return False
+        if isinstance(error, _TIMEOUTS):  # without time left, the checks would only time out as well
+            return self.deadline is not None and self.deadline > loop_time() + 0.001  # timers may fire a little early
+        # If the commit was denied, a retry couldn't reserve its keys either, and would starve.
+        return not isinstance(error, PermissionDenied) or self._submitted_at is None
+
     async def validate(self) -> None:
         """Raise Conflict if a read of this aborted attempt was outdated, or the cluster's error if it can't tell."""
         await self.confirm()
-        if self.has_outdated_itself or not self._needs_validation():
-            return
+        if not self.has_outdated_itself and self._needs_validation():
+            await (self._checks or self._check())
+
+    async def _check(self) -> None:
+        """Send the commit's batch without its writes. Raises as `validate` does."""
         checks = Batch(tuple(self.ranges.checks), tuple(self._conditions()))
-        if (deadline := self.deadline) is not None:
-            self.deadline = max(deadline, loop_time() + CONFIRM_SECONDS_MIN)
+        self._grace_until = loop_time() + CONFIRM_SECONDS_MIN
         try:
-            self.require_time()
             with suppress(InvalidArgument, PermissionDenied, NotEverywhere):  # no later attempt would fare better
                 await self._send(checks, [each for each in self._hooks.values() if not each.has_writes])
         except OutcomeUnknown as error:  # of a batch without writes
             raise Unavailable(f"{READ} could not be validated ({error.why}); nothing was written: try again") from error
         finally:
-            self.deadline = deadline
+            self._grace_until = 0.0
 
     @property
     def has_read_ahead(self) -> bool:
@@ -415,8 +456,12 @@ class Attempt:
         return self.ahead is not None and self.ahead.was_used
 
     def _needs_validation(self) -> bool:
-        """Return whether the reads may be outdated or show different moments. A single linearizable read does not."""
-        return len(self.read) + len(self.ranges.checks) > 1 or self.has_read_ahead
+        """Return whether the reads may be outdated or show different moments.
+
+        A single linearizable read does not, unless a write or an enlisted resource has acted on it.
+        """
+        reads = len(self.read) + len(self.ranges.checks)
+        return reads > (0 if self.enlistment or self.has_refused_write else 1) or self.has_read_ahead
 
     # --- limits ---
 
@@ -441,8 +486,10 @@ class Attempt:
 
     def require_time(self) -> None:
         """Raise DeadlineExceeded if it is too late to send the commit, whose outcome would then be unknown."""
-        self.submitted_at = loop_time()
-        if self.deadline is not None and self.submitted_at >= self.deadline:
+        now = loop_time()
+        if self.state is TransactionState.COMMITTING:
+            self._submitted_at = now
+        if self.deadline is not None and now >= self.deadline and now >= self._grace_until:
             raise DeadlineExceeded(
                 f"the transaction timed out after {self.seconds:g} s, before its commit; nothing was written: run it "
                 "again, or give it a longer timeout"
@@ -451,12 +498,14 @@ class Attempt:
     def time_left(self) -> float | None:
         """Return the timeout of the next request; None for the client's default."""
         now = loop_time()
-        self.begun_at = self.begun_at or now
+        self._has_sent_request = True
+        if now < self._begun_at:  # the attempt was created outside a loop that has its own clock
+            self._begun_at = now
         if self.seconds is None:
             return None
         if self.deadline is None:
             self.deadline = now + self.seconds
-        return max(self.deadline - now, 0.001)  # a request that is late already ends at once, and says why
+        return max(self.deadline - now, self._grace_until - now, 0.001)  # a late request ends at once, and says why
 
 
 def failed_part(batch: Batch, result: BatchResult) -> Condition | Operation:
@@ -473,10 +522,10 @@ def _increments(key: bytes, by: int) -> list[Increment]:
 
 def _conflict_at(failed: Condition | Operation) -> Conflict:
     """Return the error for the condition or range check that failed at the commit."""
+    changed = "changed by another writer since this transaction read"
     if not isinstance(failed, CheckRange):
-        return Conflict(keys_of(failed)[0])
+        key = keys_of(failed)[0]
+        return Conflict(key, f"key {key[:60]!r} was {changed} it, or has expired")
     end = "the last" if failed.end is None else repr(failed.end[:60])
-    why = (
-        f"the keys from {failed.start[:60]!r} to {end} were changed by another writer since this transaction read them"
-    )
+    why = f"the keys from {failed.start[:60]!r} to {end} were {changed} them, or one has expired"
     return Conflict(failed.start, why)

@@ -4,8 +4,7 @@ Such a write isn't rolled back, and it aborts the attempt, so that the function 
 """
 
 import warnings
-from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Sequence
 from contextvars import ContextVar
 from itertools import chain
 from typing import Any, Final
@@ -22,20 +21,26 @@ RUNNING: Final[ContextVar[list[Attempt] | None]] = ContextVar("aegis_attempts", 
 """The attempts whose functions are running the current code, the outermost first. The tasks they start inherit it."""
 
 
-@contextmanager
-def running(work: Callable[..., Any], tx: object) -> Iterator[None]:
-    """Mark the block as the run of `work` in the async or blocking `tx`. Warn afterwards if it bypassed `tx`."""
-    attempt, outer = attempt_of(tx), RUNNING.get()
-    RUNNING.set(attempts := [*(outer or ()), attempt])
-    try:
-        yield
-    finally:
-        attempts.clear()  # tasks that outlive the function must not keep its client alive
-        if RUNNING.get() is attempts:  # the garbage collector closes an abandoned coroutine in another context
-            RUNNING.set(outer)
-        if attempt.bypassed_key is not None:
-            what = f"transact: {name_of(work)} wrote through the client to a key that its transaction had read"
-            warnings.warn(f"{what}, and a rollback doesn't undo that: {OWN_WRITE_ADVICE}", RuntimeWarning, stacklevel=4)
+class Running:
+    """Marks its block as the run of `work` in the async or blocking `tx`, and warns afterwards if that bypassed `tx`.
+
+    `contextlib.contextmanager` would assign to the `__traceback__` of the function's exception, which may be frozen.
+    """
+
+    def __init__(self, work: Callable[..., Any], tx: object) -> None:
+        self._work, self._attempt, self._outer = work, attempt_of(tx), RUNNING.get()
+        self._attempts = [*(self._outer or ()), self._attempt]
+
+    def __enter__(self) -> None:
+        RUNNING.set(self._attempts)
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        self._attempts.clear()  # tasks that outlive the function must not keep its client alive
+        if RUNNING.get() is self._attempts:  # the garbage collector closes an abandoned coroutine in another context
+            RUNNING.set(self._outer)
+        if self._attempt.bypassed_key is not None:
+            what = f"transact: {name_of(self._work)} wrote through the client to a key that its transaction had read"
+            warnings.warn(f"{what}, and a rollback doesn't undo that: {OWN_WRITE_ADVICE}", RuntimeWarning, stacklevel=3)
 
 
 async def note_write(attempts: list[Attempt], write: object, command: object, seconds: float) -> float:

@@ -14,12 +14,9 @@ from aegis_replication.errors import (
     AegisError,
     Conflict,
     DeadlineExceeded,
-    DiskFull,
     InvalidArgument,
     NotEverywhere,
     OutcomeUnknown,
-    Overloaded,
-    PermissionDenied,
     Unavailable,
 )
 
@@ -34,8 +31,6 @@ OWN_WRITE_ATTEMPTS_MAX: Final = 2
 
 OWN_WRITE_ADVICE: Final = "write through tx, or through collection.within(tx)"
 
-_TIMEOUTS: Final = (DeadlineExceeded, DiskFull, Overloaded, Unavailable)  # the ways in which a request runs out of time
-
 
 async def conflict_behind(error: Exception, attempt: Attempt) -> Conflict | None:
     """Return the conflict that may have caused `error` in the aborted `attempt`; None if its reads were current.
@@ -44,10 +39,7 @@ async def conflict_behind(error: Exception, attempt: Attempt) -> Conflict | None
     """
     if isinstance(error, Conflict):
         return error
-    if isinstance(error, _TIMEOUTS) and not _has_time(attempt):  # the check would only time out as well
-        return None
-    if isinstance(error, PermissionDenied) and attempt.submitted_at is not None:
-        # The commit was denied, not the function. A retry couldn't reserve its keys either, and would starve.
+    if not attempt.calls_for_validation(error):
         return None
     try:
         await attempt.validate()
@@ -55,11 +47,6 @@ async def conflict_behind(error: Exception, attempt: Attempt) -> Conflict | None
         conflict.__cause__ = error
         return conflict
     return None
-
-
-def _has_time(attempt: Attempt) -> bool:
-    """Return whether the timeout of a transaction has yet to end. Without one, each request has used up its own."""
-    return attempt.deadline is not None and attempt.deadline > loop_time() + 0.001  # timers may fire a little early
 
 
 class Retries:
@@ -72,11 +59,16 @@ class Retries:
         self._bypassed_keys: list[bytes] = []  # the `bypassed_key` of each attempt that has one
 
     async def next_attempt(self, failed: Attempt, error: Exception) -> Attempt:
-        """Return the attempt that follows `failed`, or raise the error that ends the transaction."""
+        """Return the attempt that follows `failed`, or raise the error that ends the transaction.
+
+        The reservations of `failed` pass to that attempt, or else are released.
+        """
+        failed.is_handed_over = True
         if failed.bypassed_key is not None:
             self._bypassed_keys.append(failed.bypassed_key)
         if self._conflict is not None and isinstance(error, DeadlineExceeded | Unavailable | OutcomeUnknown):
-            error.extend(f" (attempt {self._failures + 1}, after a conflict on key {self._conflict.key[:60]!r})")
+            cause = f"a conflict on key {self._conflict.key[:60]!r}, for example with a write or an expiry"
+            error.extend(f" (attempt {self._failures + 1}, after {cause})")
         try:
             conflict = await self._require_conflict(failed, error)
             self._failures += 1
@@ -84,8 +76,9 @@ class Retries:
                 attempt = self._after_leader_change(failed)
             else:
                 attempt = await self._after_conflict(failed, conflict)
-        except AegisError as final:
-            if self._bypassed_keys:
+        except BaseException as final:
+            failed.release()
+            if self._bypassed_keys and isinstance(final, AegisError):
                 key = self._bypassed_keys[-1][:60]
                 final.extend(
                     ". That concerns only the transaction: the function's writes through the client remain, such as "
@@ -103,7 +96,6 @@ class Retries:
         if may_have_written or is_interruption(error) or is_own_warning:
             raise error
         if len(self._bypassed_keys) >= OWN_WRITE_ATTEMPTS_MAX:
-            failed.release()
             if not isinstance(error, Conflict):
                 raise error
             raise InvalidArgument(

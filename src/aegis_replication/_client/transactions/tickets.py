@@ -34,6 +34,11 @@ class Ticket:
         self.keys = NO_KEYS  # what the transaction has asked for last
         self.values: dict[bytes, KeyValue | None] = {}  # sent with the last grants, and possibly outdated
 
+    @property
+    def is_held(self) -> bool:
+        """Whether reservations have been requested and not released. They may have lapsed."""
+        return bool(self._asked)
+
     def priorities(self) -> list[Priority]:
         """Return the operations that must end the transaction's batch, so that it passes its own reservations."""
         return [Priority(shard, self._since_us, self._owner) for shard in self._asked]

@@ -213,6 +213,7 @@ class Transaction:
         if wanted is not None and (found is None or found.value != wanted):
             return False
         if wanted_version not in (None, version):
+            self._attempt.has_refused_write |= wanted_version == 0
             return False
         self._attempt.write(name, value, ttl, lease)
         return True
@@ -231,6 +232,7 @@ class Transaction:
         found = await self.get(name)
         total = incremented(b"0" if found is None else found.value, by)
         if total is None:
+            self._attempt.has_refused_write = True
             raise NotAnInteger(
                 f"{name!r} holds {found and found.value[:40]!r}: adding {by} doesn't give a 64-bit integer"
             )
@@ -304,10 +306,11 @@ class Transaction:
         attempt = self._attempt
         try:
             if error is not None or is_inherited(attempt.process):
-                await self.rollback()
+                await attempt.rollback(error)
             elif attempt.state is TransactionState.PREPARING:
                 await self.commit()
             elif attempt.state is TransactionState.ABORTED:  # the function has returned after its rollback
+                attempt.release()  # no exception is left to validate, and no retry follows
                 await attempt.confirm()
         except BaseException as failure:
             error = failure

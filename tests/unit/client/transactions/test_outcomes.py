@@ -5,6 +5,7 @@ import signal
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import Context
+from dataclasses import dataclass
 from functools import partial
 
 import pytest
@@ -110,6 +111,29 @@ def test_exception_of_a_signal_handler_is_never_retried(db, handler, kind):
             run_with_torn_reads(db, lambda tx: signal.raise_signal(signal.SIGUSR1))
     finally:
         signal.signal(signal.SIGUSR1, previous)
+
+
+@dataclass(frozen=True)
+class Frozen(Exception):
+    text: str
+
+
+def test_frozen_exception_leaves_the_blocking_transact_unchanged(db):
+    with pytest.raises(Frozen):
+        db.transact(partial(fail, Frozen))
+
+
+def test_frozen_exception_that_interrupts_a_blocking_take_is_unchanged(db, monkeypatch):
+    monkeypatch.setattr(sync.Client, "take", lambda *_, **options: fail(Frozen))
+
+    with pytest.raises(Frozen):
+        db.collection("numbers/", int).take("one")
+
+
+async def test_frozen_exception_leaves_transact_unchanged():
+    async with aegis.open() as db:
+        with pytest.raises(Frozen):
+            await db.transact(partial(fail, Frozen))
 
 
 async def test_exit_of_an_async_function_is_checked_like_any_exception():

@@ -135,13 +135,13 @@ async def lookups(db):
     assert await asyncio.gather(users.count(city="Bath"), users.find_one(city="York")) == [1, None]
 
 
-CONFIRMED_BY_A_READ = [returned_value, value_after_rollback, own_exception, error_of_a_call]
+CONFIRMED_BY_A_READ = [returned_value, value_after_rollback, own_exception]
 CONFIRMED_BY_A_READ += [write_through_the_client, suppressed_write_after_rollback]
 INDEXED = [indexed_update, indexed_deletion, failed_comparison, lookup_in_transact, lookups]
 
 
 @pytest.mark.promise("What the function of `transact` returns or raises")
-@pytest.mark.parametrize("check", [*CONFIRMED_BY_A_READ, written_value, read_in_a_block, *INDEXED])
+@pytest.mark.parametrize("check", [*CONFIRMED_BY_A_READ, error_of_a_call, written_value, read_in_a_block, *INDEXED])
 def test_outcome_never_depends_on_a_stale_read(check):
     with_replaced_leader(check)
 
@@ -151,7 +151,7 @@ def test_outcome_never_depends_on_a_stale_read(check):
 def test_mutant_without_confirmation_is_found(check, monkeypatch):
     monkeypatch.setattr(Confirmation, "confirm", lambda *_: asyncio.sleep(0))
 
-    with pytest.raises((AssertionError, aegis.NotAnInteger)):
+    with pytest.raises(AssertionError):
         with_replaced_leader(check)
 
 
