@@ -79,7 +79,7 @@ def _ports(member: EmbeddedNode) -> dict[str, Any]:
         "node.peer_advertise": peers and node.engine.peer_info.peer_address,
         "node.http": member.http_port.address if member.http_port else "",
         "transport.kind": clients and clients.kind,
-        "limits.memory_bytes": node.room._memory_bytes,
+        "limits.memory_bytes": node.room.memory.limit_bytes,
         "limits.connections": clients and clients.limits.connections,
         "limits.connections_per_address": clients and clients.limits.connections_per_address,
     }

@@ -133,6 +133,12 @@ class Calls:
         is_enough = self.ran_ms is not None and len(self._intake.commands) >= _EFFECTS_PER_ENTRY
         return is_enough and self._leader.commands.may_propose()
 
+    def residents(self) -> Iterator[tuple[EncodedInstance, bool]]:
+        """Yield each resident instance, and whether this replica holds a draft of it."""
+        for name, table in self.instances.tables.items():
+            for key, instance in table.residents():
+                yield instance, instance.draft is not None or (name, key) in self._newest
+
     def add(self, command: SessionCommand[Any], body: bytes, caller: Caller, replies: list[Reply]) -> None:
         """Run a client's command, or queue it behind others. Raises InvalidCommand."""
         session, sequence, floor, message = command

@@ -1,4 +1,4 @@
-"""The arithmetic of a node's room: what its disk and its memory have left beyond what it needs to keep running.
+"""The arithmetic of a node's room: what its disk has left beyond what it needs to keep running.
 
 Each reserve grows with the data up to a bound, so that a small database still runs where little is free.
 """
@@ -6,9 +6,7 @@ Each reserve grows with the data up to a bound, so that a small database still r
 from typing import Final, NamedTuple
 
 from aegis_replication._core.engine.engine import ReplicationEngine
-from aegis_replication._server.observability.memory_limit import MemoryUse
 from aegis_replication.log.layout import SEGMENT_BYTES
-from aegis_replication.state_machine.durable_sessions import DurableSessionMachine
 
 MIB: Final = 1024 * 1024
 _LOG_RESERVE_BYTES: Final = 2 * SEGMENT_BYTES  # for deletes, and for the log's own fluctuation
@@ -16,8 +14,6 @@ _LOG_RESERVE_BYTES: Final = 2 * SEGMENT_BYTES  # for deletes, and for the log's 
 _UNDO_COPIES: Final = 6
 # On a busy machine, level 0 outgrows the limit of a small volume before it is compacted, and takes all files along.
 _COMPACTION_BYTES_MIN: Final = 64 * MIB
-_KEY_OVERHEAD_BYTES: Final = 160  # of Python's objects, for each key of the memory store
-_MEMORY_RESERVE_DIVISOR: Final = 8
 
 
 class Holdings(NamedTuple):
@@ -25,13 +21,12 @@ class Holdings(NamedTuple):
 
     snapshot_bytes: int  # that the next snapshots need. They are written one at a time, and each frees its predecessor.
     unsaved_bytes: int  # of the entries that no snapshot covers
-    memory_bytes: int  # an estimate that falls when data is deleted and a snapshot follows
 
 
 def holdings_of(engine: ReplicationEngine) -> Holdings:
     """Return what the replicas and the CRDT objects of `engine` hold."""
     largest = unsaved = 0
-    growth = memory = 0 if engine.objects is None else engine.objects.log.next_bytes
+    growth = 0 if engine.objects is None else engine.objects.log.next_bytes
     for replica in engine.replicas.values():
         snapshots, services = replica.snapshots, replica.key_services
         unsaved_bytes, next_bytes = snapshots.unsaved_bytes, snapshots.next_bytes
@@ -40,10 +35,7 @@ def holdings_of(engine: ReplicationEngine) -> Holdings:
         largest = max(largest, min(next_bytes, snapshots.file_bytes))
         growth += max(next_bytes - snapshots.file_bytes, 0)
         unsaved += unsaved_bytes
-        memory += replica.raft.log.held_bytes
-        if replica.store is None and not isinstance(replica.machine, DurableSessionMachine):
-            memory += next_bytes + (len(services.machine) * _KEY_OVERHEAD_BYTES if services else 0)
-    return Holdings(largest + growth, unsaved, memory)
+    return Holdings(largest + growth, unsaved)
 
 
 def store_need(table_bytes: int, unsaved_bytes: int, *, compaction_bytes: int, deleted_bytes_max: int) -> int:
@@ -59,22 +51,3 @@ def store_need(table_bytes: int, unsaved_bytes: int, *, compaction_bytes: int, d
 def with_log_reserve(need_bytes: int) -> int:
     """Return `need_bytes` plus the space in which the log can grow while that much is being written."""
     return need_bytes + min(need_bytes, _LOG_RESERVE_BYTES)
-
-
-class MemoryBudget:
-    """The room under one memory limit.
-
-    A process keeps much of the memory that deletes free, and uses it again. So the fall of the held data below its peak
-    counts as room. Memory that was freed may not suit new values, so half of the reserve is kept free in any case.
-    """
-
-    def __init__(self) -> None:
-        self._peak_used = self._peak_held = 0
-
-    def room_bytes(self, use: MemoryUse, held_bytes: int) -> int:
-        """Return the room at the present `use`, of which the node's data takes about `held_bytes`."""
-        used, limit = use
-        self._peak_used, self._peak_held = max(self._peak_used, used), max(self._peak_held, held_bytes)
-        occupied = min(used, self._peak_used - (self._peak_held - held_bytes))
-        reserve = min(held_bytes // 2, limit // _MEMORY_RESERVE_DIVISOR)
-        return min(limit - reserve - occupied, limit - reserve // 2 - used)

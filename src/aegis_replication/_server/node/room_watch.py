@@ -11,16 +11,15 @@ from typing import Final
 from aegis_replication._core.engine.engine import ReplicationEngine
 from aegis_replication._core.engine.room import PLENTY_BYTES
 from aegis_replication._core.replica.events import RoomMeasured
+from aegis_replication._server.node.memory_room import MemoryRoom
 from aegis_replication._server.node.room_budget import (
     MIB,
     Holdings,
-    MemoryBudget,
     holdings_of,
     store_need,
     with_log_reserve,
 )
-from aegis_replication._server.observability import process_memory
-from aegis_replication._server.observability.memory_limit import MemoryLimit, MemoryUse
+from aegis_replication._server.observability.memory_limit import MemoryLimit
 from aegis_replication._server.runtime.snapshot_work import SnapshotWork
 from aegis_replication.errors import readable
 from aegis_replication.storage.base import Storage
@@ -31,7 +30,7 @@ log = logging.getLogger("aegis.node")
 _PERIOD_SECONDS: Final = 1.0
 _SHORT_PERIOD_SECONDS: Final = 0.25  # while room is missing, so that writes resume soon
 _TRIM_SECONDS: Final = 0.005
-_STEP_DIVISOR: Final = 32  # small keys take over ten times their size in memory
+_STEP_DIVISOR: Final = 128  # small rows of an instance take up to 80 times their size in a leader's memory
 _STEP_BYTES_MIN: Final = 32 * 1024
 _STORE_RECOVERY_BYTES: Final = 150 * MIB  # after a failed write, RocksDB waits for the size of its write buffers
 _INODES_MIN: Final = 4
@@ -56,9 +55,7 @@ class RoomWatch:
     ) -> None:
         self._storage, self._snapshot_work = storage, snapshot_work
         self._engine, self._on_measured = engine, on_measured
-        self._memory_bytes, self._container = memory_bytes, container
-        self._budget = MemoryBudget()
-        self._held_bytes = 0  # the peak since freed memory was last released
+        self.memory = MemoryRoom(memory_bytes, container)
         self._timer: asyncio.Handle | None = None
         self._next_warning_at = -math.inf
         self.room_bytes: int | None = None  # None: neither a volume nor a memory limit is known
@@ -147,22 +144,10 @@ class RoomWatch:
 
     def _memory_rooms(self, holdings: Holdings) -> Iterator[tuple[int, str]]:
         """Yield the room under each memory limit, with the text for its lack."""
-        held_bytes = holdings.memory_bytes
-        if self.shortage and held_bytes < self._held_bytes - MIB:
-            process_memory.release_freed()
-            self._held_bytes = 0
-        self._held_bytes = max(self._held_bytes, held_bytes)
         # Without a directory, the next snapshot is written to memory.
         need = 0 if isinstance(self._storage, DirectoryStorage) else holdings.snapshot_bytes
-        if self._memory_bytes:
-            use: MemoryUse | None = MemoryUse(process_memory.used_bytes() or held_bytes, self._memory_bytes)
-        else:
-            use = self._container.read() if self._container else None
-        if use is not None:
-            room = self._budget.room_bytes(use, held_bytes) - need
-            name = "limits.memory_bytes" if self._memory_bytes else "the limit of its container"
-            limit = f"{name} ({use.limit_bytes // MIB} MiB)"
-            yield room, f"the memory is full: raise {limit} by {_missing_mib(room * 8 // 7)} MiB, or delete data"
+        if room := self.memory.measure(self._engine(), need, asyncio.get_running_loop().time):
+            yield room
 
 
 def _missing_mib(room_bytes: int) -> int:

@@ -1,0 +1,159 @@
+"""A node's room in memory: what the limit leaves beyond the measured use and what the node needs to keep running."""
+
+import math
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from aegis_replication._core.engine.engine import ReplicationEngine
+from aegis_replication._server.node.room_budget import MIB
+from aegis_replication._server.observability import process_memory
+from aegis_replication._server.observability.memory_limit import MemoryLimit, MemoryUse
+from aegis_replication.state_machine.durable_sessions import DurableSessionMachine
+
+_KEY_OVERHEAD_BYTES: Final = 160  # of Python's objects, for each key of the memory store
+# The most that a copy of an instance is taken to exceed its encoded size by. The rest belongs to the embedding program.
+_EXPANSION_MAX: Final = 20
+_DRAFT_COPIES: Final = 2  # an encoded and a decoded one
+_RESERVE_DIVISOR: Final = 8
+_TRIM_PAUSE_SECONDS_MIN: Final = 1.0
+_TRIM_PAUSE_FACTOR: Final = 50  # the pause after a trim, relative to its duration, which grows with the heap
+
+
+class MemoryHoldings(NamedTuple):
+    """The sizes of what a node holds in memory. Those of resident instances are their encoded sizes."""
+
+    data_bytes: int  # without resident instances. It falls when data is deleted and a snapshot follows.
+    working_bytes: int = 0  # of the log and other buffers, which deletes don't free
+    copy_bytes: int = 0  # of all copies of resident instances
+    absent_copy_bytes: int = 0  # of the further copies that the node makes to run commands on them
+
+
+def memory_holdings_of(engine: ReplicationEngine) -> MemoryHoldings:
+    """Return what the replicas and the CRDT objects of `engine` hold in memory."""
+    data = 0 if engine.objects is None else engine.objects.log.next_bytes
+    working = copies = absent = 0
+    for replica in engine.replicas.values():
+        snapshots, services, calls = replica.snapshots, replica.key_services, replica.class_services.calls
+        working += replica.raft.log.held_bytes
+        resident_bytes = 0
+        for instance, has_draft in calls.residents() if calls else ():
+            resident_bytes += (size := instance.size_bytes)
+            copies += size * (1 + (instance.view is not None) + _DRAFT_COPIES * has_draft)
+            absent += 0 if has_draft else size * _DRAFT_COPIES
+        if replica.store is None and not isinstance(replica.machine, DurableSessionMachine):
+            keys = sum(len(table.rows) for table in calls.instances.tables.values()) if calls else 0
+            if services is not None:
+                keys += len(services.machine)
+                data += min(snapshots.unsaved_bytes, services.ticker.history_bytes)  # a second copy of new values
+            data += max(snapshots.next_bytes - resident_bytes, 0) + keys * _KEY_OVERHEAD_BYTES
+    return MemoryHoldings(data, working, copies, absent)
+
+
+class MemoryBalance(NamedTuple):
+    """What is free under a memory limit, and what is needed."""
+
+    free_bytes: int
+    needs: dict[str, int]  # by purpose
+    deletable_bytes: int  # the most room that deletes can give
+
+    @property
+    def room_bytes(self) -> int:
+        """What is free beyond the needs; negative if memory is missing."""
+        return self.free_bytes - sum(self.needs.values())
+
+    def explain(self, limit: str) -> str:
+        """Return the text for a lack of room under the `limit` of this description."""
+        free = f"{self.free_bytes // MIB} MiB are free" if self.free_bytes >= 0 else f"{_mib(-self.free_bytes)} too much"
+        free += "" if self.free_bytes >= 0 else " are in use"
+        needs = " and ".join(f"{_mib(size)} {purpose}" for purpose, size in self.needs.items() if size)
+        missing = -self.room_bytes
+        raised = missing * _RESERVE_DIVISOR / (_RESERVE_DIVISOR - 1)  # the reserve can grow with the limit
+        remedy = "delete data" if self.deletable_bytes >= missing else f"free {_mib(missing)} that the node doesn't use"
+        need = f", and the node needs {needs}" if needs else ""
+        return f"the memory is full: {free}{need}: raise {limit} by {_mib(raised)}, or {remedy}"
+
+
+class MemoryBudget:
+    """The arithmetic of the room under one memory limit.
+
+    Decoded instances take many times their encoded size, so their size follows from the growth of the process. Each
+    node keeps room for the drafts that it lacks, because it may have to run commands as the leader.
+
+    A process keeps much of the memory that deletes free, and uses it again, so that memory counts as free. It may not
+    suit new values, so half of the reserve must be unused in any case.
+    """
+
+    def __init__(self) -> None:
+        self._expansion, self._expansion_copy_bytes = 1.0, 0  # and the size of the copies when it was measured
+        self._peak_held = self._used_at_peak = 0
+
+    def balance(self, use: MemoryUse, grown_bytes: int, holdings: MemoryHoldings, saved_bytes: int = 0) -> MemoryBalance:
+        """Return the balance of a process that has grown by `grown_bytes`, and next saves `saved_bytes` in memory."""
+        used, limit = use
+        other_bytes = holdings.data_bytes + holdings.working_bytes
+        expansion = self._measure_expansion(grown_bytes - other_bytes, holdings.copy_bytes)
+        held = other_bytes + int(expansion * holdings.copy_bytes)
+        drafts = int(expansion * holdings.absent_copy_bytes)
+        reserve = min(held // 2, limit // _RESERVE_DIVISOR)
+        reusable = min(self._measure_reusable(used, held), drafts + reserve // 2)
+        needs = {
+            "as a working reserve": reserve,
+            "to run commands on its instances": drafts,
+            "for its next snapshot": saved_bytes,
+        }
+        return MemoryBalance(limit - used + reusable, needs, held - holdings.working_bytes + drafts + saved_bytes)
+
+    def _measure_expansion(self, taken_bytes: int, copy_bytes: int) -> float:
+        """Return the memory for each encoded byte of `copy_bytes`, which take at most `taken_bytes`."""
+        measured = min(max(taken_bytes / max(copy_bytes, 1), 1.0), _EXPANSION_MAX) if copy_bytes else 1.0
+        # After deletes, the memory that the process has kept would count as that of the remaining instances.
+        if copy_bytes >= self._expansion_copy_bytes or measured <= self._expansion:
+            self._expansion, self._expansion_copy_bytes = measured, copy_bytes
+        return self._expansion
+
+    def _measure_reusable(self, used_bytes: int, held_bytes: int) -> int:
+        """Return how much the node has freed since its peak, less what the process has returned to the system."""
+        reusable = self._peak_held - held_bytes - max(self._used_at_peak - used_bytes, 0)
+        if reusable <= 0:
+            self._peak_held, self._used_at_peak = held_bytes, used_bytes
+        return max(reusable, 0)
+
+
+class MemoryRoom:
+    """Measures the room in memory. `limit_bytes` is a limit for this process, or 0. It replaces that of `container`."""
+
+    def __init__(self, limit_bytes: int, container: MemoryLimit | None) -> None:
+        self.limit_bytes, self._container = limit_bytes, container
+        self._budget = MemoryBudget()
+        self._least_bytes = process_memory.used_bytes()  # of the process: what it uses without the node's data
+        self._next_trim_at = -math.inf
+
+    def measure(self, engine: ReplicationEngine, saved_bytes: int, now: Callable[[], float]) -> tuple[int, str] | None:
+        """Return the room and the text for its lack; None without a limit. The next snapshot takes `saved_bytes`.
+
+        While room is missing, the pages that the node or its program has freed are returned to the system.
+        """
+        room = self._read(engine, saved_bytes)
+        if room is None or room[0] >= 0 or (began := now()) < self._next_trim_at:
+            return room
+        process_memory.release_freed()
+        self._next_trim_at = now() + max(_TRIM_PAUSE_FACTOR * (now() - began), _TRIM_PAUSE_SECONDS_MIN)
+        return self._read(engine, saved_bytes)
+
+    def _read(self, engine: ReplicationEngine, saved_bytes: int) -> tuple[int, str] | None:
+        """Return the present room and the text for its lack; None without a limit."""
+        use = self._container.read() if self._container and not self.limit_bytes else None
+        if use is None and not self.limit_bytes:
+            return None
+        holdings, own_bytes = memory_holdings_of(engine), process_memory.used_bytes()
+        self._least_bytes = min(self._least_bytes, own_bytes)
+        estimate = holdings.data_bytes + holdings.working_bytes + holdings.copy_bytes  # if the system doesn't tell
+        use = use or MemoryUse(own_bytes or estimate, self.limit_bytes)
+        balance = self._budget.balance(use, own_bytes - self._least_bytes, holdings, saved_bytes)
+        name = "limits.memory_bytes" if self.limit_bytes else "the limit of its container"
+        return balance.room_bytes, balance.explain(f"{name} ({use.limit_bytes // MIB} MiB)")
+
+
+def _mib(size_bytes: float) -> str:
+    """Return a size in MiB, rounded up."""
+    return f"{math.ceil(size_bytes / MIB)} MiB"
