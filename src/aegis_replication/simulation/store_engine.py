@@ -92,6 +92,9 @@ class SimulatedEngine:
     def reclaim(self) -> None:
         pass
 
+    def limit_cache(self, spare_bytes: int) -> None:
+        """Do nothing, because this engine has no cache."""
+
     def drop_overwritten(self) -> None:
         pass
 

@@ -9,7 +9,7 @@ import pytest
 import aegis_replication as aegis
 from aegis_replication import LocalCluster, PerReplica
 from aegis_replication._client.own_calls import own_call
-from aegis_replication._server.node.room_budget import holdings_of
+from aegis_replication._server.node.memory_room import memory_holdings_of
 from aegis_replication._server.offline.quarantine import quarantine
 from aegis_replication.state_machine.base import REFUSED
 from tests.support.own_machines import EXAMPLE, Journal, bank
@@ -114,7 +114,7 @@ def test_state_in_a_machines_own_storage_does_not_count_as_memory(tmp_path):
     async def main():
         async with aegis.open(tmp_path / "data", state_machine=lambda: bank.Accounts(tmp_path / "accounts.db")) as db:
             await deposit(db)
-            assert holdings_of(db.node.engine).memory_bytes == db.node.replica().raft.log.held_bytes
+            assert memory_holdings_of(db.node.engine).data_bytes == 0
 
     run(main())
 

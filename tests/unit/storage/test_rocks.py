@@ -72,9 +72,9 @@ def test_reads_do_not_reopen_files_below_the_limit_of_open_files(tmp_path, monke
 
 @pytest.mark.long
 def test_the_blocks_of_compacted_files_leave_the_cache(path, monkeypatch):
-    options = rocks_options.opening_options()
+    options = rocks_options.opening_options(rocks_options.make_cache())
     options.set_avoid_unnecessary_blocking_io(False)  # so that the compaction itself releases its files
-    monkeypatch.setattr(rocks, "opening_options", lambda: options)
+    monkeypatch.setattr(rocks, "opening_options", lambda _: options)
     with closing(RocksEngine(path)) as engine:
         assert list(engine.scan(b"", b"z")) == ROWS
         after_scan = engine._db.property_int_value("rocksdb.block-cache-usage")

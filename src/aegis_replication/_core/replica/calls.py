@@ -10,7 +10,7 @@ once for each session and sequence. This module merely avoids making effects tha
 
 from collections import deque
 from collections.abc import Callable, Generator, Iterator
-from typing import Any, Final, Protocol, TypeAlias
+from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 import msgspec
 
@@ -97,6 +97,15 @@ class _Logged(msgspec.Struct, gc=False):
     draft: Draft | None  # None after a deletion
 
 
+class Resident(NamedTuple):
+    """An instance that stays in memory."""
+
+    address: _Address
+    instance: EncodedInstance
+    has_draft: bool
+    is_large: bool  # whether decoding it takes so long that its draft is never dropped
+
+
 class Calls:
     """The calls of users' classes on one replica while it leads. `sole` names the group's `state_machine`, if any."""
 
@@ -115,6 +124,8 @@ class Calls:
         self._logged: deque[_Logged] = deque()
         self._logged_commands: set[tuple[SessionId, int]] = set()
         self._newest: dict[_Address, _Logged] = {}  # the last of `_logged` for each instance
+        self._draft_bytes_max: int | None = None  # see `limit_drafts`
+        self._last_address: _Address | None = None  # of the last draft that was loaded
         self._token = 0  # the last one that was drawn
         self._clock_ms = 0  # the Unix time of the turn at `ran_ms`
         self.ran_ms: float | None = None  # the time of the current turn, if a command has run in it
@@ -133,11 +144,30 @@ class Calls:
         is_enough = self.ran_ms is not None and len(self._intake.commands) >= _EFFECTS_PER_ENTRY
         return is_enough and self._leader.commands.may_propose()
 
-    def residents(self) -> Iterator[tuple[EncodedInstance, bool]]:
-        """Yield each resident instance, and whether this replica holds a draft of it."""
+    def residents(self) -> Iterator[Resident]:
+        """Yield the resident instances, with the least recently written ones of each class first."""
         for name, table in self.instances.tables.items():
             for key, instance in table.residents():
-                yield instance, instance.draft is not None or (name, key) in self._newest
+                has_draft = instance.draft is not None or (name, key) in self._newest
+                yield Resident((name, key), instance, has_draft, instance.size_bytes > table.residency.row_bytes_max)
+
+    def limit_drafts(self, spare_bytes: int) -> None:
+        """Let the idle drafts of small residents grow by an encoded size of `spare_bytes`, or shrink if negative."""
+        self._draft_bytes_max = sum(each.size_bytes for each in self._with_spare_drafts()) + spare_bytes
+        self._drop_drafts()
+
+    def _with_spare_drafts(self) -> list[EncodedInstance]:
+        """Return the small residents with an idle draft, except for the last command's, which may be repeated."""
+        small = (each for each in self.residents() if not each.is_large and each.address != self._last_address)
+        return [each.instance for each in small if each.instance.draft is not None]
+
+    def _drop_drafts(self) -> None:
+        """Drop the oldest drafts that exceed the limit of `limit_drafts`."""
+        if self._draft_bytes_max is not None:
+            left = self._draft_bytes_max
+            for instance in reversed(self._with_spare_drafts()):
+                if (left := left - instance.size_bytes) < 0:
+                    instance.draft = None
 
     def add(self, command: SessionCommand[Any], body: bytes, caller: Caller, replies: list[Reply]) -> None:
         """Run a client's command, or queue it behind others. Raises InvalidCommand."""
@@ -318,12 +348,15 @@ class Calls:
         if table is None or is_deleted:
             return (yield from cls.make_draft(EncodedInstance(ABSENT_TOKEN, 0, {}), 0))
         stored, index = table.find(key)
-        kept, stored.draft = stored.draft, None
+        kept, stored.draft, self._last_address = stored.draft, None, (cls.kind, key)
         # The draft of logged calls has the stored instance itself, and follows their rules.
         if kept is not None and kept.encoded is not stored and kept.encoded.token == stored.token:
             draft: Draft = kept
             return draft
-        return (yield from cls.make_draft(stored if table.resident(key) is None else stored.copy(), index))
+        if table.resident(key) is not None:
+            self._drop_drafts()
+            stored = stored.copy()
+        return (yield from cls.make_draft(stored, index))
 
     def _log_in_parts(self, call: _Call, effect: bytes) -> Generator[int, None, None]:
         """Log an effect that is larger than an entry, one part at a time. Other commands are logged in between."""

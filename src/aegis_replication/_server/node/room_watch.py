@@ -55,7 +55,7 @@ class RoomWatch:
     ) -> None:
         self._storage, self._snapshot_work = storage, snapshot_work
         self._engine, self._on_measured = engine, on_measured
-        self.memory = MemoryRoom(memory_bytes, container)
+        self.memory = MemoryRoom(storage, memory_bytes, container)
         self._timer: asyncio.Handle | None = None
         self._next_warning_at = -math.inf
         self.room_bytes: int | None = None  # None: neither a volume nor a memory limit is known
@@ -144,9 +144,7 @@ class RoomWatch:
 
     def _memory_rooms(self, holdings: Holdings) -> Iterator[tuple[int, str]]:
         """Yield the room under each memory limit, with the text for its lack."""
-        # Without a directory, the next snapshot is written to memory.
-        need = 0 if isinstance(self._storage, DirectoryStorage) else holdings.snapshot_bytes
-        if room := self.memory.measure(self._engine(), need, asyncio.get_running_loop().time):
+        if room := self.memory.measure(self._engine(), holdings.snapshot_bytes):
             yield room
 
 

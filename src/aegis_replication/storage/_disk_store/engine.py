@@ -70,6 +70,9 @@ class Engine(Protocol):
     def reclaim(self) -> None:
         """Begin to free the space of deleted rows in the background, if that is worthwhile."""
 
+    def limit_cache(self, spare_bytes: int) -> None:
+        """Let the cache grow by at most `spare_bytes`, or shrink it if that is negative."""
+
     def drop_overwritten(self) -> None:
         """Let `reclaim` free the space of overwritten rows too, even if that takes rewriting all files."""
 

@@ -32,8 +32,11 @@ from aegis_replication.storage._disk_store.flush_mark import read_flush_mark, wr
 from aegis_replication.storage._disk_store.page_cache import PageCacheWatch, blocks_read
 from aegis_replication.storage._disk_store.reclaiming import BACKGROUND_ERRORS, Reclaimer
 from aegis_replication.storage._disk_store.rocks_options import (
+    CACHE_BYTES,
+    CACHE_BYTES_MIN,
     COMPACTION_TRIGGER,
     WRITE_BUFFER_BYTES,
+    make_cache,
     opening_options,
     options_for_size,
 )
@@ -103,6 +106,7 @@ class RocksEngine:
         self._limits = limits_for(self._capacity_bytes)
         self._next_tuning_at = self._next_sweep_at = 0.0
         self._db: Any = None
+        self._cache: Any = None
         self._scanner = Scanner(None)
         self._pacer: FilePacer | None = None
         self._reclaimer: Reclaimer | None = None
@@ -122,6 +126,7 @@ class RocksEngine:
     def _open(self) -> None:
         """Open the database, creating it if necessary. Raises StorageError for any failure other than damage."""
         open_files_max = max(reserve_descriptors(self, _DESCRIPTORS) // 2, 1)
+        self._cache = make_cache()
         try:
             if self._is_read_only:
                 self._links = _link_files(self.path)
@@ -157,7 +162,7 @@ class RocksEngine:
     def _open_database(self, open_files_max: int, *, read_only: bool) -> Any:
         """Return the open database. Unless `read_only`, RocksDB deletes the files that its MANIFEST doesn't list."""
         access = rocksdict.AccessType.read_only(False) if read_only else rocksdict.AccessType.read_write()
-        options = opening_options()
+        options = opening_options(self._cache)
         options.set_max_open_files(open_files_max)
         # Unless the column family is named, rocksdict reopens it with saved options and a cache of its own.
         path = self._links or self._pinned_path
@@ -356,6 +361,11 @@ class RocksEngine:
         if self._reclaimer is not None and self._reclaimer.is_due and not _lacks_descriptors():
             self._reclaimer.start()
 
+    def limit_cache(self, spare_bytes: int) -> None:
+        """Let the cache grow by at most `spare_bytes`, or shrink it if that is negative."""
+        if self._cache is not None:
+            self._cache.set_capacity(min(max(self._cache.get_usage() + spare_bytes, CACHE_BYTES_MIN), CACHE_BYTES))
+
     def drop_overwritten(self) -> None:
         """Let `reclaim` free the space of overwritten rows too, even if that takes rewriting all files."""
         if self._reclaimer is not None and self._next_sweep_at <= time.monotonic():
@@ -464,6 +474,7 @@ class RocksEngine:
         if db is not None:
             with contextlib.suppress(Exception):  # a failed last flush loses only what the log still holds
                 db.close()
+        self._cache = None
         if self._links:
             shutil.rmtree(self._links, ignore_errors=True)
 

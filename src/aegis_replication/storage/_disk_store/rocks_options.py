@@ -8,6 +8,7 @@ from aegis_replication.storage._disk_store.working_space import SpaceLimits
 
 _MEBIBYTE: Final = 1024 * 1024
 CACHE_BYTES: Final = 96 * _MEBIBYTE
+CACHE_BYTES_MIN: Final = 8 * _MEBIBYTE  # while memory is scarce
 _BLOCK_BYTES: Final = 8 * 1024
 WRITE_BUFFER_BYTES: Final = 48 * _MEBIBYTE  # usually enough for the writes between two checkpoints
 _WRITE_BUFFERS: Final = 3
@@ -22,11 +23,16 @@ COMPACTION_TRIGGER: Final = "level0_file_num_compaction_trigger"
 """The option that says how many files in level 0 start a compaction."""
 
 
-def opening_options() -> rocksdict.Options:
+def make_cache() -> rocksdict.Cache:
+    """Return a cache for the blocks of one database."""
+    # Each insert looks up a filter per level in the cache. Unlike the LRU cache, this one takes no lock for that.
+    return rocksdict.Cache.new_hyper_clock_cache(CACHE_BYTES, _BLOCK_BYTES)
+
+
+def opening_options(cache: rocksdict.Cache) -> rocksdict.Options:
     """Return options under which neither memory use nor the time to open grows with the data."""
     blocks = rocksdict.BlockBasedOptions()
-    # Each insert looks up a filter per level in the cache. Unlike the LRU cache, this one takes no lock for that.
-    blocks.set_block_cache(rocksdict.Cache.new_hyper_clock_cache(CACHE_BYTES, _BLOCK_BYTES))
+    blocks.set_block_cache(cache)
     blocks.set_block_size(_BLOCK_BYTES)
     blocks.set_bloom_filter(_FILTER_BITS, False)
     blocks.set_index_type(rocksdict.BlockBasedIndexType.two_level_index_search())

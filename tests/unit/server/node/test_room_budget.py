@@ -5,16 +5,13 @@ import asyncio
 import pytest
 
 from aegis_replication import LocalCluster
-from aegis_replication._server.node.room_budget import MIB, MemoryBudget, holdings_of, store_need, with_log_reserve
+from aegis_replication._server.node.room_budget import MIB, holdings_of, store_need, with_log_reserve
 from aegis_replication._server.node.room_watch import RoomWatch
-from aegis_replication._server.observability.memory_limit import MemoryUse
 from aegis_replication.errors import DiskFull
 from aegis_replication.storage.files import RealFiles
 from aegis_replication.storage.snapshots import FileSnapshots
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
-
-LIMIT = 800 * MIB
 
 
 def test_small_database_needs_little_free_space():
@@ -32,28 +29,6 @@ def test_need_of_a_large_store_does_not_depend_on_its_size(table_mib):
 
 def test_unsaved_entries_need_space_for_their_flush_and_for_their_compaction():
     assert store_need(500 * MIB, 10 * MIB, compaction_bytes=100 * MIB, deleted_bytes_max=0) == 120 * MIB
-
-
-def test_small_database_has_room_in_a_program_that_nearly_fills_its_container():
-    assert MemoryBudget().room_bytes(MemoryUse(790 * MIB, LIMIT), MIB) > 9 * MIB
-
-
-def test_large_database_keeps_an_eighth_of_the_memory_free():
-    assert MemoryBudget().room_bytes(MemoryUse(701 * MIB, LIMIT), 600 * MIB) == -MIB
-
-
-def test_deleted_data_counts_as_room_although_the_process_keeps_its_memory():
-    budget = MemoryBudget()
-    budget.room_bytes(MemoryUse(701 * MIB, LIMIT), 600 * MIB)
-
-    assert budget.room_bytes(MemoryUse(701 * MIB, LIMIT), 300 * MIB) > 0
-
-
-def test_freed_memory_that_new_data_cannot_use_does_not_count_beyond_half_of_the_reserve():
-    budget = MemoryBudget()
-    budget.room_bytes(MemoryUse(701 * MIB, LIMIT), 600 * MIB)
-
-    assert budget.room_bytes(MemoryUse(751 * MIB, LIMIT), 300 * MIB) < 0
 
 
 def test_snapshot_that_does_not_fit_is_not_begun_until_deletes_have_made_it_fit(tmp_path, monkeypatch):
