@@ -18,6 +18,7 @@ _KEY_OVERHEAD_BYTES: Final = 160  # of Python's objects, for each key of the mem
 _EXPANSION_MAX: Final = 20
 _DRAFT_COPIES: Final = 2  # an encoded and a decoded one
 _SMALL_DRAFT_COPIES: Final = 6  # a follower decodes no small instance, so it has measured only the leaner encoded form
+_MOVED_BYTES_MAX: Final = 32 * MIB  # up to this size, glibc copies a buffer that grows
 _RESERVE_DIVISOR: Final = 8
 _CACHE_MARGIN_DIVISOR: Final = 16  # caches leave this share of the limit as room for writes
 _TRIM_PAUSE_SECONDS_MIN: Final = 1.0
@@ -157,6 +158,7 @@ class MemoryRoom:
         """Return the room and the text for its lack; None without a limit. The next snapshot has `snapshot_bytes`."""
         # Without a directory, the next snapshot is written to memory.
         saved_bytes = 0 if isinstance(self._storage, DirectoryStorage) else snapshot_bytes
+        saved_bytes += min(saved_bytes, _MOVED_BYTES_MAX)
         balance = self._read(engine, saved_bytes)
         if balance is None:
             self._limit_caches(engine, sys.maxsize)  # a container's limit can be lifted

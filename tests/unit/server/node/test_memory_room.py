@@ -132,6 +132,19 @@ def test_writes_resume_once_the_program_has_freed_its_memory(tmp_path, process, 
     run(main())
 
 
+def test_database_in_memory_keeps_room_for_a_snapshot_that_is_moved_as_it_grows(process):
+    async def main():
+        async with aegis.open(None, memory_bytes=200 * MIB) as db:
+            await db.put("key", bytes(900_000))
+            process.live_mib = 200
+            await asyncio.sleep(1.1)
+
+            with pytest.raises(DiskFull, match="2 MiB for its next snapshot"):
+                await db.put("more", "value", timeout=1)
+
+    run(main())
+
+
 def test_node_that_stays_full_trims_at_most_once_a_second(tmp_path, process):
     async def main():
         async with aegis.open(tmp_path, memory_bytes=20 * MIB):
