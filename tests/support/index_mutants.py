@@ -2,17 +2,18 @@
 
 from typing import Any
 
-from aegis_replication._client.collections.indexes import queries, writes
-from aegis_replication._client.collections.indexes.layout import PERMANENT, StoredIndex
+from aegis_replication._client.collections.indexes import cleanup, queries, writes
+from aegis_replication._client.collections.indexes.layout import StoredIndex
 from aegis_replication._client.collections.indexes.maintenance import Maintenance
+from aegis_replication._client.collections.indexes.stale import StaleEntries
 from aegis_replication.state_machine.commands import Batch
 
-_check, _bounds, _expiry_of_entries = Maintenance.check, queries._bounds, writes._expiry_of_entries
+_check, _bounds = Maintenance.check, queries._bounds
 _send = writes._Commit.__call__  # only the commit of a transaction has a name
 
 
-def _halved_ttl(indexes: Any, ttl: float | None, lease: Any) -> Any:
-    return _expiry_of_entries(indexes, ttl and ttl / 2, lease)
+async def _ranges_as_they_are(self: Any) -> Any:
+    return [check for span in self._spans.values() for check in await self._count(span)]
 
 
 def _inclusive_end(*arguments: Any) -> tuple[bytes, bytes]:
@@ -34,8 +35,6 @@ Patch = tuple[object, str, Any]
 SEQUENTIAL: dict[str, Patch] = {
     "a unique value is taken over": (StoredIndex, "is_stale", lambda *_: True),
     "a stale entry blocks its value": (StoredIndex, "is_stale", lambda *_: False),
-    "entries expire before their record": (writes, "_expiry_of_entries", _halved_ttl),
-    "a permanent record keeps expiring entries": (writes, "EXPIRING", PERMANENT),
     "an interval includes its end": (queries, "_bounds", _inclusive_end),
     "a repair changes nothing": (Maintenance, "check", lambda job, _: _check(job, False)),
 }
@@ -43,4 +42,10 @@ CONCURRENT: dict[str, Patch] = {
     "old entries stay": (writes, "_stored_entries", lambda *_: {}),
     "an insert ignores unique entries": (writes._Commit, "__call__", _only_first_condition),
     "an update doesn't validate its reads": (writes._Commit, "__call__", _unvalidated_reads),
+}
+STALE: dict[str, Patch] = {
+    "skipped records aren't checked": (StaleEntries, "skip", lambda *_: None),
+    "skipped records aren't read again": (StaleEntries, "_check_ranges", _ranges_as_they_are),
+    "a write tolerates the removal of its entry": (StaleEntries, "_is_dispensable", StaleEntries._index_of),
+    "a cleanup removes the only entry of a record": (cleanup, "find_removable", cleanup.find_stale),
 }

@@ -15,8 +15,7 @@ from typing import Final, TypeAlias
 
 from aegis_replication._client.client import Client
 from aegis_replication._client.collections.indexes.builds import REGISTERED
-from aegis_replication._client.collections.indexes.layout import EXPIRING
-from aegis_replication._client.collections.indexes.writes import checks_for, expiry_in_layout
+from aegis_replication._client.collections.indexes.layout import EXPIRING, PERMANENT
 from aegis_replication._client.guards import Guards
 from aegis_replication.cli.importing.backup_source import BackupSource
 from aegis_replication.cli.importing.index_search import Index, IndexSearch
@@ -110,20 +109,18 @@ class IndexImport:
         """Replace the `current` record, under the conditions from `rivals`. Return False if any has failed."""
         key, ttl, plan = line.key, ttl_of(line), _Plan()
         indexes = self.search.of(key)
-        lifetime, *expiry = expiry_in_layout(self._database, ttl, None)
-        writes, checks = [Guards().put(key, line.value, ttl, None)], []
+        writes = [Guards().put(key, line.value, ttl, None)]
         for index in indexes:
             if self._is_registered[index] and has_rivals:
                 continue  # rivals aren't marked, so they keep their entries until they are replaced
             if entries := await self._plan_index(index, line, current, plan):
-                checks = checks_for(index.base, lifetime)
-                writes += [Guards().put(entry, lifetime + key[len(index.prefix) :], *expiry) for entry in entries]
+                writes += [Put(entry, PERMANENT + key[len(index.prefix) :]) for entry in entries]
         # Indexed concerns one collection, and would exempt the record from the indexes of those around it.
         outermost = min(len(index.prefix) for index in indexes)
         maintained = [index for index in plan.maintained if len(index.prefix) == outermost]
         stated = [Indexed(key, outermost, (*[index.name.encode() for index in maintained],))] if maintained else []
         is_unchanged = Condition(key, None, current.version if current else 0)
-        batch = Batch((*writes, *checks, *stated), (is_unchanged, *conditions, *plan.conditions))
+        batch = Batch((*writes, *stated), (is_unchanged, *conditions, *plan.conditions))
         if (version := await self._commit(batch, plan.unknown)) is None:
             return False
         self.note_equal(key, current.version if current and self._is_dry else version)
@@ -138,7 +135,7 @@ class IndexImport:
         key, is_registered = line.key, self._is_registered[index]
         if entries := self._saved_entries(index, line):
             self._note_overwritten(index, line, current, entries)
-        elif current and is_same_record(current.value, line.value):  # its entries must get the new expiry
+        elif current and is_same_record(current.value, line.value):  # its entries may be ones that expire
             versions = await self._stored_entries(index, key)
             entries = [*versions]
             plan.conditions += [Condition(entry, None, version) for entry, version in versions.items()]
@@ -296,7 +293,7 @@ class IndexImport:
             return 0
         try:
             done = await self._database._write(batch, None, None)
-        except Conflict:  # the cluster has gained shards, so entries may no longer expire
+        except Conflict:  # the cluster has gained shards
             return None
         return done.results[0] if done else None
 

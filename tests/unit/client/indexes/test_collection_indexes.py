@@ -420,7 +420,7 @@ async def test_a_client_whose_cleanup_is_denied_tries_no_other(db: Any, users: U
     await users.put("ada", User("a@x"))
     await db.delete("users/ada")
     denied: list[Any] = []
-    monkeypatch.setattr(cleanup, "remove_orphans", deny)
+    monkeypatch.setattr(cleanup, "remove_stale", deny)
 
     for _ in range(3):
         assert await found(declare(db, BY_CITY), city="York") == []
@@ -582,44 +582,7 @@ async def test_a_write_checks_the_status_in_a_shard_that_it_uses_anyway(db: Any,
 # --- expiry ---
 
 
-@one_group
-async def test_entries_follow_the_expiry_of_their_record(db: Any, users: Users) -> None:
-    async def ttls() -> list[float]:
-        return [await db.ttl(key) for key in await entries(db)]
-
-    await users.put("ada", User("a@x"), ttl=100)
-    assert all(ttl < 102 for ttl in await ttls())
-    assert min(await ttls()) > await db.ttl("users/ada")
-    await users.touch("ada", 5_000)
-    assert all(4_000 < ttl < 5_002 for ttl in await ttls())
-    await users.put("ada", User("a@x"))
-    assert await ttls() == [math.inf] * 2
-    async with db.lease() as lease:
-        await users.put("ada", User("a@x"), lease=lease)
-    assert await entries(db) == []
-
-
-@variants.quick("build-one group")
-@one_group
-@pytest.mark.parametrize("remedy", ["build", "repair"])
-async def test_entries_stop_expiring_if_a_raw_write_has_extended_their_record(db: Any, remedy: str) -> None:
-    users = declare(db, BY_EMAIL, BY_CITY)
-    if remedy == "repair":
-        await users.build_indexes()
-    for key in ("ada", "bob", "eve"):
-        await users.put(key, User(f"{key}@x"), ttl=100)
-    await declare(db).put("ada", User("ada@x"))
-    await db.touch("users/bob", 5_000)
-
-    await (users.build_indexes() if remedy == "build" else users.check_indexes(repair=True))
-
-    assert [await db.ttl(key) == math.inf for key in await entries(db)] == [True, True, False] * 2
-    assert await users.check_indexes()
-
-
-@pytest.mark.long
-@shards
-async def test_with_shards_entries_outlive_their_record_until_a_sweep(db: Any, users: Users, monkeypatch: Any) -> None:
+async def test_entries_outlive_their_record_until_a_sweep(db: Any, users: Users, monkeypatch: Any) -> None:
     monkeypatch.setattr(cleanup, "WRITES_PER_STEP", 1)
     async with db.lease() as lease:
         await users.put("ada", User("a@x"), lease=lease)

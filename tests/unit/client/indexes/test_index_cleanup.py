@@ -192,7 +192,7 @@ async def test_a_client_that_writes_once_finishes_its_sweep_before_it_closes() -
 @pytest.mark.long
 @in_virtual_time
 async def test_close_gives_up_on_a_sweep_that_does_not_end(monkeypatch: Any) -> None:
-    monkeypatch.setattr(cleanup, "find_orphans", lambda *arguments: asyncio.Event().wait())
+    monkeypatch.setattr(cleanup, "find_removable", lambda *arguments: asyncio.Event().wait())
     async with cluster_of(shards=2) as cluster:
         await users_of(cluster.client()).put("bob", User("bob@x"))
         await users_of(db := cluster.client()).put("ada", User("ada@x"), ttl=100)
@@ -232,7 +232,7 @@ async def test_only_a_share_of_the_writes_starts_a_sweep(monkeypatch: Any) -> No
 @pytest.mark.long
 @in_virtual_time
 async def test_a_denied_sweep_is_not_repeated(monkeypatch: Any) -> None:
-    monkeypatch.setattr(cleanup, "find_orphans", find := AsyncMock(side_effect=aegis.PermissionDenied("no role")))
+    monkeypatch.setattr(cleanup, "find_removable", find := AsyncMock(side_effect=aegis.PermissionDenied("no role")))
     async with cluster_of(shards=2) as cluster:
         await users_of(db := cluster.client()).put("bob", User("bob@x"))
 
@@ -250,7 +250,7 @@ async def test_a_failed_sweep_disturbs_neither_the_next_one_nor_close(monkeypatc
         raise aegis.Unavailable("no leader")
 
     attempts: list[Any] = []
-    monkeypatch.setattr(cleanup, "find_orphans", fail)
+    monkeypatch.setattr(cleanup, "find_removable", fail)
     async with cluster_of(shards=2) as cluster:
         await users_of(db := cluster.client()).put("bob", User("bob@x"))
         await users_of(db).put("ada", User("ada@x"), ttl=100)
@@ -270,6 +270,6 @@ async def test_close_does_not_wait_for_other_cleanups() -> None:
         await cleaned(db)
 
         indexes = users_of(db)._indexes
-        cleanup.clean_in_background(indexes, indexes.declared[0], partial(asyncio.Event().wait))
+        cleanup.clean_in_background(db, indexes.declared[0], partial(asyncio.Event().wait))
 
         assert await seconds_to_close(db) < 0.1

@@ -328,7 +328,7 @@ def test_repeated_counts_skip_any_number_of_mismatched_entries(mismatches, city_
         await users.put(5, User("5@x", 0, city))
         await users.count(city=city)
         for age in range(mismatches):
-            await db.put(index.entry_of(users.key(2), User("", age, city))[0], index.value_of(users.key(2), b"p"))
+            await db.put(index.entry_of(users.key(2), User("", age, city))[0], index.value_of(users.key(2)))
 
         assert [await users.count(city=city) for _ in range(3)] == [1] * 3
         assert not index.known.join_at, "the node has refused a query"

@@ -3,7 +3,8 @@
 * Every record has its entries, or is marked in its shard. The nodes mark each write that doesn't maintain the index.
 * An entry whose record is absent or doesn't match is stale. Readers ignore it, and writers may replace it.
 * While the status keys keep one seal, no write bypasses the index. Without a seal, a call must read the marks.
-* An entry never expires before its record.
+* Entries are permanent, and cleanups remove the stale ones. One that an earlier release wrote may expire, but never
+  before its record.
 
 Read the modules in this order:
 
@@ -13,7 +14,7 @@ Read the modules in this order:
 3. Lookups. `queries` turns field values into a range, with `normalizers` and `mistakes`. `lookups` reads that range,
    through `lookup_reads` and `records`; `joins` has its short paths. `calls` connects it to the blocking API.
 4. Marks. `registry`: the requests about them. `marked`: the protocol that accounts for marked records. `overlay` adds
-   those to a page, and `uses` validates them at a commit.
+   those to a page, and `uses` validates them at a commit, as `stale` does for the entries that were skipped.
 5. Maintenance. `maintenance`: building, checking and dropping. `builds` takes one index through its states, `repairs`
    indexes its marked records, with `findings` and `doubts`, and `cleanup` removes stale entries.
 """

@@ -1,13 +1,18 @@
 """The removal of stale index entries.
 
 Whether an entry matches its record depends on the class that reads the record, and programs may differ in that. So
-background cleanups remove only orphans: entries whose record is absent. A repair removes all stale entries.
+a cleanup removes an entry only if its record is absent, or has the entry that this class expects instead. Only
+`check_indexes` removes the others.
+
+Cleanups are started by lookups, for the entries that they skip, and by sweeps. Whatever can leave a stale entry
+behind does a share of the sweeping: the write of a record that expires, and the repair of one that was changed.
 """
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextvars import Context
 from functools import partial
+from math import ceil
 from typing import Any, Final
 from weakref import WeakKeyDictionary, ref
 
@@ -15,6 +20,7 @@ from aegis_replication._base.short_paths import loop_time
 from aegis_replication._client.closing import CLOSE_SECONDS as CLOSE_SECONDS
 from aegis_replication._client.closing import SWEEPS, Sweeps
 from aegis_replication._client.closing import finish_sweeps as finish_sweeps
+from aegis_replication._client.collections.indexes.doubts import has_fallback
 from aegis_replication._client.collections.indexes.layout import IndexSet, StoredIndex
 from aegis_replication._client.collections.indexes.sources import IndexClient, Keys, LiveReads
 from aegis_replication._client.rpc.exchange import Exchange
@@ -23,7 +29,7 @@ from aegis_replication.errors import AegisError, LimitExceeded, PermissionDenied
 from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX, CompareAndSet, Increment, KeyValue, prefix_end
 
 STEP_ENTRIES: Final = 500
-WRITES_PER_STEP: Final = 64  # far fewer than a step visits, so that orphans stay a small part of an index
+WRITES_PER_STEP: Final = 64  # far fewer than a step visits, so that stale entries stay a small part of an index
 OWN_STEPS_MAX: Final = 200  # per sweep, for the client's own writes
 LEFT_STEPS_MAX: Final = 20  # per sweep, for other clients; few enough for a client that is about to close
 
@@ -40,10 +46,19 @@ async def find_stale(source: Keys, index: StoredIndex, entries: Sequence[KeyValu
     return [entry.key for entry, owner in zip(entries, owners, strict=True) if index.is_stale(entry.key, owner)]
 
 
-async def find_orphans(source: Keys, index: StoredIndex, entries: Sequence[KeyValue]) -> list[bytes]:
-    """Return the keys of those `entries` whose record is absent in `source`."""
+async def find_removable(source: Keys, index: StoredIndex, entries: Sequence[KeyValue]) -> list[bytes]:
+    """Return the keys of those `entries` whose record is absent in `source`, or has another entry in their place."""
     owners = await source.get_many([index.owner_of(entry) for entry in entries])
-    return [entry.key for entry, owner in zip(entries, owners, strict=True) if owner is None]
+    removable, moved = list[bytes](), list[tuple[KeyValue, bytes]]()
+    for entry, owner in zip(entries, owners, strict=True):
+        if owner is None:
+            removable.append(entry.key)
+        elif (proper := index.entry_if_valid(owner)) and proper != entry.key and not has_fallback(index, owner):
+            moved.append((entry, proper))
+    for (entry, _), held in zip(moved, await source.get_many([proper for _, proper in moved]), strict=True):
+        if held and index.owner_of(held) == index.owner_of(entry):
+            removable.append(entry.key)
+    return removable
 
 
 async def confirm_stale(
@@ -67,19 +82,27 @@ async def confirm_stale(
     return sum([await confirm_stale(client, index, part, remove=remove, find=find) for part in parts])
 
 
-async def remove_orphans(client: IndexClient, index: StoredIndex, suspects: list[bytes]) -> None:
-    """Remove those of the entries `suspects` whose record is absent."""
-    await confirm_stale(client, index, suspects, remove=True, find=find_orphans)
+async def _remove_among(client: IndexClient, index: StoredIndex, entries: Sequence[KeyValue]) -> None:
+    """Remove those of `entries` that a cleanup may remove. Only these take part in a transaction."""
+    suspects = await find_removable(LiveReads(client), index, entries)
+    await confirm_stale(client, index, suspects, remove=True, find=find_removable)
 
 
-def remove_orphans_later(indexes: IndexSet, index: StoredIndex, suspects: list[bytes]) -> None:
-    """Start `remove_orphans` in the background, for one step's worth of `suspects`."""
-    clean_in_background(indexes, index, partial(remove_orphans, indexes.client, index, suspects[:STEP_ENTRIES]))
+async def remove_stale(client: IndexClient, index: StoredIndex, suspects: list[bytes]) -> None:
+    """Remove those of the entries `suspects` that a cleanup may remove, one step at a time."""
+    for first in range(0, len(suspects), STEP_ENTRIES):
+        entries = await LiveReads(client).get_many(suspects[first : first + STEP_ENTRIES])
+        await _remove_among(client, index, [each for each in entries if each])
 
 
-def clean_in_background(indexes: IndexSet, index: StoredIndex, clean: partial[Coroutine[Any, Any, Any]]) -> None:
+def remove_stale_later(client: IndexClient, index: StoredIndex, suspects: list[bytes]) -> None:
+    """Start `remove_stale` in the background."""
+    clean_in_background(client, index, partial(remove_stale, client, index, suspects))
+
+
+def clean_in_background(client: IndexClient, index: StoredIndex, clean: partial[Coroutine[Any, Any, Any]]) -> None:
     """Start `clean`, unless the client runs it for `index` or was denied it. No result depends on it."""
-    _start(indexes.client._exchange, (index.base, clean.func), clean)
+    _start(client._exchange, (index.base, clean.func), clean)
 
 
 async def wait_for_cleanup(indexes: IndexSet, index: StoredIndex, function: object, deadline: float) -> None:
@@ -104,6 +127,13 @@ def sweep_for_write(indexes: IndexSet) -> None:
             sweeps.tasks.add(task)
 
 
+async def sweep_for_repair(client: IndexClient, index: StoredIndex, added: int) -> None:
+    """Do the share of the sweeping for a repair that has `added` entries, each of which may replace another."""
+    if steps := added // WRITES_PER_STEP + (client._random.randrange(WRITES_PER_STEP) < added % WRITES_PER_STEP):
+        for _ in range(ceil(steps / LEFT_STEPS_MAX) + 1):  # one more, since a sweep stops at the end of the index
+            await _sweep(client, index, min(steps, LEFT_STEPS_MAX))
+
+
 def _start(exchange: Exchange, job: object, clean: Callable[[], Awaitable[Any]]) -> asyncio.Task[None] | None:
     """Return a new task that runs `clean`; None if `job` is running or was denied, or the client is closed."""
 
@@ -125,21 +155,22 @@ def _start(exchange: Exchange, job: object, clean: Callable[[], Awaitable[Any]])
 
 
 async def _sweep_while_due(client: IndexClient, index: StoredIndex, sweeps: Sweeps) -> None:
-    """Remove the orphans in the next part of `index`, until no step is due.
+    """Sweep `index` until no step is due.
 
     The steps that became due during one sweep run concurrently in the next, so more writers get larger sweeps.
     """
-
-    async def step(entries: Sequence[KeyValue]) -> None:
-        """Remove the orphans among `entries`. Only those take part in a transaction."""
-        await remove_orphans(client, index, await find_orphans(LiveReads(client), index, entries))
-
     while due := sweeps.due.pop(index.sweep_key, 0):
-        entries = await _claim_entries(client, index, due)
-        steps = [step(entries[start : start + STEP_ENTRIES]) for start in range(0, len(entries), STEP_ENTRIES)]
-        for error in await asyncio.gather(*steps, return_exceptions=True):  # no step outlives the sweep
-            if error is not None:
-                raise error
+        await _sweep(client, index, due)
+
+
+async def _sweep(client: IndexClient, index: StoredIndex, steps: int) -> None:
+    """Remove the stale entries in the next part of `index`, in `steps` concurrent steps."""
+    entries = await _claim_entries(client, index, steps)
+    parts = [entries[start : start + STEP_ENTRIES] for start in range(0, len(entries), STEP_ENTRIES)]
+    removals = [_remove_among(client, index, part) for part in parts]
+    for error in await asyncio.gather(*removals, return_exceptions=True):  # no step outlives the sweep
+        if error is not None:
+            raise error
 
 
 async def _claim_entries(client: IndexClient, index: StoredIndex, steps: int) -> list[KeyValue]:

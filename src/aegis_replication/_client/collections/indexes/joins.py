@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from aegis_replication._base.ids import GroupId
 from aegis_replication._base.short_paths import loop_time, move_to_loop
-from aegis_replication._client.collections.indexes.cleanup import remove_orphans_later
+from aegis_replication._client.collections.indexes.cleanup import remove_stale_later
 from aegis_replication._client.collections.indexes.layout import StoredIndex
 from aegis_replication._client.collections.indexes.lookup_reads import LookupReads
 from aegis_replication._client.collections.indexes.overlay import Matches, Paging
@@ -122,23 +122,23 @@ async def _count_once(query: Query, live: LookupReads) -> tuple[int, bool]:
     """
     index, entries = query.stored, _range_of(query, Paging())
     checked, decode = index.checked.get(query.span, (0, ())), index.schema.decode
-    count, revisions, doubted = 0, set[int](), list[bytes]()
+    count, revisions, stale, doubted = 0, set[int](), list[bytes](), list[bytes]()
     while True:
-        joined, orphans = await _join(live, entries, *checked), list[bytes]()
+        joined = await _join(live, entries, *checked)
         revisions.add(joined.revision)
         count += joined.omitted
         for entry, key, value, _ in joined.rows:
-            if value is None:
-                orphans.append(entry)
-            elif index.entry_of(key, decode(key, value))[0] == entry:
+            if value is not None and index.entry_of(key, decode(key, value))[0] == entry:
                 count += 1
-            elif len(doubted) <= DOUBTED_MAX:
+                continue
+            stale.append(entry)
+            if value is not None and len(doubted) <= DOUBTED_MAX:
                 doubted.append(entry)
-        if orphans:
-            remove_orphans_later(live.indexes, index, orphans)
         if joined.cursor is None:
             break
         entries = resumed(entries, joined.cursor)
+    if stale:
+        remove_stale_later(live.client, index, stale)
     if len(doubted) <= DOUBTED_MAX and sum(map(len, doubted)) <= DOUBTED_BYTES_MAX:
         index.checked.pop(query.span, None)
         index.checked[query.span] = min(revisions), tuple(doubted)

@@ -6,7 +6,7 @@ from itertools import count
 from typing import Any, Final, TypeAlias
 
 from aegis_replication._client.arguments import async_form, page_limit
-from aegis_replication._client.collections.indexes.cleanup import STEP_ENTRIES, remove_orphans_later
+from aegis_replication._client.collections.indexes.cleanup import STEP_ENTRIES, remove_stale_later
 from aegis_replication._client.collections.indexes.joins import read_joined
 from aegis_replication._client.collections.indexes.layout import IndexSet, StoredIndex
 from aegis_replication._client.collections.indexes.lookup_reads import LookupReads
@@ -14,7 +14,7 @@ from aegis_replication._client.collections.indexes.maintenance import repair_in_
 from aegis_replication._client.collections.indexes.marked import RENEWALS_MAX, MarkedRecords
 from aegis_replication._client.collections.indexes.overlay import Matches, Paging, overlaid, placed
 from aegis_replication._client.collections.indexes.queries import Query
-from aegis_replication._client.collections.indexes.records import read_first_in
+from aegis_replication._client.collections.indexes.records import AttemptRecords, read_first_in
 from aegis_replication._client.collections.indexes.sources import LiveReads, Source
 from aegis_replication._client.collections.indexes.statuses import await_registration
 from aegis_replication._client.collections.indexes.uses import IndexUpkeep
@@ -22,12 +22,15 @@ from aegis_replication._client.collections.pages import Entry, EntryPage, decode
 from aegis_replication._client.sharding.snapshot import Snapshot
 from aegis_replication._client.transactions.attempt import Found
 from aegis_replication._client.transactions.transaction import Transaction, attempt_of
+from aegis_replication._core.transactions.atomic_commit import TransactionState
 from aegis_replication.errors import IndexNotReady
 from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX, REPLY_BYTES_MAX, KeyValue, Page
 from aegis_replication.state_machine.index_commands import MARKED, TOKEN_BYTES, has_seal, state_of
 from aegis_replication.state_machine.message import Span
 
 _Scope: TypeAlias = Transaction | Snapshot
+_Read: TypeAlias = Callable[[list[bytes]], Awaitable[Found]]
+_Settle: TypeAlias = Callable[[Sequence[KeyValue], Sequence[KeyValue]], None]
 
 _FIRST: Final = Paging(1)
 _LAST: Final = Paging(1, reverse=True)
@@ -198,7 +201,8 @@ class Lookups:
         key = index.owner_of(entry)
         owner = await live.get(key) if has_status else (await live.get_many([key]))[0]
         if owner is None or index.entry_of(owner.key, record := schema.decode(owner.key, owner.value))[0] != entry.key:
-            await self._skip(index, [entry], live)
+            await _require_unchanged([entry], live)
+            self._clean(index, [entry.key])
             return [], 0, None
         if paging.counted is not None:
             paging.counted.add(owner.key)
@@ -221,36 +225,55 @@ class Lookups:
         """
         index, (start, end), (limit, cursor, reverse, _) = query.stored, query.span, paging
         needs_one_read = is_tentative and not query.is_fixed
-        found, size = _Tally(index, paging), limit or KEYS_PER_REPLY_MAX
-        read = records.get_many if isinstance(records, LookupReads) else partial(read_first_in, records, self._client)
-        while True:
-            if query.is_point and cursor is None:
-                page = Page((entry,) if (entry := await entries.get(start)) else (), None)
-            else:
-                page = await entries.list(start=start, end=end, limit=size, cursor=cursor, reverse=reverse)
-            if needs_one_read and page.cursor and not limit:
-                raise _Unsure
-            stale, rest = await found.add(page.items, read)
-            if stale:
-                await self._skip(index, stale, records if is_tentative else None)
-            if rest:
-                return found.items, found.count, rest[0].key + b"\0" if reverse else rest[0].key
-            if page.cursor is None or found.is_full:
-                return found.items, found.count, page.cursor
-            if not needs_one_read:
-                cursor, size = page.cursor, max(size, min(2 * size, STEP_ENTRIES))
-            elif len(page.items) == size < KEYS_PER_REPLY_MAX:  # stale entries have left room: begin again with more
-                found, size = _Tally(index, paging), min(8 * size, KEYS_PER_REPLY_MAX)
-            else:
-                raise _Unsure
+        found, size, skipped = _Tally(index, paging), limit or KEYS_PER_REPLY_MAX, dict[bytes, None]()
+        read, settle = self._reader_of(index, records)
+        try:
+            while True:
+                if query.is_point and cursor is None:
+                    page = Page((entry,) if (entry := await entries.get(start)) else (), None)
+                else:
+                    page = await entries.list(start=start, end=end, limit=size, cursor=cursor, reverse=reverse)
+                if needs_one_read and page.cursor and not limit:
+                    raise _Unsure
+                stale, rest = await found.add(page.items, read, settle)
+                if stale and is_tentative:
+                    await _require_unchanged(stale, records)
+                skipped |= dict.fromkeys([each.key for each in stale])
+                if rest:
+                    return found.items, found.count, rest[0].key + b"\0" if reverse else rest[0].key
+                if page.cursor is None or found.is_full:
+                    return found.items, found.count, page.cursor
+                if not needs_one_read:
+                    cursor, size = page.cursor, min(2 * size, KEYS_PER_REPLY_MAX)
+                elif len(page.items) == size < KEYS_PER_REPLY_MAX:  # stale entries have left room: begin with more
+                    found, size = _Tally(index, paging), min(8 * size, KEYS_PER_REPLY_MAX)
+                else:
+                    raise _Unsure
+        finally:  # also after a timeout, so that the next lookup gets further
+            if skipped:
+                self._clean(index, [*skipped])
 
-    async def _skip(self, index: StoredIndex, entries: list[KeyValue], live: Source | None) -> None:
-        """Start the cleanup of stale `entries`. With `live`, first raise _Unsure if any of them has changed."""
-        stale = [each.key for each in entries]
-        if live is not None and await live.get_many(stale) != entries:
-            raise _Unsure
-        if self._scope is None:
-            remove_orphans_later(self._indexes, index, stale)
+    def _reader_of(self, index: StoredIndex, records: _Scope | LookupReads) -> tuple[_Read, _Settle | None]:
+        """Return the function that reads `records`, and the one that a transaction needs after each read."""
+        if isinstance(records, LookupReads):
+            return records.get_many, None
+        if isinstance(records, Snapshot):
+            return partial(read_first_in, records), None
+        reader = AttemptRecords(attempt_of(records), self._client, index)
+        return reader.read, reader.settle
+
+    def _clean(self, index: StoredIndex, stale: list[bytes]) -> None:
+        """Start the removal of the `stale` entries; in a transaction, after its commit."""
+        if isinstance(self._scope, Transaction) and attempt_of(self._scope).state is TransactionState.PREPARING:
+            IndexUpkeep.of(attempt_of(self._scope)).stale.entries[index] += stale
+        else:
+            remove_stale_later(self._client, index, stale)
+
+
+async def _require_unchanged(entries: list[KeyValue], live: Source) -> None:
+    """Raise _Unsure if any of the stale `entries` has changed."""
+    if await live.get_many([each.key for each in entries]) != entries:
+        raise _Unsure
 
 
 def _covered(query: Query, paging: Paging, cursor: bytes | None) -> Span:
@@ -275,7 +298,7 @@ class _Tally:
         self.is_full = False  # whether the page has reached its limit, or the size of a page of `list`
 
     async def add(
-        self, entries: Sequence[KeyValue], read: Callable[[list[bytes]], Awaitable[Found]]
+        self, entries: Sequence[KeyValue], read: _Read, settle: _Settle | None
     ) -> tuple[list[KeyValue], Sequence[KeyValue]]:
         """Add the records of `entries` until the page is full. Return the stale entries, and the remaining ones."""
         index, schema, limit = self._index, self._index.schema, self._limit
@@ -284,19 +307,24 @@ class _Tally:
         seen = set[bytes]() if self._counted is None else self._counted
         while True:
             wanted = limit - self.count + len(stale) if limit else STEP_ENTRIES
-            done = 0
-            for entry, owner in zip(entries, await read([*map(index.owner_of, entries[:wanted])]), strict=False):
-                done += 1
-                if owner is None or index.entry_of(owner.key, record := schema.value(owner))[0] != entry.key:
-                    stale.append(entry)
-                elif owner.key not in seen:
-                    seen.add(owner.key)
-                    self.count += 1
-                    if limit:
-                        self.items.append(Entry(schema.short_key(owner.key), record, owner.version))
-                        self._bytes += len(owner.value)
-                        if self.count == limit:
-                            break
+            owners = await read([*map(index.owner_of, entries[:wanted])])
+            done, known = 0, len(stale)
+            try:
+                for entry, owner in zip(entries, owners, strict=False):
+                    done += 1
+                    if owner is None or index.entry_of(owner.key, record := schema.value(owner))[0] != entry.key:
+                        stale.append(entry)
+                    elif owner.key not in seen:
+                        seen.add(owner.key)
+                        self.count += 1
+                        if limit:
+                            self.items.append(Entry(schema.short_key(owner.key), record, owner.version))
+                            self._bytes += len(owner.value)
+                            if self.count == limit:
+                                break
+            finally:  # the error for an invalid record depends on that record too
+                if settle:
+                    settle(entries[:done], stale[known:])
             entries = entries[done:]
             self.is_full = self.count == limit or self._bytes >= REPLY_BYTES_MAX
             if self.is_full or not entries:

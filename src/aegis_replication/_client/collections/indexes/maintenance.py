@@ -15,6 +15,7 @@ from aegis_replication._client.collections.indexes.cleanup import (
     clean_in_background,
     confirm_stale,
     find_stale,
+    sweep_for_repair,
     wait_for_cleanup,
 )
 from aegis_replication._client.collections.indexes.layout import IndexSet, StoredIndex
@@ -59,7 +60,7 @@ class IndexReport:
     """
 
     missing: int = 0  # entries that records lack
-    stale: int = 0  # entries without a matching record, which only take space
+    stale: int = 0  # entries without a matching record, which lookups skip
     duplicates: list[UniqueViolation] = field(default_factory=list)
     invalid: list[InvalidValue] = field(default_factory=list)
     unbuilt: list[str] = field(default_factory=list)  # the names of indexes that were skipped
@@ -99,6 +100,7 @@ class Maintenance:
             try:
                 async for done, total in build.run():
                     yield IndexProgress(index.name, "records", done, total)
+                await sweep_for_repair(self._client, index, build.repair.replaced)
             except (PermissionDenied, DiskFull) as error:
                 if not build.is_built:  # otherwise, a program that can only read may start
                     raise
@@ -182,7 +184,7 @@ class Maintenance:
 def repair_in_background(indexes: IndexSet, index: StoredIndex) -> None:
     """Start a build of `index`, which is built but not sealed, unless the client's last one has only just ended."""
     if loop_time() >= index.known.repair_at:
-        clean_in_background(indexes, index, partial(_repair, indexes, index))
+        clean_in_background(indexes.client, index, partial(_repair, indexes, index))
 
 
 async def wait_for_repair(indexes: IndexSet, index: StoredIndex, deadline: float) -> None:
@@ -202,6 +204,8 @@ async def _repair(indexes: IndexSet, index: StoredIndex) -> None:
     finally:
         known.repair_at = loop_time() + REPAIR_PAUSE_SECONDS
     _log_problems(index, build.repair)
+    if replaced := build.repair.replaced:  # apart, since calls wait for the repair
+        clean_in_background(indexes.client, index, partial(sweep_for_repair, indexes.client, index, replaced))
 
 
 def _warn_if_unregistered(index: StoredIndex, obstacle: AegisError) -> None:

@@ -3,18 +3,20 @@
 Each function returns the items of the first `keys`: at least one, and as many as one reply of each shard holds.
 """
 
+from collections.abc import Sequence
 from functools import partial
 from itertools import takewhile
 from typing import Final
 
 from aegis_replication._base.short_paths import move_to_loop
 from aegis_replication._client.arguments import deadline_in
+from aegis_replication._client.collections.indexes.layout import StoredIndex
 from aegis_replication._client.collections.indexes.sources import LINEARIZABLE, IndexClient
+from aegis_replication._client.collections.indexes.uses import IndexUpkeep
 from aegis_replication._client.rpc.groups import key_values
 from aegis_replication._client.sharding.layouts import Layout
 from aegis_replication._client.sharding.snapshot import Snapshot
 from aegis_replication._client.transactions.attempt import Attempt, Found
-from aegis_replication._client.transactions.transaction import Transaction, attempt_of
 from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX, CheckRange, GetMany, KeyValue
 
 FEW_KEYS: Final = 8  # so many are read in the ordinary way, which is a little faster
@@ -33,37 +35,61 @@ async def read_first(client: IndexClient, keys: list[bytes], seconds: float) -> 
     return await client._on_layout(partial(_ask_shards, keys), seconds, LOOKUP)
 
 
-async def read_first_in(scope: Transaction | Snapshot, client: IndexClient, keys: list[bytes]) -> Found:
-    """Return the items of the first `keys`, as `scope` sees them."""
+async def read_first_in(view: Snapshot, keys: list[bytes]) -> Found:
+    """Return the items of the first `keys` in a snapshot."""
     if len(keys) <= FEW_KEYS:
-        return await scope.get_many(keys)
-    if not isinstance(scope, Snapshot):
-        return await _read_first_in_attempt(attempt_of(scope), client, keys)
-    scope._has_keys((min(keys), max(keys) + b"\0"))  # raises for keys outside the snapshot
-    return await scope._read(partial(_ask_shards, keys), [(key, key + b"\0") for key in keys])
+        return await view.get_many(keys)
+    view._has_keys((min(keys), max(keys) + b"\0"))  # raises for keys outside the snapshot
+    return await view._read(partial(_ask_shards, keys), [(key, key + b"\0") for key in keys])
 
 
-async def _read_first_in_attempt(attempt: Attempt, client: IndexClient, keys: list[bytes]) -> Found:
-    """Return the items of the first `keys`. The commit validates a large one as a range, so it needn't be kept."""
-    attempt.require_open()
-    unknown, large = attempt.unread(keys), dict[bytes, KeyValue]()
+class AttemptRecords:
+    """Reads the records of one lookup in a transaction. Each `read` must be followed at once by `settle`."""
 
-    async def fetch(layout: Layout, seconds: float) -> int:
-        """Add the first of the unknown keys to the transaction's reads, and return their number."""
-        found = await _ask_shards(unknown, layout, seconds)
+    def __init__(self, attempt: Attempt, client: IndexClient, index: StoredIndex) -> None:
+        self._attempt, self._client, self._index = attempt, client, index
+        self._stale = IndexUpkeep.of(attempt).stale
+        self._fetched: dict[bytes, KeyValue | None] = {}  # by the last read, and not yet known to the attempt
+        self._layout: Layout | None = None  # of that read
+        self._has_skipped = False
+
+    async def read(self, keys: list[bytes]) -> Found:
+        """Return the items of the first `keys`, as the transaction sees them."""
+        attempt, self._fetched = self._attempt, {}
+        if len(keys) <= FEW_KEYS and not self._has_skipped:
+            return await attempt.get_many(keys)
         attempt.require_open()
-        attempt.require_capacity(len(found))
-        for key, item in zip(unknown, found, strict=False):
-            if item is None or len(item.value) <= KEPT_BYTES_MAX:
-                attempt.read.setdefault(key, item)
-            else:
-                shard, large[key] = layout.map.shard_for_key(key), item
-                attempt.ranges.checks[CheckRange(shard.id, shard.generation, key, key + b"\0", 1, item.version)] = None
-        return len(found)
+        if unknown := attempt.unread(keys):
+            found = await self._client._on_layout(partial(self._fetch, unknown), attempt.time_left(), LOOKUP)
+            attempt.require_open()
+            if len(found) < len(unknown):
+                keys = keys[: keys.index(unknown[len(found)])]
+            items = dict(zip(unknown, found, strict=False))
+            self._fetched = {key: items[key] for key in attempt.unread(keys)}  # another task may have used some
+        return [self._fetched[key] if key in self._fetched else attempt.visible(key) for key in keys]
 
-    if unknown and (count := await client._on_layout(fetch, attempt.time_left(), LOOKUP)) < len(unknown):
-        keys = keys[: keys.index(unknown[count])]
-    return [large.get(key) or attempt.visible(key) for key in keys]
+    async def _fetch(self, keys: list[bytes], layout: Layout, seconds: float) -> Found:
+        """Return the items of the first `keys` in `layout`."""
+        self._layout = layout
+        return await _ask_shards(keys, layout, seconds)
+
+    def settle(self, examined: Sequence[KeyValue], stale: Sequence[KeyValue]) -> None:
+        """Make the commit validate the records of the `examined` entries, of which some were `stale`."""
+        attempt, index, fetched, skipped = self._attempt, self._index, self._fetched, {each.key for each in stale}
+        self._has_skipped |= bool(stale)
+        for key in filter(fetched.__contains__, map(index.owner_of, stale)):
+            self._stale.skip(index, key, item.version if (item := fetched[key]) else 0)
+        owners = [index.owner_of(each) for each in examined if each.key not in skipped]
+        if not (matches := [item for key in owners if (item := fetched.get(key))]):
+            return
+        assert self._layout is not None, "records were fetched"
+        attempt.require_capacity(len(matches))
+        for item in matches:
+            if len(item.value) <= KEPT_BYTES_MAX:
+                attempt.read[item.key] = item
+            else:  # the commit validates a large record as a range, so it needn't be kept
+                shard, key = self._layout.map.shard_for_key(item.key), item.key
+                attempt.ranges.checks[CheckRange(shard.id, shard.generation, key, key + b"\0", 1, item.version)] = None
 
 
 async def _ask_shards(keys: list[bytes], layout: Layout, seconds: float) -> Found:

@@ -39,6 +39,11 @@ class Repair:
         self.duplicates: dict[bytes, bytes] = {}
         self.invalid: dict[bytes, InvalidValue] = {}
 
+    @property
+    def replaced(self) -> int:
+        """The number of added entries whose records may have had another one."""
+        return self.missing if self._is_built else 0
+
     async def visit_all(self, *, is_registered: bool) -> AsyncIterator[tuple[int, int]]:
         """Handle every record. If the index `is_registered`, clear the marked range on the way."""
         start, end = self._records

@@ -7,6 +7,7 @@ from aegis_replication._client.collections.indexes.layout import IndexSet, Store
 from aegis_replication._client.collections.indexes.marked import RENEWALS_MAX, MarkedRecords
 from aegis_replication._client.collections.indexes.registry import MarkSet
 from aegis_replication._client.collections.indexes.sources import LiveReads
+from aegis_replication._client.collections.indexes.stale import StaleEntries
 from aegis_replication._client.collections.indexes.statuses import await_repairs, learn_status, status_key_beside
 from aegis_replication._client.rpc.groups import Write
 from aegis_replication._client.transactions.attempt import SENDS_MAX, Attempt, failed_part
@@ -29,6 +30,7 @@ class IndexUpkeep:
         self._declarations: set[tuple[bytes, tuple[bytes, ...]]] = set()  # their different prefixes and `names`
         self._uses: dict[bytes, IndexUse] = {}  # by the prefix of the index's keys
         self._used_roots: set[bytes] = set()
+        self.stale = StaleEntries(attempt)
 
     @classmethod
     def of(cls, attempt: Attempt) -> "IndexUpkeep":
@@ -40,6 +42,7 @@ class IndexUpkeep:
 
         A repair adds entries, so it would abort the transaction later on.
         """
+        self.stale.indexes[indexes.root] = indexes
         if not self._attempt.is_retried and indexes.root not in self._used_roots:
             await await_repairs(indexes, self._attempt.time_left())
             self._used_roots.add(indexes.root)
@@ -68,6 +71,13 @@ class IndexUpkeep:
     async def __call__(
         self, write: Write, batch: Batch, /, consistency: str | None, timeout: float | None, *, name: str
     ) -> BatchResult:
+        """Send `batch`, and then start the cleanup, which would otherwise make the commit start over."""
+        try:
+            return await self._send(write, batch, consistency, name)
+        finally:
+            self.stale.start_cleanup()
+
+    async def _send(self, write: Write, batch: Batch, consistency: str | None, name: str) -> BatchResult:
         """Send `batch` with the checks of the indexes, and again after each change that is no conflict."""
         attempt, conditions = self._attempt, batch.conditions
         operations = batch.operations + self._statements()
@@ -75,7 +85,7 @@ class IndexUpkeep:
         while True:
             sends += 1
             sent = Batch((*operations, *[check for use in self._uses.values() for check in use.checks]), conditions)
-            result: BatchResult = await write(sent, consistency, timeout, name=name)
+            result = await self.stale.send(write, sent, consistency, name)
             if result or (use := self._use_of(failed_part(sent, result))) is None:
                 return result
             if sends > RENEWALS_MAX:
@@ -87,7 +97,6 @@ class IndexUpkeep:
             renewed = Condition(use.status_key, None, status.version if status else 0)
             conditions = tuple([renewed if each.key == use.status_key else each for each in conditions])
             attempt.require_time()
-            timeout = attempt.time_left()
 
     def _statements(self) -> tuple[Indexed, ...]:
         """Return the operations that keep the maintained records from being marked; none in a mere validation."""

@@ -13,8 +13,8 @@ from aegis_replication._client.arguments import NOTHING_TO_COMPARE, async_form, 
 from aegis_replication._client.collections.expiries import Expiry, kept_expiry, read_expiry
 from aegis_replication._client.collections.indexes.cleanup import sweep_for_write
 from aegis_replication._client.collections.indexes.doubts import has_fallback
-from aegis_replication._client.collections.indexes.layout import EXPIRING, PERMANENT, IndexSet, StoredIndex
-from aegis_replication._client.collections.indexes.sources import IndexClient, LiveReads
+from aegis_replication._client.collections.indexes.layout import IndexSet, StoredIndex
+from aegis_replication._client.collections.indexes.sources import LiveReads
 from aegis_replication._client.collections.indexes.statuses import (
     await_registration,
     learn_status,
@@ -22,12 +22,11 @@ from aegis_replication._client.collections.indexes.statuses import (
     status_key_beside,
 )
 from aegis_replication._client.collections.indexes.uses import IndexUpkeep
-from aegis_replication._client.guards import Guards, LeaseLike, Ttl, ttl_ms_of
+from aegis_replication._client.guards import Guards, LeaseLike, Ttl
 from aegis_replication._client.outcomes import convert_settled, settled_as
 from aegis_replication._client.rpc.cancelled_writes import unknown_if_interrupted
 from aegis_replication._client.rpc.groups import Write
 from aegis_replication._client.rpc.levels import UNCONFIRMED
-from aegis_replication._client.rpc.locators import UNSHARDED
 from aegis_replication._client.transactions.attempt import Attempt
 from aegis_replication._client.transactions.transaction import Transaction, attempt_of
 from aegis_replication.errors import (
@@ -43,7 +42,6 @@ from aegis_replication.state_machine.commands import (
     OPERATIONS_PER_BATCH_MAX,
     Batch,
     BatchResult,
-    CheckRange,
     Condition,
     Delete,
     KeyValue,
@@ -54,10 +52,8 @@ from aegis_replication.state_machine.commands import (
     Swap,
 )
 from aegis_replication.state_machine.index_commands import MARKED
-from aegis_replication.state_machine.limits import TTL_MS_MAX
 from aegis_replication.state_machine.message import Span
 
-TTL_MARGIN_MS: Final = 1_000  # keys with one deadline may be removed in several steps
 DELETE_STEP_KEYS: Final = 2_000  # records and entries
 
 BLIND_INSERTS_AFTER: Final = 16
@@ -105,7 +101,7 @@ class TransactionWrites:
         return is_expected(found)
 
     async def touch(self, key: bytes, ttl: Ttl | None) -> KeyValue | None:
-        """Give the record at `key` and its entries a new ttl, and return the record."""
+        """Give the record at `key` a new ttl, and return the record."""
         if found := await self._tx.get(key):
             await self.replace(key, found.value, _stored_entries(self._indexes, found), Expiry(ttl), is_touch=True)
         return found
@@ -143,8 +139,8 @@ class TransactionWrites:
             expiry = await kept_expiry(indexes.client, attempt, key, expiry)
         write = _RecordWrite(indexes, attempt, key, new)
         if is_expected(found := await write.read()):
-            # The value of a touched record may come from another class, which computes other entries. If in doubt,
-            # the record is marked, so that a repair gives it entries that last.
+            # The value of a touched record may come from another class, which computes other entries, and those of an
+            # earlier release expire. If in doubt, the record is marked, so that a repair gives it entries that last.
             write.apply(data, expiry, is_maintained=not is_touch or write.knows_entries())
         return found
 
@@ -231,17 +227,16 @@ class _RecordWrite:
         indexes, attempt, key, old, new = self._indexes, self._attempt, self._key, self._old, self._new
         for entry, index in self._taken().items():
             self._take(entry, index)
-        lifetime, ttl, lease = _expiry_of_entries(indexes, expiry.ttl, expiry.lease) if new else (PERMANENT, None, None)
-        checks = checks_for(indexes.root, lifetime)
-        attempt.require_capacity(1 + len(old | new) + len(checks))
-        attempt.ranges.checks |= dict.fromkeys(checks)
+        attempt.require_capacity(1 + len(old | new))
+        if new and (expiry.ttl is not None or expiry.lease is not None):
+            sweep_for_write(indexes)
         attempt.write(key, data, expiry.ttl, expiry.lease)
         if expiry.is_kept and data is not None:
             attempt.forms[key] = Rewrite(key, data, None, None, *Guards().expiry(key, expiry.ttl, None))
         for entry, (index, _) in new.items():
-            value, held = index.value_of(key, lifetime), self._found[entry]
-            if held is None or held.value != value or lifetime == EXPIRING:
-                attempt.write(entry, value, ttl, lease)
+            value, held = index.value_of(key), self._found[entry]
+            if held is None or held.value != value or entry not in old:  # a cleanup may remove a stale one
+                attempt.write(entry, value)
         for entry in old:
             if entry not in new and self._owners.get(entry, key) == key:
                 attempt.write(entry, None)
@@ -373,17 +368,19 @@ class ClientWrites:
             await client._route(record, timeout)
         if entries and (unsure := [index for index in self._indexes.declared if not index.known.state]):
             await self._prepare_statuses(unsure, key, deadline)
-        if not keep_ttl:  # the expiry of the entries depends on that of the record, which a transaction reads
+        if not keep_ttl:  # otherwise a transaction reads the record's expiry
             known, found = self._indexes.declared[0].known, None
             if not (is_insert or (entries and known.inserts >= BLIND_INSERTS_AFTER and is_expected(None))):
                 found = await LiveReads(client, deadline).get(key, UNCONFIRMED)
             is_change = (found or entries) and is_expected(found)  # otherwise no write would validate the read
-            if is_change and (batch := self._replacement(found, record, entries, guards, ttl, lease)):
+            if is_change and (batch := self._replacement(found, record, entries)):
                 if lease is not None:
                     await guards.prepare(seconds_until(deadline))
                 commit = _Commit(self._indexes, key, partial(result, found), consistency)
                 try:
                     if await commit(client._write, batch, None, seconds_until(deadline), name=""):
+                        if ttl is not None or lease is not None:
+                            sweep_for_write(self._indexes)
                         known.inserts = 0 if found else known.inserts + (not is_insert)
                         return result(found, commit.version)
                 except Conflict:  # the cluster has gained shards
@@ -394,7 +391,7 @@ class ClientWrites:
             """Write the record in one attempt."""
             return writes.replace(key, data, entries, Expiry(ttl, lease), is_expected, keep_ttl=keep_ttl)
 
-        return await self._run(key, work, result, consistency, seconds_until(deadline))
+        return await self._run(key, work, result, consistency, seconds_until(deadline), is_insert=is_insert)
 
     async def _prepare_statuses(self, unsure: list[StoredIndex], key: bytes, deadline: float) -> None:
         """Read the status of indexes that the client uses for the first time, and await their registration."""
@@ -407,15 +404,7 @@ class ClientWrites:
             if index.known.is_unregistered:
                 await await_registration(self._indexes, index, seconds_until(deadline))
 
-    def _replacement(
-        self,
-        found: KeyValue | None,
-        record: Put | Store | Delete,
-        new: _Entries,
-        guards: Guards,
-        ttl: Ttl | None,
-        lease: LeaseLike | None,
-    ) -> Batch | None:
+    def _replacement(self, found: KeyValue | None, record: Put | Store | Delete, new: _Entries) -> Batch | None:
         """Return the batch that replaces `found`, or None if marked records must be read.
 
         Its conditions state the usual case: the record owns its old entries, no other record has a new unique one, and
@@ -423,8 +412,7 @@ class ClientWrites:
         """
         indexes, key = self._indexes, record.key
         old = _stored_entries(indexes, found)
-        lifetime, ttl, lease = _expiry_of_entries(indexes, ttl, lease)
-        value = indexes.declared[0].value_of(key, lifetime)
+        value = indexes.declared[0].value_of(key)
         conditions = [Condition(key, None, found.version if found else 0)]
         operations: list[Operation] = [record]
         for entry, (index, is_unique) in new.items():
@@ -436,14 +424,13 @@ class ClientWrites:
             if is_taken or not known.state:
                 status = status_key_beside(indexes, index, (key, *new))
                 conditions.append(Condition(status, known.value, 0 if known.value is None else None))
-            if not is_kept or lifetime == EXPIRING:
-                operations.append(guards.put(entry, value, ttl, lease))
+            if not is_kept:
+                operations.append(Put(entry, value))
         for entry, (_, is_unique) in old.items():
             if is_unique or entry in new:
                 conditions.append(Condition(entry, value))
             if entry not in new:
                 operations.append(Delete(entry))
-        operations += checks_for(indexes.root, lifetime)
         if new and (operation := maintained(indexes, key)):
             operations.append(operation)
         return Batch(tuple(operations), tuple(conditions))
@@ -455,8 +442,13 @@ class ClientWrites:
         result: Callable[[Any, int], Any],
         consistency: str | None = None,
         timeout: float | None = None,
+        *,
+        is_insert: bool = False,
     ) -> Any:
-        """Run `work` in a transaction until it commits. Return `result` of its outcome and of the version of `key`."""
+        """Run `work` in a transaction until it commits. Return `result` of its outcome and of the version of `key`.
+
+        Even a refusal is committed if the write `is_insert`, because a read still sees a record whose ttl has ended.
+        """
         tx = self._client.transaction(timeout=self._client._seconds(timeout))
         while True:
             attempt = attempt_of(tx)
@@ -467,7 +459,7 @@ class ClientWrites:
                     commit = attempt.hook(
                         _Commit, partial(_Commit, self._indexes, key, partial(result, outcome), consistency)
                     )
-                    if not attempt.written:  # the outcome follows from one read, which needs no validation
+                    if not (attempt.written or is_insert):  # one read gave the outcome, and needs no validation
                         await tx.rollback()
                 return result(outcome, commit.version)
             except AegisError as error:
@@ -524,31 +516,6 @@ def _stored_entries(indexes: IndexSet, found: KeyValue | None) -> _Entries:
         return {} if found is None else _entries_of(indexes, found.key, found.value)
     except InvalidValue:
         return {}
-
-
-def _expiry_of_entries(indexes: IndexSet, ttl: Ttl | None, lease: LeaseLike | None) -> tuple[bytes, Any, Any]:
-    """Return `expiry_in_layout`, and sometimes start a sweep if the entries will outlive their record."""
-    expiry = expiry_in_layout(indexes.client, ttl, lease)
-    if expiry[0] == PERMANENT and (ttl is not None or lease is not None):
-        sweep_for_write(indexes)
-    return expiry
-
-
-def expiry_in_layout(client: IndexClient, ttl: Ttl | None, lease: LeaseLike | None) -> tuple[bytes, Any, Any]:
-    """Return the lifetime, the ttl and the lease for the entries of a record with this expiry.
-
-    Shards expire keys independently, so an entry in another shard could vanish before its record. With shards, entries
-    are therefore permanent, and the writers of expiring records sweep the indexes.
-    """
-    if (ttl is None and lease is None) or client._routes.map is not None:
-        return PERMANENT, None, None
-    ttl_ms = 0 if ttl is None else ttl_ms_of(ttl) + TTL_MARGIN_MS
-    return EXPIRING, ttl_ms / 1000 if 0 < ttl_ms <= TTL_MS_MAX else None, lease
-
-
-def checks_for(root: bytes, lifetime: bytes) -> list[CheckRange]:
-    """Return a check of an empty range if entries expire. It makes their commit conflict once there are shards."""
-    return [CheckRange(UNSHARDED.id, UNSHARDED.generation, root, root, 0, 0)] if lifetime == EXPIRING else []
 
 
 def _comparison(expect: bytes | None, expect_version: int | None) -> tuple[bytes | None, int | None]:

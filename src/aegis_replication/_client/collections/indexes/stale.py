@@ -1,0 +1,150 @@
+"""What a transaction's commit checks about stale entries, so that neither their number nor their removal fails it.
+
+A writer can make a stale entry valid without touching it, so the commit checks each record that a lookup has skipped.
+Since it thereby checks the records of all entries that were used, it can tolerate the removal of any entry.
+"""
+
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import Any, Final, TypeVar
+
+from msgspec.structs import replace
+
+from aegis_replication._client.collections.indexes.cleanup import STEP_ENTRIES, remove_stale_later
+from aegis_replication._client.collections.indexes.layout import IndexSet, StoredIndex
+from aegis_replication._client.collections.indexes.sources import LiveReads
+from aegis_replication._client.rpc.groups import Write
+from aegis_replication._client.transactions.attempt import SENDS_MAX, Attempt, failed_part
+from aegis_replication.errors import Conflict
+from aegis_replication.state_machine.commands import (
+    OPERATIONS_PER_BATCH_MAX,
+    Batch,
+    BatchResult,
+    CheckRange,
+    Condition,
+    Operation,
+    keys_of,
+)
+from aegis_replication.state_machine.message import Span
+
+CONDITIONS_MAX: Final = OPERATIONS_PER_BATCH_MAX
+"""The size of a commit up to which it checks skipped records one by one. A larger one checks their ranges."""
+
+_Part = TypeVar("_Part", bound=Condition | Operation)
+
+
+class StaleEntries:
+    """The stale entries that one attempt has met. Their records don't count towards its limit."""
+
+    def __init__(self, attempt: Attempt) -> None:
+        self._attempt = attempt
+        self.indexes: dict[bytes, IndexSet] = {}  # those that the attempt has used, by their root
+        self.entries = defaultdict[StoredIndex, list[bytes]](list)  # for the cleanup
+        self._versions: dict[bytes, int] = {}  # of the skipped records; 0 if absent
+        self._spans: dict[bytes, Span] = {}  # by the prefix of a collection, a range with all its skipped records
+
+    def skip(self, index: StoredIndex, key: bytes, version: int) -> None:
+        """Make the commit check that the record at `key` still has `version`."""
+        self._versions.setdefault(key, version)
+        start, end = self._spans.get(index.schema.prefix, (key, b""))
+        self._spans[index.schema.prefix] = min(start, key), max(end or b"", key + b"\0")
+
+    def start_cleanup(self) -> None:
+        """Start to remove the entries that were skipped."""
+        while self.entries:
+            index, entries = self.entries.popitem()
+            remove_stale_later(self._reads().client, index, entries)
+
+    async def send(self, write: Write, batch: Batch, level: str | None, name: str) -> BatchResult:
+        """Send `batch` with the checks of the skipped records, and again after each change that is no conflict."""
+        attempt, own = self._attempt, len(batch.conditions)
+        fits = own + len(batch.operations) + len(self._versions) <= CONDITIONS_MAX
+        skipped = [Condition(key, None, version) for key, version in self._versions.items()] if fits else []
+        ranges = [] if fits else await self._check_ranges()
+        sends = 0
+        while True:
+            sends += 1
+            sent = Batch((*ranges, *batch.operations), (*batch.conditions, *skipped))
+            result: BatchResult = await write(sent, level, attempt.time_left(), name=name)
+            if result.failed is None:
+                return replace(result, results=result.results[len(ranges) :])
+            failed, added = failed_part(sent, result), len(skipped) + len(ranges)
+            if not own <= result.failed < own + added:
+                if sends == SENDS_MAX or failed in await self._without_removed([failed]):
+                    return replace(result, failed=result.failed - (added if result.failed >= own else 0))
+                if sends > 1:  # the cleanup goes on, so it must wait
+                    await attempt.take_turn()
+                batch = Batch(
+                    await self._without_removed(batch.operations), await self._without_removed(batch.conditions)
+                )
+            elif not isinstance(failed, CheckRange):
+                raise self._conflict(keys_of(failed)[0])
+            elif sends == SENDS_MAX:
+                raise Conflict(failed.start, "the records behind many stale index entries kept changing or expiring")
+            elif await self._recounted(failed) != failed:
+                ranges = [await self._recounted(each) for each in ranges]
+            else:
+                await attempt.take_turn()
+                ranges = await self._check_ranges()
+            attempt.require_time()
+
+    async def _check_ranges(self) -> list[CheckRange]:
+        """Return checks of ranges that hold all skipped records. Raises Conflict if one of these was written.
+
+        The records are read after the ranges, so the checks notice each write that this comparison misses.
+        """
+        attempt, keys = self._attempt, [*self._versions]
+        attempt.ranges.scanned += self._spans.values()  # for a reservation
+        checks = [check for span in self._spans.values() for check in await self._count(span)]
+        for first in range(0, len(keys), STEP_ENTRIES):
+            for record in await self._reads().get_many(keys[first : first + STEP_ENTRIES]):
+                if record and record.version != self._versions[record.key]:
+                    raise self._conflict(record.key)
+        return checks
+
+    async def _without_removed(self, parts: Sequence[_Part]) -> tuple[_Part, ...]:
+        """Return conditions or operations of the commit, adapted to the entries that were removed since their read."""
+        keys = [each.key for each in parts if isinstance(each, Condition) and self._is_dispensable(each.key)]
+        absent = {key for key, held in zip(keys, await self._reads().get_many(keys), strict=True) if held is None}
+        adapted: list[Any] = [*parts]
+        for at, each in enumerate(parts):
+            if isinstance(each, Condition) and each.key in absent:
+                adapted[at] = Condition(each.key, None, 0)
+            elif isinstance(each, CheckRange) and self._index_of(each.start):
+                adapted[at] = await self._recounted(each)
+        return tuple(adapted)
+
+    def _is_dispensable(self, key: bytes) -> bool:
+        """Return whether `key` is an entry that was read, unless the write of its record has left it in place."""
+        held, written = self._attempt.read.get(key), self._attempt.written
+        if held is None or (index := self._index_of(key)) is None:
+            return False
+        return key in written or index.owner_of(held) not in written
+
+    async def _recounted(self, check: CheckRange) -> CheckRange:
+        """Return `check` with a lower count if keys were only removed. It still fails for any key that was written."""
+        parts = [each for each in await self._count((check.start, check.end)) if each.shard == check.shard]
+        if any(each.newest > check.newest for each in parts):
+            return check
+        return replace(check, count=sum(each.count for each in parts))
+
+    async def _count(self, span: Span) -> list[CheckRange]:
+        """Return the checks of `span` as it is now."""
+        keyspace = self._attempt.requests.keyspace
+        assert keyspace is not None, "only a keyspace reads ranges"
+        return await keyspace.count(span, self._attempt.time_left())
+
+    def _index_of(self, key: bytes) -> StoredIndex | None:
+        """Return the index among whose entries `key` lies, if the attempt has used it."""
+        declared = (index for each in self.indexes.values() for index in each.declared)
+        return next((index for index in declared if key.startswith(index.entries)), None)
+
+    def _conflict(self, key: bytes) -> Conflict:
+        """Return the error for a skipped record that has changed, and let a retry reserve it."""
+        self._attempt.ranges.scanned.append((key, key + b"\0"))
+        return Conflict(key)
+
+    def _reads(self) -> LiveReads:
+        """Return a source outside the attempt, but within its timeout."""
+        client = next(iter(self.indexes.values())).client
+        return LiveReads(client, client._deadline(self._attempt.time_left()))
