@@ -95,7 +95,7 @@ async def test_a_lookup_keeps_the_entry_of_a_record_that_its_class_reads_differe
 
 @pytest.mark.long
 @in_virtual_time
-async def test_a_sweep_removes_only_the_entries_of_absent_records() -> None:
+async def test_a_sweep_keeps_the_entry_of_a_record_that_its_class_reads_differently() -> None:
     async with cluster_of(shards=2) as cluster:
         db = cluster.client()
         await users_of(db).put("ada", User("Ada@x"))
@@ -175,9 +175,10 @@ async def test_clients_that_sweep_at_once_leave_their_steps_to_the_next(
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("options", [{}, {"shards": 2}], ids=["one group", "shards"])
 @in_virtual_time
-async def test_a_client_that_writes_once_finishes_its_sweep_before_it_closes() -> None:
-    async with cluster_of(shards=2) as cluster:
+async def test_a_client_that_writes_once_finishes_its_sweep_before_it_closes(options: Any) -> None:
+    async with cluster_of(**options) as cluster:
         await leave_orphans(cluster.client(), 5)
 
         async with cluster.client() as db:

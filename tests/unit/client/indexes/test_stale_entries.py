@@ -169,6 +169,14 @@ async def test_a_lookup_removes_all_entries_that_it_skips(db: Any, orphaned: Any
     assert await entry_count(db, orphaned) == COUNT + 1
 
 
+async def test_a_transaction_that_rolls_back_removes_the_entries_that_it_has_skipped(db: Any, orphaned: Any) -> None:
+    async with db.transaction() as tx:
+        await orphaned.within(tx).count(city="York")
+        await tx.rollback()
+
+    assert await entry_count(db, orphaned) == COUNT
+
+
 async def test_writers_remove_the_entries_of_expired_records_whose_keys_they_reuse(
     db: Any, users: Any, monkeypatch: Any
 ) -> None:

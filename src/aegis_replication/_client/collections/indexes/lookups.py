@@ -263,9 +263,9 @@ class Lookups:
         return reader.read, reader.settle
 
     def _clean(self, index: StoredIndex, stale: list[bytes]) -> None:
-        """Start the removal of the `stale` entries; in a transaction, after its commit."""
+        """Start the removal of the `stale` entries; in a transaction, once that has ended."""
         if isinstance(self._scope, Transaction) and attempt_of(self._scope).state is TransactionState.PREPARING:
-            IndexUpkeep.of(attempt_of(self._scope)).stale.entries[index] += stale
+            IndexUpkeep.of(attempt_of(self._scope)).stale.clean_later(index, stale)
         else:
             remove_stale_later(self._client, index, stale)
 

@@ -10,9 +10,10 @@ from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
+from aegis_replication._base.short_paths import move_to_loop
 from aegis_replication._client.collections.indexes.cleanup import STEP_ENTRIES, remove_stale_later
 from aegis_replication._client.collections.indexes.layout import IndexSet, StoredIndex
-from aegis_replication._client.collections.indexes.sources import LiveReads
+from aegis_replication._client.collections.indexes.sources import IndexClient, LiveReads
 from aegis_replication._client.rpc.groups import Write
 from aegis_replication._client.transactions.attempt import SENDS_MAX, Attempt, failed_part
 from aegis_replication.errors import Conflict
@@ -39,7 +40,7 @@ class StaleEntries:
     def __init__(self, attempt: Attempt) -> None:
         self._attempt = attempt
         self.indexes: dict[bytes, IndexSet] = {}  # those that the attempt has used, by their root
-        self.entries = defaultdict[StoredIndex, list[bytes]](list)  # for the cleanup
+        self._entries = defaultdict[StoredIndex, list[bytes]](list)  # that await their cleanup
         self._versions: dict[bytes, int] = {}  # of the skipped records; 0 if absent
         self._spans: dict[bytes, Span] = {}  # by the prefix of a collection, a range with all its skipped records
 
@@ -49,11 +50,20 @@ class StaleEntries:
         start, end = self._spans.get(index.schema.prefix, (key, b""))
         self._spans[index.schema.prefix] = min(start, key), max(end or b"", key + b"\0")
 
-    def start_cleanup(self) -> None:
-        """Start to remove the entries that were skipped."""
-        while self.entries:
-            index, entries = self.entries.popitem()
-            remove_stale_later(self._reads().client, index, entries)
+    def clean_later(self, index: StoredIndex, entries: list[bytes]) -> None:
+        """Start the removal of `entries` after the transaction's block, so that the commit is sent only once."""
+        if self._attempt.endings is None:
+            remove_stale_later(self._client, index, entries)
+            return
+        if not self._entries:
+            self._attempt.endings.append(self._clean)
+        self._entries[index] += entries
+
+    async def _clean(self, error: BaseException | None) -> None:
+        """Start the removal of the entries that were skipped."""
+        await move_to_loop()
+        for index, entries in self._entries.items():
+            remove_stale_later(self._client, index, [*dict.fromkeys(entries)])
 
     async def send(self, write: Write, batch: Batch, level: str | None, name: str) -> BatchResult:
         """Send `batch` with the checks of the skipped records, and again after each change that is no conflict."""
@@ -144,7 +154,11 @@ class StaleEntries:
         self._attempt.ranges.scanned.append((key, key + b"\0"))
         return Conflict(key)
 
+    @property
+    def _client(self) -> IndexClient:
+        """The client of the transaction."""
+        return next(iter(self.indexes.values())).client
+
     def _reads(self) -> LiveReads:
         """Return a source outside the attempt, but within its timeout."""
-        client = next(iter(self.indexes.values())).client
-        return LiveReads(client, client._deadline(self._attempt.time_left()))
+        return LiveReads(self._client, self._client._deadline(self._attempt.time_left()))

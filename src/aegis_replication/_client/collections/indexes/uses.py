@@ -71,13 +71,6 @@ class IndexUpkeep:
     async def __call__(
         self, write: Write, batch: Batch, /, consistency: str | None, timeout: float | None, *, name: str
     ) -> BatchResult:
-        """Send `batch`, and then start the cleanup, which would otherwise make the commit start over."""
-        try:
-            return await self._send(write, batch, consistency, name)
-        finally:
-            self.stale.start_cleanup()
-
-    async def _send(self, write: Write, batch: Batch, consistency: str | None, name: str) -> BatchResult:
         """Send `batch` with the checks of the indexes, and again after each change that is no conflict."""
         attempt, conditions = self._attempt, batch.conditions
         operations = batch.operations + self._statements()
