@@ -2,7 +2,6 @@
 
 import asyncio
 from math import inf
-from typing import Any
 
 import pytest
 
@@ -14,16 +13,20 @@ from tests.support.virtual_time import run
 
 
 @pytest.mark.parametrize("shards", [None, 2])
-def test_cas_inserts_over_a_record_whose_ttl_has_ended(shards: int | None, monkeypatch: Any) -> None:
+@pytest.mark.parametrize("is_in_transaction", [False, True])
+def test_cas_inserts_over_a_record_whose_ttl_has_ended(shards, is_in_transaction, monkeypatch):
     async def insert() -> None:
         async with aegis.LocalCluster(1, shards=shards) as cluster:
-            users = cluster.client().collection("users/", User, indexes=[BY_EMAIL])
+            users = (db := cluster.client()).collection("users/", User, indexes=[BY_EMAIL])
             await users.build_indexes()
             await users.put("ada", User("old@x"), ttl=1)
             await asyncio.sleep(2)
             assert await users.get("ada")
 
-            assert await users.cas("ada", User("new@x"), expect_version=0, ttl=60, keep_ttl=True)
+            if is_in_transaction:
+                assert await db.transact(lambda tx: users.within(tx).cas("ada", User("new@x"), expect_version=0))
+            else:
+                assert await users.cas("ada", User("new@x"), expect_version=0, ttl=60, keep_ttl=True)
 
     monkeypatch.setattr(Ticker, "_tick_due_ms", lambda *_: inf)
     run(insert())

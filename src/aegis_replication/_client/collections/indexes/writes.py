@@ -98,6 +98,8 @@ class TransactionWrites:
         found, entries = await self._tx.get(key), _entries_of(self._indexes, key, new)
         if is_expected(found):  # another task of the transaction may still change it
             found = await self.replace(key, new, entries, Expiry(ttl, lease), is_expected, keep_ttl=keep_ttl)
+        elif is_expected(None):
+            attempt_of(self._tx).has_refused_write = True
         return is_expected(found)
 
     async def touch(self, key: bytes, ttl: Ttl | None) -> KeyValue | None:
@@ -142,6 +144,8 @@ class TransactionWrites:
             # The value of a touched record may come from another class, which computes other entries, and those of an
             # earlier release expire. If in doubt, the record is marked, so that a repair gives it entries that last.
             write.apply(data, expiry, is_maintained=not is_touch or write.knows_entries())
+        elif is_expected(None):
+            attempt.has_refused_write = True
         return found
 
 
@@ -391,7 +395,7 @@ class ClientWrites:
             """Write the record in one attempt."""
             return writes.replace(key, data, entries, Expiry(ttl, lease), is_expected, keep_ttl=keep_ttl)
 
-        return await self._run(key, work, result, consistency, seconds_until(deadline), is_insert=is_insert)
+        return await self._run(key, work, result, consistency, seconds_until(deadline))
 
     async def _prepare_statuses(self, unsure: list[StoredIndex], key: bytes, deadline: float) -> None:
         """Read the status of indexes that the client uses for the first time, and await their registration."""
@@ -442,13 +446,8 @@ class ClientWrites:
         result: Callable[[Any, int], Any],
         consistency: str | None = None,
         timeout: float | None = None,
-        *,
-        is_insert: bool = False,
     ) -> Any:
-        """Run `work` in a transaction until it commits. Return `result` of its outcome and of the version of `key`.
-
-        Even a refusal is committed if the write `is_insert`, because a read still sees a record whose ttl has ended.
-        """
+        """Run `work` in a transaction until it commits. Return `result` of its outcome and of the version of `key`."""
         tx = self._client.transaction(timeout=self._client._seconds(timeout))
         while True:
             attempt = attempt_of(tx)
@@ -459,7 +458,7 @@ class ClientWrites:
                     commit = attempt.hook(
                         _Commit, partial(_Commit, self._indexes, key, partial(result, outcome), consistency)
                     )
-                    if not (attempt.written or is_insert):  # one read gave the outcome, and needs no validation
+                    if not (attempt.written or attempt.has_refused_write):  # the outcome follows from one read
                         await tx.rollback()
                 return result(outcome, commit.version)
             except AegisError as error:
