@@ -15,13 +15,14 @@ from aegis_replication.simulation.workload import put_request
 
 _SHORT: Final = RoomMeasured(-PLENTY_BYTES, "simulated")  # more than any snapshot gives back
 _ROUNDS: Final = 4
+_VALUE: Final = bytes(70_000)  # whose deletion is worth a snapshot
 _MEASURE_EVERY_MS: Final = 250.0
 _MEASUREMENTS: Final = 7  # in each round, which suffice for a report and an early snapshot
 _REFUSED_MS: Final = 1_000.0  # for which a write is tried
 
 
 class NoRoomRun(Run):
-    """A group takes data if and only if a majority has room. It always takes deletes, and snapshots follow them."""
+    """A group takes data if and only if a majority has room. It always takes deletes, and saves after large ones."""
 
     counted = ("no_room", "growth_refused")
 
@@ -37,7 +38,7 @@ class NoRoomRun(Run):
         """Write the keys that are deleted later."""
         self.cluster.recover()
         for number in range(_ROUNDS):
-            self.cluster.put(f"old/{number}", "value")
+            self.cluster.put(f"old/{number}", _VALUE)
 
     def inject_faults(self) -> None:
         """In each round, take the room of some nodes, restart some, and then delete a key and write one."""
@@ -50,6 +51,7 @@ class NoRoomRun(Run):
             cluster.recover()
             self._measure(short)
             self._check_delete(b"old/%d" % number, short)
+            self._check_idle(short)
             has_room = len(cluster.nodes) - len(short) > len(cluster.nodes) // 2
             if self._try_put(b"new/%d" % number) != has_room:
                 what = "refuses" if has_room else "takes"
@@ -76,6 +78,16 @@ class NoRoomRun(Run):
             newest = cluster.hosts[node].replica(group).snapshots.newest
             if newest is None or newest.index < index:
                 raise InvariantBroken("deletes give room back", f"{node} has no snapshot of entry {index}")
+
+    def _check_idle(self, short: list[NodeId]) -> None:
+        """Delete an absent key, and check that no node without room saves a snapshot for that."""
+        cluster, group = self.cluster, self.cluster.group_of(b"absent")
+        before = {node: cluster.hosts[node].replica(group).snapshots.newest for node in short}
+        cluster.delete(b"absent")
+        self._measure(short)
+        for node in short:
+            if cluster.hosts[node].replica(group).snapshots.newest != before[node]:
+                raise InvariantBroken("early snapshots are worthwhile", f"{node} has saved one that frees nothing")
 
     def _try_put(self, key: bytes) -> bool:
         """Write `key`, and return whether the group has taken it."""

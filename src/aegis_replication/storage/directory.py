@@ -47,6 +47,7 @@ log = logging.getLogger("aegis.storage")
 LOCK_NAME: Final = "lock"
 LOG_NAME: Final = "log"
 SNAPSHOTS_NAME: Final = "snapshots"
+_VOLUME_SEGMENTS_MIN: Final = 6  # what the log of a tiny database takes at times, with its reserve
 MACHINES_NAME: Final = "machines"  # has a directory for each replica of a PerReplica machine
 QUARANTINE_DIRECTORY_PREFIX: Final = "set-aside-"
 FOREIGN_PREFIXES: Final = (QUARANTINE_DIRECTORY_PREFIX, "lost+found")
@@ -112,9 +113,14 @@ class DirectoryStorage:
                 ) from None
         try:
             with storage_errors(root):
+                too_small = describe_small_volume(files.space(root)[1], segment_bytes)
                 if identity is not None and read_identity(files, root) is None:
+                    if too_small:
+                        raise StorageError(f"{root}: {too_small}")
                     _initialize_directory(files, root, identity, segment_bytes)
                     log.info("node=%s: created a new data directory: %s", identity.node, root)
+                elif too_small:
+                    log.warning("%s: %s", root, too_small)
                 found = known_identity(files, root)
                 if identity is not None:
                     check_identity(root, found, identity)
@@ -434,6 +440,17 @@ def _initialize_directory(
     files.sync_directory(root)
     write_identity(files, root, identity)
     files.sync_directory(parent_of(root))
+
+
+def describe_small_volume(size_bytes: int, segment_bytes: int = SEGMENT_BYTES) -> str:
+    """Return why a volume of `size_bytes` is too small for any node; "" if it isn't, or its size is unknown (0)."""
+    least_bytes = _VOLUME_SEGMENTS_MIN * segment_bytes
+    if not 0 < size_bytes < least_bytes:
+        return ""
+    return (
+        f"its volume of {size_bytes // 2**20} MiB is too small for a node's log: use a volume of "
+        f"{least_bytes // 2**20} MiB or more"
+    )
 
 
 def has_machine_files(path: str | os.PathLike[str]) -> bool:

@@ -1,5 +1,7 @@
 """Tests of whose room decides whether a group takes data, and of who is told."""
 
+import msgspec
+
 from aegis_replication._core.consensus.messages import RoomReport
 from aegis_replication._core.consensus.peer_info import REPORTS_ROOM, PeerInfo
 from aegis_replication._core.engine.room import PLENTY_BYTES, Rooms
@@ -19,7 +21,7 @@ def connected() -> Rooms:
 
 def measure(rooms: Rooms, room_bytes: int, now_ms: float = 0.0) -> list[str]:
     """Return the peers that are told of a measurement."""
-    rooms.on_measured(RoomMeasured(room_bytes), now_ms, effects := Effects(), is_recovering=False)
+    rooms.on_measured(RoomMeasured(room_bytes), now_ms, effects := Effects())
     return [peer for peer, _, _ in effects.messages]
 
 
@@ -41,12 +43,12 @@ def test_voter_without_room_stops_writes_once_the_majority_needs_it():
     assert rooms._deciding(VOTERS) == (-1, "b", "full")
 
 
-def test_group_waits_for_a_voter_whose_snapshot_will_give_it_room():
+def test_minority_without_room_stops_no_writes_even_if_an_earlier_release_says_that_it_is_recovering():
     rooms = connected()
 
-    rooms.on_report("b", RoomReport(-1, "full", is_recovering=True), 0.0)
+    rooms.on_report("b", msgspec.convert([-1, "full", True], RoomReport), 0.0)
 
-    assert rooms._deciding(VOTERS) == (-1, "b", "full")
+    assert rooms._deciding(VOTERS)[0] == PLENTY_BYTES
 
 
 def test_report_that_is_not_repeated_expires():

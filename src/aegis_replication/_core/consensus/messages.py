@@ -196,7 +196,6 @@ class RoomReport(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
     room_bytes: int  # negative if so many are missing
     why: str = ""  # then: what is missing, for clients
-    is_recovering: bool = False  # then: whether the sender's next snapshots may give it room again
 
 
 RepairMessage: TypeAlias = EntriesWanted | EntryFound | EntriesLacked

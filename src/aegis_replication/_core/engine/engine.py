@@ -532,14 +532,19 @@ class ReplicationEngine:
     def _on_room_measured(self, event: RoomMeasured) -> None:
         """Report this node's room, limit the groups by it, and have them reclaim what is worth it."""
         replicas = self._all_replicas()
-        reclaimable_bytes = sum(each.reclaiming.reclaimable_bytes for each in replicas)
-        is_recovering = -reclaimable_bytes <= event.room_bytes < 0
-        self.rooms.on_measured(event, self.now_ms, self._effects, is_recovering=is_recovering)
+        self.rooms.on_measured(event, self.now_ms, self._effects)
         self.rooms.limit(replicas)
-        is_wanted = sum(each.snapshots.unsaved_bytes for each in replicas) > event.room_bytes
+        is_scarce = sum(each.reclaiming.gain_bytes for each in replicas) > event.room_bytes
+        history_bytes = sum(each.reclaiming.history_bytes for each in replicas)
+        # What a snapshot gives back counts twice for the room: the files shrink, and so does the next snapshot.
+        missing_share = -event.room_bytes / 2 / len(replicas)
         for replica in replicas:
-            replica.reclaiming.advance_snapshot(self.now_ms, event.free_bytes or 0, is_wanted=is_wanted)
-            replica.reclaiming.advance_history(self.now_ms, is_wanted=bool(replica.shortage))
+            replica.measured_full = event.full
+            enough_bytes = missing_share if replica.shortage and event.room_bytes < 0 else inf
+            replica.reclaiming.advance_snapshot(
+                self.now_ms, event.free_bytes or 0, is_scarce=is_scarce, enough_bytes=enough_bytes
+            )
+            replica.reclaiming.bound_history(self.now_ms, history_bytes, self.rooms.majority_bytes(replica))
         if self.objects is not None and event.room_bytes < 0:
             self.objects.reclaim()
 

@@ -1,7 +1,6 @@
 """The room that this node and its peers have for more data, and what follows from it for each group.
 
-A group refuses what adds data while no majority of its voters has room. It also waits for a voter that only
-needs to finish a snapshot: the others finish theirs at other times, and would fill its disk meanwhile.
+A group refuses what adds data while no majority of its voters has room.
 
 Reports are soft state. A node repeats its report while its room is scarce, and a node without a current report, such as
 an earlier release, counts as having room.
@@ -44,9 +43,9 @@ class Rooms:
         """The least room of any node, at most PLENTY_BYTES."""
         return min([self._own.room_bytes, *(report.room_bytes for report, _ in self._reports.values())])
 
-    def on_measured(self, event: RoomMeasured, now_ms: float, effects: Effects, *, is_recovering: bool) -> None:
+    def on_measured(self, event: RoomMeasured, now_ms: float, effects: Effects) -> None:
         """Record this node's room, report it unless it remains plenty, and forget outdated reports."""
-        before, self._own = self._own, RoomReport(min(event.room_bytes, PLENTY_BYTES), event.why, is_recovering)
+        before, self._own = self._own, RoomReport(min(event.room_bytes, PLENTY_BYTES), event.why)
         if before != _PLENTY or self._own != _PLENTY:
             self._send(self._connected, effects)
         self._reports = {peer: each for peer, each in self._reports.items() if now_ms - each[1] < _REPORT_LIFE_MS}
@@ -72,22 +71,29 @@ class Rooms:
         """Send this node's report to those of the connected `peers` that can read it."""
         effects.messages += [(peer, self._home_group, self._own) for peer in peers if self._connected[peer]]
 
+    def majority_bytes(self, replica: Replica) -> int:
+        """Return the room that a majority of the replica's group has, at most PLENTY_BYTES."""
+        return self._deciding_for(replica)[0]
+
     def limit(self, replicas: Sequence[Replica]) -> None:
         """Tell each replica why its group lacks room, and how many bytes may be pending."""
         for replica in replicas:
-            configuration = replica.raft.configuration
-            room_bytes, node, why = min(map(self._deciding, (configuration.voters, configuration.outgoing)))
+            room_bytes, node, why = self._deciding_for(replica)
             replica.own_shortage = self._own.why
             replica.shortage = f"node {node} has no room for more data: {why}" if room_bytes < 0 else ""
             share = max(room_bytes // _PENDING_DIVISOR, _PENDING_BYTES_MIN) // len(replicas)
             replica.intake.pending_bytes_max = share if room_bytes < PLENTY_BYTES else None
 
+    def _deciding_for(self, replica: Replica) -> tuple[int, NodeId, str]:
+        """Return `_deciding` for the replica's group. During a change of voters, both majorities need room."""
+        configuration = replica.raft.configuration
+        return min(map(self._deciding, (configuration.voters, configuration.outgoing)))
+
     def _deciding(self, voters: Sequence[NodeId]) -> tuple[int, NodeId, str]:
-        """Return the room, the id and the reason of the tightest voter that the group waits for."""
+        """Return the room, the id and the reason of the tightest voter in the majority with the most room."""
         reports = {node: self._report_of(node) for node in voters if node == self._node or node in self._connected}
         rooms = sorted(((report.room_bytes, node, report.why) for node, report in reports.items()), reverse=True)
-        awaited = rooms[: len(voters) // 2 + 1] + [each for each in rooms if reports[each[1]].is_recovering]
-        return min(awaited, default=(PLENTY_BYTES, "", ""))
+        return min(rooms[: len(voters) // 2 + 1], default=(PLENTY_BYTES, "", ""))
 
     def _report_of(self, node: NodeId) -> RoomReport:
         """Return the current report of a node."""

@@ -94,6 +94,7 @@ class RoomMeasured(_NodeWide, frozen=True, gc=False):
     room_bytes: int  # negative if so many are missing
     why: str = ""  # then: what is missing, for clients
     free_bytes: int | None = None  # on the volume of the snapshots; None if unknown
+    full: str = ""  # what the disk lacks, if it is so full that it takes no entries
 
 
 class SnapshotSaved(msgspec.Struct, frozen=True, gc=False):

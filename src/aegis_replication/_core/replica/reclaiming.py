@@ -1,57 +1,114 @@
-"""How a replica gives back room while that is scarce: by early snapshots, and by compacting its history."""
+"""How a replica gives back room while that is scarce: by early snapshots, and by cutting its history.
 
-from typing import Final
+Both follow from amounts, so that a node does nothing while there is little to gain.
+"""
 
+from collections.abc import Callable
+from random import Random
+from typing import Final, NamedTuple
+
+from aegis_replication._base.ids import LogIndex
 from aegis_replication._core.replica.snapshot_flow import SnapshotFlow
 from aegis_replication._core.replica.ticking import Ticker
 
-_PAUSE_FACTOR: Final = 3  # the time from the end of an early snapshot to the next one, relative to its duration
-_LONG_LOG_DIVISOR: Final = 16  # a log of this share of the snapshot is worth another one without a pause
-_UNSAVED_COPIES: Final = 3  # an unsaved entry counts in the log, in the next snapshot and in the reserve
-_HISTORY_AGE_MS: Final = 3_000.0  # so long, watchers have to read a change before it is compacted
+_GAIN_DIVISOR: Final = 16  # a snapshot is worthwhile if it gives back this share of its size
+_GAIN_BYTES_MIN: Final = 64 * 1024
+_PAUSE_FACTORS: Final = (4, 8, 16, 32, 64)  # the longest pause after each failure in a row, relative to its duration
 _HISTORY_BYTES_MIN: Final = 256 * 1024  # a shorter history isn't worth the errors of its readers
+_READING_MS: Final = 3_000.0  # so long, watchers can read what is deleted in a full cluster
+
+
+class _Saved(NamedTuple):
+    """A snapshot's last entry, and the size of the data at that entry."""
+
+    index: LogIndex
+    data_bytes: int
 
 
 class Reclaiming:
-    """The steps of one replica towards more room. The engine calls them after each measurement that calls for it."""
+    """The steps of one replica towards more room. The engine calls them after each measurement of scarce room.
 
-    def __init__(self, flow: SnapshotFlow, ticker: Ticker | None) -> None:
-        self._flow, self._ticker = flow, ticker
+    `data_bytes` returns the present size of the machine's data.
+    """
+
+    def __init__(
+        self, flow: SnapshotFlow, ticker: Ticker | None, data_bytes: Callable[[], int], random: Random
+    ) -> None:
+        self._flow, self._ticker, self._data_bytes, self._random = flow, ticker, data_bytes, random
+        self._begun = self._saved = _Saved(0, 0)  # the last snapshot that this process has begun, and has finished
         self._requested_ms: float | None = None  # of the early snapshot in progress
-        self._next_snapshot_ms = 0.0
-        self._aging: tuple[int, float] | None = None  # a revision, and when it was current
+        self._failures = 0  # of early snapshots, since the last success
+        self._retry_ms = 0.0
+        self._cut: tuple[int, float] | None = None  # the revision of the history's next cut, and its earliest time
+        flow.on_begun = self._on_begun
+
+    def _on_begun(self, index: LogIndex) -> None:
+        """Record the size of the data that a snapshot after entry `index` will hold."""
+        self._saved, self._begun = self._newest or self._saved, _Saved(index, self._data_bytes())
 
     @property
-    def reclaimable_bytes(self) -> int:
-        """The most room that the next snapshot gives back without deletes; 0 if the last attempt has failed."""
-        snapshots = self._flow.snapshots
-        is_coming = snapshots.refused is None and (snapshots.is_saving or snapshots.applied_bytes)
-        return _UNSAVED_COPIES * snapshots.unsaved_bytes if is_coming else 0
+    def _newest(self) -> _Saved | None:
+        """The newest snapshot; None if it stems from a leader or an earlier process."""
+        newest = self._flow.snapshots.newest
+        return next(
+            (each for each in (self._begun, self._saved) if each.index == (newest.index if newest else 0)), None
+        )
 
-    def advance_snapshot(self, now_ms: float, free_bytes: int, *, is_wanted: bool) -> None:
-        """If `is_wanted`, request a snapshot that frees the log and the deleted data, unless a pause is running."""
+    @property
+    def gain_bytes(self) -> int:
+        """What a snapshot would give back: the log after the newest one, and what the data has shrunk by since then.
+
+        If the size of the data in that snapshot is unknown, all of it may have been deleted.
+        """
+        snapshots, newest = self._flow.snapshots, self._newest
+        if not snapshots.unsaved_bytes:
+            return 0
+        shrunk_bytes = snapshots.state_bytes if newest is None else max(newest.data_bytes - self._data_bytes(), 0)
+        return snapshots.unsaved_bytes + shrunk_bytes
+
+    def advance_snapshot(self, now_ms: float, free_bytes: int, *, is_scarce: bool, enough_bytes: float) -> None:
+        """If `is_scarce`, request a snapshot that gives back a sixteenth of its size, or else `enough_bytes`."""
         snapshots = self._flow.snapshots
         if self._flow.is_saving_or_requested:
             return
         if self._requested_ms is not None:
-            self._next_snapshot_ms = now_ms + _PAUSE_FACTOR * (now_ms - self._requested_ms)
-            self._requested_ms = None
-        fits_now = snapshots.refused is not None and snapshots.next_bytes <= free_bytes
-        is_useful = is_wanted and (snapshots.applied_bytes or fits_now)
-        is_rested = (
-            now_ms >= self._next_snapshot_ms or snapshots.applied_bytes * _LONG_LOG_DIVISOR > snapshots.file_bytes
-        )
-        if is_useful and is_rested and not self._flow.is_sending(now_ms):
+            self._on_attempt_ended(now_ms, now_ms - self._requested_ms)
+        worthwhile_bytes = max(min(snapshots.file_bytes / _GAIN_DIVISOR, enough_bytes), _GAIN_BYTES_MIN)
+        if is_scarce and now_ms >= self._retry_ms and self.gain_bytes >= worthwhile_bytes and self._may_fit(free_bytes):
             self._requested_ms = now_ms
             snapshots.make_due()
 
-    def advance_history(self, now_ms: float, *, is_wanted: bool) -> None:
-        """If `is_wanted`, have a leader compact the history, which holds deleted values, up to a recent revision."""
+    def _on_attempt_ended(self, now_ms: float, duration_ms: float) -> None:
+        """Pause after a failure. The pause is random, because nodes that share a disk fail together."""
+        newest, self._requested_ms = self._flow.snapshots.newest, None
+        if newest is not None and newest.index >= self._begun.index:
+            self._failures = 0
+        elif self._flow.snapshots.refused is None:  # otherwise nothing was written
+            factor = _PAUSE_FACTORS[min(self._failures, len(_PAUSE_FACTORS) - 1)]
+            self._retry_ms = now_ms + self._random.uniform(0, factor * duration_ms)
+            self._failures += 1
+
+    def _may_fit(self, free_bytes: int) -> bool:
+        """Return False if the host has found the last snapshot too large, and too little was deleted since then."""
+        refused = self._flow.snapshots.refused
+        # Deletions count twice, because their size is an estimate, and the host measures again before it writes.
+        return refused is None or refused[1] - 2 * max(self._begun.data_bytes - self._data_bytes(), 0) <= free_bytes
+
+    @property
+    def history_bytes(self) -> int:
+        """The size of the history."""
+        return 0 if self._ticker is None else self._ticker.history_bytes
+
+    def bound_history(self, now_ms: float, total_bytes: int, room_bytes: int) -> None:
+        """Have a leader keep the node's histories, of `total_bytes`, within half of the majority's `room_bytes`.
+
+        At that limit, it cuts off the changes that the history already held at half of the limit.
+        """
         ticker = self._ticker
-        if ticker is None or not is_wanted or ticker.history_bytes < _HISTORY_BYTES_MIN:
-            self._aging = None
-        elif self._aging is None:
-            self._aging = ticker.revision, now_ms
-        elif now_ms - self._aging[1] >= _HISTORY_AGE_MS:
-            ticker.compact(self._aging[0])
-            self._aging = None
+        if ticker is None or ticker.history_bytes < _HISTORY_BYTES_MIN or 4 * total_bytes < room_bytes:
+            self._cut = None
+        elif self._cut is None:
+            self._cut = ticker.revision, now_ms + (_READING_MS if room_bytes < 0 else 0.0)
+        elif 2 * total_bytes >= room_bytes and now_ms >= self._cut[1]:
+            ticker.compact(self._cut[0])
+            self._cut = None

@@ -39,6 +39,7 @@ from aegis_replication._core.replica.snapshot_sending import SnapshotRateLimiter
 from aegis_replication._core.replica.snapshots import Snapshots
 from aegis_replication._core.replica.spec import GroupSpec
 from aegis_replication._core.replica.stalls import StallDetector
+from aegis_replication._core.replica.state_size import data_bytes
 from aegis_replication._keys.machine import key_value_of
 from aegis_replication.errors import (
     ChangePending,
@@ -113,6 +114,8 @@ class Replica:
         self.reads = Reads(self.raft, self.machine, spec.limits, self.store)
         # Why this node's disk takes no writes of clients; "" while it does.
         self.full = ""
+        # The same with all that the disk lacks, once the host has measured that.
+        self.measured_full = ""
         # Why this group takes no more data, and what this node itself lacks; each "" while there is room.
         self.shortage = self.own_shortage = ""
         if self.store is None:
@@ -149,7 +152,8 @@ class Replica:
         self.class_services = ClassServices(self, command_limits)
         key_value = key_value_of(self.machine)
         self.key_services = None if key_value is None else KeyServices(self, key_value, self.class_services)
-        self.reclaiming = Reclaiming(self.snapshot_flow, self.key_services.ticker if self.key_services else None)
+        ticker = self.key_services.ticker if self.key_services else None
+        self.reclaiming = Reclaiming(self.snapshot_flow, ticker, partial(data_bytes, self.machine, self.store), random)
         # The service for each kind of request, in polling order.
         self._services: dict[int, Service] = {
             wire.BACKUP: Backups(self.raft, self.snapshots),
@@ -191,9 +195,14 @@ class Replica:
         return self.commands.halted
 
     @property
+    def why_full(self) -> str:
+        """What to tell users while this node's disk takes no writes; "" while it does."""
+        return self.full and (self.measured_full or self.full)
+
+    @property
     def stalled(self) -> str:
         """The reason why this replica is behind and makes no progress; "" if it is current, or is catching up."""
-        return self.stalls.describe(self.full)
+        return self.stalls.describe(self.why_full)
 
     @property
     def loading(self) -> str:
@@ -360,8 +369,8 @@ class Replica:
     def _disk_full_reply(self, caller: Caller) -> Reply:
         """Reply that this node's disk is full."""
         what = (
-            f"node {self.node} doesn't accept writes: {self.own_shortage or self.full}; writes then resume "
-            "automatically, and reads are still served"
+            f"node {self.node} doesn't accept writes: {self.why_full}; writes then resume automatically, "
+            "and reads are still served"
         )
         return reply_with(caller, wire.DISK_FULL, what)
 
@@ -501,7 +510,7 @@ class Replica:
         if output.reads or output.leased_reads or output.lost_reads:
             reads.on_output(output, effects)
         if self.full and reads.ready and not self.raft.is_leader:
-            what = f"node {self.node} lacks the newest entries: {self.full}. Use another node"
+            what = f"node {self.node} lacks the newest entries: {self.why_full}. Use another node"
             callers = reads.drop_beyond(self.raft.log.durable)  # later entries may be waiting for space
             effects.replies.extend(reply_with(caller, wire.OVERLOADED, what) for caller in callers)
         if reads.unfinished:

@@ -1,5 +1,8 @@
 """The snapshot life cycle of one replica: creation, transfer to followers and installation."""
 
+from collections.abc import Callable
+
+from aegis_replication._base.ids import LogIndex
 from aegis_replication._core.consensus.leader import Leader
 from aegis_replication._core.consensus.messages import InstallSnapshot
 from aegis_replication._core.consensus.output import Output
@@ -43,6 +46,8 @@ class SnapshotFlow:
         self.is_state_lost = raft.repair.lacks_state
         # No snapshot is taken of an earlier state than that after this entry.
         self.least_index = 0
+        # Is called with the last applied entry when a snapshot of that state begins.
+        self.on_begun: Callable[[LogIndex], None] = lambda index: None
         # How much of a leader's snapshot has arrived; 0 while none is on its way.
         self.received_bytes = 0
         # How long a stalled transfer, for example after a lost connection, keeps its snapshot from being replaced.
@@ -69,6 +74,7 @@ class SnapshotFlow:
             and not self._raft.repair.lacks_state
             and not commands.halted
         ):
+            self.on_begun(commands.applied)
             try:
                 self.snapshots.save(self._machine, commands.applied, effects)
             except MachineFailed as error:

@@ -21,17 +21,18 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 class MemoryStore:
     """An OrderedStore in memory. Overwriting a key changes only the map, not the index."""
 
-    __slots__ = ("_frozen", "_items", "_keys", "divided", "get")
+    __slots__ = ("_frozen", "_items", "_keys", "divided", "get", "size_bytes")
 
     counts_by_scanning = False
 
     def __init__(self) -> None:
-        self._replace_contents(LargeDict(), SortedKeys())
+        self._replace_contents(LargeDict(), SortedKeys(), 0)
 
-    def _replace_contents(self, items: LargeDict[Stored], keys: SortedKeys) -> None:
+    def _replace_contents(self, items: LargeDict[Stored], keys: SortedKeys, size_bytes: int) -> None:
         """Replace the contents. Open snapshots keep the previous containers, which no longer change."""
         # Invariant: _keys holds exactly the keys of _items.
         self._items, self._keys = items, keys
+        self.size_bytes = size_bytes  # of all keys and values
         # The open snapshots. They are told of each key before it changes.
         self._frozen = FrozenMaps()
         self.divided: DividedRows | None = None
@@ -74,6 +75,9 @@ class MemoryStore:
         previous = self._items.put(key, item)
         if previous is None:
             self._keys.add(key)
+            self.size_bytes += len(key) + len(item[0])
+        else:
+            self.size_bytes += len(item[0]) - len(previous[0])
         return previous
 
     def put_all(self, items: Iterable[tuple[bytes, tuple[bytes, int]]]) -> None:
@@ -88,6 +92,7 @@ class MemoryStore:
         previous = self._items.pop(key)
         if previous is not None:
             self._keys.remove(key)
+            self.size_bytes -= len(key) + len(previous[0])
         return previous
 
     def delete_first(self, start: bytes, end: bytes | None, limit: int) -> list[tuple[bytes, Stored]]:
@@ -96,7 +101,9 @@ class MemoryStore:
         if self._frozen.alive:
             for key in keys:
                 self._frozen.keep(key, is_leaving=True)
-        return list(zip(keys, cast("Iterator[Stored]", map(self._items.pop, keys)), strict=True))
+        removed = list(zip(keys, cast("Iterator[Stored]", map(self._items.pop, keys)), strict=True))
+        self.size_bytes -= sum([len(key) + len(item[0]) for key, item in removed])
+        return removed
 
     def snapshot(self, piece_bytes: int, start: bytes = b"") -> Iterator[list[Row]]:
         """Return the rows from `start` on as of this call, in pieces. Items are copied on write."""
@@ -105,10 +112,11 @@ class MemoryStore:
 
     def restore(self, pieces: Iterable[list[Row]]) -> Iterator[None]:
         """Replace all items atomically, yielding after each piece. Raises ProtocolError unless the keys ascend."""
-        items, keys = LargeDict[Stored](), SortedKeys()
+        items, keys, size_bytes = LargeDict[Stored](), SortedKeys(), 0
         for rows in pieces:
             for row in rows:
                 items.put(row[0], row[1:])
+                size_bytes += len(row[0]) + len(row[1])
             try:
                 keys.append_sorted([row[0] for row in rows])
             except ValueError as error:
@@ -116,7 +124,7 @@ class MemoryStore:
             if len(items) != len(keys):
                 raise ProtocolError("not a key-value snapshot: a key occurs twice")
             yield
-        self._replace_contents(items, keys)
+        self._replace_contents(items, keys, size_bytes)
 
     def freeze(self, piece_bytes: int) -> Iterator[bytes]:
         """Return the encoded pieces of `snapshot`."""
@@ -146,7 +154,7 @@ class MemoryStore:
     def take_over(self, other: OrderedStore) -> None:
         """Replace the contents by those of another MemoryStore, which must not be used afterwards."""
         assert isinstance(other, MemoryStore), f"a {type(other).__name__} has no rows in memory"
-        self._replace_contents(other._items, other._keys)
+        self._replace_contents(other._items, other._keys, other.size_bytes)
 
     def split_off(
         self, cut: Cut, piece_bytes: int, *, totals: RowTotals | None = None, on_removed: OnRemoved | None = None

@@ -3,6 +3,8 @@
 Each reserve grows with the data up to a bound, so that a small database still runs where little is free.
 """
 
+import math
+from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from aegis_replication._core.engine.engine import ReplicationEngine
@@ -46,6 +48,15 @@ def store_need(table_bytes: int, unsaved_bytes: int, *, compaction_bytes: int, d
     total_bytes = table_bytes + unsaved_bytes
     output_bytes = min(table_bytes, max(compaction_bytes, _COMPACTION_BYTES_MIN)) + unsaved_bytes
     return unsaved_bytes + output_bytes + min(total_bytes, _UNDO_COPIES * deleted_bytes_max)
+
+
+def describe_lack(path: str, free_bytes: int, needs: Mapping[str, int], *, may_delete: bool) -> str:
+    """Return the text for a volume with `free_bytes`, which is less than the sum of the `needs` for each purpose."""
+    free_mib, needs_mib = free_bytes // MIB, {what: math.ceil(size / MIB) for what, size in needs.items() if size}
+    need_mib = sum(needs_mib.values())
+    purposes = ", ".join(f"{mib} for {what}" for what, mib in needs_mib.items())
+    remedy = f"free {need_mib - free_mib} MiB or more{', or delete data' if may_delete else ''}"
+    return f"{path}: {free_mib} MiB are free, but the node needs {need_mib} MiB ({purposes}): {remedy}"
 
 
 def with_log_reserve(need_bytes: int) -> int:

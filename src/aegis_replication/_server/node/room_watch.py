@@ -15,6 +15,7 @@ from aegis_replication._server.node.memory_room import MemoryRoom
 from aegis_replication._server.node.room_budget import (
     MIB,
     Holdings,
+    describe_lack,
     holdings_of,
     store_need,
     with_log_reserve,
@@ -23,7 +24,7 @@ from aegis_replication._server.observability.memory_limit import MemoryLimit
 from aegis_replication._server.runtime.snapshot_work import SnapshotWork
 from aegis_replication.errors import readable
 from aegis_replication.storage.base import Storage
-from aegis_replication.storage.directory import DirectoryStorage
+from aegis_replication.storage.directory import DirectoryStorage, describe_small_volume
 
 log = logging.getLogger("aegis.node")
 
@@ -80,7 +81,9 @@ class RoomWatch:
         least_bytes = min(room_bytes, engine.rooms.least_bytes)
         if least_bytes < PLENTY_BYTES:
             free_bytes = self._snapshot_work.free_bytes()
-            self._on_measured(RoomMeasured(room_bytes, self.shortage, free_bytes))
+            disk_bytes, disk_why = rooms.get("disk", (0, ""))
+            full = disk_why if disk_bytes < 0 and self._storage.room_bytes is not None else ""
+            self._on_measured(RoomMeasured(room_bytes, self.shortage, free_bytes, full))
         self.due_bytes = self._written_bytes + max(min(room_bytes, PLENTY_BYTES) // _STEP_DIVISOR, _STEP_BYTES_MIN)
         self._timer = loop.call_later(_SHORT_PERIOD_SECONDS if least_bytes < 0 else _PERIOD_SECONDS, self.measure)
 
@@ -111,8 +114,8 @@ class RoomWatch:
         storage = self._storage
         if not isinstance(storage, DirectoryStorage):
             return
-        # By path: the bytes that must be free, and the bytes of unfinished files.
-        needs = {storage.path: (holdings.snapshot_bytes, self._snapshot_work.unfinished_bytes)}
+        # By path: the bytes that must be free for each purpose, and the bytes of unfinished files.
+        needs = {storage.path: ({"its next snapshot": holdings.snapshot_bytes}, self._snapshot_work.unfinished_bytes)}
         store_volume = ""
         if storage.state is not None:
             store = storage.state.engine
@@ -127,20 +130,27 @@ class RoomWatch:
             if store.full:
                 need, unfinished = max(need, _STORE_RECOVERY_BYTES), 0
             store_volume = storage.path if _is_same_volume(store.path, storage.path) else store.path
-            before = needs.get(store_volume, (0, 0))
-            needs[store_volume] = before[0] + need, before[1] + unfinished
-        for path, (need, unfinished) in needs.items():
+            before = needs.get(store_volume, ({}, 0))
+            needs[store_volume] = {**before[0], "the disk store's working space": need}, before[1] + unfinished
+        is_full = storage.room_bytes is not None
+        for path, (purposes, unfinished) in needs.items():
             free_bytes, size_bytes = storage.files.space(path)
             if not size_bytes:
                 continue
-            if storage.room_bytes is not None and _lacks_inodes(path):
+            if is_full and _lacks_inodes(path):
                 yield -1, readable(f"{path}: the disk is full: its file system has no free inodes: delete files")
                 continue
-            lacked_by_log = storage.missing_log_bytes if path == storage.path else 0
-            room = free_bytes + min(unfinished, need) - with_log_reserve(need) - lacked_by_log
+            need = sum(purposes.values())
+            purposes["its log"] = with_log_reserve(need) - need + storage.missing_log_bytes * (path == storage.path)
+            usable_bytes = free_bytes + min(unfinished, need)
+            room = usable_bytes - sum(purposes.values())
             if room < 0 and free_bytes >= need and storage.state is not None and path == store_volume:
                 storage.state.engine.drop_overwritten()  # refused writes start no compaction
-            yield room, readable(f"{path}: the disk is full: free {_missing_mib(room)} MiB or more, or delete data")
+            if path == storage.path and (too_small := describe_small_volume(size_bytes)):
+                why = f"{describe_lack(path, usable_bytes, purposes, may_delete=False)}; {too_small}"
+            else:  # deleted data leaves the disk only with a snapshot, which needs some space
+                why = describe_lack(path, usable_bytes, purposes, may_delete=not is_full and free_bytes >= MIB)
+            yield room, readable(why)
 
     def _memory_rooms(self, holdings: Holdings) -> Iterator[tuple[int, str]]:
         """Yield the room under each memory limit, with the text for its lack."""

@@ -31,7 +31,7 @@ CHECK_ROUTE: Final = Remedy(
     "aegis status --endpoints HOST:PORT",
 )
 RECOVER: Final = Remedy("If a majority is lost permanently, inspect the survivors", "aegis cluster recover DIR")
-FREE_SPACE: Final = Remedy("Delete data, or give the node what it lacks; writes then resume", "df -h DIR")
+FREE_SPACE: Final = Remedy("Make room as the message says; writes then resume", "df -h DIR")
 
 
 def silent_member_remedies(node: NodeId, *, is_sharded: bool, has_leader: bool = True) -> tuple[Remedy, ...]:

@@ -30,5 +30,12 @@ def deletes_need_room(command: object) -> bool:
 
 
 @bugs.instead(Reclaiming, "advance_snapshot")
-def room_never_reclaimed(reclaiming: Reclaiming, now_ms: float, free_bytes: int, *, is_wanted: bool) -> None:
+def room_never_reclaimed(reclaiming: Reclaiming, now_ms: float, free_bytes: int, **conditions: float) -> None:
     """No snapshot follows the deletes of a node without room."""
+
+
+@bugs.instead(Reclaiming, "advance_snapshot")
+def any_entry_causes_a_snapshot(reclaiming: Reclaiming, now_ms: float, free_bytes: int, **conditions: float) -> None:
+    """A node without room saves a snapshot although that gives back next to nothing."""
+    if conditions["is_scarce"] and reclaiming.gain_bytes and not reclaiming._flow.is_saving_or_requested:
+        reclaiming._flow.snapshots.make_due()

@@ -211,7 +211,7 @@ class Clients:
         """Raise DiskFull, or Unavailable if the node's changes might never reach the cluster."""
         home = self.home
         if home.full or (adds_data and home.own_shortage):
-            raise DiskFull(f"node {home.node} doesn't accept updates: {home.own_shortage or home.full}")
+            raise DiskFull(f"node {home.node} doesn't accept updates: {home.why_full or home.own_shortage}")
         if why := "it is being removed" if home.now_ms < self._leaving_until_ms else self.departure():
             raise Unavailable(f"node {home.node} doesn't accept updates: {why}. Use another node")
 
