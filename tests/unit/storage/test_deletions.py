@@ -397,3 +397,13 @@ def test_only_files_with_a_quarter_of_garbage_are_compacted():
     garbage = [little, (b"c1", b"c1", 8 * MIB), (b"d", b"d", 8 * MIB), (b"f", b"h", 64 * MIB)]
 
     assert reclaiming.plan(garbage, files) == ([[b"c", b"h"]], [little])
+
+
+@pytest.mark.parametrize("last_level", [0, 6])
+def test_sweep_compacts_a_tiny_store_whose_upper_level_is_full_of_overwritten_rows(last_level):
+    sizes = [(last_level, 700 * KIB), (0, 6_000 * KIB)]
+    files = [{"level": level, "start_key": b"a", "end_key": b"z", "size": size} for level, size in sizes]
+
+    ranges, _ = reclaiming.plan(reclaiming.plan_sweep(files), files)
+
+    assert ranges == [[b"", reclaiming.AFTER_ALL_KEYS]]

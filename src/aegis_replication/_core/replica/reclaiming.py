@@ -21,7 +21,7 @@ _READING_MS: Final = 3_000.0  # so long, watchers can read what is deleted in a 
 class _Saved(NamedTuple):
     """A snapshot's last entry, and the size of the data at that entry."""
 
-    index: LogIndex
+    last: LogIndex
     data_bytes: int
 
 
@@ -51,7 +51,7 @@ class Reclaiming:
         """The newest snapshot; None if it stems from a leader or an earlier process."""
         newest = self._flow.snapshots.newest
         return next(
-            (each for each in (self._begun, self._saved) if each.index == (newest.index if newest else 0)), None
+            (each for each in (self._begun, self._saved) if each.last == (newest.index if newest else 0)), None
         )
 
     @property
@@ -81,7 +81,7 @@ class Reclaiming:
     def _on_attempt_ended(self, now_ms: float, duration_ms: float) -> None:
         """Pause after a failure. The pause is random, because nodes that share a disk fail together."""
         newest, self._requested_ms = self._flow.snapshots.newest, None
-        if newest is not None and newest.index >= self._begun.index:
+        if newest is not None and newest.index >= self._begun.last:
             self._failures = 0
         elif self._flow.snapshots.refused is None:  # otherwise nothing was written
             factor = _PAUSE_FACTORS[min(self._failures, len(_PAUSE_FACTORS) - 1)]

@@ -144,7 +144,8 @@ class RoomWatch:
             purposes["its log"] = with_log_reserve(need) - need + storage.missing_log_bytes * (path == storage.path)
             usable_bytes = free_bytes + min(unfinished, need)
             room = usable_bytes - sum(purposes.values())
-            if room < 0 and free_bytes >= need and storage.state is not None and path == store_volume:
+            is_low = room < purposes["its log"]
+            if is_low and free_bytes >= need and storage.state is not None and path == store_volume:
                 storage.state.engine.drop_overwritten()  # refused writes start no compaction
             if path == storage.path and (too_small := describe_small_volume(size_bytes)):
                 why = f"{describe_lack(path, usable_bytes, purposes, may_delete=False)}; {too_small}"

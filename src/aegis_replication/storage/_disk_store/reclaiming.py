@@ -180,7 +180,11 @@ def plan_sweep(files: list[dict[str, Any]]) -> list[GarbageRange]:
     last_level = max((file["level"] for file in files), default=0)
     bottom = [(file["start_key"], file["end_key"], file["size"]) for file in files if file["level"] == last_level > 0]
     upper_bytes = sum(file["size"] for file in files) - _size_of(bottom)
-    return bottom if upper_bytes >= max(_size_of(bottom) // _SWEEP_RATIO_DIVISOR, _WORTHWHILE_BYTES) else []
+    if upper_bytes < max(_size_of(bottom) // _SWEEP_RATIO_DIVISOR, _WORTHWHILE_BYTES):
+        return []
+    # The levels above count too, because they hold nearly all of a small store's overwritten rows.
+    sections = bottom or [(b"", AFTER_ALL_KEYS, 0)]
+    return [(first, last, size + upper_bytes // len(sections)) for first, last, size in sections]
 
 
 def _size_of(garbage: list[GarbageRange]) -> int:

@@ -328,6 +328,69 @@ async def test_history_releases_deleted_values_without_room(room):
     assert max(replica.snapshots.file_bytes for replica in replicas) < 50_000
 
 
+def snapshots_in(room):
+    """Return the snapshots of each replica on each node."""
+    return [replica.snapshots for node in room.cluster.nodes.values() for replica in node.engine.replicas.values()]
+
+
+@in_cluster
+async def test_renewals_and_small_deletes_cause_no_snapshot_without_room(room):
+    await room.db.put("large", bytes(900_000))
+    await room.db.put("small", "value")
+    async with room.db.lock("report", ttl=3):
+        await room.set(-1)
+        before = [each.newest for each in snapshots_in(room)]
+
+        await room.db.delete("small")
+        await asyncio.sleep(5)
+
+        assert [each.newest for each in snapshots_in(room)] == before
+
+
+@in_cluster
+async def test_small_share_of_the_data_causes_a_snapshot_only_if_its_deletion_can_end_the_refusals(room):
+    for number in range(4):
+        await room.db.put(f"{{a}}/{number}", bytes(900_000))
+    await room.db.put("{a}/small", bytes(100_000))
+    await room.set(-(2**30))
+
+    await room.db.delete("{a}/small")
+    await room.set(-(2**30))
+    assert max(each.file_bytes for each in snapshots_in(room)) > 3_700_000
+    await room.set(-100_000)
+
+    assert max(each.file_bytes for each in snapshots_in(room)) < 3_700_000
+
+
+@in_cluster
+async def test_shrunk_values_and_instances_leave_the_snapshots_without_room(room):
+    seats = room.db.machine(Seats)
+    await seats.book("x" * 200_000)
+    await room.db.put("key", bytes(200_000))
+    await room.set(0)
+
+    await room.db.put("key", "short")
+    await room.set(-1)
+    assert max(each.file_bytes for each in snapshots_in(room)) < 300_000
+    assert any(each.file_bytes > 200_000 for each in snapshots_in(room))
+    await seats.free("x" * 200_000)
+    await room.set(-1)
+
+    assert max(each.file_bytes for each in snapshots_in(room)) < 50_000
+
+
+@in_cluster
+async def test_history_is_cut_to_half_of_the_room_while_writes_are_still_taken(room):
+    await room.set(2**21)
+
+    for _ in range(20):
+        await room.db.put("page", bytes(100_000), ttl=3600)
+        await asyncio.sleep(0.5)
+
+    for node in room.cluster.nodes.values():
+        assert 0 < sum(each.reclaiming.history_bytes for each in node.engine.replicas.values()) < 2**20 + 500_000
+
+
 @in_cluster
 async def test_members_change_without_room(room):
     await room.set(-1)
