@@ -63,8 +63,9 @@ class Reclaiming:
         snapshots, newest = self._flow.snapshots, self._newest
         if not snapshots.unsaved_bytes:
             return 0
-        shrunk_bytes = snapshots.state_bytes if newest is None else max(newest.data_bytes - self._data_bytes(), 0)
-        return snapshots.unsaved_bytes + shrunk_bytes
+        if newest is None:
+            return snapshots.unsaved_bytes + max(snapshots.file_bytes, _GAIN_BYTES_MIN)
+        return snapshots.unsaved_bytes + max(newest.data_bytes - self._data_bytes(), 0)
 
     def advance_snapshot(self, now_ms: float, free_bytes: int, *, is_scarce: bool, enough_bytes: float) -> None:
         """If `is_scarce`, request a snapshot that gives back a sixteenth of its size, or else `enough_bytes`."""
