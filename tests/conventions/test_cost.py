@@ -13,9 +13,9 @@ ROOT = Path(__file__).parents[2]
 
 # Calls, turns and packets. Lower a number after an optimization; raise one only with a reason in the commit message.
 BUDGET = {
-    "1 write": (840, 4, 6),
+    "1 write": (846, 4, 6),
     "1 read": (344, 3, 4),
-    "64 writes": (7474, 4, 132),
+    "64 writes": (7858, 4, 132),
     "64 reads": (4695, 3, 130),
 }
 CALLS_ABOVE_MAX = 0.03

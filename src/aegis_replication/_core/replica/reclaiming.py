@@ -50,9 +50,7 @@ class Reclaiming:
     def _newest(self) -> _Saved | None:
         """The newest snapshot; None if it stems from a leader or an earlier process."""
         newest = self._flow.snapshots.newest
-        return next(
-            (each for each in (self._begun, self._saved) if each.last == (newest.index if newest else 0)), None
-        )
+        return next((each for each in (self._begun, self._saved) if each.last == (newest.index if newest else 0)), None)
 
     @property
     def gain_bytes(self) -> int:
