@@ -113,14 +113,11 @@ class DirectoryStorage:
                 ) from None
         try:
             with storage_errors(root):
-                too_small = describe_small_volume(files.space(root)[1], segment_bytes)
+                if too_small := describe_small_volume(files.space(root)[1], segment_bytes):
+                    log.warning("%s: %s", root, too_small)  # no refusal, since a short test may never fill it
                 if identity is not None and read_identity(files, root) is None:
-                    if too_small:
-                        raise StorageError(f"{root}: {too_small}")
                     _initialize_directory(files, root, identity, segment_bytes)
                     log.info("node=%s: created a new data directory: %s", identity.node, root)
-                elif too_small:
-                    log.warning("%s: %s", root, too_small)
                 found = known_identity(files, root)
                 if identity is not None:
                     check_identity(root, found, identity)

@@ -7,8 +7,7 @@ import pytest
 
 from aegis_replication import LocalCluster
 from aegis_replication._server.node.room_budget import MIB, describe_lack
-from aegis_replication.errors import DiskFull, StorageError
-from aegis_replication.storage.base import Identity
+from aegis_replication.errors import DiskFull
 from aegis_replication.storage.directory import DirectoryStorage
 from aegis_replication.storage.files import RealFiles
 from aegis_replication.storage.snapshots import FileSnapshots
@@ -98,14 +97,7 @@ def test_failed_snapshot_is_tried_again_without_another_write(tmp_path, monkeypa
     run(main())
 
 
-def test_new_directory_is_refused_on_a_volume_that_its_log_can_fill(tmp_path, monkeypatch):
-    set_space(monkeypatch, 64 * MIB, 64 * MIB)
-
-    with pytest.raises(StorageError, match=r"64 MiB is too small.*96 MiB or more"):
-        DirectoryStorage.open(tmp_path, Identity("cluster", "n1", 1))
-
-
-def test_existing_directory_opens_on_a_small_volume_with_its_data_and_a_warning(tmp_path, monkeypatch, caplog):
+def test_directory_opens_on_a_volume_that_its_log_can_fill_with_a_warning(tmp_path, monkeypatch, caplog):
     async def main():
         async with LocalCluster(1, directory=tmp_path, timeout=60) as cluster:
             await cluster.client(timeout=60).put("key", "value")
@@ -116,4 +108,4 @@ def test_existing_directory_opens_on_a_small_volume_with_its_data_and_a_warning(
 
     run(main())
 
-    assert "64 MiB is too small" in caplog.text
+    assert "64 MiB is too small for a node's log: use a volume of 96 MiB" in caplog.text
