@@ -29,9 +29,7 @@ class _Storage(DirectoryStorage):
         disk = self._files
         if disk.store is not None:
             disk.store.reopen()
-            exports = FileSnapshots(disk, f"{self.path}/{EXPORTS_NAME}", cluster=self.snapshots.cluster)
-            disk.make_directory(exports.path)
-            self.state = DiskState(disk.store, self.snapshots, exports, disk.random, BATCH_BYTES)
+            self.state = DiskState(disk.store, self.snapshots, disk.random, BATCH_BYTES)
         return self.state
 
 

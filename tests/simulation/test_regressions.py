@@ -102,8 +102,7 @@ def test_previously_refused_voter_campaigns_while_its_removal_is_uncommitted() -
 
 
 @pytest.mark.long
-def test_leader_sends_an_exported_snapshot_as_soon_as_it_is_saved() -> None:
-    """If it waited for the transfer to time out, the export could expire first, again and again."""
+def test_leader_sends_a_frozen_state_before_the_transfer_times_out() -> None:
     cluster = Cluster(3, seed=1, config=CALM_CONFIG.replace(snapshot_threshold=10, trailing_entries=0))
     for node, host in cluster.hosts.items():
         cluster.crash(node, losing="nothing")

@@ -12,7 +12,7 @@ from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.admin import encode_admin
 from aegis_replication._core.protocol.management import MergeShard, MoveReplica, SplitShard, encode_management
-from aegis_replication._core.replica.effects import DropSnapshots, FreeMemory, ReadChunk, StoreChunk
+from aegis_replication._core.replica.effects import DropSnapshots, EndTransfer, FreeMemory, ReadChunk, StoreChunk
 from aegis_replication._core.replica.events import (
     PeerConnected,
     PeerDisconnected,
@@ -240,6 +240,8 @@ class ShardedEngines:
                 self._answer(name, SnapshotsDropped(request.group))
             elif isinstance(request, FreeMemory):
                 list(request.steps)
+            elif isinstance(request, EndTransfer):
+                pass  # no file is held
             elif self.holds(name, request):
                 self.held.append(request)
             elif isinstance(request, ReadChunk):

@@ -34,10 +34,8 @@ from aegis_replication.simulation.process import Process
 from aegis_replication.simulation.trace import Trace
 from aegis_replication.state_machine.base import Machine
 from aegis_replication.storage._disk_store.node_state import DiskState
-from aegis_replication.storage._disk_store.opening import EXPORTS_NAME, expand_checkpoints
+from aegis_replication.storage._disk_store.opening import expand_checkpoints
 from aegis_replication.storage.base import Storage
-from aegis_replication.storage.directory import storage_errors
-from aegis_replication.storage.snapshots import FileSnapshots
 
 HostState: TypeAlias = Literal["down", "up", "paused", "refused"]
 """The state of a node's process. `refused` means that the process found damage on its disk and didn't start."""
@@ -360,10 +358,7 @@ def _open_state(host: Any) -> DiskState | None:
         return None
     disk.faults["store_unflushed_lost"] += disk.store.reopen()
     snapshots = storage.snapshots
-    exports = FileSnapshots(disk, f"{storage.path}/{EXPORTS_NAME}", cluster=snapshots.cluster)
-    with storage_errors(storage.path):
-        disk.make_directory(exports.path)
-    state = DiskState(disk.store, snapshots, exports, disk.random, _BATCH_BYTES)
+    state = DiskState(disk.store, snapshots, disk.random, _BATCH_BYTES)
     if disk.store.is_retiring:
         expand_checkpoints(
             snapshots, lambda *which: chain(*map(state.space.expand_checkpoint_piece, snapshots.pieces(*which)))

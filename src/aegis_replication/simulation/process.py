@@ -25,6 +25,7 @@ from aegis_replication._server.runtime.turn_driver import TurnDriver
 from aegis_replication.errors import InvariantBroken, StorageError
 from aegis_replication.log import LogWrite
 from aegis_replication.simulation.checkers.process import LogSizeChecker, TurnChecker
+from aegis_replication.simulation.checkers.transfers import TransferChecker
 from aegis_replication.simulation.clock import WALL_EPOCH_MS
 from aegis_replication.simulation.event_loop import EventLoop, SimulatedHelper, Thread
 from aegis_replication.storage.flush import Flusher
@@ -34,7 +35,7 @@ _MAINTENANCE_DELAY_SECONDS: Final = 0.08  # the documented maximum
 # Simulated states are small and runs are short, so these are far below the defaults.
 _UNFLUSHED_BYTES_MAX: Final = 600
 _BACKUP_CHUNK_BYTES: Final = 500
-_STORE_DELAYS: Final = StoreDelays(absorb=0.05, flush=0.05, export=2.0)
+_STORE_DELAYS: Final = StoreDelays(absorb=0.05, flush=0.05)
 
 
 class Process(TurnDriver):
@@ -77,9 +78,9 @@ class Process(TurnDriver):
             unflushed_bytes_max=_UNFLUSHED_BYTES_MAX,
             clock=clock,
         )
-        self._backup_work = BackupWork(
-            storage, loop, self.snapshot_work.sendable_snapshots, chunk_bytes=_BACKUP_CHUNK_BYTES, clock=clock
-        )
+        self._backup_work = BackupWork(storage, loop, chunk_bytes=_BACKUP_CHUNK_BYTES, clock=clock)
+        self.snapshot_work.transfers.on_backup_frozen = self._backup_work.add_frozen
+        self._transfer_checker = TransferChecker(host, self.snapshot_work.transfers)
         self.open(Turn(host.engine, self._turn_host))
         if host.disk_state is not None:
             loop.call_soon(self.snapshot_work.use_store, host.disk_state, self.on_store_changed, _raise, _STORE_DELAYS)
@@ -151,6 +152,7 @@ class Process(TurnDriver):
             host.disk.faults["disk_regained"] += event.free_bytes is None
         elif isinstance(event, ChunkRead):
             host.disk.faults["rot_sent_snapshot"] += event.is_damaged
+            self._transfer_checker.on_chunk_read(event)
         elif isinstance(event, SnapshotsDropped):
             host.trace.note(host.node, "has freed group", event.group)
             host.watcher.on_dropped(host, event.group)
@@ -206,6 +208,7 @@ class Process(TurnDriver):
         if not self._turn_host.is_checked or self.turn.engine.has_more:  # the last pass may append without any effect
             self._host.watcher.on_turn(self._host)
         self._size_checker.check(self.loop.time())
+        self._transfer_checker.after_turn()
         self._host.on_turn_finished()
 
     def end_inline_flush(self, writes: Sequence[LogWrite]) -> None:
@@ -294,8 +297,7 @@ class TurnHost:
         """Tell the checkers of a snapshot of the node's own state."""
         host = self._host
         host.trace.note(host.node, "has saved snapshot", request.meta.id)
-        if request.kind != "export":
-            host.watcher.on_snapshot(host, request.group, request.meta)
+        host.watcher.on_snapshot(host, request.group, request.meta)
 
     def on_snapshot_failed(self, request: SaveSnapshot, error: Exception) -> None:
         """Note an error of the disk in the trace. Any other error is a bug, and is raised."""

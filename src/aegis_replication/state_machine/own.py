@@ -202,6 +202,11 @@ class OwnMachine:
         """Return the pieces of the state as it is now. An error is raised only when they are read."""
         return self._pieces_of("freeze")
 
+    @property
+    def freezes_into_memory(self) -> bool:
+        """Whether `freeze` reads all pieces at once, because the machine's method is a generator function."""
+        return inspect.isgeneratorfunction(inspect.unwrap(getattr(self._machine, "freeze", self.freeze)))
+
     def comparable_pieces(self) -> Iterator[bytes]:
         """Return the pieces by which replicas are compared, as `freeze` does."""
         own = getattr(self._machine, "comparable_pieces", None)

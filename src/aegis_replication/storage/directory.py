@@ -281,7 +281,7 @@ class DirectoryStorage:
         self._filesystem_type = self._filesystem_type or self._files.filesystem(self.path)
         state, state_bytes = self.state, self.snapshots.total_bytes
         if state is not None:
-            state_bytes += state.engine.size_bytes + state.exports.total_bytes
+            state_bytes += state.engine.size_bytes
         return StorageStats(
             flushes=flushes.count,
             flush_p50_ms=round(median_ms, 3),

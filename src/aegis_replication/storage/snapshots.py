@@ -258,12 +258,6 @@ class FileSnapshots:
         """Return the newest snapshot of each group for which that is a checkpoint of the disk store."""
         return {group: meta for group, meta in self._newest.items() if self._checkpoints[group]}
 
-    def retire_newest(self, group: GroupId) -> list[str]:
-        """Stop using the group's newest snapshot. Returns the files to `remove`."""
-        newest = self._newest.get(group)
-        self.forget(group)
-        return [] if newest is None else [self.path_of(group, newest.id)]
-
     def pieces(self, group: GroupId, snapshot: EntryId) -> Iterator[bytes]:
         """Yield the machine's pieces of a snapshot, verified as they are read.
 

@@ -119,7 +119,7 @@ async def test_load_ends_after_as_many_bytes_as_a_query_reads(row_bytes, loaded)
     rows, read = [b"%d" % number for number in range(10_000)], []
     engine = Mock(damage=None, scan=lambda *span: iter(()))
     engine.get_all = lambda keys: read.extend(keys) or [bytes(row_bytes)] * len(keys)
-    state = DiskState(engine, Mock(checkpoints=dict), Mock(groups=list), Mock())
+    state = DiskState(engine, Mock(checkpoints=dict), Mock())
 
     await StoreWork("n1", state, Mock(), Mock(), StoreDelays(), Mock()).load_rows(rows, asyncio.to_thread)
 

@@ -34,7 +34,7 @@ class Node:
 
     def __init__(self, path, batch_bytes=16 * KIB, seed=0):
         self.engine = RocksEngine(str(path))
-        self.state = DiskState(self.engine, NO_FILES, NO_FILES, Random(seed), batch_bytes)
+        self.state = DiskState(self.engine, NO_FILES, Random(seed), batch_bytes)
         self.store = self.state.open_store(1)
         self.close = self.engine.close
 
@@ -197,7 +197,7 @@ def test_first_reads_after_mass_deletion_do_not_scan_tombstones(node, monkeypatc
 
 def test_read_does_not_scan_old_tombstones_of_adjacent_range(tmp_path, monkeypatch):
     with closing(RocksEngine(str(tmp_path / "store"))) as engine:
-        store = DiskStore(DiskState(engine, NO_FILES, NO_FILES, Random(0)).space, 1)
+        store = DiskStore(DiskState(engine, NO_FILES, Random(0)).space, 1)
         store.put_all([(b"news/1", (b"", 1))])
         store.write_buffer()
         engine.write([(store._prefix + key, None) for key in JOBS])  # the engine knows no gap of these

@@ -200,7 +200,3 @@ class Replication:
     def is_responsive(self, progress: Progress) -> bool:
         """Whether the follower was heard within the maximum election timeout."""
         return self._state.now_ms - progress.heard_ms < self._state.config.election_timeout_max_ms
-
-    def responsive_matches(self) -> list[LogIndex]:
-        """Return the match index of each follower that has responded recently."""
-        return [progress.match for progress in self.progress.values() if self.is_responsive(progress)]

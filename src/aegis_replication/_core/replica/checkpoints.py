@@ -1,7 +1,6 @@
 """Snapshots of a replica whose rows are in a PersistentStore.
 
-Checkpoints, which hold no rows, let the log be truncated. A full snapshot is exported only when a follower or a backup
-needs one. Checkpoints continue meanwhile.
+Checkpoints, which hold no rows, let the log be truncated. Followers and backups read a frozen state instead.
 """
 
 from collections.abc import Callable, Iterator
@@ -11,7 +10,7 @@ from aegis_replication._base.ids import GroupId, LogIndex
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.replica.effects import Effects, SaveSnapshot
 from aegis_replication._core.replica.events import SnapshotSaved
-from aegis_replication._core.replica.snapshots import Snapshots, first_to_keep
+from aegis_replication._core.replica.snapshots import Snapshots
 from aegis_replication._keys.machine import key_value_of
 from aegis_replication._keys.store.persistent import PersistentStore
 from aegis_replication.errors import CorruptRecord
@@ -42,16 +41,13 @@ def install_store(
 
 
 class Checkpoints(Snapshots):
-    """The checkpoints and the exported snapshot of one group on this node."""
+    """The checkpoints of one group on this node."""
 
-    is_state_on_disk = True
+    is_state_on_disk = sends_frozen = True
 
     def __init__(self, group: GroupId, raft: Raft, recovered: RecoveredGroup, store: PersistentStore) -> None:
         super().__init__(group, raft, recovered)
         self._store = store
-        self._is_export_wanted = False
-        self._exporting: SnapshotMeta | None = None
-        self._exported: SnapshotMeta | None = None
 
     @property
     def is_stalled(self) -> bool:  # type: ignore[override]
@@ -74,20 +70,9 @@ class Checkpoints(Snapshots):
         return self._store.total_bytes
 
     @property
-    def for_backups(self) -> SnapshotMeta | None:
-        """The last exported snapshot."""
-        return self._exported
-
-    @property
-    def for_followers(self) -> SnapshotMeta | None:
-        """The last exported snapshot, if the log still holds all later entries."""
-        exported = self._exported
-        return exported if exported is not None and exported.index >= self._raft.log.base.index else None
-
-    def request_full_snapshot(self) -> bool:
-        """Make the next `save` an export, unless one is in progress. Returns whether `save` should be called."""
-        self._is_export_wanted = self._exporting is None
-        return self._is_export_wanted
+    def for_followers(self) -> None:
+        """None, because a checkpoint is of no use on another node."""
+        return None
 
     def request_checkpoint(self) -> bool:
         """Make a checkpoint due, and return True."""
@@ -98,15 +83,10 @@ class Checkpoints(Snapshots):
         """Discard the store's rows."""
         self._store.discard()
 
-    @property
-    def can_save(self) -> bool:
-        """Whether `save` may be called. An export doesn't wait for a checkpoint."""
-        return self._is_export_wanted or self.saving is None
-
     def is_due(self, *, is_sending: bool) -> bool:
-        """Whether an export was requested, or a checkpoint should be taken."""
-        if self._is_export_wanted or self.saving is not None:
-            return self._is_export_wanted
+        """Whether a checkpoint should be taken."""
+        if self.saving is not None:
+            return False
         return self.needs_checkpoint or self._is_worthwhile(self.applied_commands, self.applied_bytes, self.size_bytes)
 
     def _is_worthwhile(self, commands: int, log_bytes: int, snapshot_bytes: int) -> bool:
@@ -119,13 +99,9 @@ class Checkpoints(Snapshots):
         return is_long and log_bytes >= min(snapshot_bytes, config.snapshot_log_bytes)
 
     def save(self, machine: Machine, applied: LogIndex, effects: Effects) -> None:
-        """Ask the host to write the requested export, or else a checkpoint, of the state after entry `applied`."""
+        """Ask the host to write a checkpoint of the state after entry `applied`."""
         meta = self._take_meta(applied)
-        if self._is_export_wanted:
-            request = SaveSnapshot(self._group, meta, machine.freeze(), kind="export", expected_bytes=self.state_bytes)
-            effects.snapshot_requests.append(request)
-            self._exporting, self._is_export_wanted = meta, False
-        elif (pieces := self._store.checkpoint(machine.freeze)) is not None:
+        if (pieces := self._store.checkpoint(machine.freeze)) is not None:
             effects.snapshot_requests.append(SaveSnapshot(self._group, meta, pieces, kind="checkpoint"))
             self.saving = meta
             self.applied_commands = self.applied_bytes = 0
@@ -138,31 +114,11 @@ class Checkpoints(Snapshots):
         effects.snapshot_requests.append(SaveSnapshot(self._group, meta, saved, is_urgent=True, kind="checkpoint"))
 
     def on_saved(self, event: SnapshotSaved) -> bool:
-        """Record a saved checkpoint or export. Return whether it is a checkpoint that has truncated the log."""
-        if event.is_export:
-            self._exporting, self._exported = None, event.meta
-            return False
+        """Record a saved checkpoint. Return whether it has truncated the log."""
         self.size_bytes = event.size_bytes  # also if it has replaced a full snapshot of the same entry
         return super().on_saved(event)
-
-    def on_damaged(self, meta: SnapshotMeta) -> None:
-        """Forget the exported snapshot `meta`, whose file is damaged or has expired."""
-        if self._exported == meta:
-            self._exported = None
-
-    def on_failed(self, *, is_export: bool = False) -> None:
-        """Forget a checkpoint or an export that the host could not write."""
-        if is_export:
-            self._exporting = None
-        else:
-            super().on_failed()
 
     def on_stored(self, meta: SnapshotMeta, size_bytes: int) -> None:
         """Record a leader's snapshot that wasn't loaded, and request a checkpoint to replace its file."""
         super().on_stored(meta, size_bytes)
         self.request_checkpoint()
-
-    def _first_to_keep(self, index: LogIndex) -> LogIndex:
-        """Return the first entry to keep after a checkpoint. A follower that gets the export needs all later ones."""
-        export = self._exporting or self._exported
-        return first_to_keep(self._raft, index, export.index if export else 0)

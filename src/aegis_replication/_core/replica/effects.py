@@ -21,13 +21,34 @@ class SaveSnapshot(msgspec.Struct, frozen=True):
     meta: SnapshotMeta
     pieces: Iterator[bytes]  # pulled at the host's pace; each pull is a bounded amount of work
     is_urgent: bool = False  # clients wait for it, so it doesn't queue behind the snapshots of other groups
-    # With the disk store: a checkpoint, published once the store is flushed, or a full snapshot only for sending.
-    kind: Literal["full", "checkpoint", "export"] = "full"
+    kind: Literal["full", "checkpoint"] = "full"  # a checkpoint is published once the disk store is flushed
     expected_bytes: int = 0  # the host writes nothing unless so much is free
 
 
+class ServeFrozen(msgspec.Struct, frozen=True):
+    """Answer the ReadChunk requests for `target` from the state at `meta`, without writing a file.
+
+    Without a target, the state is for an older backup client. The host then answers with SnapshotSaved once it can be
+    read, or with SnapshotFailed.
+    """
+
+    group: GroupId
+    target: NodeId | None
+    meta: SnapshotMeta
+    # The state, frozen twice: a reader needs its size before the first chunk.
+    measured: Iterator[bytes]
+    pieces: Iterator[bytes]
+
+
+class EndTransfer(msgspec.Struct, frozen=True, gc=False):
+    """Release the frozen state or the file that `target` was being sent. There is no answer."""
+
+    group: GroupId
+    target: NodeId
+
+
 class ReadChunk(msgspec.Struct, frozen=True, gc=False):
-    """Read a part of the newest snapshot for `target`. The host answers with ChunkRead."""
+    """Read a part of the snapshot that `target` is being sent. The host answers with ChunkRead."""
 
     group: GroupId
     target: NodeId
@@ -72,7 +93,9 @@ class LoadRows(msgspec.Struct, frozen=True):
     rows: list[bytes]  # from `PersistentStore.uncached_rows`
 
 
-SnapshotRequest: TypeAlias = SaveSnapshot | ReadChunk | StoreChunk | DropSnapshots | FreeMemory | LoadRows
+SnapshotRequest: TypeAlias = (
+    SaveSnapshot | ServeFrozen | ReadChunk | EndTransfer | StoreChunk | DropSnapshots | FreeMemory | LoadRows
+)
 """A request from the engine to its host about snapshots or the disk store. The answer is an event."""
 
 

@@ -103,14 +103,14 @@ class SnapshotSaved(msgspec.Struct, frozen=True, gc=False):
     group: GroupId
     meta: SnapshotMeta
     size_bytes: int
-    is_export: bool = False
+    is_export: bool = False  # it answers a ServeFrozen for a backup instead, and no file was written
 
 
 class SnapshotFailed(msgspec.Struct, frozen=True, gc=False):
     """The host could not write a snapshot, for example because the disk is full."""
 
     group: GroupId
-    is_export: bool = False
+    is_export: bool = False  # it answers a ServeFrozen for a backup
     measured_bytes: int | None = None  # the size of a snapshot that was only measured, because it might not have fitted
 
 
@@ -132,7 +132,7 @@ class SnapshotsDropped(msgspec.Struct, frozen=True, gc=False):
 
 
 class ChunkRead(msgspec.Struct, frozen=True):
-    """The host has read a part of a snapshot for a follower, as ReadChunk asked. Without `data`, the file is gone."""
+    """The host has read a part of a snapshot for a follower, as ReadChunk asked. Without `data`, that part is gone."""
 
     group: GroupId
     target: NodeId

@@ -1,7 +1,8 @@
 """Snapshots of a replica whose machine keeps its own files in the node's data directory.
 
 Those files are the replica's state, so a snapshot needn't copy it. A checkpoint flushes them, and saves only their
-position. A full snapshot takes the place of the checkpoint only while a follower needs one.
+position. Followers are sent a frozen state. If the machine's `freeze` doesn't allow that, a full snapshot takes the place
+of the checkpoint while a follower needs one.
 """
 
 from collections.abc import Callable, Iterator
@@ -10,7 +11,7 @@ from typing import Any
 from aegis_replication._base.ids import GroupId, LogIndex
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.replica.events import SnapshotSaved
-from aegis_replication._core.replica.snapshots import Snapshots, first_to_keep
+from aegis_replication._core.replica.snapshots import Snapshots
 from aegis_replication.log import RecoveredGroup, SnapshotMeta
 
 
@@ -22,6 +23,7 @@ class OwnCheckpoints(Snapshots):
     ) -> None:
         super().__init__(group, raft, recovered, size_bytes)
         self._measure_files = measure_files
+        self.sends_frozen = True
         self._is_full_wanted = False
         # The last full snapshot that this process has begun. No file from an earlier start, or from a leader, is sent.
         self._full: SnapshotMeta | None = None
@@ -31,8 +33,6 @@ class OwnCheckpoints(Snapshots):
     def for_followers(self) -> SnapshotMeta | None:
         """The newest snapshot, if it is known to be a full one."""
         return self.newest if self._is_full_saved and self.newest == self._full else None
-
-    for_backups = for_followers
 
     @property
     def state_bytes(self) -> int:
@@ -66,6 +66,6 @@ class OwnCheckpoints(Snapshots):
         self._is_full_saved |= event.meta == self._full
         return super().on_saved(event)
 
-    def _first_to_keep(self, index: LogIndex) -> LogIndex:
-        """Return the first entry to keep. A follower that gets the full snapshot needs all later ones."""
-        return first_to_keep(self._raft, index, self._full.index if self._full else 0)
+    def on_freeze_failed(self) -> None:
+        """Send files from now on, for which a single call of the machine's `freeze` is enough."""
+        self.sends_frozen = False

@@ -53,6 +53,7 @@ from aegis_replication.log import NOTHING
 from aegis_replication.state_machine.base import with_defaults
 from aegis_replication.state_machine.commands import encode_query
 from aegis_replication.state_machine.message import adds_data
+from aegis_replication.state_machine.own import own_machine_of
 
 
 class Replica:
@@ -122,6 +123,8 @@ class Replica:
             measure_files = with_defaults(self.machine).measure_files
             kind = Snapshots if measure_files is None else partial(OwnCheckpoints, measure_files)
             self.snapshots = kind(group, self.raft, spec.recovered, spec.snapshot_bytes)
+            if (own := own_machine_of(self.machine)) is not None and own.freezes_into_memory:
+                self.snapshots.sends_frozen = False  # a transfer would keep two copies of the state in memory
             command_limits, step_cost = spec.limits, 1
         else:
             self.snapshots = Checkpoints(group, self.raft, spec.recovered, self.store)
@@ -234,6 +237,8 @@ class Replica:
         self.now_ms, self.wall_ms = now_ms, wall_ms
         if self.class_services.is_active:
             self.class_services.tick(now_ms)
+        if (self.own_shortage != "") is not self.snapshots.lacks_room:
+            self.snapshots.on_room_changed(lacks_room=self.own_shortage != "")
         self.raft.tick(now_ms)
 
     def on_request(self, event: Requested, effects: Effects) -> None:
@@ -381,12 +386,16 @@ class Replica:
             self.commands.write_in_flight = 0
 
     def on_snapshot_saved(self, event: SnapshotSaved, effects: Effects) -> None:
-        """Record that this node's own snapshot is durable."""
-        self.snapshot_flow.on_saved(event, self.now_ms, effects)
+        """Record that this node's own snapshot is durable, or that a state which was frozen for a backup is ready."""
+        if event.is_export:
+            self.backups.on_frozen(event.meta, effects.replies)
+        else:
+            self.snapshot_flow.on_saved(event, self.now_ms, effects)
 
     def on_snapshot_failed(self, effects: Effects, *, is_export: bool = False) -> None:
         """Fail the pending backup requests, because the host could not write a snapshot. The log isn't truncated."""
-        self.snapshots.on_failed(is_export=is_export)
+        if not is_export:
+            self.snapshots.on_failed()
         self.backups.on_snapshot_failed(effects.replies, self.full)
 
     def on_store_changed(self, effects: Effects) -> None:
@@ -432,7 +441,7 @@ class Replica:
             commands.write_in_flight = output.write.number
         if output.snapshot_targets or output.state_requests or output.chunk_replies or output.received_chunks:
             self.snapshot_flow.on_output(output, self.now_ms, effects)
-        if self.sending.transfers:
+        if self.sending.transfers or self.sending.ended:
             self.snapshot_flow.send(self.now_ms, effects)
         # The state is compared before the next entries change it.
         if output.changes or self.now_ms >= self.comparison.advance_ms:
@@ -487,7 +496,12 @@ class Replica:
         for kind, service in self._services.items():
             if kind in self._pending_kinds and not service.poll(self.now_ms, effects.replies):
                 self._pending_kinds.remove(kind)
-        if self.backups.needs_snapshot(self.commands.applied):
+        if not self.backups.needs_snapshot(self.commands.applied):
+            return
+        if self.snapshots.is_state_on_disk:
+            self.backups.is_freezing = True
+            self.snapshot_flow.freeze_for(None, self.now_ms, effects)
+        else:
             self.snapshot_flow.save_full_snapshot(effects)
 
     def _report_members(self, effects: Effects) -> None:
@@ -558,7 +572,7 @@ class Replica:
             replies.extend(map(self.not_leader, self.key_services.fail_pending(replies)))
         else:
             replies.extend(map(self.not_leader, self.class_services.take_all()))
-        self.sending.stop()
+        self.snapshot_flow.stop_sending(effects)
 
     def close(self, effects: Effects) -> None:
         """Answer all pending requests, because the replica is being removed from this node."""

@@ -1,8 +1,9 @@
 """The snapshot life cycle of one replica: creation, transfer to followers and installation."""
 
 from collections.abc import Callable
+from typing import Final
 
-from aegis_replication._base.ids import LogIndex
+from aegis_replication._base.ids import LogIndex, NodeId
 from aegis_replication._core.consensus.leader import Leader
 from aegis_replication._core.consensus.messages import InstallSnapshot
 from aegis_replication._core.consensus.output import Output
@@ -10,7 +11,7 @@ from aegis_replication._core.consensus.progress import SNAPSHOT
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.consensus.replication import STALL_TIMEOUTS
 from aegis_replication._core.replica.commands import Commands
-from aegis_replication._core.replica.effects import Effects, FreeMemory, StoreChunk
+from aegis_replication._core.replica.effects import Effects, FreeMemory, ServeFrozen, StoreChunk
 from aegis_replication._core.replica.events import ChunkRead, ChunkStored, SnapshotSaved
 from aegis_replication._core.replica.restoring import SnapshotLoad
 from aegis_replication._core.replica.snapshot_sending import SnapshotSending
@@ -19,6 +20,9 @@ from aegis_replication.errors import CorruptRecord, IncompatibleVersion
 from aegis_replication.events import SnapshotInstalled, SnapshotMade
 from aegis_replication.state_machine.base import Machine
 from aegis_replication.state_machine.own import MachineFailed
+
+TRANSFER_KEPT_MS: Final = 60_000.0
+"""How long a transfer keeps its frozen state or file, and the log after it, while the follower takes nothing."""
 
 
 class SnapshotFlow:
@@ -38,6 +42,9 @@ class SnapshotFlow:
         """`restoring` is the snapshot that the node is still loading from its disk when it starts, if any."""
         self._raft, self._machine, self._commands = raft, machine, commands
         self.snapshots, self.sending = snapshots, sending
+        snapshots.receivers = sending.receivers
+        # Who waits for the state to be frozen, in order. None is an older backup client.
+        self._awaiting_freeze: dict[NodeId | None, None] = {}
         # Pieces of a snapshot that the machine takes in per turn.
         self._restore_pieces = restore_pieces
         # The snapshot that is taking the machine's place, step by step; None while there is none.
@@ -58,48 +65,52 @@ class SnapshotFlow:
     # --- taking snapshots ---
 
     def save(self, effects: Effects) -> None:
-        """Take a snapshot if that is possible now. Otherwise the caller must ask again later.
+        """Take a snapshot if the state can be read, and no other is being saved. Otherwise the caller must ask again."""
+        if self.snapshots.can_save and self._can_freeze:
+            self.on_begun(self._commands.applied)
+            try:
+                self.snapshots.save(self._machine, self._commands.applied, effects)
+            except MachineFailed as error:
+                self._commands.halt(error)
+
+    @property
+    def _can_freeze(self) -> bool:
+        """Whether the state can be read for a snapshot now.
 
         The machine must have applied all committed entries, or have stopped exactly at a planned snapshot. It must have
-        reached `least_index`, and be neither damaged nor halted. No other snapshot or restore may be in progress.
+        reached `least_index`, and be neither damaged, nor halted, nor being restored.
         """
         commands = self._commands
         is_reached = not commands.unapplied or (
             commands.unfinished_entry is None and self.snapshots.is_planned_at(commands.applied)
         )
-        is_idle = is_reached and self.snapshots.can_save and self.restoring is None
-        if (
-            is_idle
-            and commands.applied >= self.least_index
-            and not self._raft.repair.lacks_state
-            and not commands.halted
-        ):
-            self.on_begun(commands.applied)
-            try:
-                self.snapshots.save(self._machine, commands.applied, effects)
-            except MachineFailed as error:
-                commands.halt(error)
+        is_whole = self.restoring is None and not self._raft.repair.lacks_state and not commands.halted
+        return is_reached and is_whole and commands.applied >= self.least_index
 
     def save_full_snapshot(self, effects: Effects) -> None:
-        """Take a snapshot for a follower or a backup, under the conditions of `save`."""
+        """Save a snapshot's file for a follower or a backup, under the conditions of `save`."""
         if self.snapshots.request_full_snapshot():
             self.save(effects)
 
     def save_if_due(self, now_ms: float, effects: Effects) -> None:
-        """Take a snapshot once enough commands or bytes were applied since the last one.
+        """Take a snapshot once enough commands or bytes were applied since the last one, and freeze the state if asked.
 
         On a busy follower, the queue of committed entries may never run empty. So if entries wait, the snapshot is
         planned for the current end of the queue.
         """
         is_sending = bool(self.sending.transfers) and self.is_sending(now_ms)
         snapshots = self.snapshots
-        if snapshots.is_due(is_sending=is_sending):
+        is_due = snapshots.is_due(is_sending=is_sending)
+        if is_due or self._awaiting_freeze:
             if snapshots.planned is None or snapshots.planned.index < self._commands.applied:
                 snapshots.planned = self._raft.snapshot_meta()
-            self.save(effects)
+            if self._awaiting_freeze:
+                self._freeze(now_ms, effects)
+            if is_due:
+                self.save(effects)
 
     def is_sending(self, now_ms: float) -> bool:
-        """Return whether a transfer to a follower is making progress."""
+        """Return whether the transfer of a snapshot's file to a follower is making progress."""
         return self.sending.has_progressed(now_ms - self._stall_timeout_ms)
 
     @property
@@ -137,47 +148,107 @@ class SnapshotFlow:
 
     def on_output(self, output: Output, now_ms: float, effects: Effects) -> None:
         """Start the transfers that followers need, process their acknowledgements, and store a leader's chunks."""
-        newest = self.snapshots.for_followers
-        # Members whose own snapshot is damaged, and the index that the one they are sent must reach at least.
-        least = dict(output.state_requests) if self._raft.is_leader else {}
-        if newest is None:  # the file of such a transfer is gone, and `on_saved` starts no second one beside it
-            self.sending.forget(set(output.snapshot_targets))
-        for target in dict.fromkeys((*output.snapshot_targets, *least)):
-            if newest is None or newest.index < least.get(target, 0):
-                if self._commands.applied >= least.get(target, 0) and now_ms >= self._patient_until_ms:
-                    self.save_full_snapshot(effects)
-            elif target in output.snapshot_targets or self.sending.targets().get(target) != newest:
-                self.sending.start(target, newest, now_ms)
-        for source, reply in output.chunk_replies:
-            if newest is not None:
-                self.sending.on_reply(source, reply, newest, now_ms)
+        if self._raft.is_leader:
+            # Members whose own snapshot is damaged, and the index that the one they are sent must reach at least.
+            least = dict(output.state_requests)
+            for target in dict.fromkeys((*output.snapshot_targets, *least)):
+                transfer = self.sending.transfers.get(target)
+                if transfer is None or transfer.meta.index < least.get(target, 0) or self._is_outdated(target):
+                    self._begin_transfer(target, now_ms, effects, least.get(target, 0))
+                elif target in output.snapshot_targets:
+                    self.sending.resume(target)
+            for source, reply in output.chunk_replies:
+                if source in self.sending.transfers:
+                    self.sending.on_reply(source, reply, now_ms)
         for source, chunk in output.received_chunks:
             effects.snapshot_requests.append(
                 StoreChunk(self._raft.group, source, chunk.meta, chunk.offset, chunk.total_bytes, chunk.data)
             )
 
+    def _is_outdated(self, target: NodeId) -> bool:
+        """Return whether the log after a transfer's snapshot is gone, or nothing is lost by sending a newer file."""
+        transfer, newest = self.sending.transfers[target], self.snapshots.for_followers
+        is_replaced = not transfer.is_frozen and newest != transfer.meta
+        return transfer.meta.index < self._raft.log.base.index or (is_replaced and not transfer.sent)
+
+    def _begin_transfer(self, target: NodeId, now_ms: float, effects: Effects, least: LogIndex = 0) -> None:
+        """Send `target` a snapshot that includes entry `least`, at once or when there is one."""
+        self.sending.forget({target})
+        newest = self.snapshots.for_followers
+        if newest is not None and newest.index >= least and not self.snapshots.sends_frozen:
+            self.sending.start(target, newest, now_ms)
+        elif self._commands.applied >= least and now_ms >= self._patient_until_ms:
+            if self.snapshots.sends_frozen:
+                self.freeze_for(target, now_ms, effects)
+            else:
+                self.save_full_snapshot(effects)
+
+    def freeze_for(self, target: NodeId | None, now_ms: float, effects: Effects) -> None:
+        """Freeze the state for a follower, or for an older backup client if None, as soon as it can be read."""
+        self._awaiting_freeze[target] = None
+        self._freeze(now_ms, effects)
+
+    def _freeze(self, now_ms: float, effects: Effects) -> None:
+        """Give each reader that waits a frozen state of its own, if the state can be read now."""
+        if not self._can_freeze:
+            return
+        meta, machine = self.snapshots.meta_at(self._commands.applied), self._machine
+        targets, self._awaiting_freeze = self._awaiting_freeze, {}
+        for target in [each for each in targets if each is None or self._needs_snapshot(each)]:
+            request = ServeFrozen(self._raft.group, target, meta, machine.freeze(), machine.freeze())
+            effects.snapshot_requests.append(request)
+            if target is not None:
+                self.sending.start(target, meta, now_ms, is_frozen=True)
+
     def send(self, now_ms: float, effects: Effects) -> None:
-        """Request the chunks that may be sent now, and end the transfers that are no longer needed."""
+        """Request the chunks that may be sent now, and end the transfers that are complete, stalled or outdated."""
+        role, sending = self._raft.current_role, self.sending
+        followers = role.replication.progress if isinstance(role, Leader) else {}
+        for target, transfer in list(sending.transfers.items()):
+            progress = followers.get(target)
+            if progress is None or (transfer.total_bytes and now_ms - transfer.advanced_ms >= TRANSFER_KEPT_MS):
+                sending.forget({target})
+            elif progress.has_reached(transfer.meta.index):
+                sending.forget({target}, is_complete=True)
+            elif not transfer.is_sent and self._is_outdated(target):
+                self._replace_transfer(target, now_ms, effects)
+        effects.snapshot_requests += [*sending.take_ended(), *sending.reads(now_ms)]
+
+    def _replace_transfer(self, target: NodeId, now_ms: float, effects: Effects) -> None:
+        """End the transfer to `target`, and begin another if that follower still waits for a snapshot."""
+        self.sending.forget({target})
+        if self._needs_snapshot(target):
+            self._begin_transfer(target, now_ms, effects)
+
+    def _needs_snapshot(self, target: NodeId) -> bool:
+        """Return whether this replica leads, and `target` waits for a snapshot."""
         role = self._raft.current_role
-        progress = role.replication.progress if isinstance(role, Leader) else {}
-        targets = self.sending.targets()
-        done = {to for to, meta in targets.items() if to not in progress or progress[to].has_reached(meta.index)}
-        self.sending.forget(done)
-        effects.snapshot_requests += self.sending.reads(now_ms)
+        progress = role.replication.progress.get(target) if isinstance(role, Leader) else None
+        return progress is not None and progress.mode is SNAPSHOT
+
+    def stop_sending(self, effects: Effects) -> None:
+        """End all transfers, because this replica has stepped down or is closed."""
+        self._awaiting_freeze.clear()
+        self.sending.stop()
+        effects.snapshot_requests += self.sending.take_ended()
 
     def on_chunk_read(self, event: ChunkRead, now_ms: float, effects: Effects) -> None:
-        """Send a chunk to its follower. If the snapshot's file is gone, send the next snapshot, or take one."""
-        if event.is_damaged or (not event.data and event.meta == self.snapshots.for_followers):
+        """Send a chunk to its follower. If the chunk is gone, send a newer snapshot."""
+        transfer = self.sending.transfers.get(event.target)
+        is_frozen = transfer is not None and transfer.is_frozen
+        if is_frozen and event.is_damaged:
+            self.snapshots.on_freeze_failed()
+        elif not event.data and not is_frozen and event.meta == self.snapshots.for_followers:
             self.snapshots.on_damaged(event.meta)
             self.save_full_snapshot(effects)
-        if not self._raft.is_leader:
+        if not self._raft.is_leader or transfer is None:
             return
-        newest = self.snapshots.for_followers
         if self.sending.on_read(event, now_ms):
             message = InstallSnapshot(self._raft.term, event.meta, event.offset, event.total_bytes, event.data)
             effects.messages.append((event.target, self._raft.group, message))
-        elif not event.data and newest is not None and newest.id != event.meta.id:
-            self.sending.start(event.target, newest, now_ms)
+        elif event.target not in self.sending.transfers and not (event.is_damaged and self.snapshots.sends_frozen):
+            # A state that can't be read isn't frozen again until Raft repeats its request.
+            self._replace_transfer(event.target, now_ms, effects)
 
     # --- loading a leader's ---
 

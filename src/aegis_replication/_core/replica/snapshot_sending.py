@@ -7,9 +7,9 @@ resume.
 
 from typing import Final
 
-from aegis_replication._base.ids import GroupId, NodeId
+from aegis_replication._base.ids import GroupId, LogIndex, NodeId
 from aegis_replication._core.consensus.messages import SnapshotReply
-from aegis_replication._core.replica.effects import ReadChunk
+from aegis_replication._core.replica.effects import EndTransfer, ReadChunk
 from aegis_replication._core.replica.events import ChunkRead
 from aegis_replication.log import SnapshotMeta
 
@@ -61,12 +61,14 @@ class SnapshotRateLimiter:
 class _Transfer:
     """The transfer of one snapshot to one follower."""
 
-    def __init__(self, meta: SnapshotMeta, now_ms: float) -> None:
+    def __init__(self, meta: SnapshotMeta, now_ms: float, *, is_frozen: bool = False) -> None:
         self.meta = meta
+        # Whether it is read from a frozen state, which can go back only a few chunks.
+        self.is_frozen = is_frozen
         # Bytes that the follower has, as it said last, and where the next read begins.
         # Invariant: sent - acknowledged <= WINDOW_CHUNKS chunks.
         self.acknowledged = self.sent = 0
-        # Size of the snapshot's file; 0 until the first chunk was read.
+        # Size of the snapshot; 0 until the first chunk was read.
         self.total_bytes = 0
         # Whether the host was asked for the chunk at `sent`.
         self.is_reading = False
@@ -77,13 +79,13 @@ class _Transfer:
         self.highest_offset, self.rewind_count = 0, 0
         # When something was sent or acknowledged last.
         self.last_progress_ms = now_ms
+        # When the first chunk was read, or the follower last acknowledged more.
+        self.advanced_ms = now_ms
 
-    def is_ending(self, offset: int) -> bool:
-        """Return whether a reply with `offset` shows progress, and all that it leaves is on its way.
-
-        A newer snapshot then waits. Raft asks for it after the installation, which would send its first chunks twice.
-        """
-        return self.acknowledged < offset < self.sent == self.total_bytes
+    @property
+    def is_sent(self) -> bool:
+        """Whether the last chunk is on its way."""
+        return self.sent == self.total_bytes > 0
 
     def rewind(self, offset: int) -> None:
         """Resume sending at `offset`."""
@@ -99,25 +101,32 @@ class SnapshotSending:
         self._group, self._pace, self.chunk_bytes = group, pace, pace.limit_chunk_bytes(chunk_bytes)
         # By follower; empty when nobody is being sent a snapshot.
         self.transfers: dict[NodeId, _Transfer] = {}
+        # The index of the snapshot of each transfer that is running or was completed.
+        self.receivers: dict[NodeId, LogIndex] = {}
+        # The followers whose transfers have ended since the last `take_ended`.
+        self.ended: set[NodeId] = set()
 
-    def start(self, target: NodeId, meta: SnapshotMeta, now_ms: float) -> None:
-        """Start or restart sending snapshot `meta` to `target`, whose first reply tells where to resume."""
-        self.transfers[target] = _Transfer(meta, now_ms)
+    def start(self, target: NodeId, meta: SnapshotMeta, now_ms: float, *, is_frozen: bool = False) -> None:
+        """Start sending snapshot `meta` to `target`, whose first reply tells where to resume."""
+        self.transfers[target] = _Transfer(meta, now_ms, is_frozen=is_frozen)
+        self.receivers[target] = meta.index
 
-    def on_reply(self, target: NodeId, reply: SnapshotReply, newest: SnapshotMeta, now_ms: float) -> None:
+    def resume(self, target: NodeId) -> None:
+        """Continue a transfer whose chunks or replies may have been lost, with one chunk."""
+        transfer = self.transfers[target]
+        transfer.rewind(min(transfer.acknowledged, max(transfer.total_bytes - 1, 0)))
+        transfer.highest_offset, transfer.rewind_count, transfer.rewound_to = 0, 0, None
+
+    def on_reply(self, target: NodeId, reply: SnapshotReply, now_ms: float) -> None:
         """Handle a follower's acknowledgement of all bytes before `reply.next_offset`."""
-        transfer = self.transfers.get(target)
-        offset = reply.next_offset
-        if transfer is None or (transfer.meta != newest and not transfer.is_ending(offset)):
-            self.start(target, newest, now_ms)
-            return
+        transfer, offset = self.transfers[target], reply.next_offset
         if reply.snapshot != transfer.meta.id:
             return
         if offset > transfer.total_bytes > 0:
             return  # no such offset exists: the peer is at fault
         transfer.last_progress_ms = now_ms
         if offset > transfer.acknowledged:
-            transfer.acknowledged = offset
+            transfer.acknowledged, transfer.advanced_ms = offset, now_ms
             # If the first chunk was the whole file, no further answer comes that would ask for the rest again.
             if offset > transfer.sent or (not transfer.highest_offset and transfer.sent == transfer.total_bytes):
                 transfer.sent, transfer.is_reading = offset, False
@@ -148,11 +157,15 @@ class SnapshotSending:
     def on_read(self, event: ChunkRead, now_ms: float) -> bool:
         """Record a chunk that the host has read, and return whether it should still be sent."""
         transfer = self.transfers.get(event.target)
-        if transfer is None or not transfer.is_reading or (event.meta, event.offset) != (transfer.meta, transfer.sent):
+        if transfer is None or event.meta != transfer.meta:
+            return False
+        if not (event.is_damaged or (transfer.is_reading and event.offset == transfer.sent)):
             return False
         if not event.data:
-            self.forget({event.target})  # the file is gone, as a newer snapshot has replaced it or will
+            self.forget({event.target})
             return False
+        if not transfer.total_bytes:
+            transfer.advanced_ms = now_ms
         transfer.is_reading = False
         transfer.total_bytes = event.total_bytes
         transfer.sent += len(event.data)
@@ -176,20 +189,25 @@ class SnapshotSending:
         transfer = self.transfers.get(target)
         return transfer.sent - transfer.acknowledged if transfer is not None else 0
 
-    def forget(self, targets: set[NodeId]) -> None:
+    def forget(self, targets: set[NodeId], *, is_complete: bool = False) -> None:
         """End the transfers to `targets`."""
         for target in targets & self.transfers.keys():
             del self.transfers[target]
+            if not is_complete:
+                del self.receivers[target]
+            self.ended.add(target)
             self._pace.withdraw((self._group, target))
 
     def stop(self) -> None:
         """End all transfers, because this replica has stepped down."""
         self.forget(set(self.transfers))
+        self.receivers.clear()
 
-    def targets(self) -> dict[NodeId, SnapshotMeta]:
-        """Return which snapshot each follower is being sent."""
-        return {target: transfer.meta for target, transfer in self.transfers.items()}
+    def take_ended(self) -> list[EndTransfer]:
+        """Return the requests that release the sources of ended transfers. A new transfer replaces its source."""
+        ended, self.ended = self.ended - self.transfers.keys(), set()
+        return [EndTransfer(self._group, target) for target in sorted(ended)]
 
     def has_progressed(self, since_ms: float) -> bool:
-        """Whether anything was sent or acknowledged since `since_ms`."""
-        return any(transfer.last_progress_ms >= since_ms for transfer in self.transfers.values())
+        """Whether anything of a snapshot's file was sent or acknowledged since `since_ms`."""
+        return any(each.last_progress_ms >= since_ms and not each.is_frozen for each in self.transfers.values())

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from typing import ClassVar, Final
 
-from aegis_replication._base.ids import GroupId, LogIndex
+from aegis_replication._base.ids import GroupId, LogIndex, NodeId
 from aegis_replication._core.consensus.leader import Leader
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.replica.effects import Effects, SaveSnapshot
@@ -15,6 +15,8 @@ from aegis_replication.state_machine.base import DurableMachine, Machine
 HELD_LOG_FACTOR: Final = 8
 """The log that is kept for followers that are catching up is at most this many times snapshot_log_bytes."""
 
+_HELD_BYTES_WITHOUT_ROOM: Final = 16 * 1024 * 1024  # that limit on a node without room, well within its reserve
+
 
 class Snapshots:
     """The snapshots of one group on this node. A snapshot counts only after the host has reported it as durable."""
@@ -23,6 +25,8 @@ class Snapshots:
     is_state_on_disk: ClassVar[bool] = False
     is_stalled = needs_checkpoint = False
     damage: CorruptRecord | None = None
+    # Whether followers are sent a frozen state. Otherwise they get the file of `for_followers`.
+    sends_frozen = False
 
     def __init__(self, group: GroupId, raft: Raft, recovered: RecoveredGroup, initial_bytes: int = 0) -> None:
         """`initial_bytes` is the size of the snapshot that the replica starts from."""
@@ -45,6 +49,9 @@ class Snapshots:
         self.unwanted: LogIndex = 0
         # The index and the size of a snapshot after `newest` that the host has only measured, for lack of space.
         self.refused: tuple[LogIndex, int] | None = None
+        # The followers that are being sent a snapshot or have been, each with that snapshot's index.
+        self.receivers: dict[NodeId, LogIndex] = {}
+        self.lacks_room = False  # whether this node does, as of the last `on_room_changed`
 
     @property
     def file_bytes(self) -> int:
@@ -85,27 +92,29 @@ class Snapshots:
         return self.saving is None
 
     @property
-    def for_backups(self) -> SnapshotMeta | None:
-        """The newest snapshot that holds the whole state."""
-        return self.newest
-
-    @property
     def for_followers(self) -> SnapshotMeta | None:
-        """The snapshot to send to a follower that is behind the log."""
+        """The snapshot whose file can be sent to a follower that is behind the log, or to an older backup client."""
         return self.newest
 
     def request_full_snapshot(self) -> bool:
         """Note that a follower or a backup needs a newer snapshot. Returns whether `save` should be called."""
         return True
 
+    def on_freeze_failed(self) -> None:
+        """Note that a state which was frozen for a follower couldn't be read."""
+
     def request_checkpoint(self) -> bool:
         """Make a checkpoint due. Returns False if the replica takes full snapshots instead."""
         return False
 
     def discard_log(self, index: LogIndex) -> None:
-        """Discard the log up to `index` if the newest snapshot covers it. Otherwise make a snapshot due."""
+        """Discard the log up to `index` if the newest snapshot covers it. Otherwise make a snapshot due.
+
+        The entries that a follower needs after its snapshot transfer are kept.
+        """
         if self.newest is not None and self.newest.index >= index:
-            self._raft.on_snapshot_saved(self.newest, index + 1)
+            first = self._first_needed(index, receivers_only=True)
+            self._raft.on_snapshot_saved(self.newest, max(first, min(index, self.unwanted) + 1))
         elif 0 < index <= self._raft.log.committed and not self.is_saving:
             self.make_due()
 
@@ -136,8 +145,8 @@ class Snapshots:
         """Whether the next snapshot should be taken. `is_sending`: the last one is on its way to a follower.
 
         To keep snapshots cheaper than the log, none is taken until the log is twice the size of the last one, or four
-        times snapshot_log_bytes. A new snapshot would restart a transfer, so during a transfer it waits until the log
-        has reached HELD_LOG_FACTOR times snapshot_log_bytes.
+        times snapshot_log_bytes. A transfer keeps its file and the log after it, so a new snapshot would free nothing.
+        It therefore waits until the log has reached HELD_LOG_FACTOR times snapshot_log_bytes.
         """
         if self.needs_checkpoint or self.saving is not None:
             return self.saving is None
@@ -189,11 +198,15 @@ class Snapshots:
         self.saving = meta
         effects.snapshot_requests.append(SaveSnapshot(self._group, meta, pieces, is_urgent=True))
 
+    def meta_at(self, applied: LogIndex) -> SnapshotMeta:
+        """Return the meta of a snapshot after entry `applied`, which is the planned or the last committed one."""
+        meta = (self.planned if self.is_planned_at(applied) else None) or self._raft.snapshot_meta()
+        assert meta.index == applied, f"a snapshot at {meta.id} of a state at {applied}"
+        return meta
+
     def _take_meta(self, applied: LogIndex) -> SnapshotMeta:
         """Return the meta of a snapshot after entry `applied`, and end the plan for one."""
-        planned = self.planned if self.is_planned_at(applied) else None
-        meta, self.planned = planned or self._raft.snapshot_meta(), None
-        assert meta.index == applied, f"a snapshot at {meta.id} of a state at {applied}"
+        meta, self.planned = self.meta_at(applied), None
         return meta
 
     def on_saved(self, event: SnapshotSaved) -> bool:
@@ -218,7 +231,7 @@ class Snapshots:
         if self.saving is not None and not self.is_state_on_disk:
             self.refused = None if size_bytes is None else (self.saving.index, size_bytes)
 
-    def on_failed(self, *, is_export: bool = False) -> None:
+    def on_failed(self) -> None:
         """Drop a snapshot that the host could not write. The next one is due after another full interval."""
         self.saving, self._has_tried = None, True
         self.applied_commands = self.applied_bytes = 0
@@ -244,26 +257,41 @@ class Snapshots:
         self.refused = None
         self._raft.on_snapshot_saved(meta, max(self._first_to_keep(meta.index), self.unwanted + 1))
 
+    def on_room_changed(self, *, lacks_room: bool) -> None:
+        """Record whether this node lacks room. If so, discard a long log that is kept only for followers."""
+        self.lacks_room = lacks_room
+        if lacks_room and self.newest is not None and self._raft.is_leader:
+            self._raft.on_snapshot_saved(self.newest, self._first_to_keep(self.newest.index))
+
     def _first_to_keep(self, index: LogIndex) -> LogIndex:
-        """Return the first entry to keep after a snapshot at `index`."""
-        return first_to_keep(self._raft, index)
+        """Return the first entry to keep after a snapshot at `index`, with a bounded tail for lagging followers."""
+        log, config = self._raft.log, self._raft.config
+        first, size = index + 1, 0
+        while first > log.first and index + 1 - first < config.trailing_entries:
+            size += len(log.get(first - 1).frame)
+            if size > config.trailing_bytes:
+                break
+            first -= 1
+        return min(first, self._first_needed(index))
 
+    def _first_needed(self, index: LogIndex, *, receivers_only: bool = False) -> LogIndex:
+        """Return the first entry up to `index` that a leader keeps for a follower; `index + 1` if there is none.
 
-def first_to_keep(raft: Raft, index: LogIndex, exported: LogIndex = 0) -> LogIndex:
-    """Return the first entry to keep in the log after a snapshot at `index`.
-
-    A bounded number of earlier entries is kept for slightly lagging followers. A leader also keeps the entries that a
-    responsive follower needs. Otherwise that follower would need a new snapshot each time it had loaded the previous
-    one. A follower that needs compacted entries continues after the snapshot at `exported`, if there is one.
-    """
-    log, config, role = raft.log, raft.config, raft.current_role
-    first, size = index + 1, 0
-    while first > log.first and index + 1 - first < config.trailing_entries:
-        size += len(log.get(first - 1).frame)
-        if size > config.trailing_bytes:
-            break
-        first -= 1
-    if isinstance(role, Leader) and log.held_bytes <= HELD_LOG_FACTOR * config.snapshot_log_bytes:
-        matches = [match if match + 1 >= log.first else exported for match in role.replication.responsive_matches()]
-        first = min([first, *(match + 1 for match in matches if match + 1 >= log.first)])
-    return first
+        A follower continues after the snapshot that it is being sent, or else after its last entry, if it responds.
+        Without those entries, it would need a new snapshot each time it had loaded the previous one.
+        """
+        log, role = self._raft.log, self._raft.current_role
+        first = index + 1
+        if not isinstance(role, Leader) or log.held_bytes > HELD_LOG_FACTOR * self._raft.config.snapshot_log_bytes:
+            return first
+        for follower, progress in role.replication.progress.items():
+            sent = self.receivers.get(follower)
+            is_receiving = sent is not None and not progress.has_reached(sent)
+            is_served = not receivers_only or (sent is not None and not progress.has_caught_up)
+            if is_receiving or (is_served and role.replication.is_responsive(progress)):
+                last = max(progress.match, sent or 0) if is_receiving else progress.match
+                if log.base.index <= last < first - 1 and (
+                    not self.lacks_room or log.bytes_between(last, index) <= _HELD_BYTES_WITHOUT_ROOM
+                ):
+                    first = last + 1
+        return first

@@ -196,9 +196,8 @@ class Node:
             on_rejected=self._on_chunk_rejected,
             clock=now_seconds,
         )
-        self._backup_work = BackupWork(
-            self.storage, self._loop, self._snapshot_work.sendable_snapshots, clock=now_seconds
-        )
+        self._backup_work = BackupWork(self.storage, self._loop, clock=now_seconds)
+        self._snapshot_work.transfers.on_backup_frozen = self._backup_work.add_frozen
         self.room = RoomWatch(
             self.storage,
             self._snapshot_work,

@@ -40,7 +40,8 @@ class StallTimer:
         """Let an interval pass for each replica. The time in which the event loop was blocked doesn't count."""
         self._timer = self._loop.call_later(_INTERVAL_SECONDS, self._sample)
         work = self._work
-        is_writing, self._written_pieces = work.written_pieces > self._written_pieces, work.written_pieces
+        pieces = work.written_pieces + work.transfers.measured_pieces
+        is_writing, self._written_pieces = pieces > self._written_pieces, pieces
         for group, replica in self._current_engine().replicas.items():
             if group in work.verifying:
                 replica.stalls.on_progress()
@@ -54,13 +55,13 @@ class StallTimer:
 
 
 def _waiting_followers(replica: Replica) -> list[NodeId]:
-    """Return the followers that wait for `replica` to save a snapshot, and know SnapshotPending."""
+    """Return the followers that wait for `replica` to save or measure a snapshot, and know SnapshotPending."""
     role, infos = replica.raft.current_role, replica.raft.peer_infos
     if not isinstance(role, Leader):
         return []
     return [
         follower
         for follower, progress in role.replication.progress.items()
-        if progress.mode is SNAPSHOT and follower not in replica.sending.transfers
+        if progress.mode is SNAPSHOT and not replica.sending.sent_bytes(follower)
         if follower in infos and infos[follower].features & AWAITS_SNAPSHOTS
     ]

@@ -1,9 +1,11 @@
 """Serving snapshots to the backup clients of release 0.2.0 and earlier.
 
-A client gets one chunk per request. The snapshot's file is retained until the client is done.
+A client gets one chunk per request. The snapshot's file, or with the disk store a frozen state, is retained until the
+client is done.
 """
 
 import asyncio
+from collections import deque
 from collections.abc import Callable
 from math import inf
 from typing import Final
@@ -14,10 +16,11 @@ from aegis_replication._base.clock import now_seconds
 from aegis_replication._base.ids import GroupId
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.legacy import decode_backup_read
-from aegis_replication.errors import DiskFailed, ProtocolError
-from aegis_replication.log import EntryId
+from aegis_replication.errors import ProtocolError, StorageError
+from aegis_replication.log import EntryId, SnapshotMeta
 from aegis_replication.storage.base import Storage
-from aegis_replication.storage.snapshots import FileHold, FileSnapshots
+from aegis_replication.storage.snapshot_stream import SnapshotStream
+from aegis_replication.storage.snapshots import FileHold
 
 CHUNK_BYTES: Final = 256 * 1024
 HOLDS_MAX: Final = 4  # snapshots kept for backups: each takes disk space even when a newer one has replaced it
@@ -33,16 +36,25 @@ class BackupWork:
         self,
         storage: Storage,
         loop: asyncio.AbstractEventLoop,
-        sendable: Callable[[GroupId], FileSnapshots],
         *,
         chunk_bytes: int | None = None,
         clock: Callable[[], float] = now_seconds,
     ) -> None:
         self._chunk_bytes, self._now = chunk_bytes or CHUNK_BYTES, clock
-        self._sendable_snapshots, self._loop = sendable, loop
+        self._storage, self._loop = storage, loop
         self._cluster_and_node = (storage.identity.cluster, storage.identity.node)  # told with each chunk
         self._held: dict[tuple[GroupId, EntryId], tuple[FileHold, float]] = {}  # with the time of the last use
+        # The frozen states, each for one client, with their snapshots and the time of the last use.
+        self._frozen: dict[SnapshotStream, tuple[GroupId, EntryId, float]] = {}
         self._timer: asyncio.TimerHandle | None = None  # runs while anything is held
+
+    def add_frozen(self, group: GroupId, meta: SnapshotMeta, stream: SnapshotStream) -> None:
+        """Keep a measured state for the client that has asked for it, in place of the oldest if there are too many."""
+        others = [each for each, (owner, _, _) in self._frozen.items() if owner == group]
+        if len(others) >= HOLDS_MAX:
+            del self._frozen[min(others, key=lambda each: self._frozen[each][2])]
+        self._frozen[stream] = group, meta.id, self._now()
+        self._start_timer()
 
     def answer(self, group: GroupId, request: int, body: bytes, index_max: float = inf) -> bytes:
         """Return the reply packet to a request for a chunk of a snapshot.
@@ -52,25 +64,43 @@ class BackupWork:
         """
         try:
             snapshot, offset = decode_backup_read(body)
-            file = self._pin_snapshot(group, snapshot) if snapshot.index <= index_max else None
-            found = (0, b"") if file is None else (file.size, file.read(offset, self._chunk_bytes))
+            found = self._read(group, snapshot, offset) if snapshot.index <= index_max else (0, b"")
         except ProtocolError as error:
             return wire.encode_reply(request, wire.INVALID, _encode(str(error)))
-        except (DiskFailed, OSError) as error:
+        except (StorageError, OSError) as error:
             return wire.encode_reply(request, wire.DROPPED, _encode(str(error)))
         return wire.encode_reply(request, wire.OK, _encode((*found, *self._cluster_and_node)))
+
+    def _read(self, group: GroupId, snapshot: EntryId, offset: int) -> tuple[int, bytes]:
+        """Return the size of a snapshot and its chunk at `offset`; (0, b"") if this node doesn't have that chunk."""
+        size = self._chunk_bytes
+        streams = [each for each, of in self._frozen.items() if of[:2] == (group, snapshot) and each.can_read(offset)]
+        # Skipping ahead would block the node. A client goes on where it is, or repeats a request.
+        if streams := [each for each in streams if offset <= each.position]:
+            stream = min(streams, key=lambda each: each.position)
+            del self._frozen[stream]  # for good, if it raises
+            deque(stream.advance(offset + size, keep_from=offset - size), maxlen=0)
+            self._frozen[stream] = group, snapshot, self._now()
+            return stream.size, stream.read(offset, size)
+        file = self._pin_snapshot(group, snapshot)
+        return (0, b"") if file is None else (file.size, file.read(offset, size))
 
     def _pin_snapshot(self, group: GroupId, snapshot: EntryId) -> FileHold | None:
         """Return the file of a snapshot and keep it for further requests. None if this node doesn't have it."""
         file, _ = self._held.pop((group, snapshot), (None, 0.0))
-        if file is None and (file := self._sendable_snapshots(group).hold(group, snapshot)) is None:
+        snapshots = self._storage.snapshots
+        if file is None and (group in snapshots.checkpoints() or (file := snapshots.hold(group, snapshot)) is None):
             return None
         if len(self._held) >= HOLDS_MAX:
             self._release(next(iter(self._held)))  # the least recently used
         self._held[group, snapshot] = file, self._now()
+        self._start_timer()
+        return file
+
+    def _start_timer(self) -> None:
+        """Have idle snapshots released."""
         if self._timer is None:
             self._timer = self._loop.call_later(IDLE_TIMEOUT_SECONDS, self._release_idle)
-        return file
 
     def _release_idle(self) -> None:
         """Release the snapshots that nobody has asked for lately."""
@@ -78,7 +108,8 @@ class BackupWork:
         idle_since = self._now() - IDLE_TIMEOUT_SECONDS
         for key in [key for key, (_, used_at) in self._held.items() if used_at <= idle_since]:
             self._release(key)
-        if self._held:
+        self._frozen = {stream: of for stream, of in self._frozen.items() if of[2] > idle_since}
+        if self._held or self._frozen:
             self._timer = self._loop.call_later(IDLE_TIMEOUT_SECONDS / 2, self._release_idle)
 
     def _release(self, key: tuple[GroupId, EntryId]) -> None:
@@ -89,5 +120,6 @@ class BackupWork:
         """Release all snapshots."""
         if self._timer is not None:
             self._timer.cancel()
+        self._frozen.clear()
         for key in list(self._held):
             self._release(key)

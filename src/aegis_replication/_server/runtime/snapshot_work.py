@@ -17,15 +17,16 @@ from aegis_replication._base.interruptions import report_to_program
 from aegis_replication._base.thread_pool import ThreadPool, run_in_thread
 from aegis_replication._core.replica.effects import (
     DropSnapshots,
+    EndTransfer,
     FreeMemory,
     LoadRows,
     ReadChunk,
     SaveSnapshot,
+    ServeFrozen,
     SnapshotRequest,
     StoreChunk,
 )
 from aegis_replication._core.replica.events import (
-    ChunkRead,
     ChunkStored,
     Event,
     RowsLoaded,
@@ -34,12 +35,12 @@ from aegis_replication._core.replica.events import (
     SnapshotsDropped,
 )
 from aegis_replication._server.runtime.store_work import StoreDelays, StoreWork
+from aegis_replication._server.runtime.transfer_work import TransferWork
 from aegis_replication.errors import CorruptRecord, DiskFailed, DiskFull, StorageError
 from aegis_replication.storage._disk_store.node_state import DiskState
 from aegis_replication.storage.base import Storage
 from aegis_replication.storage.directory import DirectoryStorage
 from aegis_replication.storage.snapshot_writing import FileSnapshotWriter
-from aegis_replication.storage.snapshots import FileSnapshots
 
 log = logging.getLogger("aegis.node")
 
@@ -102,6 +103,7 @@ class SnapshotWork:
         # Of snapshots that followers can be sent: the pieces written so far, and by group, why the last one failed.
         self.written_pieces = 0
         self.save_errors: dict[GroupId, str] = {}
+        self.transfers = TransferWork(node, storage.snapshots, self.start_task, answer, self.save_errors)
         self.verifying: set[GroupId] = set()  # the groups whose received file is being read, which can take minutes
         self._disk_threads = ThreadPool(_DISK_THREADS, "aegis-snapshot")
         self._row_threads = ThreadPool(_ROW_THREADS, "aegis-rows")
@@ -115,7 +117,7 @@ class SnapshotWork:
         on_failed: Callable[[BaseException], None],
         delays: StoreDelays,
     ) -> None:
-        """Save checkpoints and exports of a disk store from now on, and maintain it until `stop`."""
+        """Save checkpoints of a disk store from now on, and maintain it until `stop`."""
         work = self._store_work = StoreWork(self._node, state, self._in_thread, wake, delays, self._now)
         self.start_task(None, work.run(on_failed))
 
@@ -178,7 +180,7 @@ class SnapshotWork:
         """Save the machine's state, let the disk store release what it replaces, and answer."""
         result = await self.save(request)
         if self._store_work is not None and request.kind != "full" and isinstance(result, SnapshotSaved):
-            self._store_work.on_saved(request)
+            self._store_work.state.space.on_checkpoint_durable(request.group)
         self._on_result(result)
 
     def free_bytes(self) -> int | None:
@@ -192,12 +194,12 @@ class SnapshotWork:
         """Write the pieces of a state between turns, flush them a few at a time, and return the outcome."""
         writer: FileSnapshotWriter | None = None
         unflushed, began_at, factor = 0, self._now(), _URGENT_FACTOR if request.is_urgent else 1
-        store_work, is_export = self._store_work if request.kind != "full" else None, request.kind == "export"
+        store_work = self._store_work if request.kind == "checkpoint" else None
         written_bytes, measured_bytes = 0, None
         try:
             if (free_bytes := self.free_bytes()) is not None and request.expected_bytes > free_bytes:
                 # The estimate ignores deletes. With the true size, the engine knows when to ask again.
-                measured_bytes = None if is_export else await _measure(request.pieces)
+                measured_bytes = await _measure(request.pieces)
                 size_bytes = measured_bytes or request.expected_bytes
                 if size_bytes <= free_bytes:
                     return SnapshotFailed(request.group, measured_bytes=measured_bytes)
@@ -232,35 +234,13 @@ class SnapshotWork:
             report_to_program(error, f"node {self._node} could not save a snapshot")
             if writer is not None:
                 writer.abort()
-            return SnapshotFailed(request.group, is_export, measured_bytes=measured_bytes)
+            return SnapshotFailed(request.group, measured_bytes=measured_bytes)
         finally:
             self.unfinished_bytes -= written_bytes
         if request.kind != "checkpoint":
             self.save_errors.pop(request.group, None)
         self._observer.on_snapshot_saved(request, size_bytes, self._now() - began_at)
-        return SnapshotSaved(request.group, request.meta, size_bytes, is_export)
-
-    # --- chunks for followers ---
-
-    def sendable_snapshots(self, group: GroupId) -> FileSnapshots:
-        """Return where the snapshots of `group` are that followers and backups can be sent."""
-        if self._store_work is None:
-            return self._storage.snapshots
-        self._store_work.keep_export(group)
-        return self._store_work.state.sendable_snapshots(group)
-
-    def _read_chunk(self, request: ReadChunk) -> None:
-        """Read a chunk of this node's snapshot for a follower, and answer at once."""
-        group, meta, offset = request.group, request.meta, request.offset
-        try:
-            data, total = self.sendable_snapshots(group).read(group, meta.id, offset, request.size_bytes)
-        except CorruptRecord as error:
-            log.error("group=%d node=%s: %s: taking another snapshot instead", group, self._node, error.what)
-            self._on_result(ChunkRead(group, request.target, meta, offset, 0, b"", is_damaged=True))
-        except StorageError as error:  # no answer: the engine asks again once the transfer has stalled for a while
-            log.warning("group=%d node=%s: %s: %s waits", group, self._node, error, request.target)
-        else:
-            self._on_result(ChunkRead(group, request.target, meta, offset, total, data))
+        return SnapshotSaved(request.group, request.meta, size_bytes)
 
     # --- chunks from a leader ---
 
@@ -338,6 +318,7 @@ class SnapshotWork:
         """Cancel the work on a group's snapshots, and begin to delete them."""
         cancelled = [task for task, group in self._tasks.items() if group == request.group]
         self._dropped_tasks.update(cancelled)
+        self.transfers.end_all(request.group)
         for task in cancelled:
             task.cancel()
         self.start_task(request.group, self._delete_snapshots(request.group, cancelled))
@@ -363,7 +344,9 @@ class SnapshotWork:
 
     _by_type: ClassVar[dict[type, Callable[["SnapshotWork", Any], None]]] = {
         SaveSnapshot: _begin_to_save,
-        ReadChunk: _read_chunk,
+        ServeFrozen: lambda self, request: self.transfers.serve_frozen(request),
+        ReadChunk: lambda self, request: self.transfers.read_chunk(request),
+        EndTransfer: lambda self, request: self.transfers.end(request),
         StoreChunk: _queue_chunk,
         DropSnapshots: _begin_to_delete,
         FreeMemory: lambda self, request: self.start_task(None, _run_between_turns(request.steps)),
@@ -376,6 +359,7 @@ class SnapshotWork:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         # The caller closes the storage next.
+        self.transfers.end_all()
         for threads in (self._disk_threads, self._row_threads):
             await run_in_thread(threads.shutdown)
 

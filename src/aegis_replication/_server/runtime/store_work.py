@@ -1,4 +1,4 @@
-"""The background work of a node's disk store: flushes, reads of uncached rows, maintenance, and expiry of exports."""
+"""The background work of a node's disk store: flushes, reads of uncached rows, and maintenance."""
 
 import asyncio
 import logging
@@ -7,7 +7,7 @@ from contextlib import suppress
 from math import inf
 from typing import Final, NamedTuple
 
-from aegis_replication._base.ids import GroupId, NodeId
+from aegis_replication._base.ids import NodeId
 from aegis_replication._base.interruptions import pass_failure
 from aegis_replication._core.replica.effects import SaveSnapshot
 from aegis_replication.storage._disk_store.node_state import DiskState
@@ -24,7 +24,6 @@ class StoreDelays(NamedTuple):
 
     absorb: float = 0.5  # from a split until its rows are copied, so that the new shard starts first
     flush: float = 1.0  # between two flushes, so that the checkpoints of many shards share one
-    export: float = 60.0  # without a reader, until an exported snapshot is deleted
 
 
 class StoreWork:
@@ -46,21 +45,11 @@ class StoreWork:
         self._flushes_started = self._last_successful_flush = 0
         self._last_flush_started_at = -inf
         self._loads = 0  # calls of `load_rows` in progress, during which the engine must stay open
-        self._export_expires_at: dict[GroupId, float] = {}
 
     async def create(self, request: SaveSnapshot) -> FileSnapshotWriter:
-        """Return the writer for an export, or for a checkpoint once its rows are durable. Raises StorageError."""
-        if request.kind == "export":
-            return self.state.exports.create(request.group, request.meta)
+        """Return the writer for a checkpoint once its rows are durable. Raises StorageError."""
         await self._flush(is_urgent=request.is_urgent)
         return self.state.snapshots.create(request.group, request.meta, is_checkpoint=True)
-
-    def on_saved(self, request: SaveSnapshot) -> None:
-        """Note that the file of an export or a checkpoint is durable."""
-        if request.kind == "export":
-            self.keep_export(request.group)
-        else:
-            self.state.space.on_checkpoint_durable(request.group)
 
     async def _flush(self, *, is_urgent: bool) -> None:
         """Return when all that the engine was given before this call is durable. Raises StorageError."""
@@ -83,11 +72,6 @@ class StoreWork:
             finally:
                 self._loads -= 1
 
-    def keep_export(self, group: GroupId) -> None:
-        """Postpone the deletion of a group's exported snapshot."""
-        if self.state.exports.newest(group) is not None:
-            self._export_expires_at[group] = self._now() + self._delays.export
-
     async def run(self, on_failed: Callable[[BaseException], None]) -> None:
         """Maintain the state until cancelled, or until an error that is passed to `on_failed`."""
         state, absorb_at = self.state, 0.0
@@ -101,17 +85,9 @@ class StoreWork:
                     has_more = state.maintain(may_absorb=self._now() >= absorb_at)
                 else:
                     has_more = await self._replace_engine()
-                await self._delete_expired_export()
                 await asyncio.sleep(_BUSY_PAUSE_SECONDS if has_more else _IDLE_PAUSE_SECONDS)
         except (Exception, SystemExit, KeyboardInterrupt) as error:
             pass_failure(error, on_failed)
-
-    async def _delete_expired_export(self) -> None:
-        """Delete one exported snapshot that nobody has read lately. A backup in progress keeps its file open."""
-        group = next((group for group, at in self._export_expires_at.items() if at <= self._now()), None)
-        if group is not None:
-            del self._export_expires_at[group]
-            await self._in_thread(self.state.exports.remove, self.state.exports.retire_newest(group))
 
     async def _replace_engine(self) -> bool:
         """Replace the damaged engine if all replicas have discarded their rows. Returns whether it did."""

@@ -1,4 +1,4 @@
-"""Faults in snapshot transfers: lagging followers, crashes of either end, cut links and corrupt chunks."""
+"""Faults in snapshot transfers: lagging followers, crashes of either end, cut links, corrupt chunks, new snapshots."""
 
 from random import Random
 from struct import unpack_from
@@ -12,7 +12,7 @@ from aegis_replication._core.protocol import wire
 from aegis_replication.simulation.cluster import Cluster
 from aegis_replication.simulation.faults.bit_rot import BitRot
 from aegis_replication.simulation.faults.injector import Injector
-from aegis_replication.simulation.host import Host
+from aegis_replication.simulation.host import Host, running
 
 _META_LENGTH_OFFSET: Final = 33  # offset of the last header field of an INSTALL_SNAPSHOT packet
 _DATA_BASE_OFFSET: Final = 37  # offset of the data, not counting the metadata
@@ -25,6 +25,7 @@ FAULT_COUNTERS: tuple[str, ...] = (
     "receiver_died",
     "transfer_cut",
     "chunk_damaged",
+    "snapshot_in_transfer",
 )
 
 
@@ -72,6 +73,7 @@ class TransferFaults(Injector):
         super().__init__(cluster, random)
         self._plan, self._bit_rot = plan, rot
         self._bit_rot_random = cluster.clock.random("rot in what is sent")
+        self._snapshot_random = cluster.clock.random("snapshots in transfers")
 
     def begin(self) -> None:
         """Start injecting faults, if the plan is active."""
@@ -79,6 +81,7 @@ class TransferFaults(Injector):
             self._cluster.network.spoil = self._corrupt_chunk
             self._schedule_next_fault()
             self._schedule_corruption()
+            self._request_snapshots()
 
     def stop(self) -> None:
         """Stop injecting faults."""
@@ -95,6 +98,18 @@ class TransferFaults(Injector):
     def _corrupt_snapshot(self) -> None:
         self._bit_rot.corrupt_snapshots(self._bit_rot_random)
         self._schedule_corruption()
+
+    def _request_snapshots(self) -> None:
+        """Ask the replicas that send a snapshot to discard their logs, as `aegis snapshot take` does, now and then."""
+        for host in running(self._cluster.hosts):
+            for replica in host.engine.replicas.values():
+                if replica.sending.transfers:
+                    newest = replica.snapshots.newest
+                    is_covered = newest is not None and self._snapshot_random.random() < 0.5
+                    replica.snapshots.discard_log(newest.index if newest and is_covered else replica.applied)
+                    host.process.on_store_changed()
+                    self._cluster.faults["snapshot_in_transfer"] += 1
+        self._later(self._snapshot_random.expovariate(1.0) * 60.0, self._request_snapshots)
 
     def _make_follower_lag(self) -> None:
         """Pause a follower while the other nodes compact the entries that it needs."""

@@ -7,7 +7,6 @@ from aegis_replication._core.consensus.configuration import ConfigurationStack
 from aegis_replication._core.consensus.progress import SNAPSHOT, Progress
 from aegis_replication._core.replica.comparison import Comparison
 from aegis_replication._core.replica.key_services import KeyServices
-from aegis_replication._core.replica.snapshot_flow import SnapshotFlow
 from aegis_replication._server.runtime.log_work import LogWork
 from aegis_replication.simulation.faults.wrong_data import MountFaults
 from aegis_replication.simulation.mutants.mutant import MutantGroup, instead
@@ -36,14 +35,6 @@ bugs.add(
 def leaving_voter_unknown(knows: Any, stack: ConfigurationStack, node: NodeId, incarnation: int) -> bool:
     """A voter treats its data directory as unknown while its removal is uncommitted."""
     return node in stack.current.members and knows(stack, node, incarnation)
-
-
-@bugs.around(SnapshotFlow, "on_saved", scenario="disk-store")
-def saved_snapshot_not_sent(on_saved: Any, flow: SnapshotFlow, *arguments: Any) -> None:
-    """A snapshot that was saved for a follower isn't sent until the transfer times out."""
-    running = set(flow.sending.transfers)
-    on_saved(flow, *arguments)
-    flow.sending.forget(flow.sending.transfers.keys() - running)
 
 
 bugs.add(

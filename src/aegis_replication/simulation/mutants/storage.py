@@ -301,6 +301,22 @@ def window_not_kept(sending: SnapshotSending, transfer: _Transfer) -> bool:
     return not transfer.is_reading and not transfer.sent >= transfer.total_bytes > 0
 
 
+@bugs.instead(SnapshotSending, "take_ended", scenario="disk-store")
+def frozen_state_not_released(sending: SnapshotSending) -> list[Any]:
+    """The state that was frozen for a follower is kept after its transfer."""
+    sending.ended.clear()
+    return []
+
+
+@bugs.around(Snapshots, "_first_needed", scenario="disk-store")
+def log_cut_during_transfer(first_needed: Any, snapshots: Snapshots, index: LogIndex, **options: bool) -> LogIndex:
+    """A new snapshot discards the entries that a follower needs after the one that it is being sent."""
+    receivers, snapshots.receivers = snapshots.receivers, {}
+    first: LogIndex = first_needed(snapshots, index, **options)
+    snapshots.receivers = receivers
+    return first
+
+
 @bugs.around(SnapshotFlow, "on_chunk_stored")
 def applied_before_restored(on_chunk_stored: Any, flow: SnapshotFlow, event: ChunkStored, effects: Effects) -> None:
     """A replica takes a snapshot for its state before the machine has become it."""

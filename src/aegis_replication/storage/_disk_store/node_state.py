@@ -27,7 +27,7 @@ _LOAD_ROWS_MAX: Final = 128
 
 
 class DiskState:
-    """An engine, a store on it for each group, and the full snapshots that were exported from them.
+    """An engine, and a store on it for each group.
 
     To save a checkpoint, a host calls `flush`, publishes the file, and then calls `space.on_checkpoint_durable`.
     """
@@ -36,17 +36,14 @@ class DiskState:
         self,
         engine: Engine,
         snapshots: FileSnapshots,
-        exports: FileSnapshots,
         random: Random,
         batch_bytes: int = BATCH_BYTES,
     ) -> None:
-        """`snapshots` must have been recovered. The files that an earlier process left in `exports` are deleted."""
-        self.engine, self.snapshots, self.exports, self._batch_bytes = engine, snapshots, exports, batch_bytes
+        """`snapshots` must have been recovered."""
+        self.engine, self.snapshots, self._batch_bytes = engine, snapshots, batch_bytes
         self.space = TableSpace(engine, random)
         self.stores: dict[GroupId, DiskStore] = {}
         self._deleted_bytes = self._idle_rounds = 0  # as of the last round of `maintain`
-        for group in exports.groups():
-            exports.drop(group)
         checkpoints = snapshots.checkpoints()
         for group, meta in checkpoints.items():
             self._keep_tables(group, snapshots.pieces(group, meta.id))
@@ -75,10 +72,6 @@ class DiskState:
             sizes = [len(row) if row else 1 for row in self.engine.get_all(rows[:count])]
             rows, left_bytes = rows[count:], left_bytes - sum(sizes)
             count = min(left_bytes // max(sizes) + 1, _LOAD_ROWS_MAX)
-
-    def sendable_snapshots(self, group: GroupId) -> FileSnapshots:
-        """Return where the snapshots of `group` are that followers and backups can be sent."""
-        return self.exports if group in self.stores else self.snapshots
 
     def drop(self, group: GroupId) -> None:
         """Release the store of a group whose snapshots have been deleted."""

@@ -27,7 +27,7 @@ from aegis_replication.storage.snapshots import FileSnapshots
 log = logging.getLogger("aegis.storage")
 
 STORE_NAME: Final = "store"
-EXPORTS_NAME: Final = "exports"
+EXPORTS_NAME: Final = "exports"  # where earlier releases wrote snapshots for followers
 _PROGRESS_INTERVAL_SECONDS: Final = 2.0
 _NEWEST_PYTHON_WITH_WHEEL: Final = (3, 14)  # of rocksdict; the extra "all" in pyproject.toml has the same bound
 
@@ -70,12 +70,10 @@ def open_state(snapshots: FileSnapshots, store: StoreKind, files: Files) -> Disk
     if store == "disk" or (is_on_disk and store == "auto"):
         if not is_on_disk and snapshots.groups():
             log.info("%s: converting to the disk store", os.path.dirname(snapshots.path))
-        exports = _path_in_data_directory(snapshots, EXPORTS_NAME)
+        files.remove_tree(_path_in_data_directory(snapshots, EXPORTS_NAME))
         engine = _open_engine(snapshots, files)
         try:
-            files.make_directory(exports)
-            files.hold(exports)
-            return DiskState(engine, snapshots, FileSnapshots(files, exports, cluster=snapshots.cluster), Random())
+            return DiskState(engine, snapshots, Random())
         except BaseException:
             engine.close()
             raise

@@ -7,15 +7,14 @@ from aegis_replication._core.protocol.legacy import encode_backup_read
 from aegis_replication._server.runtime.legacy import HOLDS_MAX, IDLE_TIMEOUT_SECONDS, BackupWork
 from aegis_replication.log import EntryId
 from aegis_replication.storage.base import Identity
-from aegis_replication.storage.memory import MemoryStorage
 from tests.support.virtual_time import run
 
 
 def read_snapshots(loop, indexes):
     """Read a chunk of the snapshot at each index. Return the `BackupWork` and the files by index."""
     files = {index: Mock(size=1, read=lambda offset, size: b"x") for index in indexes}
-    snapshots = Mock(hold=lambda group, snapshot: files[snapshot.index])
-    work = BackupWork(MemoryStorage(Identity("tests", "n1", 1)), loop, lambda group: snapshots, clock=lambda: 0.0)
+    snapshots = Mock(checkpoints=dict, hold=lambda group, snapshot: files[snapshot.index])
+    work = BackupWork(Mock(identity=Identity("tests", "n1", 1), snapshots=snapshots), loop, clock=lambda: 0.0)
     for index in indexes:
         work.answer(1, 1, encode_backup_read(EntryId(1, index), 0))
     return work, files
@@ -40,8 +39,9 @@ def test_stop_releases_all_snapshots_and_cancels_the_timer():
 def test_snapshot_is_released_after_a_backup_that_took_longer_than_the_idle_timeout():
     async def main():
         loop, file = asyncio.get_running_loop(), Mock(size=3, read=lambda offset, size: b"x")
-        storage, snapshots = MemoryStorage(Identity("tests", "n1", 1)), Mock(hold=lambda group, snapshot: file)
-        work = BackupWork(storage, loop, lambda group: snapshots, clock=loop.time)
+        snapshots = Mock(checkpoints=dict, hold=lambda group, snapshot: file)
+        storage = Mock(identity=Identity("tests", "n1", 1), snapshots=snapshots)
+        work = BackupWork(storage, loop, clock=loop.time)
 
         for offset in range(file.size):
             work.answer(1, 1, encode_backup_read(EntryId(1, 5), offset))

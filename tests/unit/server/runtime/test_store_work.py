@@ -14,39 +14,8 @@ def started_work(damage=None):
         return call(*arguments)
 
     state, wake = Mock(needs_attention=False, has_layers=False, engine=Mock(damage=damage, path="state")), Mock()
-    work = StoreWork("n1", state, in_thread, wake, StoreDelays(export=1.0), asyncio.get_running_loop().time)
+    work = StoreWork("n1", state, in_thread, wake, StoreDelays(), asyncio.get_running_loop().time)
     return work, asyncio.create_task(work.run(print)), wake
-
-
-def test_export_is_deleted_once_nobody_reads_it():
-    async def main():
-        work, running, _ = started_work()
-        exports = work.state.exports
-        for _ in range(2):
-            work.keep_export(2)
-            await asyncio.sleep(0.7)
-        exports.remove.assert_not_called()
-
-        await asyncio.sleep(0.7)
-
-        exports.retire_newest.assert_called_once_with(2)
-        exports.remove.assert_called_once_with(exports.retire_newest.return_value)
-        assert not running.done()
-
-    run(main())
-
-
-def test_saved_export_expires_and_is_no_checkpoint():
-    async def main():
-        work, _, _ = started_work()
-
-        work.on_saved(Mock(kind="export", group=2))
-        await asyncio.sleep(1.2)
-
-        work.state.exports.retire_newest.assert_called_once_with(2)
-        work.state.space.on_checkpoint_durable.assert_not_called()
-
-    run(main())
 
 
 def test_checkpoint_waits_for_the_flush_delay_unless_it_is_urgent():

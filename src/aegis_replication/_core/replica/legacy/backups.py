@@ -1,7 +1,7 @@
 """The backup requests of clients up to release 0.2.0, which copy a snapshot's file.
 
 Each waits for a snapshot that includes all writes acknowledged before the request. Later clients read a frozen state
-instead: see `engine.backups`.
+instead: see `engine.backups`. The disk store has no such file, so the host makes its bytes from a frozen state.
 """
 
 from typing import Final
@@ -12,7 +12,7 @@ from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import Caller, Reply, reply_results, reply_with
 from aegis_replication._core.replica.snapshots import Snapshots
 from aegis_replication.errors import Overloaded
-from aegis_replication.log import Kind
+from aegis_replication.log import Kind, SnapshotMeta
 
 WAITING_MAX: Final = 16
 """How many requests for a backup may wait in one group. The next one is refused."""
@@ -25,6 +25,8 @@ class Backups:
         self._raft, self._snapshots = raft, snapshots
         # Each request, with the index of the entry that its snapshot must hold.
         self.waiting: list[tuple[LogIndex, Caller]] = []
+        # With the disk store: whether a state is being frozen and measured for the first request.
+        self.is_freezing = False
 
     def on_request(self, body: bytes, caller: Caller, now_ms: float, replies: list[Reply]) -> None:
         """Queue a request until a snapshot is ready, or refuse it.
@@ -45,7 +47,7 @@ class Backups:
 
     def poll(self, now_ms: float, replies: list[Reply]) -> bool:
         """Send the newest snapshot's id to the callers whose entry it includes. Returns whether others still wait."""
-        saved = self._snapshots.for_backups
+        saved = self._snapshots.for_followers
         if saved is not None and (served := [caller for wanted, caller in self.waiting if wanted <= saved.index]):
             reply_results(served, [(saved.term, saved.index)] * len(served), replies)
             self.waiting = [each for each in self.waiting if each[0] > saved.index]
@@ -53,7 +55,13 @@ class Backups:
 
     def needs_snapshot(self, applied: LogIndex) -> bool:
         """Whether a snapshot of the state after entry `applied` would serve a request that waits."""
-        return any(wanted <= applied for wanted, _ in self.waiting)
+        return not self.is_freezing and any(wanted <= applied for wanted, _ in self.waiting)
+
+    def on_frozen(self, meta: SnapshotMeta, replies: list[Reply]) -> None:
+        """Send the id of a frozen state to the first caller. It can be read only once, so others get their own."""
+        self.is_freezing = False
+        if self.waiting and self.waiting[0][0] <= meta.index:
+            reply_results([self.waiting.pop(0)[1]], [(meta.term, meta.index)], replies)
 
     def on_snapshot_failed(self, replies: list[Reply], full: str) -> None:
         """Fail all requests after a failed snapshot. `full` is the reason if the disk is full, otherwise "".
@@ -68,5 +76,5 @@ class Backups:
     def fail_pending(self, replies: list[Reply]) -> list[Caller]:
         """Drop all requests, and return their callers, who can ask the next leader."""
         callers = [caller for _, caller in self.waiting]
-        self.waiting = []
+        self.waiting, self.is_freezing = [], False
         return callers

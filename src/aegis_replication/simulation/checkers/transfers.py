@@ -1,0 +1,55 @@
+"""Checks the snapshot transfers of one process: what a transfer needs is kept while it runs, and no longer."""
+
+from typing import Any
+
+from aegis_replication._base.ids import GroupId, LogIndex, NodeId, Term
+from aegis_replication._core.consensus.leader import Leader
+from aegis_replication._core.replica.events import ChunkRead
+from aegis_replication._core.replica.snapshots import HELD_LOG_FACTOR
+from aegis_replication._server.runtime.transfer_work import TransferWork
+from aegis_replication.errors import InvariantBroken
+
+
+class TransferChecker:
+    """Compares the transfers of the engine of `host` with its log, and with the sources that `work` holds."""
+
+    def __init__(self, host: Any, work: TransferWork) -> None:
+        self._host, self._work = host, work
+        # Of each transfer after the last turn: the term, the snapshot's index, and the log's last index and size.
+        self._running: dict[tuple[GroupId, NodeId], tuple[Term, LogIndex, LogIndex, int]] = {}
+        self._failed: set[tuple[GroupId, NodeId]] = set()  # those that couldn't read a chunk, until they end
+
+    def on_chunk_read(self, event: ChunkRead) -> None:
+        """Check that only damage makes a state unreadable, and note a transfer that has to begin anew."""
+        host = self._host
+        if event.is_damaged and not host.disk.is_damaged:
+            raise InvariantBroken("an intact state can be sent", f"{host.node} can't read {event.meta.id}")
+        if not event.data:
+            self._failed.add((event.group, event.target))
+
+    def after_turn(self) -> None:
+        """Check the transfers once the effects of a turn were carried out."""
+        replicas, before = self._host.engine.replicas, self._running
+        for key, seen in before.items():
+            if key[0] in replicas and key not in self._failed and not self._host.disk.is_damaged:
+                self._check_log(replicas[key[0]], key[1], *seen)
+        self._running = {
+            (group, target): (each.raft.term, transfer.meta.index, each.raft.log.last_index, each.raft.log.held_bytes)
+            for group, each in replicas.items()
+            for target, transfer in each.sending.transfers.items()
+        }
+        self._failed &= self._running.keys()
+        for group, target in {*self._work.frozen, *self._work.files} - self._running.keys():
+            if not self._host.engine.has_more:
+                raise InvariantBroken("an ended transfer holds nothing", f"{self._host.node}, {group}, for {target}")
+
+    def _check_log(self, replica: Any, target: NodeId, term: Term, index: LogIndex, last: LogIndex, held: int) -> None:
+        """Check that a leader has kept the entries after the snapshot at `index`, unless they exceed a limit."""
+        raft, log, role = replica.raft, replica.raft.log, replica.raft.current_role
+        progress = role.replication.progress.get(target) if isinstance(role, Leader) and raft.term == term else None
+        if progress is None or progress.match >= index or log.base.index <= max(index, replica.snapshots.unwanted):
+            return
+        held += log.bytes_between(max(last, log.base.index), log.last_index)
+        if held <= HELD_LOG_FACTOR * raft.config.snapshot_log_bytes and not replica.snapshots.lacks_room:
+            what = f"{self._host.node} sends {target} entry {index}, and its log begins after {log.base.index}"
+            raise InvariantBroken("a transfer keeps its log", what)
