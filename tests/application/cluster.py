@@ -12,10 +12,8 @@ from aegis_replication._server.node import Node
 from aegis_replication.simulation.disk import ROOT, Losing, SimulatedDisk
 from aegis_replication.simulation.store_engine import SimulatedEngine
 from aegis_replication.storage._disk_store.node_state import DiskState
-from aegis_replication.storage._disk_store.opening import EXPORTS_NAME
 from aegis_replication.storage.base import Identity, StoreKind
 from aegis_replication.storage.directory import DirectoryStorage
-from aegis_replication.storage.snapshots import FileSnapshots
 from tests.application.network import Network, NetworkDialer
 
 SEGMENT_BYTES = 128 * 1024

@@ -8,7 +8,7 @@ of the checkpoint while a follower needs one.
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from aegis_replication._base.ids import GroupId, LogIndex
+from aegis_replication._base.ids import GroupId
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.replica.events import SnapshotSaved
 from aegis_replication._core.replica.snapshots import Snapshots

@@ -26,8 +26,8 @@ def send(some: SnapshotSending, now_ms: float = 0.0) -> list[int]:
     return sent
 
 
-def take(some: SnapshotSending, offset: int, meta: SnapshotMeta = META) -> None:
-    some.on_reply("b", SnapshotReply(3, META.id, offset), meta, 0.0)
+def take(some: SnapshotSending, offset: int) -> None:
+    some.on_reply("b", SnapshotReply(3, META.id, offset), 0.0)
 
 
 def test_sender_probes_with_one_chunk_then_fills_window() -> None:
@@ -82,29 +82,15 @@ def test_sender_pauses_when_followers_offset_keeps_decreasing() -> None:
     assert counts == [4, 4, 4, 0, 0]
 
 
-def test_newer_snapshot_replaces_transfer_in_progress() -> None:
+def test_resumed_transfer_probes_at_the_acknowledged_offset() -> None:
     some = sending()
     send(some)
-    newer = SnapshotMeta(2, 40, 0, b"", 1)
-
-    take(some, 100, newer)
-
-    assert some.targets() == {"b": newer}
-    assert [read.offset for read in some.reads(0.0)] == [0]
-
-
-def test_newer_snapshot_waits_while_the_last_chunks_of_an_older_one_arrive() -> None:
-    some = sending()
+    take(some, 300)
     send(some)
-    take(some, 700)
-    send(some)
-    newer = SnapshotMeta(2, 40, 0, b"", 1)
 
-    take(some, 800, newer)
-    assert (some.targets(), send(some)) == ({"b": META}, [])
-    take(some, 800, newer)  # the next chunk was lost
+    some.resume("b")
 
-    assert some.targets() == {"b": newer}
+    assert send(some) == [300]
 
 
 def test_rate_limit_is_shared_fairly_between_followers() -> None:
@@ -117,7 +103,7 @@ def test_rate_limit_is_shared_fairly_between_followers() -> None:
     for now in range(1000, 2000):
         for read in some.reads(float(now)):
             some.on_read(ChunkRead(1, read.target, META, read.offset, 10**6, bytes(read.size_bytes)), now)
-            some.on_reply(read.target, SnapshotReply(3, META.id, read.offset + read.size_bytes), META, now)
+            some.on_reply(read.target, SnapshotReply(3, META.id, read.offset + read.size_bytes), now)
             sent.append((now, read.target))
 
     assert 100 <= len(sent) <= 107

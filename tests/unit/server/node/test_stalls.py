@@ -12,10 +12,11 @@ from aegis_replication._server.node.metrics import node_metrics
 from aegis_replication._server.observability.diagnosis import diagnose
 from aegis_replication._server.observability.survey import SurveyedNode
 from aegis_replication._server.runtime.snapshot_work import SnapshotWork
+from aegis_replication._server.runtime.transfer_work import TransferWork
 from aegis_replication.cluster.cluster import _describe_problems
 from aegis_replication.errors import DiskFull
 from aegis_replication.shard.catalog import Sharding
-from aegis_replication.storage.snapshot_writing import FileSnapshotWriter
+from aegis_replication.storage.snapshot_stream import SnapshotStream
 from tests.support import variants
 from tests.support.stored_shards import _quick_disks, fill  # noqa: F401
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
@@ -133,31 +134,31 @@ def test_stall_without_an_error_is_reported_after_30_timeouts(tmp_path, shards):
 
 
 @pytest.mark.long
-def test_follower_reports_that_its_leader_cannot_export(tmp_path):
+def test_follower_reports_that_its_leader_cannot_read_its_state(tmp_path):
     async def main():
         async with n3_needs_a_snapshot(tmp_path, store="disk") as nodes:
-            with patch.object(FileSnapshotWriter, "write", side_effect=OSError(errno.ENOSPC, "No space")):
+            with patch.object(SnapshotStream, "measure", side_effect=OSError(errno.EIO, "I/O error")):
                 await nodes.start("n3")
                 await asyncio.sleep(3)
-                nodes.assert_stalled("can't save a snapshot for it: [Errno 28] No space")
+                nodes.assert_stalled("can't save a snapshot for it: [Errno 5] I/O error")
             await nodes.assert_recovers()
 
     run(main())
 
 
 @pytest.mark.long
-def test_long_export_is_no_stall(tmp_path):
-    save = SnapshotWork.save
+def test_long_measuring_of_a_frozen_state_is_no_stall(tmp_path):
+    measure = TransferWork._measure
 
-    async def save_slowly(work, request):
-        for _ in range(30 if request.kind == "export" else 0):
-            work.written_pieces += 1
+    async def measure_slowly(work, *arguments):
+        for _ in range(30):
+            work.measured_pieces += 1
             await asyncio.sleep(0.5)
-        return await save(work, request)
+        await measure(work, *arguments)
 
     async def main():
         async with n3_needs_a_snapshot(tmp_path, store="disk") as nodes:
-            with patch.object(SnapshotWork, "save", save_slowly):
+            with patch.object(TransferWork, "_measure", measure_slowly):
                 await nodes.start("n3")
                 await asyncio.sleep(1)
                 await nodes.assert_catching_up(PATIENCE_SECONDS + 4)

@@ -8,6 +8,7 @@ import aegis_replication as aegis
 from aegis_replication._client.rpc.leadership import Leadership
 from aegis_replication._core.sharding.shard_machine import ShardState
 from aegis_replication._server.runtime.snapshot_work import SnapshotWork
+from aegis_replication._server.runtime.transfer_work import TransferWork
 from aegis_replication.cluster import Cluster
 from aegis_replication.storage._disk_store.disk_store import DiskStore
 from tests.support.stored_shards import _quick_disks, contents, fill  # noqa: F401
@@ -40,8 +41,10 @@ async def enable_shards(cluster, count):
 
 
 @pytest.mark.long
-def test_leader_exports_no_snapshot_for_a_follower_that_is_writing_its_own(tmp_path, monkeypatch):
-    requests = delay_first_snapshots(monkeypatch, {"n3"})
+def test_leader_freezes_no_state_for_a_follower_that_is_writing_its_own(tmp_path, monkeypatch):
+    delay_first_snapshots(monkeypatch, {"n3"})
+    frozen = []
+    monkeypatch.setattr(TransferWork, "serve_frozen", lambda work, request: frozen.append(request))
 
     async def main():
         async with aegis.LocalCluster(3, directory=tmp_path, store="disk", seed=1) as cluster:
@@ -51,7 +54,7 @@ def test_leader_exports_no_snapshot_for_a_follower_that_is_writing_its_own(tmp_p
     sizes = run(main())
 
     assert sizes == [sizes[0]] * 3
-    assert [request.group for request in requests if request.kind == "export"] == []
+    assert frozen == []
 
 
 def test_rows_are_copied_only_after_the_last_split(tmp_path, monkeypatch):
