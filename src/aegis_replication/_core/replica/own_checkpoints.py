@@ -1,8 +1,8 @@
 """Snapshots of a replica whose machine keeps its own files in the node's data directory.
 
 Those files are the replica's state, so a snapshot needn't copy it. A checkpoint flushes them, and saves only their
-position. Followers are sent a frozen state. If the machine's `freeze` doesn't allow that, a full snapshot takes the place
-of the checkpoint while a follower needs one.
+position. Followers are sent a frozen state. If the machine's `freeze` doesn't allow that, a full snapshot takes the
+place of the checkpoint while a follower needs one.
 """
 
 from collections.abc import Callable, Iterator

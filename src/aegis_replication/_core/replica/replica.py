@@ -388,7 +388,7 @@ class Replica:
     def on_snapshot_saved(self, event: SnapshotSaved, effects: Effects) -> None:
         """Record that this node's own snapshot is durable, or that a state which was frozen for a backup is ready."""
         if event.is_export:
-            self.backups.on_frozen(event.meta, effects.replies)
+            self.backups.on_frozen(event.meta, self.now_ms, effects.replies)
         else:
             self.snapshot_flow.on_saved(event, self.now_ms, effects)
 

@@ -65,7 +65,7 @@ class SnapshotFlow:
     # --- taking snapshots ---
 
     def save(self, effects: Effects) -> None:
-        """Take a snapshot if the state can be read, and no other is being saved. Otherwise the caller must ask again."""
+        """Take a snapshot if the state can be read and no other is being saved; or else the caller must ask again."""
         if self.snapshots.can_save and self._can_freeze:
             self.on_begun(self._commands.applied)
             try:

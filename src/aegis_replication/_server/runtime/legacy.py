@@ -44,16 +44,14 @@ class BackupWork:
         self._storage, self._loop = storage, loop
         self._cluster_and_node = (storage.identity.cluster, storage.identity.node)  # told with each chunk
         self._held: dict[tuple[GroupId, EntryId], tuple[FileHold, float]] = {}  # with the time of the last use
-        # The frozen states, each for one client, with their snapshots and the time of the last use.
-        self._frozen: dict[SnapshotStream, tuple[GroupId, EntryId, float]] = {}
+        self._frozen: dict[tuple[GroupId, EntryId], tuple[SnapshotStream, float]] = {}  # likewise
         self._timer: asyncio.TimerHandle | None = None  # runs while anything is held
 
     def add_frozen(self, group: GroupId, meta: SnapshotMeta, stream: SnapshotStream) -> None:
         """Keep a measured state for the client that has asked for it, in place of the oldest if there are too many."""
-        others = [each for each, (owner, _, _) in self._frozen.items() if owner == group]
-        if len(others) >= HOLDS_MAX:
-            del self._frozen[min(others, key=lambda each: self._frozen[each][2])]
-        self._frozen[stream] = group, meta.id, self._now()
+        if len(others := [key for key in self._frozen if key[0] == group]) >= HOLDS_MAX:
+            del self._frozen[others[0]]  # the least recently used
+        self._frozen[group, meta.id] = stream, self._now()
         self._start_timer()
 
     def answer(self, group: GroupId, request: int, body: bytes, index_max: float = inf) -> bytes:
@@ -74,13 +72,13 @@ class BackupWork:
     def _read(self, group: GroupId, snapshot: EntryId, offset: int) -> tuple[int, bytes]:
         """Return the size of a snapshot and its chunk at `offset`; (0, b"") if this node doesn't have that chunk."""
         size = self._chunk_bytes
-        streams = [each for each, of in self._frozen.items() if of[:2] == (group, snapshot) and each.can_read(offset)]
-        # Skipping ahead would block the node. A client goes on where it is, or repeats a request.
-        if streams := [each for each in streams if offset <= each.position]:
-            stream = min(streams, key=lambda each: each.position)
-            del self._frozen[stream]  # for good, if it raises
+        if (group, snapshot) in self._frozen:
+            stream, _ = self._frozen.pop((group, snapshot))  # for good, unless the read succeeds
+            # Skipping ahead would block the node. A client goes on where it is, or repeats its request.
+            if offset > stream.position or not stream.can_read(offset):
+                return 0, b""
             deque(stream.advance(offset + size, keep_from=offset - size), maxlen=0)
-            self._frozen[stream] = group, snapshot, self._now()
+            self._frozen[group, snapshot] = stream, self._now()
             return stream.size, stream.read(offset, size)
         file = self._pin_snapshot(group, snapshot)
         return (0, b"") if file is None else (file.size, file.read(offset, size))
@@ -108,7 +106,7 @@ class BackupWork:
         idle_since = self._now() - IDLE_TIMEOUT_SECONDS
         for key in [key for key, (_, used_at) in self._held.items() if used_at <= idle_since]:
             self._release(key)
-        self._frozen = {stream: of for stream, of in self._frozen.items() if of[2] > idle_since}
+        self._frozen = {key: kept for key, kept in self._frozen.items() if kept[1] > idle_since}
         if self._held or self._frozen:
             self._timer = self._loop.call_later(IDLE_TIMEOUT_SECONDS / 2, self._release_idle)
 

@@ -57,11 +57,15 @@ class Backups:
         """Whether a snapshot of the state after entry `applied` would serve a request that waits."""
         return not self.is_freezing and any(wanted <= applied for wanted, _ in self.waiting)
 
-    def on_frozen(self, meta: SnapshotMeta, replies: list[Reply]) -> None:
-        """Send the id of a frozen state to the first caller. It can be read only once, so others get their own."""
+    def on_frozen(self, meta: SnapshotMeta, now_ms: float, replies: list[Reply]) -> None:
+        """Send the id of a frozen state to one caller. It can be read only once, so the others wait for a later one."""
         self.is_freezing = False
-        if self.waiting and self.waiting[0][0] <= meta.index:
-            reply_results([self.waiting.pop(0)[1]], [(meta.term, meta.index)], replies)
+        callers = [caller for wanted, caller in self.waiting if wanted <= meta.index]
+        if callers and self._raft.is_leader:
+            del self.waiting[: len(callers)]
+            reply_results(callers[:1], [(meta.term, meta.index)], replies)
+            for caller in callers[1:]:
+                self.on_request(b"", caller, now_ms, replies)
 
     def on_snapshot_failed(self, replies: list[Reply], full: str) -> None:
         """Fail all requests after a failed snapshot. `full` is the reason if the disk is full, otherwise "".
