@@ -244,6 +244,17 @@ def test_older_backup_clients_each_read_the_disk_stores_state_without_a_file(tmp
     assert all(size < 10_000 for _, size in saved)
 
 
+@pytest.mark.parametrize(("free_bytes", "warnings"), [(90_000, 1), (10**9, 0)])
+def test_status_warns_of_a_disk_store_that_could_not_receive_the_state(tmp_path, monkeypatch, free_bytes, warnings):
+    async def main():
+        async with lagging(tmp_path, store="disk") as (_, leader, _):
+            stats = msgspec.structs.replace(leader.disk_stats(), free_bytes=free_bytes, size_bytes=10**10)
+            monkeypatch.setattr(leader, "disk_stats", lambda: stats)
+            return leader.status_report().warnings
+
+    assert sum("to receive its leader's state" in text for text in run(main())) == warnings
+
+
 def test_start_removes_the_exports_of_an_earlier_release(tmp_path):
     async def main():
         async with aegis.open(tmp_path, store="disk") as db:

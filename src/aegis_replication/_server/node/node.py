@@ -65,6 +65,7 @@ from aegis_replication._server.node.startup import (
     peer_mismatch_warning,
     sharded_options,
 )
+from aegis_replication._server.node.transfer_space import transfer_warnings
 from aegis_replication._server.node.turn_host import TurnHost
 from aegis_replication._server.node.unclaimed_data import UnclaimedData
 from aegis_replication._server.observability.activity import NodeActivity
@@ -717,11 +718,15 @@ class Node:
         proposals = [replica.proposals for replica in self.engine.replicas.values()]
         self._activity.sample(time.time(), self.notifications.requests, proposals)
 
-    def _warnings(self) -> list[str]:
+    def _warnings(self, disk: StorageStats) -> list[str]:
         """Return the warnings for the node's status."""
         unopened = self.engine.open_failures if isinstance(self.engine, ShardedEngine) else {}
         failures = [f"shard {shard} {why}" for shard, why in unopened.items()]
-        return [*self.early_warnings.texts(), *self._unclaimed.texts(), *failures]
+        warnings = [*self.early_warnings.texts(), *self._unclaimed.texts(), *failures]
+        if isinstance(self.storage, DirectoryStorage) and self.storage.state is not None and disk.size_bytes:
+            replicas, store_bytes = self.engine.replicas.values(), self.storage.state.engine.size_bytes
+            warnings += transfer_warnings(replicas, store_bytes=store_bytes, free_bytes=disk.free_bytes)
+        return warnings
 
     def disk_stats(self) -> StorageStats:
         """Return the metrics of the node's storage, with the files of its own machines."""
@@ -745,6 +750,7 @@ class Node:
         engine, options, uptime_s = self.engine, self.options, round(now_seconds() - self._started_at, 3)
         age_seconds = None if engine.bootstrap_guard is None else uptime_s
         founding = "" if engine.bootstrap_guard is None else engine.bootstrap_guard.refusal
+        disk = self.disk_stats()
         report = StatusReport(
             node=self.id,
             version=__version__,
@@ -754,7 +760,7 @@ class Node:
             connected_peers=sorted(self.peer_transport.connected()),
             addresses=dict(sorted(engine.addresses.items())),
             groups={str(group): replica_status(replica) for group, replica in engine.replicas.items()},
-            disk=self.disk_stats(),
+            disk=disk,
             room_bytes=self.room.room_bytes,
             shortage=self.room.shortage,
             cluster=options.cluster,
@@ -770,7 +776,7 @@ class Node:
             protocol_errors=self.protocol_errors,
             elections=self.notifications.total_elections,
             activity=self._activity.report(time.time(), age_seconds) if with_activity else msgspec.UNSET,
-            warnings=self._warnings(),
+            warnings=self._warnings(disk),
         )
         return self._settings.add_to(report)
 

@@ -1,0 +1,29 @@
+"""The warning that a node with the disk store lacks the space to receive a leader's state."""
+
+from collections.abc import Iterable
+from typing import Final
+
+from aegis_replication._core.replica.replica import Replica
+
+_MIB: Final = 1024 * 1024
+_GROWTH_DIVISOR: Final = 4  # the state may grow by this share while the node is away
+
+
+def transfer_warnings(replicas: Iterable[Replica], *, store_bytes: int, free_bytes: int) -> list[str]:
+    """Return a warning if `free_bytes` can't take a transfer of the largest replica; otherwise nothing.
+
+    A follower holds the uncompressed snapshot and a second copy of its part of `store_bytes`, until it has loaded it.
+    """
+    stored = [replica for replica in replicas if replica.store is not None]
+    sizes = [each.snapshots.state_bytes for each in stored if len(each.raft.configuration.members) > 1]
+    if not (largest := max(sizes, default=0)):
+        return []
+    needed = largest + store_bytes * largest // sum(each.snapshots.state_bytes for each in stored)
+    needed += needed // _GROWTH_DIVISOR
+    if needed <= free_bytes:
+        return []
+    text = (
+        f"{free_bytes // _MIB:,} MiB of its disk are free, but if it falls far behind, it needs about "
+        f"{-(-needed // _MIB):,} MiB to receive its leader's state: enlarge the volume, or delete data"
+    )
+    return [text]
