@@ -118,6 +118,8 @@ class Turn:
         effects = Effects()
         self.engine.home.close(effects)
         self._host.send_replies(effects.replies)
+        for request in effects.snapshot_requests:  # the ends of its transfers
+            self._host.begin_snapshot_work(request)
         engine.succeed(self.engine)
         self.engine, self._host = engine, host
 
