@@ -187,6 +187,7 @@ class Process(TurnDriver):
         """Handle time, disk and peers, then clients: at once, or after a stall of the process."""
         host = self._host
         wall_ms = WALL_EPOCH_MS + int(host.clock.now_ms + host.settings.wall_skew_ms)
+        self._transfer_checker.between_turns()
         self._turn_checker.before_events()
         self.turn.take_events(host.own_clock.now_ms, wall_ms)
         self._turn_checker.after_events()
@@ -208,7 +209,6 @@ class Process(TurnDriver):
         if not self._turn_host.is_checked or self.turn.engine.has_more:  # the last pass may append without any effect
             self._host.watcher.on_turn(self._host)
         self._size_checker.check(self.loop.time())
-        self._transfer_checker.after_turn()
         self._host.on_turn_finished()
 
     def end_inline_flush(self, writes: Sequence[LogWrite]) -> None:

@@ -27,7 +27,7 @@ class TransferChecker:
         if not event.data:
             self._failed.add((event.group, event.target))
 
-    def after_turn(self) -> None:
+    def between_turns(self) -> None:
         """Check the transfers once the effects of a turn were carried out."""
         replicas, before = self._host.engine.replicas, self._running
         for key, seen in before.items():
