@@ -123,7 +123,7 @@ def test_new_snapshots_do_not_restart_a_transfer(tmp_path, store, arrived):
             await cluster.start(follower)
             await until(lambda: len(arrived) > 2)
 
-            while sources(leader):
+            while sources(leader) and arrived[-1].meta == arrived[0].meta:
                 await cluster.client().put("later", "value")
                 await discard_log(leader)
 
