@@ -22,10 +22,11 @@ async def finish_claims(client: ClientBase) -> None:
 
 
 class Sweeps:
-    """The sweeps of one client."""
+    """The removals of stale index entries by one client."""
 
     def __init__(self) -> None:
         self.due: dict[bytes, int] = {}  # the steps that no sweep has begun, by the `sweep_key` of their index
+        self.debts: dict[bytes, int] = {}  # the bytes that sweeps have read in excess, by the prefix of a collection
         self.tasks = WeakSet[asyncio.Task[None]]()  # weak, because a task refers to the client
 
 
@@ -33,6 +34,6 @@ SWEEPS: Final = WeakKeyDictionary[object, Sweeps]()  # by the client's Exchange;
 
 
 async def finish_sweeps(client: ClientBase) -> None:
-    """Before `client` closes, wait briefly for its sweeps. Other cleanups aren't waited for."""
+    """Before `client` closes, wait briefly for its removals of stale entries. Repairs aren't waited for."""
     if (sweeps := SWEEPS.get(client._exchange)) and (running := [each for each in sweeps.tasks if not each.done()]):
         await asyncio.wait(running, timeout=CLOSE_SECONDS)

@@ -180,6 +180,11 @@ class Attempt:
     async def fetch(self, missing: list[bytes]) -> None:
         """Read keys from the cluster, and record them for validation."""
         self.require_capacity(len(missing))
+        for name, item in zip(missing, await self.peek(missing), strict=True):
+            self.read.setdefault(name, item)  # another task of this transaction may have read it meanwhile
+
+    async def peek(self, missing: list[bytes]) -> Found:
+        """Read keys from the cluster. The caller must arrange for the validation of those that it uses."""
         seconds, confirmation = self.time_left(), self.confirmation
         found = None if self.ahead is None else self.ahead.take(missing)
         if found is None:
@@ -188,8 +193,7 @@ class Attempt:
             found = await self._read_keys(missing, seconds)
             self.require_open()
         confirmation.is_due |= confirmation.is_deferred and bool(confirmation.leaders)
-        for name, item in zip(missing, found, strict=True):
-            self.read.setdefault(name, item)  # another task of this transaction may have read it meanwhile
+        return found
 
     async def _read_keys(self, names: list[bytes], seconds: float | None) -> Found:
         """Return the items of `names`, without confirmation if that is allowed and possible."""
@@ -458,10 +462,12 @@ class Attempt:
     def _needs_validation(self) -> bool:
         """Return whether the reads may be outdated or show different moments.
 
-        A single linearizable read does not, unless a write or an enlisted resource has acted on it.
+        A single linearizable read does not, unless an enlisted resource has acted on it, or it has refused a write.
+        The latter counts only in a retry loop, since a block would just pass the conflict on to its caller.
         """
         reads = len(self.read) + len(self.ranges.checks)
-        return reads > (0 if self.enlistment or self.has_refused_write else 1) or self.has_read_ahead
+        was_acted_on = self.enlistment or (self.has_refused_write and self.is_retried)
+        return reads > (0 if was_acted_on else 1) or self.has_read_ahead
 
     # --- limits ---
 

@@ -121,6 +121,47 @@ async def test_the_removal_of_stale_entries_does_not_fail_a_transaction(db: Any,
     assert await orphaned.check_indexes()
 
 
+@pytest.mark.usefixtures("_limits")
+@pytest.mark.parametrize("query", [{"city": "York"}, {"email": "25@x"}], ids=["many", "one"])
+async def test_a_skipped_record_may_change_if_its_entry_stays_stale(db: Any, orphaned: Any, query: Any) -> None:
+    async with db.transaction() as tx:
+        await tx.put("count", str(await orphaned.within(tx).count(**query)))
+        await orphaned.put("25", User("new@x", "Bath"))
+
+    assert (await db.get("count")).value == b"0"
+
+
+async def test_a_transaction_conflicts_if_its_only_skipped_entry_gets_its_record(db: Any, orphaned: Any) -> None:
+    tx = db.transaction()
+    await tx.put("count", str(await orphaned.within(tx).count(email="25@x")))
+    await revive(db, orphaned, 25)
+
+    with pytest.raises(aegis.Conflict):
+        await tx.commit()
+
+
+@one_group
+async def test_the_keys_of_skipped_records_do_not_count_towards_the_size_of_a_commit(db: Any, users: Any) -> None:
+    value = users._indexes.declared[1].entry_of(users.key(""), User(None))[0]
+    for number in range(30):  # only the values are long, which saves writing thousands of records
+        keys = [b"%d-%d" % (number, each) for each in range(80)]
+        assert await db._write(Batch(tuple(Put(value + key, b"p" + key.zfill(990)) for key in keys)), None, None)
+
+    async with db.transaction() as tx:
+        await tx.put("count", str(await users.within(tx).count(city="York")))
+
+    assert (await db.get("count")).value == b"0"
+
+
+async def test_a_write_does_not_rely_on_the_stale_entry_of_another_value(db: Any, orphaned: Any) -> None:
+    async with db.transaction() as tx:
+        assert await orphaned.within(tx).find_one(email="2@x") is None
+        await orphaned.check_indexes(repair=True)
+        await orphaned.within(tx).put("02", User("new@x"))
+
+    assert await found(orphaned, email="new@x") == ["02"]
+
+
 async def commits_without_its_entry(db: Any, users: Any) -> bool:
     with suppress(aegis.Conflict):
         async with db.transaction() as tx:
@@ -198,6 +239,37 @@ async def test_a_build_removes_the_entries_that_a_bypassing_update_has_outdated(
     await users.build_indexes()
 
     assert await entry_count(db, users) == 2
+
+
+async def test_a_build_removes_the_entries_of_records_that_are_gone(db: Any, orphaned: Any) -> None:
+    await orphaned.build_indexes()
+
+    assert await entry_count(db, orphaned) == 0
+
+
+async def test_a_closing_client_finishes_the_cleanup_of_its_lookup(db: Any, orphaned: Any) -> None:
+    await orphaned.count(city="York")
+
+    await cleanup.finish_sweeps(db)
+
+    assert not cleanup.STARTED[db._exchange]
+
+
+@one_group
+async def test_sweeps_read_about_as_many_bytes_as_are_written(db: Any, users: Any, monkeypatch: Any) -> None:
+    async def counting(source: Any, index: Any, entries: Any) -> Any:
+        visited.extend(entries)
+        return await find_removable(source, index, entries)
+
+    visited, find_removable = list[Any](), cleanup.find_removable
+    monkeypatch.setattr(cleanup, "find_removable", counting)
+    monkeypatch.setattr(cleanup, "WRITES_PER_STEP", 1)
+    monkeypatch.setattr(cleanup, "STEP_BYTES", 10)
+    for number in range(20):
+        await users.put(str(number), User(f"{number}@x"), ttl=1_000)
+        await entry_count(db, users)
+
+    assert 0 < len(visited) <= 40
 
 
 @dataclass

@@ -663,3 +663,14 @@ async def test_mutant_that_skips_checks_of_absent_keys_is_detected(aegis_cluster
 
     with around(Attempt, "_submit", mistake).applied(), pytest.raises(pytest.fail.Exception, match="NOT RAISE"):
         await test_concurrent_insert_of_a_key_read_as_absent_is_a_conflict(aegis_cluster)
+
+
+async def test_a_block_whose_only_call_is_a_refused_cas_does_not_conflict() -> None:
+    async with aegis.open() as db:
+        await db.put("key", "0")
+
+        async with db.transaction() as tx:
+            assert not await tx.cas("key", "1", expect_version=0)
+            await db.increment("key")
+
+        assert await db.increment("key") == 2

@@ -6,6 +6,7 @@ a cleanup removes an entry only if its record is absent, or has the entry that t
 
 Cleanups are started by lookups, for the entries that they skip, and by sweeps. Whatever can leave a stale entry
 behind does a share of the sweeping: the write of a record that expires, and the repair of one that was changed.
+So does each `build_indexes()`, for the collections that get neither.
 """
 
 import asyncio
@@ -24,6 +25,7 @@ from aegis_replication._client.collections.indexes.doubts import has_fallback
 from aegis_replication._client.collections.indexes.layout import IndexSet, StoredIndex
 from aegis_replication._client.collections.indexes.sources import IndexClient, Keys, LiveReads
 from aegis_replication._client.rpc.exchange import Exchange
+from aegis_replication._client.transactions.attempt import Found
 from aegis_replication._client.transactions.transaction import Transaction
 from aegis_replication.errors import AegisError, LimitExceeded, PermissionDenied
 from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX, CompareAndSet, Increment, KeyValue, prefix_end
@@ -32,12 +34,26 @@ STEP_ENTRIES: Final = 500
 WRITES_PER_STEP: Final = 64  # far fewer than a step visits, so that stale entries stay a small part of an index
 OWN_STEPS_MAX: Final = 200  # per sweep, for the client's own writes
 LEFT_STEPS_MAX: Final = 20  # per sweep, for other clients; few enough for a client that is about to close
+BUILD_STEPS: Final = 2  # per `build_indexes()`, which programs call at each start
+STEP_BYTES: Final = 1024 * 1024  # of records; if a step reads more, the client's next writes start no sweep
 
 _Finder = Callable[[Keys, StoredIndex, Sequence[KeyValue]], Awaitable[list[bytes]]]
 
 
 STARTED: Final = WeakKeyDictionary[Exchange, dict[object, "ref[asyncio.Task[None]]"]]()
 """The tasks of the running and of the denied cleanups of each client. A forked child has a new Exchange."""
+
+
+class _MeteredReads(LiveReads):
+    """Live reads that add up the sizes of the values that `get_many` returns."""
+
+    size = 0
+
+    async def get_many(self, keys: Sequence[bytes]) -> Found:
+        """Read several keys."""
+        found = await super().get_many(keys)
+        self.size += sum(len(each.value) for each in found if each)
+        return found
 
 
 async def find_stale(source: Keys, index: StoredIndex, entries: Sequence[KeyValue]) -> list[bytes]:
@@ -84,7 +100,10 @@ async def confirm_stale(
 
 async def _remove_among(client: IndexClient, index: StoredIndex, entries: Sequence[KeyValue]) -> None:
     """Remove those of `entries` that a cleanup may remove. Only these take part in a transaction."""
-    suspects = await find_removable(LiveReads(client), index, entries)
+    suspects = await find_removable(reads := _MeteredReads(client), index, entries)
+    if reads.size > STEP_BYTES:
+        debts, prefix = _sweeps_of(client).debts, index.schema.prefix
+        debts[prefix] = debts.get(prefix, 0) + reads.size - STEP_BYTES
     await confirm_stale(client, index, suspects, remove=True, find=find_removable)
 
 
@@ -96,8 +115,9 @@ async def remove_stale(client: IndexClient, index: StoredIndex, suspects: list[b
 
 
 def remove_stale_later(client: IndexClient, index: StoredIndex, suspects: list[bytes]) -> None:
-    """Start `remove_stale` in the background."""
-    clean_in_background(client, index, partial(remove_stale, client, index, suspects))
+    """Start `remove_stale` in the background. A closing client waits for it briefly."""
+    if task := _start(client._exchange, (index.base, remove_stale), partial(remove_stale, client, index, suspects)):
+        _sweeps_of(client).tasks.add(task)
 
 
 def clean_in_background(client: IndexClient, index: StoredIndex, clean: partial[Coroutine[Any, Any, Any]]) -> None:
@@ -112,19 +132,31 @@ async def wait_for_cleanup(indexes: IndexSet, index: StoredIndex, function: obje
         await asyncio.wait([task], timeout=deadline - loop_time())
 
 
-def sweep_for_write(indexes: IndexSet) -> None:
-    """Do a write's share of the sweeping, in the background: now and then, one step in each index.
+def sweep_for_write(indexes: IndexSet, size: int) -> None:
+    """Do the share of the sweeping for a write of `size` bytes: now and then, one step in each index.
 
-    Chance decides, not a count, so that clients that write only once do their share too.
+    Chance decides, not a count, so that clients that write only once do their share too. After steps that have read
+    large records, the client first writes twice as many bytes. An absent record costs nothing, so sweeps still keep up.
     """
-    client = indexes.client
-    if client._random.randrange(WRITES_PER_STEP):
-        return
-    sweeps = SWEEPS.setdefault(client._exchange, Sweeps())
-    for index in indexes.declared:
-        sweeps.due[index.sweep_key] = min(sweeps.due.get(index.sweep_key, 0) + 1, OWN_STEPS_MAX)
-        if task := _start(client._exchange, index.sweep_key, partial(_sweep_while_due, client, index, sweeps)):
-            sweeps.tasks.add(task)
+    client, prefix = indexes.client, indexes.schema.prefix
+    if (sweeps := SWEEPS.get(client._exchange)) and (debt := sweeps.debts.pop(prefix, 0)) > 0:
+        sweeps.debts[prefix] = debt - max(size // 2, STEP_BYTES // WRITES_PER_STEP)
+    elif not client._random.randrange(WRITES_PER_STEP):
+        for index in indexes.declared:
+            sweep_later(client, index, 1)
+
+
+def sweep_later(client: IndexClient, index: StoredIndex, steps: int) -> None:
+    """Sweep `steps` more steps of `index` in the background. A closing client waits for them briefly."""
+    sweeps = _sweeps_of(client)
+    sweeps.due[index.sweep_key] = min(sweeps.due.get(index.sweep_key, 0) + steps, OWN_STEPS_MAX)
+    if task := _start(client._exchange, index.sweep_key, partial(_sweep_while_due, client, index, sweeps)):
+        sweeps.tasks.add(task)
+
+
+def _sweeps_of(client: IndexClient) -> Sweeps:
+    """Return the sweeps of `client`."""
+    return SWEEPS.setdefault(client._exchange, Sweeps())
 
 
 async def sweep_for_repair(client: IndexClient, index: StoredIndex, added: int) -> None:
@@ -188,6 +220,8 @@ async def _claim_entries(client: IndexClient, index: StoredIndex, steps: int) ->
         page = await reads.list(start=index.entries, end=prefix_end(index.entries), cursor=cursor, limit=limit)
         entries += page.items
         cursor = page.cursor
+    if cursor is None and not (left or (position and position.value)):  # the whole index: nothing to share
+        return entries
     move = CompareAndSet(index.sweep_key, cursor or b"", None, position.version if position else 0)
     if not await client._write(move, None, None):
         await client._write(Increment(left_key, steps), None, None)

@@ -11,11 +11,13 @@ from typing import Any, Final, Literal, NamedTuple
 from aegis_replication._base.short_paths import loop_time
 from aegis_replication._client.collections.indexes.builds import Build
 from aegis_replication._client.collections.indexes.cleanup import (
+    BUILD_STEPS,
     STEP_ENTRIES,
     clean_in_background,
     confirm_stale,
     find_stale,
     sweep_for_repair,
+    sweep_later,
     wait_for_cleanup,
 )
 from aegis_replication._client.collections.indexes.layout import IndexSet, StoredIndex
@@ -101,6 +103,8 @@ class Maintenance:
                 async for done, total in build.run():
                     yield IndexProgress(index.name, "records", done, total)
                 await sweep_for_repair(self._client, index, build.repair.replaced)
+                if build.repair.is_built and not build.obstacle:  # a new index has no stale entries
+                    sweep_later(self._client, index, BUILD_STEPS)
             except (PermissionDenied, DiskFull) as error:
                 if not build.is_built:  # otherwise, a program that can only read may start
                     raise

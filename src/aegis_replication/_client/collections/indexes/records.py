@@ -50,17 +50,17 @@ class AttemptRecords:
         self._attempt, self._client, self._index = attempt, client, index
         self._stale = IndexUpkeep.of(attempt).stale
         self._fetched: dict[bytes, KeyValue | None] = {}  # by the last read, and not yet known to the attempt
-        self._layout: Layout | None = None  # of that read
-        self._has_skipped = False
+        self._layout: Layout | None = None  # of the last read of many keys
 
     async def read(self, keys: list[bytes]) -> Found:
         """Return the items of the first `keys`, as the transaction sees them."""
         attempt, self._fetched = self._attempt, {}
-        if len(keys) <= FEW_KEYS and not self._has_skipped:
-            return await attempt.get_many(keys)
         attempt.require_open()
         if unknown := attempt.unread(keys):
-            found = await self._client._on_layout(partial(self._fetch, unknown), attempt.time_left(), LOOKUP)
+            if len(keys) <= FEW_KEYS:
+                found = await attempt.peek(unknown)
+            else:
+                found = await self._client._on_layout(partial(self._fetch, unknown), attempt.time_left(), LOOKUP)
             attempt.require_open()
             if len(found) < len(unknown):
                 keys = keys[: keys.index(unknown[len(found)])]
@@ -76,16 +76,15 @@ class AttemptRecords:
     def settle(self, examined: Sequence[KeyValue], stale: Sequence[KeyValue]) -> None:
         """Make the commit validate the records of the `examined` entries, of which some were `stale`."""
         attempt, index, fetched, skipped = self._attempt, self._index, self._fetched, {each.key for each in stale}
-        self._has_skipped |= bool(stale)
-        for key in filter(fetched.__contains__, map(index.owner_of, stale)):
-            self._stale.skip(index, key, item.version if (item := fetched[key]) else 0)
+        for entry in stale:
+            if (key := index.owner_of(entry)) in fetched:
+                self._stale.skip(index, entry, fetched[key])
         owners = [index.owner_of(each) for each in examined if each.key not in skipped]
         if not (matches := [item for key in owners if (item := fetched.get(key))]):
             return
-        assert self._layout is not None, "records were fetched"
         attempt.require_capacity(len(matches))
         for item in matches:
-            if len(item.value) <= KEPT_BYTES_MAX:
+            if self._layout is None or len(item.value) <= KEPT_BYTES_MAX:
                 attempt.read[item.key] = item
             else:  # the commit validates a large record as a range, so it needn't be kept
                 shard, key = self._layout.map.shard_for_key(item.key), item.key

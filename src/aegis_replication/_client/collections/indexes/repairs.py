@@ -29,7 +29,7 @@ class Repair:
         self, client: IndexClient, index: StoredIndex, step_records: int, *, is_built: bool = True, is_dry: bool = False
     ) -> None:
         self._client, self._reads, self._index, self._step_records = client, LiveReads(client), index, step_records
-        self._is_built, self._is_dry = is_built, is_dry
+        self.is_built, self._is_dry = is_built, is_dry
         self._registry = Registry(client, index.schema.prefix, index.name.encode())
         self._records = index.records
         self._lacking: dict[bytes, bytes] = {}  # in a dry run, the owner of each missing unique entry
@@ -42,7 +42,7 @@ class Repair:
     @property
     def replaced(self) -> int:
         """The number of added entries whose records may have had another one."""
-        return self.missing if self._is_built else 0
+        return self.missing if self.is_built else 0
 
     async def visit_all(self, *, is_registered: bool) -> AsyncIterator[tuple[int, int]]:
         """Handle every record. If the index `is_registered`, clear the marked range on the way."""
@@ -96,11 +96,11 @@ class Repair:
         """
         present = {each.key: each for each in records if each}
         suspects = [*present]
-        if self._is_built:
+        if self.is_built:
             suspects = (await examine(self._reads, self._index, records, are_marked=are_marked)).keys
         kept: set[bytes] = set()
         for found in await self._confirm(suspects, are_marked):
-            if found.invalid and not self._is_built:
+            if found.invalid and not self.is_built:
                 raise next(iter(found.invalid.values()))
             self.missing += len(found.missing)
             _add_listed(self.duplicates, found.duplicates)

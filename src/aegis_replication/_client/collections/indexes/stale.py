@@ -1,6 +1,7 @@
 """What a transaction's commit checks about stale entries, so that neither their number nor their removal fails it.
 
 A writer can make a stale entry valid without touching it, so the commit checks each record that a lookup has skipped.
+A change of such a record is a conflict only if it has made the entry valid.
 Since it thereby checks the records of all entries that were used, it can tolerate the removal of any entry.
 """
 
@@ -16,15 +17,15 @@ from aegis_replication._client.collections.indexes.layout import IndexSet, Store
 from aegis_replication._client.collections.indexes.sources import IndexClient, LiveReads
 from aegis_replication._client.rpc.groups import Write
 from aegis_replication._client.transactions.attempt import SENDS_MAX, Attempt, failed_part
-from aegis_replication.errors import Conflict
+from aegis_replication.errors import Conflict, LimitExceeded
 from aegis_replication.state_machine.commands import (
     OPERATIONS_PER_BATCH_MAX,
     Batch,
     BatchResult,
     CheckRange,
     Condition,
+    KeyValue,
     Operation,
-    keys_of,
 )
 from aegis_replication.state_machine.message import Span
 
@@ -40,13 +41,17 @@ class StaleEntries:
     def __init__(self, attempt: Attempt) -> None:
         self._attempt = attempt
         self.indexes: dict[bytes, IndexSet] = {}  # those that the attempt has used, by their root
+        self.kept: set[bytes] = set()  # the entries that the attempt's writes have left in place
         self._entries = defaultdict[StoredIndex, list[bytes]](list)  # that await their cleanup
         self._versions: dict[bytes, int] = {}  # of the skipped records; 0 if absent
+        self._skipped = defaultdict[bytes, set[tuple[StoredIndex, bytes]]](set)  # the entries of each of them
         self._spans: dict[bytes, Span] = {}  # by the prefix of a collection, a range with all its skipped records
 
-    def skip(self, index: StoredIndex, key: bytes, version: int) -> None:
-        """Make the commit check that the record at `key` still has `version`."""
-        self._versions.setdefault(key, version)
+    def skip(self, index: StoredIndex, entry: KeyValue, record: KeyValue | None) -> None:
+        """Make the commit check that `entry` is still stale, as it is for `record`."""
+        key = index.owner_of(entry)
+        self._versions.setdefault(key, record.version if record else 0)
+        self._skipped[key].add((index, entry.key))
         start, end = self._spans.get(index.schema.prefix, (key, b""))
         self._spans[index.schema.prefix] = min(start, key), max(end or b"", key + b"\0")
 
@@ -68,14 +73,21 @@ class StaleEntries:
     async def send(self, write: Write, batch: Batch, level: str | None, name: str) -> BatchResult:
         """Send `batch` with the checks of the skipped records, and again after each change that is no conflict."""
         attempt, own = self._attempt, len(batch.conditions)
+        attempt.ranges.scanned += self._spans.values()  # for a reservation
         fits = own + len(batch.operations) + len(self._versions) <= CONDITIONS_MAX
-        skipped = [Condition(key, None, version) for key, version in self._versions.items()] if fits else []
         ranges = [] if fits else await self._check_ranges()
         sends = 0
         while True:
-            sends += 1
+            skipped = [Condition(key, None, version) for key, version in self._versions.items()] if fits else []
             sent = Batch((*ranges, *batch.operations), (*batch.conditions, *skipped))
-            result: BatchResult = await write(sent, level, attempt.time_left(), name=name)
+            try:
+                result: BatchResult = await write(sent, level, attempt.time_left(), name=name)
+            except LimitExceeded:
+                if not skipped:
+                    raise
+                fits, ranges = False, await self._check_ranges()  # their keys may have too many bytes
+                continue
+            sends += 1
             if result.failed is None:
                 return replace(result, results=result.results[len(ranges) :])
             failed, added = failed_part(sent, result), len(skipped) + len(ranges)
@@ -87,10 +99,12 @@ class StaleEntries:
                 batch = Batch(
                     await self._without_removed(batch.operations), await self._without_removed(batch.conditions)
                 )
-            elif not isinstance(failed, CheckRange):
-                raise self._conflict(keys_of(failed)[0])
             elif sends == SENDS_MAX:
-                raise Conflict(failed.start, "the records behind many stale index entries kept changing or expiring")
+                key = failed.start if isinstance(failed, CheckRange) else [*self._versions][result.failed - own]
+                raise Conflict(key, "the records behind stale index entries kept changing or expiring")
+            elif not isinstance(failed, CheckRange):
+                await attempt.take_turn()
+                await self._read_again()
             elif await self._recounted(failed) != failed:
                 ranges = [await self._recounted(each) for each in ranges]
             else:
@@ -99,18 +113,23 @@ class StaleEntries:
             attempt.require_time()
 
     async def _check_ranges(self) -> list[CheckRange]:
-        """Return checks of ranges that hold all skipped records. Raises Conflict if one of these was written.
+        """Return checks of ranges that hold all skipped records. Raises Conflict if an entry has become valid.
 
-        The records are read after the ranges, so the checks notice each write that this comparison misses.
+        The records are read after the ranges, so the checks notice each write that these reads miss.
         """
-        attempt, keys = self._attempt, [*self._versions]
-        attempt.ranges.scanned += self._spans.values()  # for a reservation
         checks = [check for span in self._spans.values() for check in await self._count(span)]
-        for first in range(0, len(keys), STEP_ENTRIES):
-            for record in await self._reads().get_many(keys[first : first + STEP_ENTRIES]):
-                if record and record.version != self._versions[record.key]:
-                    raise self._conflict(record.key)
+        await self._read_again()
         return checks
+
+    async def _read_again(self) -> None:
+        """Update the versions of the skipped records. Raises Conflict if an entry has become valid."""
+        keys = [*self._versions]
+        for first in range(0, len(keys), STEP_ENTRIES):
+            part = keys[first : first + STEP_ENTRIES]
+            for key, record in zip(part, await self._reads().get_many(part), strict=True):
+                if not all(index.is_stale(entry, record) for index, entry in self._skipped[key]):
+                    raise Conflict(key)
+                self._versions[key] = record.version if record else 0
 
     async def _without_removed(self, parts: Sequence[_Part]) -> tuple[_Part, ...]:
         """Return conditions or operations of the commit, adapted to the entries that were removed since their read."""
@@ -126,10 +145,9 @@ class StaleEntries:
 
     def _is_dispensable(self, key: bytes) -> bool:
         """Return whether `key` is an entry that was read, unless the write of its record has left it in place."""
-        held, written = self._attempt.read.get(key), self._attempt.written
-        if held is None or (index := self._index_of(key)) is None:
+        if self._attempt.read.get(key) is None or self._index_of(key) is None:
             return False
-        return key in written or index.owner_of(held) not in written
+        return key in self._attempt.written or key not in self.kept
 
     async def _recounted(self, check: CheckRange) -> CheckRange:
         """Return `check` with a lower count if keys were only removed. It still fails for any key that was written."""
@@ -148,11 +166,6 @@ class StaleEntries:
         """Return the index among whose entries `key` lies, if the attempt has used it."""
         declared = (index for each in self.indexes.values() for index in each.declared)
         return next((index for index in declared if key.startswith(index.entries)), None)
-
-    def _conflict(self, key: bytes) -> Conflict:
-        """Return the error for a skipped record that has changed, and let a retry reserve it."""
-        self._attempt.ranges.scanned.append((key, key + b"\0"))
-        return Conflict(key)
 
     @property
     def _client(self) -> IndexClient:

@@ -232,8 +232,8 @@ class _RecordWrite:
         for entry, index in self._taken().items():
             self._take(entry, index)
         attempt.require_capacity(1 + len(old | new))
-        if new and (expiry.ttl is not None or expiry.lease is not None):
-            sweep_for_write(indexes)
+        if data is not None and new and (expiry.ttl is not None or expiry.lease is not None):
+            sweep_for_write(indexes, len(data))
         attempt.write(key, data, expiry.ttl, expiry.lease)
         if expiry.is_kept and data is not None:
             attempt.forms[key] = Rewrite(key, data, None, None, *Guards().expiry(key, expiry.ttl, None))
@@ -241,6 +241,8 @@ class _RecordWrite:
             value, held = index.value_of(key), self._found[entry]
             if held is None or held.value != value or entry not in old:  # a cleanup may remove a stale one
                 attempt.write(entry, value)
+            else:
+                self._upkeep.stale.kept.add(entry)
         for entry in old:
             if entry not in new and self._owners.get(entry, key) == key:
                 attempt.write(entry, None)
@@ -384,7 +386,7 @@ class ClientWrites:
                 try:
                     if await commit(client._write, batch, None, seconds_until(deadline), name=""):
                         if ttl is not None or lease is not None:
-                            sweep_for_write(self._indexes)
+                            sweep_for_write(self._indexes, len(data or b""))
                         known.inserts = 0 if found else known.inserts + (not is_insert)
                         return result(found, commit.version)
                 except Conflict:  # the cluster has gained shards
