@@ -225,7 +225,10 @@ class Snapshot:
         try:
             return await self._on_layout(attempt, seconds, _READ)
         except Compacted as error:
-            error.args = ("the snapshot is older than the change history: take a new one, or keep a longer history",)
+            error.args = (
+                "the snapshot is older than the change history: take a new one, or keep a longer history, which needs "
+                "room on disk and in memory",
+            )
             raise
 
 

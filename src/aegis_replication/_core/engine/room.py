@@ -7,6 +7,7 @@ an earlier release, counts as having room.
 """
 
 from collections.abc import Iterable, Sequence
+from math import inf
 from typing import Final
 
 from msgspec.structs import replace
@@ -71,9 +72,10 @@ class Rooms:
         """Send this node's report to those of the connected `peers` that can read it."""
         effects.messages += [(peer, self._home_group, self._own) for peer in peers if self._connected[peer]]
 
-    def majority_bytes(self, replica: Replica) -> int:
-        """Return the room that a majority of the replica's group has, at most PLENTY_BYTES."""
-        return self._deciding_for(replica)[0]
+    def majority_bytes(self, replica: Replica) -> float:
+        """Return the room that a majority of the replica's group has; infinite if that is plenty, and so unknown."""
+        room_bytes = self._deciding_for(replica)[0]
+        return room_bytes if room_bytes < PLENTY_BYTES else inf
 
     def limit(self, replicas: Sequence[Replica]) -> None:
         """Tell each replica why its group lacks room, and how many bytes may be pending."""

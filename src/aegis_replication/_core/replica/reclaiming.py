@@ -98,7 +98,7 @@ class Reclaiming:
         """The size of the history."""
         return 0 if self._ticker is None else self._ticker.history_bytes
 
-    def bound_history(self, now_ms: float, total_bytes: int, room_bytes: int) -> None:
+    def bound_history(self, now_ms: float, total_bytes: int, room_bytes: float) -> None:
         """Have a leader keep the node's histories, of `total_bytes`, within half of the majority's `room_bytes`.
 
         At that limit, it cuts off the changes that the history already held at half of the limit.

@@ -18,6 +18,7 @@ _KEY_OVERHEAD_BYTES: Final = 160  # of Python's objects, for each key of the mem
 _EXPANSION_MAX: Final = 20
 _DRAFT_COPIES: Final = 2  # an encoded and a decoded one
 _SMALL_DRAFT_COPIES: Final = 6  # a follower decodes no small instance, so it has measured only the leaner encoded form
+_SMALL_DRAFT_EXPANSION_MAX: Final = 40  # of those copies together
 _MOVED_BYTES_MAX: Final = 32 * MIB  # up to this size, glibc copies a buffer that grows
 _RESERVE_DIVISOR: Final = 8
 _CACHE_MARGIN_DIVISOR: Final = 16  # caches leave this share of the limit as room for writes
@@ -33,12 +34,13 @@ class MemoryHoldings(NamedTuple):
     copy_bytes: int = 0  # of all copies of resident instances
     absent_copy_bytes: int = 0  # of the further copies that the node makes to run commands on them
     frozen_bytes: int = 0  # the memory for the copies of their dicts that the next snapshots make
+    undrafted_bytes: int = 0  # of the small instances that take turns with a draft that the node lacks
 
 
 def memory_holdings_of(engine: ReplicationEngine) -> MemoryHoldings:
     """Return what the replicas and the CRDT objects of `engine` hold in memory."""
     data = 0 if engine.objects is None else engine.objects.log.next_bytes
-    logs = copies = absent = frozen = 0
+    logs = copies = absent = frozen = undrafted = 0
     for replica in engine.replicas.values():
         snapshots, services, calls = replica.snapshots, replica.key_services, replica.class_services.calls
         logs += replica.raft.log.held_bytes
@@ -51,14 +53,14 @@ def memory_holdings_of(engine: ReplicationEngine) -> MemoryHoldings:
                 frozen += sum(sys.getsizeof(each) for each in instance.values.values() if isinstance(each, dict))
         small = [each for each in residents if not each.is_large]
         if not any(each.has_draft for each in small):  # they can take turns with one draft
-            absent += _SMALL_DRAFT_COPIES * max((each.instance.size_bytes for each in small), default=0)
+            undrafted += max((each.instance.size_bytes for each in small), default=0)
         if replica.store is None and not isinstance(replica.machine, DurableSessionMachine):
             keys = sum(len(table.rows) for table in calls.instances.tables.values()) if calls else 0
             if services is not None:
                 keys += len(services.machine)
                 data += min(snapshots.unsaved_bytes, services.ticker.history_bytes)  # a second copy of new values
             data += max(snapshots.next_bytes - resident_bytes, 0) + keys * _KEY_OVERHEAD_BYTES
-    return MemoryHoldings(data, logs, copies, absent, frozen)
+    return MemoryHoldings(data, logs, copies, absent, frozen, undrafted)
 
 
 class MemoryBalance(NamedTuple):
@@ -115,6 +117,7 @@ class MemoryBudget:
         expansion = self._measure_expansion(grown_bytes - other_bytes, holdings.copy_bytes)
         held = other_bytes + int(expansion * holdings.copy_bytes)
         drafts = int(expansion * holdings.absent_copy_bytes)
+        drafts += int(min(_SMALL_DRAFT_COPIES * expansion, _SMALL_DRAFT_EXPANSION_MAX) * holdings.undrafted_bytes)
         saved_bytes += holdings.frozen_bytes
         reserve = min(held // 2, limit // _RESERVE_DIVISOR)
         unused = max(reserve // 2, saved_bytes + reserve // 4)

@@ -723,7 +723,12 @@ class Node:
         unopened = self.engine.open_failures if isinstance(self.engine, ShardedEngine) else {}
         failures = [f"shard {shard} {why}" for shard, why in unopened.items()]
         warnings = [*self.early_warnings.texts(), *self._unclaimed.texts(), *failures]
-        if isinstance(self.storage, DirectoryStorage) and self.storage.state is not None and disk.size_bytes:
+        if (
+            isinstance(self.storage, DirectoryStorage)
+            and self.storage.state is not None
+            and disk.size_bytes
+            and not self.engine.home.own_shortage
+        ):
             replicas, store_bytes = self.engine.replicas.values(), self.storage.state.engine.size_bytes
             warnings += transfer_warnings(replicas, store_bytes=store_bytes, free_bytes=disk.free_bytes)
         return warnings

@@ -50,12 +50,16 @@ def store_need(table_bytes: int, unsaved_bytes: int, *, compaction_bytes: int, d
     return unsaved_bytes + output_bytes + min(total_bytes, _UNDO_COPIES * deleted_bytes_max)
 
 
-def describe_lack(path: str, free_bytes: int, needs: Mapping[str, int], *, may_delete: bool) -> str:
+def describe_lack(
+    path: str, free_bytes: int, needs: Mapping[str, int], *, may_delete: bool, size_bytes: float = math.inf
+) -> str:
     """Return the text for a volume with `free_bytes`, which is less than the sum of the `needs` for each purpose."""
     free_mib, needs_mib = free_bytes // MIB, {what: math.ceil(size / MIB) for what, size in needs.items() if size}
     need_mib = sum(needs_mib.values())
     purposes = ", ".join(f"{mib} for {what}" for what, mib in needs_mib.items())
     remedy = f"free {need_mib - free_mib} MiB or more{', or delete data' if may_delete else ''}"
+    if need_mib * MIB > size_bytes:
+        remedy = f"enlarge the volume by {need_mib - free_mib} MiB or more{', or delete data' if may_delete else ''}"
     return f"{path}: {free_mib} MiB are free, but the node needs {need_mib} MiB ({purposes}): {remedy}"
 
 

@@ -150,7 +150,8 @@ class RoomWatch:
             if path == storage.path and (too_small := describe_small_volume(size_bytes)):
                 why = f"{describe_lack(path, usable_bytes, purposes, may_delete=False)}; {too_small}"
             else:  # deleted data leaves the disk only with a snapshot, which needs some space
-                why = describe_lack(path, usable_bytes, purposes, may_delete=not is_full and free_bytes >= MIB)
+                may_delete = not is_full and free_bytes >= MIB
+                why = describe_lack(path, usable_bytes, purposes, may_delete=may_delete, size_bytes=size_bytes)
             yield room, readable(why)
 
     def _memory_rooms(self, holdings: Holdings) -> Iterator[tuple[int, str]]:

@@ -34,6 +34,12 @@ def test_lack_of_space_is_described_by_amounts_that_add_up():
     )
 
 
+def test_need_beyond_the_volume_is_not_to_be_freed():
+    text = describe_lack("/data", 9 * MIB, {"a": 205 * MIB}, may_delete=False, size_bytes=200 * MIB)
+
+    assert text.endswith("enlarge the volume by 196 MiB or more")
+
+
 @pytest.mark.parametrize(
     ("volume_mib", "remedy"),
     [(600, "or more, or delete data;"), (64, "or more; its volume of 64 MiB is too small for a node's log")],

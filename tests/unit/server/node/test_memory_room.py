@@ -58,6 +58,10 @@ def balance(used_mib, *held_mib, budget=None, limit=LIMIT):
     return (budget or MemoryBudget()).balance(MemoryUse(used_mib * MIB, limit), (used_mib - 40) * MIB, holdings)
 
 
+def test_memory_of_an_embedding_program_claims_little_room_for_a_small_instance():
+    assert balance(170, 0, 0, 1, 0, 0, 1, limit=256 * MIB).room_bytes > 30 * MIB
+
+
 def test_small_database_has_room_in_a_program_that_nearly_fills_its_container():
     assert balance(790, 1).room_bytes > 9 * MIB
 
