@@ -148,7 +148,8 @@ class RoomWatch:
             if is_low and free_bytes >= need and storage.state is not None and path == store_volume:
                 storage.state.engine.drop_overwritten()  # refused writes start no compaction
             if path == storage.path and (too_small := describe_small_volume(size_bytes)):
-                why = f"{describe_lack(path, usable_bytes, purposes, may_delete=False)}; {too_small}"
+                lack = describe_lack(path, usable_bytes, purposes, may_delete=False, size_bytes=size_bytes)
+                why = f"{lack}; {too_small}"
             else:  # deleted data leaves the disk only with a snapshot, which needs some space
                 may_delete = not is_full and free_bytes >= MIB
                 why = describe_lack(path, usable_bytes, purposes, may_delete=may_delete, size_bytes=size_bytes)

@@ -73,7 +73,6 @@ class StaleEntries:
     async def send(self, write: Write, batch: Batch, level: str | None, name: str) -> BatchResult:
         """Send `batch` with the checks of the skipped records, and again after each change that is no conflict."""
         attempt, own = self._attempt, len(batch.conditions)
-        attempt.ranges.scanned += self._spans.values()  # for a reservation
         fits = own + len(batch.operations) + len(self._versions) <= CONDITIONS_MAX
         ranges = [] if fits else await self._check_ranges()
         sends = 0
@@ -103,6 +102,7 @@ class StaleEntries:
                 key = failed.start if isinstance(failed, CheckRange) else [*self._versions][result.failed - own]
                 raise Conflict(key, "the records behind stale index entries kept changing or expiring")
             elif not isinstance(failed, CheckRange):
+                attempt.ranges.scanned += self._spans.values()  # for the reservation
                 await attempt.take_turn()
                 await self._read_again()
             elif await self._recounted(failed) != failed:
@@ -117,6 +117,7 @@ class StaleEntries:
 
         The records are read after the ranges, so the checks notice each write that these reads miss.
         """
+        self._attempt.ranges.scanned += self._spans.values()  # for a reservation
         checks = [check for span in self._spans.values() for check in await self._count(span)]
         await self._read_again()
         return checks
