@@ -59,7 +59,7 @@ from aegis_replication.state_machine.base import Machine
 if TYPE_CHECKING:
     from aegis_replication._core.objects.service.service import ObjectService
 
-_SHARDING_KINDS: Final = wire.routed_to("sharding")
+_NODE_KINDS: Final = frozenset({*wire.routed_to("sharding"), wire.SHARD_BACKUP})
 _NOT_FOR_REPLICAS: Final = (wire.Gossip, Report, Settle, PrepareSplit, RoomReport)
 
 
@@ -448,22 +448,23 @@ class ReplicationEngine:
 
     def _on_requested(self, event: Requested) -> None:
         """Give a request to the replica of its group, or refuse it if there is none."""
-        if event.kind == wire.SHARD_BACKUP:
-            if self.home.raft.configuration.sharding is None:
-                self.backups.on_request(
-                    event.body, (event.connection, event.number), self.now_ms, self._effects.replies
-                )
-            else:  # the conversion takes the state apart, so the replica refuses all requests
-                self.home.on_request(event, self._effects)
-            return
-        if event.kind in _SHARDING_KINDS:
-            why = NO_SHARDS
+        if event.kind in _NODE_KINDS:
+            self._on_node_request(event)
         elif replica := self._replica(event.group):
             replica.on_request(event, self._effects)
-            return
         else:
             why = f"there is no group {event.group} on this node"
-        self._effects.replies.append(reply_with((event.connection, event.number), wire.INVALID, why))
+            self._effects.replies.append(reply_with((event.connection, event.number), wire.INVALID, why))
+
+    def _on_node_request(self, event: Requested) -> None:
+        """Serve a request for a backup, and refuse one that needs shards."""
+        caller = event.connection, event.number
+        if event.kind != wire.SHARD_BACKUP:
+            self._effects.replies.append(reply_with(caller, wire.INVALID, NO_SHARDS))
+        elif self.home.raft.configuration.sharding is None:
+            self.backups.on_request(event.body, caller, self.now_ms, self._effects.replies)
+        else:  # the conversion takes the state apart, so the replica refuses all requests
+            self.home.on_request(event, self._effects)
 
     def _on_persisted(self, event: Persisted) -> None:
         """Tell a replica that a write is on disk."""
