@@ -4,8 +4,10 @@ Prints the medians of the rounds as Markdown tables. Values have 256 bytes, and 
 
     python benchmarks/shared.py
     python benchmarks/shared.py --parts pauses --stores disk --keys 10000 --rounds 5
+    python benchmarks/shared.py --parts rates --loads repeat --stores memory --processes 2
 
-rates: durable writes and reads. The contenders take turns, each with a new directory in every round.
+rates: durable writes, reads that ask the node as a first read does, and repeated reads of unchanged keys. The
+contenders take turns, each with a new directory in every round.
 pauses: the longest write of the surviving processes, when one of the writers or the node is killed with SIGKILL.
 """
 
@@ -36,7 +38,7 @@ from embedded_loads import REPLACE, SELECT, VALUE, WARM_UP_SHARE, grow_wal, open
 from aegis_replication import sync
 
 SQLITE, STORES = "SQLite", ["memory", "disk"]
-LOADS = {"write": "durable writes", "read": "reads"}
+LOADS = {"write": "durable writes", "read": "reads", "repeat": "repeated reads"}
 VICTIMS = ["worker", "node"]
 RATE_KEYS = 10_000
 BATCH_KEYS = 1000
@@ -92,19 +94,32 @@ def calls_of(contender: str, directory: Path, random: Random) -> Iterator[dict[s
             yield {
                 "write": lambda key: connection.execute(REPLACE, (key, value())),
                 "read": lambda key: connection.execute(SELECT, (key,)).fetchone()[0],
+                "repeat": lambda key: connection.execute(SELECT, (key,)).fetchone()[0],
             }
     else:
         with open_shared(directory, contender) as db:
-            yield {"write": lambda key: db.put(key, value()), "read": lambda key: db.get(key).value}
+            yield {
+                "write": lambda key: db.put(key, value()),
+                "read": lambda key: db.get(key, consistency="quorum").value,
+                "repeat": lambda key: db.get(key).value,
+            }
 
 
 def work(parent: Connection, contender: str, directory: Path, keys: int) -> None:
-    """Run each sample that `parent` asks for. Answer with the calls that ended in time, and all durations."""
+    """Run each sample that `parent` asks for. Answer with the calls that ended in time, and all durations.
+
+    A sample of 0 seconds makes the call on every key instead.
+    """
     random, clock = Random(), time.perf_counter
     with calls_of(contender, directory, random) as calls:
         parent.send("ready")
         while order := parent.recv():
             load, seconds = order
+            if not seconds:  # twice, because a client keeps no result of its first reads
+                for number in range(2 * keys):
+                    calls[load](key_of(number % keys))
+                parent.send("ready")
+                continue
             call, durations, now = calls[load], array("d"), clock()
             start = now + WARM_UP_SHARE * seconds
             while now < start + seconds:
@@ -126,6 +141,11 @@ class Workers:
         """Run `load` in all processes, and kill `victim` meanwhile if one is given."""
         seconds = self._options.seconds
         self._start_missing()
+        if load == "repeat":
+            for pipe in self._running:
+                pipe.send((load, 0))
+            for pipe in self._running:
+                pipe.recv()
         for pipe in self._running:
             pipe.send((load, seconds))
         if victim:
@@ -175,9 +195,9 @@ def measure_rates(options: argparse.Namespace) -> Samples:
                 filled(contender, RATE_KEYS, options.data) as directory,
                 closing(Workers(contender, directory, RATE_KEYS, options)) as workers,
             ):
-                for load, label in LOADS.items():
+                for load in options.loads:
                     for figure, value in workers.sample(load)._asdict().items():
-                        samples[f"{label} | {name}"][figure].append(value)
+                        samples[f"{LOADS[load]} | {name}"][figure].append(value)
     return dict(sorted(samples.items(), key=lambda row: row[0].partition("|")[0]))
 
 
@@ -228,6 +248,7 @@ def main() -> None:
     """Measure, and print the tables."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=list(PARTS), help="default: all")
+    parser.add_argument("--loads", nargs="+", choices=LOADS, default=list(LOADS), help="for rates; default: all")
     parser.add_argument("--stores", nargs="+", choices=STORES, default=STORES, help="default: both")
     parser.add_argument("--keys", nargs="+", type=int, default=[10_000, 1_000_000], help="for pauses (10000 1000000)")
     parser.add_argument("--processes", type=int, default=8, help="processes that make calls (8)")

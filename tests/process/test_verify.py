@@ -6,6 +6,8 @@ import os
 
 import pytest
 
+from aegis_replication._client.sharing.client import SharedClient
+from aegis_replication._client.sharing.repeats import RepeatedReads
 from aegis_replication._tools.bench.failover import FailoverBench, run_failover
 from aegis_replication._tools.verify.plan import Fault
 from aegis_replication._tools.verify.run import VerifyPlan, verify
@@ -47,6 +49,32 @@ async def test_cluster_stays_linearizable_under_kills_pauses_and_partitions(tmp_
     blocking = [each for each in history.records if each.client in ("c2", "c4") and each.outcome == "ok"]
     assert report.short_path < len(blocking)  # the first calls of a client, and retries, go through the event loop
     assert report.short_path > 0 or os.environ.get("AEGIS_TRANSPORT__KIND") == "grpc"
+
+
+async def test_repeated_reads_stay_linearizable_under_kills_stops_and_pauses(tmp_path):
+    schedule = [
+        Fault("kill", 1.5, 0.0, 0, 0, True),
+        Fault("pause", 3.0, 0.3, 0, 0, True),
+        Fault("kill", 3.5, 0.0, 0, 0, False),
+    ]
+    plan = VerifyPlan(workload="shared", seconds=4.5, faults=("kill", "pause"), seed=SEED, clients=4)
+
+    report, _ = await verify(plan, tmp_path, say, faults=schedule)
+
+    assert report.is_good, f"seed {SEED}: {report.why}"
+    assert report.faults == {"kill": 2, "pause": 1}
+
+
+async def test_shared_workload_finds_a_client_that_ignores_the_counters(tmp_path, monkeypatch):
+    monkeypatch.setattr("aegis_replication._client.sharing.client.READS_PER_CHECK", 1)
+    monkeypatch.setattr(SharedClient, "_reads_left", 1)
+    monkeypatch.setattr(RepeatedReads, "look_up", lambda self, key: self._entries.get(key) if self.is_valid() else None)
+    plan = VerifyPlan(workload="shared", seconds=2.0, faults=(), seed=SEED, clients=4)
+
+    report, _ = await verify(plan, tmp_path, say)
+
+    assert report.repeated_reads > 0
+    assert report.linearizable is False
 
 
 @pytest.mark.usefixtures("all_nodes_copied")

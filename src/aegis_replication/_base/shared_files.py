@@ -4,6 +4,7 @@ import contextlib
 import fcntl
 import json
 import os
+import select
 import socket
 import tempfile
 import time
@@ -18,7 +19,7 @@ Request: TypeAlias = Literal["state", "connect", "connect classes", "connect pla
 """A control request, which is sent as one line. "connect" announces a client, and also asks what the node runs.
 
 A process adds "classes" if it has any, or else "plain". It sends "guest" if it then uses a node that has other classes
-than its own. `SharedFiles.hold` sends the only other request.
+than its own. `SharedFiles.hold` and `SharedFiles.lifeline` send the only other requests.
 """
 
 PROCESS_NAME: Final = "aegis-shared-node"
@@ -28,7 +29,7 @@ ORDER_VARIABLE: Final = "AEGIS_SHARED_NODE"
 """In the node's process, the environment variable with its `Order`."""
 
 HELD: Final = b"+"
-"""The answer of a node that accepts a hold."""
+"""The answer of a node that accepts a hold or a lifeline."""
 
 _SOCKET_PATH_BYTES_MAX: Final = 100  # macOS allows 103, and Linux 107
 _ANSWER_SECONDS: Final = 2.0
@@ -55,7 +56,7 @@ class SharedFiles:
         self.root, self.folder = root, f"{root}/shared"
         self.clients, self.control = f"{self.folder}/clients", f"{self.folder}/control"
         self.start_lock, self.log = f"{self.folder}/start.lock", f"{self.folder}/node.log"
-        self.notes = f"{self.folder}/notes"
+        self.notes, self.changes = f"{self.folder}/notes", f"{self.folder}/changes"
 
     @property
     def is_own(self) -> bool:
@@ -94,10 +95,21 @@ class SharedFiles:
 
         Returns None if that node is stopping, gone or silent. Raises OSError.
         """
+        return self._keep_open(f"hold {node} {opened_ns}", _ANSWER_SECONDS)
+
+    def lifeline(self, seconds: float) -> socket.socket | None:
+        """Ask the node to keep a change table, and return a socket that `is_silent` until the node ends.
+
+        Returns None if the node keeps none, or doesn't answer within `seconds`. Raises OSError.
+        """
+        return self._keep_open("changes", min(seconds, _ANSWER_SECONDS))
+
+    def _keep_open(self, request: str, seconds: float) -> socket.socket | None:
+        """Send a control request, and return its connection if the node accepts it."""
         absent = (FileNotFoundError, ConnectionError, TimeoutError, BlockingIOError)
         with contextlib.suppress(*absent), contextlib.ExitStack() as refused:
-            connection = refused.enter_context(connect(self.control, _ANSWER_SECONDS))
-            connection.sendall(f"hold {node} {opened_ns}\n".encode())
+            connection = refused.enter_context(connect(self.control, seconds))
+            connection.sendall(request.encode() + b"\n")
             if connection.recv(1) == HELD:
                 refused.pop_all()
                 return connection
@@ -119,6 +131,13 @@ class SharedFiles:
 def open_unlinked(path: str, flags: int) -> int:
     """Open a file that may be another user's, and so may be a symbolic link or a pipe. Neither is followed."""
     return os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK, 0o600)
+
+
+def is_silent(descriptor: int) -> bool:
+    """Return whether a socket is open at both ends, and has nothing to read."""
+    events = select.poll()  # threads can't share one
+    events.register(descriptor, select.POLLIN)
+    return not events.poll(0)
 
 
 def try_lock(descriptor: int) -> bool:

@@ -17,7 +17,7 @@ import msgspec
 from msgspec.structs import replace
 
 from aegis_replication._base import shared_files
-from aegis_replication._base.forks import cancel_close_on_fork
+from aegis_replication._base.forks import cancel_close_on_fork, close_transport_on_fork
 from aegis_replication._base.greenlets import threads_are_greenlets
 from aegis_replication._base.shared_files import HELD, ORDER_VARIABLE, Answer, SharedFiles
 from aegis_replication._base.thread_pool import run_in_thread
@@ -29,6 +29,7 @@ from aegis_replication._client.sharing.wishes import SOLE_CLASS, ClassPlace, fol
 from aegis_replication._database.opening import Database
 from aegis_replication._server.assembly import NodeParts
 from aegis_replication._server.embedded import embed
+from aegis_replication._server.shared_changes import SharedChanges
 from aegis_replication._server.shared_notes import notes_of, read_notes, write_notes
 from aegis_replication._server.shared_process import become_owner, detach, import_classes, open_log
 from aegis_replication.config.arguments import config_from_arguments
@@ -81,7 +82,8 @@ class SharedNode:
         self._stop = asyncio.Event()
         self._unused_checks = -_CONNECT_CHECKS  # counted, so that a pause of this process doesn't end it
         self._port: UnixClientPort
-        self._sockets: dict[str, os.stat_result] = {}  # this node's, by their paths
+        self._changes: SharedChanges
+        self._own_files: dict[str, os.stat_result] = {}  # its sockets and its change table, by their paths
         self._watchdog: asyncio.TimerHandle | None = None
         self._database = self._open(dict(classes), has_earlier_clients=order.is_restart or order.is_takeover)
 
@@ -96,23 +98,26 @@ class SharedNode:
             async with database, contextlib.AsyncExitStack() as running:
                 running.callback(self._end_watchdog)  # a last snapshot may take long
                 [self._port] = [each for each in database.node.client_ports if isinstance(each, UnixClientPort)]
-                self._sockets[files.clients] = os.stat(files.clients)
+                self._own_files[files.clients] = os.stat(files.clients)
                 failed = asyncio.ensure_future(database.wait_failed())
                 await _wait_for_replay(database, failed)
                 if failed.done():
                     return  # leaving the block raises the cause
+                self._changes = SharedChanges(database.node, files.changes)
+                running.callback(self._changes.end)  # while the directory is still locked
+                failed.add_done_callback(lambda _: self._changes.end())
                 write_notes(files, self._notes)
                 if self._hold_count:
                     loop.add_reader(REPORT_DESCRIPTOR, self._on_starter_left)
                 control = await asyncio.start_unix_server(self._answer, sock=shared_files.bind(files.control))
-                self._sockets[files.control] = os.stat(files.control)
+                self._own_files[files.control] = os.stat(files.control)
                 gc.freeze()  # what was imported and loaded stays: never visit it again
                 cancel_close_on_fork(LOCK_DESCRIPTOR)
                 os.close(LOCK_DESCRIPTOR)
                 report(None)
                 await self._serve(failed)
         finally:
-            for path in filter(self._owns, self._sockets):  # tools that copy a directory fail on sockets
+            for path in filter(self._owns, self._own_files):  # tools that copy a directory fail on sockets
                 with contextlib.suppress(OSError):
                     os.unlink(path)
         control.close()
@@ -193,11 +198,17 @@ class SharedNode:
         self._hold_count, self._was_held = self._hold_count + 1, True
         self._withhold_classes()
         try:
-            writer.write(HELD)
-            with contextlib.suppress(asyncio.CancelledError):  # asyncio would log it when the node stops
-                await reader.read(1)
+            await _accept_until_closed(reader, writer)
         finally:
             self._end_hold()
+
+    async def _keep_lifeline(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Offer the change table, and keep the connection open. It counts neither as a client nor as a hold."""
+        if self._stop.is_set() or not all(map(self._owns, self._own_files)) or not self._changes.offer():
+            return
+        self._own_files[self._files.changes] = os.stat(self._files.changes)
+        close_transport_on_fork(writer.transport)  # a child of a user's class would keep it open after a kill
+        await _accept_until_closed(reader, writer)
 
     def _end_hold(self) -> None:
         """Forget a holder. After the last one, the node waits for another unless a guest may be connected."""
@@ -222,12 +233,12 @@ class SharedNode:
         Each call counts as one check.
         """
         self._unused_checks = 0 if self._port.open_connections else self._unused_checks + 1
-        return self._unused_checks * _CHECK_SECONDS > LINGER_SECONDS or not all(map(self._owns, self._sockets))
+        return self._unused_checks * _CHECK_SECONDS > LINGER_SECONDS or not all(map(self._owns, self._own_files))
 
     def _owns(self, path: str) -> bool:
-        """Return whether `path` still leads to this node's socket."""
+        """Return whether `path` still leads to this node's file."""
         try:
-            return os.path.samestat(os.stat(path), self._sockets[path])
+            return os.path.samestat(os.stat(path), self._own_files[path])
         except OSError:
             return False
 
@@ -239,6 +250,9 @@ class SharedNode:
                 node, opened_ns = map(int, words)
                 if node == self._number and not self._stop.is_set():
                     await self._hold(opened_ns, reader, writer)
+                return
+            if request == "changes":
+                await self._keep_lifeline(reader, writer)
                 return
             is_unwanted = request == "stop"
             if request == "guest" or (request == "connect" and not words):  # release 0.3.0 doesn't say what it has
@@ -256,6 +270,13 @@ class SharedNode:
                 self._stop.set()
             answer = replace(answer, is_stopping=self._stop.is_set())
             writer.write(json.dumps(msgspec.to_builtins(answer)).encode() + b"\n")  # a path need not be UTF-8
+
+
+async def _accept_until_closed(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    """Accept a request whose connection stays open, and return when the process closes it."""
+    writer.write(HELD)
+    with contextlib.suppress(asyncio.CancelledError):  # asyncio would log it when the node stops
+        await reader.read(1)
 
 
 def _end_if_hung() -> None:

@@ -10,7 +10,7 @@ from typing import Any, Literal
 import msgspec
 
 from aegis_replication._tools.verify.history import check_linearizability, load_history
-from aegis_replication._tools.verify.run import VerifyPlan, VerifyReport, parse_fault_kinds
+from aegis_replication._tools.verify.run import SharedReport, VerifyPlan, VerifyReport, parse_fault_kinds
 from aegis_replication._tools.verify.run import verify as run_verify
 from aegis_replication.cli import exit_codes
 from aegis_replication.cli.loops import run
@@ -30,11 +30,21 @@ app = make_command(
     "aegis verify --local 5 --workload crdt --faults partition,kill",
     "aegis verify --shards 8 --workload lock",
     "aegis verify --shards 4 --workload watch --faults kill,enable-shards",
+    "aegis verify --workload shared --faults kill,pause",
     "aegis verify --check run.jsonl",
 )
 
 
-_DEFAULT_KEY_COUNTS = {"register": 5, "bank": 20, "append": 8, "crdt": 2, "watch": 12, "lock": 3, "queue": 2}
+_DEFAULT_KEY_COUNTS = {
+    "register": 5,
+    "bank": 20,
+    "append": 8,
+    "crdt": 2,
+    "watch": 12,
+    "lock": 3,
+    "queue": 2,
+    "shared": 5,
+}
 
 
 @app.default
@@ -42,9 +52,9 @@ def verify(
     *,
     local: int = 3,
     shards: ShardCount | None = None,
-    workload: Literal["register", "bank", "append", "crdt", "watch", "lock", "queue"] = "register",
+    workload: Literal["register", "bank", "append", "crdt", "watch", "lock", "queue", "shared"] = "register",
     seconds: float = 60.0,
-    faults: str = "kill,pause,partition",
+    faults: str | None = None,
     seed: int = 0,
     clients: int = 6,
     keys: int | None = None,
@@ -72,7 +82,8 @@ def verify(
         The client workload. register: get, put, cas and increment on a few keys. bank: transactions that transfer money
         between accounts or sum all accounts. append: transactions and snapshot reads on lists stored as key ranges.
         crdt: updates of a counter and a set on varying nodes. watch, lock and queue: watchers, lock holders or queue
-        workers in processes that are also killed and paused.
+        workers in processes that are also killed and paused. shared: register with mostly repeated reads, on a shared
+        directory instead of a cluster; its faults are kill, pause and enable-shards.
     seconds
         The duration of the workload in seconds.
     faults
@@ -84,7 +95,8 @@ def verify(
         full-disk, unreadable-disk, wiped-disk. Clock faults: clock (the wall clock jumps and changes rate), drift (the
         monotonic clock drifts, with lease reads on). Membership faults: members (nodes are replaced, added and
         removed). Not part of all: enable-shards (the cluster starts without shards, and gets --shards after a third of
-        the run; with kill, nodes are killed during that change).
+        the run; with kill, nodes are killed during that change). Default: kill,pause,partition; with shared,
+        kill,pause.
     seed
         The random seed for faults and requests.
     clients
@@ -105,6 +117,8 @@ def verify(
     """
     if check is not None:
         return _check_history_file(check, format.output)
+    if faults is None:
+        faults = "all" if workload == "shared" else "kill,pause,partition"
     plan = VerifyPlan(
         nodes=local,
         clients=clients,
@@ -119,8 +133,8 @@ def verify(
         shards=shards,
     )
     if history is not None:
-        if workload != "register":
-            raise InvalidArgument(f"--history {history}: only the register workload records a history")
+        if workload not in ("register", "shared"):
+            raise InvalidArgument(f"--history {history}: only the workloads register and shared record a history")
         _check_writable(history)
     with _data_directory(data) as directory:
         report, recorded = run(run_verify(plan, directory, (lambda _: None) if quiet else say), "auto")
@@ -129,7 +143,7 @@ def verify(
         del metrics["why"]
     print_record(metrics if format.output != "table" else _table_record(metrics), format.output)
     if not report.is_good:
-        verdict = _verdict(report.linearizable) if isinstance(report, VerifyReport) else "not good"
+        verdict = _verdict(report.linearizable) if isinstance(report, VerifyReport | SharedReport) else "not good"
         say(f"aegis: {verdict}: {report.why}")
     if history is not None:
         recorded.save(history)

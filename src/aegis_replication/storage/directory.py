@@ -11,6 +11,7 @@ from zlib import crc32
 
 import msgspec
 
+from aegis_replication._base.change_table import void_table
 from aegis_replication._base.ids import CATALOG_GROUP, FIRST_SHARD, OWN_GROUP, GroupId
 from aegis_replication._base.paths import IDENTITY_NAME as IDENTITY_NAME
 from aegis_replication._base.paths import absolute_path as absolute_path
@@ -354,13 +355,25 @@ def take_lock(files: Files, root: str, *, shared: bool = False) -> int:
     return _take_lock(files, root, shared)
 
 
+def _lock_real(files: RealFiles, root: str, path: str, owner: bytes | None) -> int:
+    """Lock a real directory. A writer voids the change table, since a killed node's sockets may outlast its lock."""
+    handle = files.lock_directory(root, path, owner)
+    try:
+        if owner is not None:
+            void_table(SharedFiles(root).changes)
+    except BaseException:
+        files.close(handle)
+        raise
+    return handle
+
+
 def _take_lock(files: Files, root: str, shared: bool) -> int:
     """Do as `take_lock`, without waiting for a node that starts."""
     path = f"{root}/{LOCK_NAME}"
     own = f"{os.getpid()} {_PROCESS_TOKEN}"
     owner = None if shared else own.encode()
     try:
-        return files.lock_directory(root, path, owner) if isinstance(files, RealFiles) else files.lock(path, owner)
+        return _lock_real(files, root, path, owner) if isinstance(files, RealFiles) else files.lock(path, owner)
     except BlockingIOError as error:
         answer = SharedFiles(root).stop() if isinstance(files, RealFiles) else None
         if answer is not None and answer.is_stopping:  # the last process that shared it has just ended

@@ -8,6 +8,7 @@ from django.test import override_settings
 from django.utils import timezone
 
 from aegis_replication import sync
+from aegis_replication._client.sharing.client import READS_PER_CHECK
 from aegis_replication.contrib.django import client
 from aegis_replication.contrib.django.sessions import SessionStore
 from tests.support.free_ports import NOBODY
@@ -112,3 +113,16 @@ def test_site_has_its_own_sessions():
     for other in "memory://", "memory://?site=production":
         with override_settings(AEGIS_TEST_LOCATION=other):
             assert SessionStore(key).load() == {}
+
+
+def test_session_in_a_shared_directory_is_loaded_without_a_request_until_it_changes(tmp_path):
+    with override_settings(AEGIS_TEST_LOCATION=str(tmp_path / "data")):
+        session = saved(cart=["tea"])
+        for _ in range(READS_PER_CHECK + 1):
+            SessionStore(session.session_key)["cart"].append("unsaved")
+        before = client()._inner._repeated_reads
+
+        assert SessionStore(session.session_key)["cart"] == ["tea"]
+        assert client()._inner._repeated_reads == before + 1
+        session.delete()
+        assert SessionStore(session.session_key).load() == {}

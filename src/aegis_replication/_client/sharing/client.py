@@ -1,22 +1,40 @@
 """The client of a shared directory."""
 
+import asyncio
 import contextlib
-from typing import Self
+from collections.abc import Iterable
+from typing import Final, Self
 
+from aegis_replication._base.arguments import several
 from aegis_replication._base.forks import notice_fork
 from aegis_replication._base.ids import NodeId
-from aegis_replication._base.short_paths import move_to_loop
+from aegis_replication._base.options import ReadLevel, ReadReplica
+from aegis_replication._base.short_paths import move_to_loop, running_loop
+from aegis_replication._client.arguments import LEADER, Text, seconds_until
 from aegis_replication._client.client import Client
 from aegis_replication._client.rpc.address_book import AddressBook
+from aegis_replication._client.rpc.levels import read_options
 from aegis_replication._client.rpc.tokens import Login
 from aegis_replication._client.sharding.shards import ShardedRouter
 from aegis_replication._client.sharing.dialer import SharedDialer
 from aegis_replication._client.sharing.wishes import Wishes, own_code
+from aegis_replication._client.transactions.attempt import Found
 from aegis_replication.errors import AegisError, Unavailable, Unusable
+from aegis_replication.state_machine.commands import Get, Item, KeyValue, text_key
+
+READS_PER_CHECK: Final = 256
+"""After so many keys, a client asks for a missing change table, and lets the other tasks of an event loop run."""
 
 
 class SharedClient(Client):
-    """A client of the node `node`, which `dialer` starts when it is needed."""
+    """A client of the node `node`, which `dialer` starts when it is needed.
+
+    A `get` or `get_many` without options repeats an earlier result while that is current. A client with a token always
+    asks the node, which checks its rights. Other clients have all rights, whatever the access rules say.
+    """
+
+    _reads_left = READS_PER_CHECK  # any thread changes these two, and a lost update is harmless
+    _repeated_reads = 0  # the calls that needed no request
 
     def __init__(self, dialer: SharedDialer, node: NodeId, timeout: float, token: str) -> None:
         Client.__init__(self, dialer, [node], login=Login(token, insecure=True), timeout=timeout, on_close=dialer.leave)
@@ -28,6 +46,79 @@ class SharedClient(Client):
         dialer = self._connector.dialer
         assert isinstance(dialer, SharedDialer), "a shared client with another dialer"
         dialer.identity, dialer.on_failed = self._connector.identity, self._exchange.fail_unsent
+
+    async def get(
+        self,
+        key: Text,
+        *,
+        consistency: ReadLevel | None = None,
+        replica: ReadReplica = LEADER,
+        max_staleness: float | None = None,
+        timeout: float | None = None,
+    ) -> KeyValue | None:
+        """Do as `Client.get`, without a request if the key hasn't changed since this client has read it."""
+        name, options, repeats = text_key(key), read_options(consistency, replica, max_staleness), None
+        if options is None and self._may_repeat(1, timeout):
+            if self._reads_left <= 0:
+                timeout = await self._check_repeats(timeout)
+            if (repeats := self._dialer.repeats) is not None:
+                if (entry := repeats.look_up(name)) is not None:
+                    self._repeated_reads += 1
+                    return entry[2]
+                counter = repeats.counter_of(name)
+        item: Item | None = await self._read(Get(name), options, timeout)
+        found = None if item is None else KeyValue(name, item.value, item.version)
+        if repeats is not None:
+            repeats.keep(name, counter, found)
+        return found
+
+    async def get_many(
+        self,
+        keys: Iterable[Text],
+        *,
+        consistency: ReadLevel | None = None,
+        replica: ReadReplica = LEADER,
+        max_staleness: float | None = None,
+        timeout: float | None = None,
+    ) -> Found:
+        """Do as `Client.get_many`, without a request if no key has changed since this client has read it."""
+        names, repeats = [*map(text_key, several("keys", keys))], None
+        options = read_options(consistency, replica, max_staleness)
+        if not names:
+            return []
+        if options is None and self._may_repeat(len(names), timeout):
+            if self._reads_left <= 0:
+                timeout = await self._check_repeats(timeout)
+            if (repeats := self._dialer.repeats) is not None:
+                if (found := repeats.look_up_all(names)) is not None:
+                    self._repeated_reads += 1
+                    return found
+                counters = [*map(repeats.counter_of, names)]
+        found = await self._get_many(names, options, timeout)  # all of them, so that they are one snapshot
+        if repeats is not None:
+            for name, counter, each in zip(names, counters, found, strict=True):
+                repeats.keep(name, counter, each)
+        return found
+
+    def _may_repeat(self, keys: int, timeout: float | None) -> bool:
+        """Count a read of so many keys, and return whether it may repeat earlier results."""
+        self._seconds(timeout)  # validates it, and notices a fork
+        self._reads_left -= keys
+        return not self._login.token and self._exchange.is_usable_on(running_loop())
+
+    async def _check_repeats(self, timeout: float | None) -> float | None:
+        """Ask for a change table unless there is a valid one, or else let other tasks run. Return the time left."""
+        self._reads_left = READS_PER_CHECK
+        repeats = self._dialer.repeats
+        if repeats is not None and repeats.is_valid():
+            if running_loop() is not None:
+                await asyncio.sleep(0)
+        elif repeats is not None or self._routes.map is None:  # a node with shards keeps none
+            await move_to_loop()
+            deadline = self._deadline(timeout)
+            await self._dialer.renew_repeats(seconds_until(deadline) / 2)
+            return seconds_until(deadline)
+        return timeout
 
     async def _route(self, request: object, timeout: float | None) -> tuple[ShardedRouter, float]:
         """Route as any client does. The first call waits for the node's start, which may load a large state.

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from aegis_replication._base import shared_files
 from aegis_replication._base.asyncio_tools import ignore_error
+from aegis_replication._base.change_table import map_table
 from aegis_replication._base.forks import cancel_close_on_fork, close_file_on_fork
 from aegis_replication._base.paths import IDENTITY_NAME, has_identity, storage_errors
 from aegis_replication._base.shared_files import SharedFiles, open_unlinked, try_lock
@@ -27,6 +28,7 @@ from aegis_replication._client.rpc.channel import SocketChannel
 from aegis_replication._client.rpc.link import Channel, Link
 from aegis_replication._client.rpc.tokens import Login
 from aegis_replication._client.sharing.launch import Launch
+from aegis_replication._client.sharing.repeats import RepeatedReads
 from aegis_replication._client.sharing.succession import Description, Order, has_code, is_earlier, order_for, will_do
 from aegis_replication._client.sharing.wishes import Wishes
 from aegis_replication.errors import (
@@ -74,6 +76,8 @@ class SharedDialer(TcpDialer):
         self._tolerated: Wishes | None = None  # of a node that this process has failed to add its classes to
         self._is_closed = False
         self._hold: socket.socket | None = None  # tells the node that this process has its code
+        self._dialed: os.stat_result | None = None  # the socket of the node that the client's requests go to
+        self.repeats: RepeatedReads | None = None  # of that node
         self._starting: asyncio.Task[None] | None = None  # shared by concurrent calls, and outlasts cancelled ones
 
     async def dial(self, address: str, *, timeout: float, on_replies: OnReplies, on_lost: OnLost) -> ClientConnection:
@@ -81,6 +85,8 @@ class SharedDialer(TcpDialer):
         try:
             await self.ensure_node()
             async with asyncio.timeout(timeout):
+                self._dialed = os.stat(self.files.clients)
+                self._keep_repeats(None)
                 connected = shared_files.connect(self.files.clients, 0)
                 connection = await connect_socket(connected, self.files.root, self._hello, on_replies, on_lost)
             if connection.hello.origin and self.identity.cluster_id not in (0, connection.hello.origin):
@@ -109,11 +115,28 @@ class SharedDialer(TcpDialer):
         connect = partial(shared_files.connect, self.files.clients, seconds)
         return await run_in_thread(SocketChannel, link, login, None, seconds, connect)
 
+    async def renew_repeats(self, seconds: float) -> None:
+        """Replace `repeats` by an empty one; by None if the node offers no change table within `seconds`."""
+        self._keep_repeats(None)
+        if (dialed := self._dialed) is not None and "gevent.monkey" not in sys.modules:  # it replaces `poll`
+            repeats = await run_in_thread(_open_repeats, self.files, dialed, seconds)
+            if self._dialed is dialed:
+                self._keep_repeats(repeats)
+            elif repeats is not None:
+                repeats.close()
+
+    def _keep_repeats(self, repeats: RepeatedReads | None) -> None:
+        """Replace `repeats`, and close the former one."""
+        former, self.repeats = self.repeats, repeats
+        if former is not None:
+            former.close()
+
     async def leave(self) -> None:
         """After the client has closed, stop the node unless other clients use it."""
         if self._starting is not None and self._starting.get_loop() is asyncio.get_running_loop():
             self._starting.cancel()
-        self._is_closed = True
+        self._is_closed, self._dialed = True, None
+        self._keep_repeats(None)
         self._keep_hold(None)
         await run_in_thread(self.files.stop)
 
@@ -217,6 +240,18 @@ class SharedDialer(TcpDialer):
 def no_database_error(root: str) -> StorageError:
     """Return the error for a directory that isn't to be created."""
     return StorageError(f"{root} holds no database: give the directory that the application opens")
+
+
+def _open_repeats(files: SharedFiles, dialed: os.stat_result, seconds: float) -> RepeatedReads | None:
+    """Return a RepeatedReads for the node whose socket is `dialed`; None if that isn't possible now. Blocks."""
+    with contextlib.suppress(OSError, ValueError), contextlib.ExitStack() as on_failure:
+        if (lifeline := files.lifeline(seconds)) is not None:
+            on_failure.enter_context(lifeline)
+            table = map_table(files.changes)
+            if os.path.samestat(os.stat(files.clients), dialed):  # a replaced directory can have a second node
+                on_failure.pop_all()
+                return RepeatedReads(table, lifeline)
+    return None
 
 
 def _other_owner(root: str) -> tuple[int, int] | None:

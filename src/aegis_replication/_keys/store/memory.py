@@ -21,15 +21,18 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 class MemoryStore:
     """An OrderedStore in memory. Overwriting a key changes only the map, not the index."""
 
-    __slots__ = ("_frozen", "_items", "_keys", "divided", "get", "size_bytes")
+    __slots__ = ("_frozen", "_items", "_keys", "divided", "get", "on_change", "size_bytes")
 
     counts_by_scanning = False
 
     def __init__(self) -> None:
+        self.on_change: Callable[[bytes | None], None] | None = None  # as that of a PersistentStore
         self._replace_contents(LargeDict(), SortedKeys(), 0)
 
     def _replace_contents(self, items: LargeDict[Stored], keys: SortedKeys, size_bytes: int) -> None:
         """Replace the contents. Open snapshots keep the previous containers, which no longer change."""
+        if self.on_change is not None:
+            self.on_change(None)
         # Invariant: _keys holds exactly the keys of _items.
         self._items, self._keys = items, keys
         self.size_bytes = size_bytes  # of all keys and values
@@ -70,6 +73,8 @@ class MemoryStore:
 
     def put(self, key: bytes, item: Stored) -> Stored | None:
         """Set the item of `key`. Return the previous item, or None."""
+        if self.on_change is not None:
+            self.on_change(key)
         if self._frozen.alive:
             self._frozen.keep(key)
         previous = self._items.put(key, item)
@@ -87,6 +92,8 @@ class MemoryStore:
 
     def delete(self, key: bytes) -> Stored | None:
         """Remove `key`. Return its item, or None if the key was absent."""
+        if self.on_change is not None:
+            self.on_change(key)
         if self._frozen.alive:
             self._frozen.keep(key, is_leaving=True)
         previous = self._items.pop(key)
@@ -98,6 +105,9 @@ class MemoryStore:
     def delete_first(self, start: bytes, end: bytes | None, limit: int) -> list[tuple[bytes, Stored]]:
         """Remove and return at most `limit` keys and items from the start of a range, within one block of the index."""
         keys = self._keys.take(start, end, limit)
+        if self.on_change is not None:
+            for key in keys:
+                self.on_change(key)
         if self._frozen.alive:
             for key in keys:
                 self._frozen.keep(key, is_leaving=True)

@@ -18,6 +18,9 @@ class PersistentStore(OrderedStore, Protocol):
     awaits_splits: bool = False
     """Whether more splits follow. No rows of earlier ones are copied then, because each split would flush them."""
 
+    on_change: Callable[[bytes | None], None] | None = None
+    """Is called with each key that is written or removed, and with None when all contents are replaced."""
+
     def tracked_tables(self) -> Tables:
         """Return an empty history, and indexes by lease and by expiry that the store itself keeps up to date."""
 

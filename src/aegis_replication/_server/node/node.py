@@ -153,6 +153,7 @@ class Node:
         self._followed: Configuration | None = None  # the configuration whose settings and access rules are enforced
         self._machines_loaded: asyncio.Future[None] | None = None  # set while `start` waits for the machines' states
         self._conversion: Conversion | None = None  # from the start until the node has become sharded
+        self.before_sharding: Callable[[], None] = lambda: None  # called before the first shard can serve
         self._stop_task: asyncio.Task[None] | None = None
         self._directory_timer: asyncio.TimerHandle | None = None
         self._is_draining = False
@@ -280,6 +281,7 @@ class Node:
 
     def _become_sharded(self, groups: Groups) -> None:
         """Replace the engine by one for the converted storage, and make peers and clients connect again."""
+        self.before_sharding()
         self._conversion, machine = None, self._machines[DATA_GROUP]
         if not self._driver.scheduler.is_open:
             return

@@ -34,6 +34,7 @@ from aegis_replication._tools.verify.register import (
     BlockingRegisterClient,
     RegisterClient,
 )
+from aegis_replication._tools.verify.shared import SHARED_FAULTS, SharedRun
 from aegis_replication._tools.verify.stalls import explain_longest_stall
 from aegis_replication._tools.verify.watch import WatchWorkload
 from aegis_replication._tools.verify.workers import Workload, WorkloadSetup
@@ -68,7 +69,7 @@ class VerifyPlan(msgspec.Struct, frozen=True, kw_only=True):
     loop: str = "auto"
     transport: TransportKind = "tcp"
     store: StoreKind = "auto"
-    workload: str = "register"  # or "bank", "append", "crdt", "watch", "lock" or "queue"
+    workload: str = "register"  # or "bank", "append", "crdt", "watch", "lock", "queue" or "shared"
     shards: ShardCount | None = None
 
 
@@ -108,6 +109,21 @@ class VerifyReport(Report, frozen=True, kw_only=True):
     longest_stall_faults: tuple[str, ...]  # in force at some time of that stall
     longest_stall_had_majority: bool  # more than half of the nodes were alive and connected, all of that time
     longest_stall_with_majority_ms: float  # the longest part of any stall in which they were, without a break
+
+    @property
+    def is_good(self) -> bool:
+        return bool(self.linearizable) and super().is_good
+
+
+class SharedReport(Report, frozen=True, kw_only=True):
+    """The results of the shared workload."""
+
+    operations: int
+    ok: int
+    unknown: int
+    failed: int
+    repeated_reads: int  # calls that were answered without a request
+    linearizable: bool | None
 
     @property
     def is_good(self) -> bool:
@@ -221,6 +237,8 @@ async def verify(
     If `faults` is given, it replaces the schedule generated from the plan.
     """
     _validate(plan)
+    if plan.workload == "shared":
+        return await _verify_shared(plan, directory, say, _draw_fault_schedule(plan) if faults is None else faults)
     run = _Run(plan, directory, say, faults)
     async with AsyncExitStack() as stack:
         stack.callback(run.cluster.kill_all)
@@ -240,6 +258,36 @@ async def verify(
     return run.report(judgement, not_live), run.history
 
 
+async def _verify_shared(
+    plan: VerifyPlan, directory: Path, say: Callable[[str], None], faults: Sequence[Fault]
+) -> tuple[SharedReport, History]:
+    """Do as `verify` for the shared workload, which has no cluster."""
+    run = SharedRun(directory / "data", plan.store, plan.keys, plan.seed, say)
+    say(f"sharing a directory in {directory}")
+    is_live, history = await run.run(plan.clients, plan.seconds, faults, plan.shards), run.history
+    say("checking the history")
+    judgement = await asyncio.to_thread(check_linearizability, history)
+    report = SharedReport(
+        operations=len(history.records),
+        ok=history.count("ok"),
+        unknown=history.count("unknown"),
+        failed=history.count("failed"),
+        repeated_reads=run.repeated_reads,
+        linearizable=judgement.linearizable,
+        live=is_live,
+        clean=True,  # the node is no child of this process, and the next call replaces one that has ended
+        faults=dict.fromkeys(plan.faults, 0) | run.done,
+        elections=0,
+        ended_by_themselves=0,
+        nodes=1,
+        clients=plan.clients,
+        seconds=plan.seconds,
+        seed=plan.seed,
+        why=judgement.why or ("" if is_live else "the keys couldn't be read after the last fault"),
+    )
+    return report, history
+
+
 def _validate(plan: VerifyPlan) -> None:
     if not 1 <= plan.nodes <= 9:
         raise InvalidArgument(f"--local {plan.nodes}: give 1 to 9 nodes")
@@ -251,6 +299,10 @@ def _validate(plan: VerifyPlan) -> None:
         raise InvalidArgument(f"--keys {plan.keys}: the bank workload needs at least 2 accounts")
     if plan.workload == "crdt" and (unfit := [kind for kind in plan.faults if kind in UNSUPPORTED_FAULTS]):
         raise InvalidArgument(f"--faults {','.join(unfit)}: these destroy updates that only one node has; omit them")
+    if plan.workload == "shared" and (unfit := sorted({*plan.faults} - {*SHARED_FAULTS, ENABLE_SHARDS})):
+        raise InvalidArgument(f"--faults {','.join(unfit)}: the shared workload has kill, pause and {ENABLE_SHARDS}")
+    if plan.workload == "shared" and plan.shards is not None and ENABLE_SHARDS not in plan.faults:
+        raise InvalidArgument(f"--shards: the shared workload begins without shards: add --faults {ENABLE_SHARDS}")
     if ENABLE_SHARDS in plan.faults and plan.shards is None:
         raise InvalidArgument(f"--faults {ENABLE_SHARDS}: give the number of shards to enable, such as --shards 4")
     alone = [kind for kind in plan.faults if plan.nodes < NODES_MIN_BY_FAULT.get(kind, 1)]
@@ -528,6 +580,8 @@ def parse_fault_kinds(text: str, workload: str = "register") -> tuple[str, ...]:
     """Parse `--faults` (a list such as "kill,pause", or "none" or "all") into distinct fault kinds."""
     if text == "none":
         return ()
+    if text == "all" and workload == "shared":
+        return SHARED_FAULTS
     if text == "all" and workload == "crdt":
         return tuple(kind for kind in KINDS if kind not in UNSUPPORTED_FAULTS)
     named: Sequence[str] = KINDS if text == "all" else [part.strip() for part in text.split(",") if part.strip()]

@@ -56,6 +56,8 @@ class DiskStore(PersistentStore):
 
     def _replace_contents(self, table: int, layers: Layers, keys: int, size_bytes: int) -> None:
         """Replace the contents, and drop buffered writes."""
+        if self.on_change is not None:
+            self.on_change(None)
         self._table, self._prefix, self._layers = table, tables.row_prefix(table), layers
         self._keys, self.size_bytes = keys, size_bytes
         # The encoded items of the next batch, and those that they replace.
@@ -267,6 +269,9 @@ class DiskStore(PersistentStore):
         size = sum(map(len, new)) + sum([len(item[0]) for item in new.values()])
         if self._gaps.bounds:
             self._gaps.fill(new)
+        if self.on_change is not None:
+            for key in new:
+                self.on_change(key)
         self._keys += len(new)
         self.size_bytes += size + ROW_OVERHEAD_BYTES * len(new)
         self._buffer.update(zip(new, map(encode, new.values()), strict=True))
@@ -300,6 +305,8 @@ class DiskStore(PersistentStore):
 
     def _change(self, key: bytes, before: bytes, after: bytes) -> None:
         """Buffer a write, and pass a full buffer to the engine."""
+        if self.on_change is not None:
+            self.on_change(key)
         if key not in self._buffer:
             self._replaced[key] = before
         self._buffer[key] = after

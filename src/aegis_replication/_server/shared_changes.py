@@ -1,0 +1,33 @@
+"""The node's side of repeated reads: it counts the changes of its keys in a table that its clients map."""
+
+from aegis_replication._base.change_table import ChangeTable
+from aegis_replication._keys.machine import key_value_of
+from aegis_replication._keys.store.memory import MemoryStore
+from aegis_replication._server.node import Node
+
+
+class SharedChanges:
+    """Keeps the change table of `node` at `path`, from the first request for it until `end`."""
+
+    def __init__(self, node: Node, path: str) -> None:
+        self._node, self._path = node, path
+        self._table: ChangeTable | None = None
+        self._has_ended = node.engine.is_sharded  # a shard's reads also depend on its locks and its range
+        node.before_sharding = self.end
+
+    def offer(self) -> bool:
+        """Create the table unless it exists, and return whether there is one. Raises OSError, as on a full disk."""
+        if self._table is None and not self._has_ended:
+            home = self._node.engine.home
+            machine = key_value_of(home.machine)
+            store = machine.store if machine is not None and isinstance(machine.store, MemoryStore) else home.store
+            if store is not None:
+                self._table = ChangeTable(self._path)
+                store.on_change = self._table.count
+        return self._table is not None and not self._has_ended
+
+    def end(self) -> None:
+        """Void the table, and offer no other."""
+        self._has_ended = True
+        if self._table is not None:
+            self._table.count(None)
