@@ -51,6 +51,7 @@ async def test_cluster_stays_linearizable_under_kills_pauses_and_partitions(tmp_
     assert report.short_path > 0 or os.environ.get("AEGIS_TRANSPORT__KIND") == "grpc"
 
 
+@pytest.mark.long
 async def test_repeated_reads_stay_linearizable_under_kills_stops_and_pauses(tmp_path):
     schedule = [
         Fault("kill", 1.5, 0.0, 0, 0, True),

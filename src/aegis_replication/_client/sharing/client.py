@@ -57,19 +57,20 @@ class SharedClient(Client):
         timeout: float | None = None,
     ) -> KeyValue | None:
         """Do as `Client.get`, without a request if the key hasn't changed since this client has read it."""
-        name, options, repeats = text_key(key), read_options(consistency, replica, max_staleness), None
-        if options is None and self._may_repeat(1, timeout):
-            if self._reads_left <= 0:
-                timeout = await self._check_repeats(timeout)
-            if (repeats := self._dialer.repeats) is not None:
-                if (entry := repeats.look_up(name)) is not None:
-                    self._repeated_reads += 1
-                    return entry[2]
-                counter = repeats.counter_of(name)
-        item: Item | None = await self._read(Get(name), options, timeout)
+        name, options = text_key(key), read_options(consistency, replica, max_staleness)
+        self._reads_left -= 1
+        if self._reads_left <= 0 and options is None and self._may_repeat(timeout):
+            timeout = await self._check_repeats(timeout)
+        if options is not None or (repeats := self._dialer.repeats) is None:
+            item: Item | None = await self._read(Get(name), options, timeout)
+            return None if item is None else KeyValue(name, item.value, item.version)
+        if (entry := repeats.look_up(name)) is not None and self._may_repeat(timeout):
+            self._repeated_reads += 1
+            return entry[2]
+        counter = repeats.counter_of(name)
+        item = await self._read(Get(name), None, timeout)
         found = None if item is None else KeyValue(name, item.value, item.version)
-        if repeats is not None:
-            repeats.keep(name, counter, found)
+        repeats.keep(name, counter, found)
         return found
 
     async def get_many(
@@ -82,28 +83,27 @@ class SharedClient(Client):
         timeout: float | None = None,
     ) -> Found:
         """Do as `Client.get_many`, without a request if no key has changed since this client has read it."""
-        names, repeats = [*map(text_key, several("keys", keys))], None
+        names = [*map(text_key, several("keys", keys))]
         options = read_options(consistency, replica, max_staleness)
         if not names:
             return []
-        if options is None and self._may_repeat(len(names), timeout):
-            if self._reads_left <= 0:
-                timeout = await self._check_repeats(timeout)
-            if (repeats := self._dialer.repeats) is not None:
-                if (found := repeats.look_up_all(names)) is not None:
-                    self._repeated_reads += 1
-                    return found
-                counters = [*map(repeats.counter_of, names)]
-        found = await self._get_many(names, options, timeout)  # all of them, so that they are one snapshot
-        if repeats is not None:
-            for name, counter, each in zip(names, counters, found, strict=True):
-                repeats.keep(name, counter, each)
+        self._reads_left -= len(names)
+        if self._reads_left <= 0 and options is None and self._may_repeat(timeout):
+            timeout = await self._check_repeats(timeout)
+        if options is not None or (repeats := self._dialer.repeats) is None:
+            return await self._get_many(names, options, timeout)
+        if (found := repeats.look_up_all(names)) is not None and self._may_repeat(timeout):
+            self._repeated_reads += 1
+            return found
+        counters = [*map(repeats.counter_of, names)]
+        found = await self._get_many(names, None, timeout)  # all of them, so that they are one snapshot
+        for name, counter, each in zip(names, counters, found, strict=True):
+            repeats.keep(name, counter, each)
         return found
 
-    def _may_repeat(self, keys: int, timeout: float | None) -> bool:
-        """Count a read of so many keys, and return whether it may repeat earlier results."""
-        self._seconds(timeout)  # validates it, and notices a fork
-        self._reads_left -= keys
+    def _may_repeat(self, timeout: float | None) -> bool:
+        """Return whether a call may go without a request. Raises InvalidArgument for a wrong `timeout`."""
+        self._seconds(timeout)  # also notices a fork
         return not self._login.token and self._exchange.is_usable_on(running_loop())
 
     async def _check_repeats(self, timeout: float | None) -> float | None:

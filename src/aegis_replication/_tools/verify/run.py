@@ -280,6 +280,7 @@ async def _verify_shared(
         elections=0,
         ended_by_themselves=0,
         nodes=1,
+        shards=run.shards,
         clients=plan.clients,
         seconds=plan.seconds,
         seed=plan.seed,

@@ -27,6 +27,8 @@ SHARED_FAULTS: Final = ("kill", "pause")
 """The faults that a shared directory can have, besides ENABLE_SHARDS."""
 
 _PAUSE_SECONDS_MAX: Final = 0.004
+_NODE_PAUSE_SECONDS_MAX: Final = 1.0  # a lone node has no election to provoke
+_START_SECONDS_MAX: Final = 60.0
 _GET_SHARE: Final = 0.8
 _GET_MANY_SHARE: Final = 0.1  # the rest are the requests of the register workload
 _KEYS_PER_GET_MANY: Final = 3
@@ -68,28 +70,39 @@ class SharedRun:
         self._ended = asyncio.Event()
         self.history = History()
         self.done = Counter[str]()  # the faults
+        self.shards = 0  # at the end
         self.repeated_reads = 0  # the calls that needed no request
 
     async def run(self, clients: int, seconds: float, faults: Sequence[Fault], shards: ShardCount | None) -> bool:
-        """Run the clients under `faults`. Return whether every key could be read afterwards."""
+        """Run the clients under `faults`. Return whether every key could be read afterwards.
+
+        Only the time in which the node serves counts, because clients need some of it to begin repeating reads.
+        """
         async with self._open(shared=True) as operator, asyncio.TaskGroup() as group:
-            await operator.get(self._keys[0])  # the node's start doesn't count towards `seconds`
+            await self._wait_for_node(operator)
             for number in range(1, clients + 1):
                 group.create_task(self._run_client(number))
-            began = time.monotonic()
+            served_s = 0.0
             for fault in faults:
-                await asyncio.sleep(began + fault.at_s - time.monotonic())
-                await operator.get(self._keys[0], consistency="quorum")  # so the lock file names a running node
-                self._say(f"{time.monotonic() - began:.1f} s: {await self._inject(fault, operator, shards)}")
+                await asyncio.sleep(fault.at_s - served_s)
+                served_s = fault.at_s
+                self._say(f"{served_s:.1f} s: {await self._inject(fault, operator, shards)}")
                 self.done[fault.kind] += 1
-            await asyncio.sleep(began + seconds - time.monotonic())
+                await self._wait_for_node(operator)
+            await asyncio.sleep(seconds - served_s)
             self._ended.set()
+            if self.done[ENABLE_SHARDS]:
+                self.shards = len((await Cluster(operator).shard_map()).shards)
             last = History()
             for key in self._keys:
                 await RegisterClient("c0", operator, self._keys, last, self._random).read(key)
         await asyncio.to_thread(SharedFiles(str(self._root)).stop, "stop")
         self.history.records += last.records
         return last.count("ok") == len(self._keys)
+
+    async def _wait_for_node(self, operator: SharedClient) -> None:
+        """Return when a node answers, so that the lock file names it."""
+        await operator.get(self._keys[0], consistency="quorum", timeout=_START_SECONDS_MAX)
 
     def _open(self, *, shared: bool) -> Any:
         """Return the database, not yet started."""
@@ -108,7 +121,7 @@ class SharedRun:
             self.repeated_reads += database._repeated_reads
             await (client.close() if isinstance(client, _BlockingReader) else database.close())
 
-    async def _inject(self, fault: Fault, operator: Any, shards: ShardCount | None) -> str:
+    async def _inject(self, fault: Fault, operator: SharedClient, shards: ShardCount | None) -> str:
         """Inject a fault, wait for its end, and return its description."""
         if fault.kind == ENABLE_SHARDS:
             assert shards is not None, "the plan was not validated"
@@ -116,12 +129,13 @@ class SharedRun:
             return "enabled shards"
         node = int((self._root / LOCK_NAME).read_text().split()[0])
         if fault.kind == "pause":
+            seconds = min(fault.lasts_s, _NODE_PAUSE_SECONDS_MAX)
             os.kill(node, signal.SIGSTOP)
             try:
-                await asyncio.sleep(fault.lasts_s)
+                await asyncio.sleep(seconds)
             finally:
                 os.kill(node, signal.SIGCONT)
-            return f"paused the node for {fault.lasts_s:.1f} s"
+            return f"paused the node for {seconds:.1f} s"
         sent = signal.SIGKILL if fault.hits_leader else signal.SIGTERM
         os.kill(node, sent)
         has_written = await self._write_without_sharing()

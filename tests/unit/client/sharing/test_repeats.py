@@ -1,7 +1,9 @@
 """The results that a client of a shared directory keeps, beside a change table and stores in this process."""
 
 import errno
+import itertools
 import socket
+import sys
 import tracemalloc
 from unittest.mock import Mock
 
@@ -122,3 +124,30 @@ def test_key_that_changes_often_displaces_no_other(repeats, monkeypatch):
         repeats.keep(b"hot", repeats.counter_of(b"hot"), None)
 
     assert not is_forgotten(repeats)
+
+
+@pytest.mark.parametrize("raises", [False, True])
+def test_signal_handler_that_reads_at_any_line_of_keep_revives_no_old_result(repeats, table, raises):
+    def handle_at(lines_left):
+        def trace(frame, event, _):
+            if event == "line" and next(lines_left) == 0:
+                table.count(b"a")
+                repeats.keep(b"a", repeats.counter_of(b"a"), newer)
+                if raises:
+                    raise KeyboardInterrupt
+            return trace
+
+        return trace
+
+    newer, tracer = KeyValue(b"a", b"2", 2), sys.gettrace()
+    for line in range(7):
+        counter = repeats.counter_of(b"a")
+        sys.settrace(handle_at(itertools.count(line, -1)))
+        try:
+            repeats.keep(b"a", counter, FOUND)
+        except KeyboardInterrupt:
+            pass
+        finally:
+            sys.settrace(tracer)
+
+        assert repeats.look_up_all([b"a"]) in (None, [newer]), f"line {line}"
