@@ -13,6 +13,7 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication import sync
+from aegis_replication._base.change_table import VALID, map_table
 from aegis_replication._base.shared_files import SharedFiles
 from aegis_replication._client.sharing.client import READS_PER_CHECK, SharedClient
 from aegis_replication.cluster import Cluster
@@ -159,8 +160,12 @@ def test_repeated_read_sees_writes_after_shards_are_enabled(db, data):
             await Cluster(other).enable_shards(1)
             await other.put("a", "new")
 
+    table = map_table(str(data / "shared/changes"))
+
     asyncio.run(shard_and_write())
 
+    assert table[0] != VALID
+    assert SharedFiles(str(data)).lifeline(HUNG_SECONDS) is None
     assert db.get("a").value == b"new"
     assert not learns(db)
 

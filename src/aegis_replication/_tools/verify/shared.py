@@ -92,7 +92,7 @@ class SharedRun:
             await asyncio.sleep(seconds - served_s)
             self._ended.set()
             if self.done[ENABLE_SHARDS]:
-                self.shards = len((await Cluster(operator).shard_map()).shards)
+                self.shards = len((await Cluster(operator).shards()).shards)
             last = History()
             for key in self._keys:
                 await RegisterClient("c0", operator, self._keys, last, self._random).read(key)
