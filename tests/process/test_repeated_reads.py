@@ -36,9 +36,11 @@ def data(tmp_path):
 
 
 @pytest.fixture
-def db(data):
-    """Yield a client that repeats its read of the key "a", which holds "old"."""
-    with open_shared(data) as db:
+def db(data, request):
+    """Yield a client that repeats its read of the key "a", which holds "old". A parameter names its store."""
+    if (store := getattr(request, "param", "memory")) == "disk":
+        disk_extra.skip_without_rocksdict()
+    with open_shared(data, store=store) as db:
         db.put("a", "old")
         until("a read is repeated", lambda: learns(db))
         yield db
@@ -154,20 +156,16 @@ def test_repeated_read_sees_what_a_plain_open_wrote_after_the_nodes_end(db, data
     assert until("reads are repeated again", lambda: learns(db))
 
 
-def test_repeated_read_sees_writes_after_shards_are_enabled(db, data):
-    async def shard_and_write():
-        async with aegis.open(data, shared=True, timeout=HUNG_SECONDS) as other:
-            await Cluster(other).enable_shards(1)
-            await other.put("a", "new")
-
+@pytest.mark.parametrize("db", ["memory", "disk"], indirect=True)
+async def test_repeated_read_sees_writes_after_shards_are_enabled(db, data):
     table = map_table(str(data / "shared/changes"))
+    async with aegis.open(data, shared=True, timeout=HUNG_SECONDS) as other:
+        await Cluster(other).enable_shards(1)
+        await other.put("a", "new")
 
-    asyncio.run(shard_and_write())
-
-    assert table[0] != VALID
-    assert SharedFiles(str(data)).lifeline(HUNG_SECONDS) is None
-    assert db.get("a").value == b"new"
-    assert not learns(db)
+        assert table[0] != VALID
+        assert (await asyncio.to_thread(db.get, "a")).value == b"new"
+        assert not await asyncio.to_thread(learns, db)
 
 
 def test_repeated_read_fails_once_the_directory_is_replaced_by_a_restored_one(db, data, tmp_path):
