@@ -60,7 +60,8 @@ def describe_lack(
     remedy = f"free {need_mib - free_mib} MiB or more{', or delete data' if may_delete else ''}"
     if need_mib * MIB > size_bytes:
         remedy = f"enlarge the volume by {need_mib - free_mib} MiB or more{', or delete data' if may_delete else ''}"
-    return f"{path}: {free_mib} MiB are free, but the node needs {need_mib} MiB ({purposes}): {remedy}"
+    amounts = f"{free_mib} MiB are free, but the node needs {need_mib} MiB ({purposes})"
+    return f"{path}: the disk is full for this node: {amounts}: {remedy}"
 
 
 def with_log_reserve(need_bytes: int) -> int:

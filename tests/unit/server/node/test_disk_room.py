@@ -30,7 +30,8 @@ def test_lack_of_space_is_described_by_amounts_that_add_up():
     text = describe_lack("/data", 272 * MIB + 9, {"a": 253 * MIB + 1, "b": 0, "c": 32 * MIB}, may_delete=True)
 
     assert text == (
-        "/data: 272 MiB are free, but the node needs 286 MiB (254 for a, 32 for c): free 14 MiB or more, or delete data"
+        "/data: the disk is full for this node: 272 MiB are free, but the node needs 286 MiB (254 for a, 32 for c): "
+        "free 14 MiB or more, or delete data"
     )
 
 
