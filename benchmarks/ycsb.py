@@ -13,10 +13,11 @@ Zipfian distribution, which sends 3.8 % of all calls to one record.
 All servers run on loopback, and flush each write on at least two servers. Their samples are taken in turns, and the
 figures are medians. CPU time is per operation; that of the servers includes replicas and child processes.
 
-    aegis       A record is one value, which the caller decodes. An update is a get and a cas, repeated after a
-                conflict; in F, that get is also the workload's read. Reads are linearizable. The store is in memory.
-    etcd        The same with aetcd, connected to the leader. A failed comparison returns the record, which saves a
-                get. A scan is told a nearby end key, because etcd counts a whole range despite the limit.
+    aegis       A record is a struct in a collection, stored as JSON, and an update is one call of `update`. Reads are
+                linearizable. The store is in memory.
+    etcd        A record is one value, which the caller decodes; aetcd is connected to the leader. An update is a get
+                and a comparison, repeated after a conflict; in F, that get is also the workload's read. A scan is told
+                a nearby end key, because etcd counts a whole range despite the limit.
     postgresql  A record is a row, and an update is one statement. Each caller has an asyncpg connection with prepared
                 statements. There are two copies instead of three, and a read involves only the primary.
 
@@ -111,8 +112,8 @@ def zipfian(ranks: int, random: Random) -> Iterator[int]:
 
 
 def draw_record(random: Random) -> Record:
-    """Return a record of random bytes."""
-    return [random.randbytes(FIELD_BYTES) for _ in range(FIELDS)]
+    """Return a record of random text."""
+    return [random.randbytes(FIELD_BYTES // 2).hex() for _ in range(FIELDS)]
 
 
 def draw_steps(workload: str, records: int) -> list[Step]:

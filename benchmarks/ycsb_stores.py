@@ -8,16 +8,18 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any, TypeAlias
 
 import msgspec
+from msgspec.structs import astuple
 from peers import START_SECONDS_MAX
 from python_clients import TIMEOUT_SECONDS
 
 import aegis_replication as aegis
 
 FIELDS = 10
-Record: TypeAlias = Sequence[bytes]
+COLUMNS = [f"field{number}" for number in range(FIELDS)]
+Record: TypeAlias = Sequence[str]
 
 encode = msgspec.msgpack.Encoder().encode
-decode = msgspec.msgpack.Decoder(list[bytes]).decode
+decode = msgspec.msgpack.Decoder(list[str]).decode
 
 
 class Store(ABC):
@@ -38,11 +40,12 @@ class Store(ABC):
         """Add a record."""
 
     @abstractmethod
-    async def update(self, key: bytes, field: int, value: bytes) -> None:
+    async def update(self, key: bytes, field: int, value: str) -> None:
         """Set one field, without losing a concurrent update of another."""
 
-    async def read_and_update(self, key: bytes, field: int, value: bytes) -> None:
-        """Read a record, then set one field. A key-value store's update already does both."""
+    async def read_and_update(self, key: bytes, field: int, value: str) -> None:
+        """Read a record, then set one field."""
+        await self.read(key)
         await self.update(key, field, value)
 
     async def replace(self, key: bytes, record: Record) -> None:
@@ -50,34 +53,33 @@ class Store(ABC):
         await self.insert(key, record)
 
 
-def with_field(encoded: bytes, field: int, value: bytes) -> bytes:
+def with_field(encoded: bytes, field: int, value: str) -> bytes:
     """Return an encoded record with one field replaced."""
     record = decode(encoded)
     record[field] = value
     return encode(record)
 
 
+Row = msgspec.defstruct("Row", [(column, str) for column in COLUMNS])
+
+
 class AegisStore(Store):
-    """Records as values, through the asyncio client."""
+    """Records in a collection, through the asyncio client."""
 
     def __init__(self, db: aegis.Client) -> None:
-        self.db = db
+        self.rows = db.collection("rows/", Row)
 
     async def read(self, key: bytes) -> Record:
-        return decode((await self.db.get(key)).value)
+        return astuple(await self.rows.get(key.decode()))
 
     async def scan(self, key: bytes, length: int) -> list[Record]:
-        return [decode(item.value) for item in await self.db.list(start=key, limit=length)]
+        return [astuple(entry.value) for entry in await self.rows.list(start=key.decode(), limit=length)]
 
     async def insert(self, key: bytes, record: Record) -> None:
-        await self.db.put(key, encode(record))
+        await self.rows.put(key.decode(), Row(*record))
 
-    async def update(self, key: bytes, field: int, value: bytes) -> None:
-        while True:
-            item = await self.db.get(key)
-            if await self.db.cas(key, with_field(item.value, field, value), expect_version=item.version):
-                return
-            self.retries += 1
+    async def update(self, key: bytes, field: int, value: str) -> None:
+        await self.rows.update(key.decode(), set={COLUMNS[field]: value})
 
 
 @asynccontextmanager
@@ -105,7 +107,7 @@ class EtcdStore(Store):
     async def insert(self, key: bytes, record: Record) -> None:
         await self.stub.Put(self.messages.PutRequest(key=key, value=encode(record)))
 
-    async def update(self, key: bytes, field: int, value: bytes) -> None:
+    async def update(self, key: bytes, field: int, value: str) -> None:
         [item] = (await self.stub.Range(self.messages.RangeRequest(key=key))).kvs
         while True:
             request = self.messages.TxnRequest(
@@ -118,6 +120,8 @@ class EtcdStore(Store):
             [item] = reply.responses[0].response_range.kvs
             self.retries += 1
 
+    read_and_update = update  # which reads the record
+
 
 @asynccontextmanager
 async def etcd_stores(address: str, callers: int, keys: list[bytes]) -> AsyncIterator[list[Store]]:
@@ -129,7 +133,6 @@ async def etcd_stores(address: str, callers: int, keys: list[bytes]) -> AsyncIte
         yield [EtcdStore(client.kvstub, rpc, sorted_keys) for _ in range(callers)]
 
 
-COLUMNS = [f"field{number}" for number in range(FIELDS)]
 NAMES, PARAMETERS = ", ".join(COLUMNS), ", ".join(f"${number + 2}" for number in range(FIELDS))
 STATEMENTS = {
     "read": f"SELECT {NAMES} FROM usertable WHERE key = $1",
@@ -155,20 +158,16 @@ class PostgresStore(Store):
     async def insert(self, key: bytes, record: Record) -> None:
         await self.prepared["insert"].fetch(key, *record)
 
-    async def update(self, key: bytes, field: int, value: bytes) -> None:
+    async def update(self, key: bytes, field: int, value: str) -> None:
         await self.prepared[COLUMNS[field]].fetch(key, value)
-
-    async def read_and_update(self, key: bytes, field: int, value: bytes) -> None:
-        await self.read(key)
-        await self.update(key, field, value)
 
     async def replace(self, key: bytes, record: Record) -> None:
         await self.prepared["replace"].fetch(key, *record)
 
 
 @asynccontextmanager
-async def postgres_stores(address: str, callers: int, _: list[bytes]) -> AsyncIterator[list[Store]]:
-    """Create the table, make the replica synchronous, and open a connection for each caller."""
+async def postgres_connections(address: str, callers: int) -> AsyncIterator[list[Any]]:
+    """Make the replica synchronous, and open a connection for each caller."""
     from asyncpg import connect
 
     # Each statement is planned once, and uses the index although the table has no statistics yet.
@@ -180,14 +179,22 @@ async def postgres_stores(address: str, callers: int, _: list[bytes]) -> AsyncIt
                 await connect(f"postgres://bench@{address}/postgres", ssl=False, server_settings=settings)
             )
             stack.callback(connections[-1].terminate)
-        first, columns = connections[0], ", ".join(f"{column} bytea" for column in COLUMNS)
-        # With free space in each page, an update needn't write to the index.
-        await first.execute(f"CREATE TABLE usertable (key bytea PRIMARY KEY, {columns}) WITH (fillfactor = 80)")
+        first = connections[0]
         await first.execute("ALTER SYSTEM SET synchronous_standby_names = '*'")
         await first.execute("SELECT pg_reload_conf()")
         async with asyncio.timeout(START_SECONDS_MAX):
             while await first.fetchval("SELECT sync_state FROM pg_stat_replication") != "sync":  # noqa: ASYNC110
                 await asyncio.sleep(0.05)
+        yield connections
+
+
+@asynccontextmanager
+async def postgres_stores(address: str, callers: int, _: list[bytes]) -> AsyncIterator[list[Store]]:
+    """Create the table, and prepare the statements of each caller."""
+    async with postgres_connections(address, callers) as connections:
+        first, columns = connections[0], ", ".join(f"{column} text" for column in COLUMNS)
+        # With free space in each page, an update needn't write to the index.
+        await first.execute(f"CREATE TABLE usertable (key bytea PRIMARY KEY, {columns}) WITH (fillfactor = 80)")
         yield [
             PostgresStore({name: await each.prepare(text) for name, text in STATEMENTS.items()}) for each in connections
         ]

@@ -31,6 +31,7 @@ from aegis_replication._core.transactions import commands as two_phase
 from aegis_replication._core.transactions.reservations import Reserve, decode_reserve
 from aegis_replication._keys.instances.messages import Effect, EffectPart, InstanceCommand, InstanceQuery
 from aegis_replication._keys.queues import Claim
+from aegis_replication._keys.records import updated
 from aegis_replication.config import loading
 from aegis_replication.crdt import KINDS, Delta
 from aegis_replication.errors import (
@@ -286,6 +287,10 @@ DECODERS = {
         lambda data: Program(compress(data, 0)), [decompress(describe_commands(SHARD))], (ValueError,)
     ),
     "command": Decoder(SHARD.check, COMMANDS, (InvalidArgument,)),
+    "record": Decoder(
+        partial(updated, update=commands.UpdateFields(b"k", ((b"a", b"1"),), ((b"n", 1),), 999)),
+        [b'{"a": [{"b": "\\"]"}], "n": -1, "c": "text"}'],
+    ),
     "query": Decoder(SHARD.query, QUERIES, (InvalidArgument,)),
     "own-call": one_of(
         (InvalidArgument,),

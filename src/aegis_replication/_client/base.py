@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from random import Random
-from typing import Any
+from typing import Any, Final
 from weakref import WeakValueDictionary
 
 from aegis_replication._base.forks import notice_fork
@@ -30,9 +30,13 @@ from aegis_replication._client.sharding.shards import KeyQuery, ShardedRouter
 from aegis_replication._client.sharding.topology import Topology
 from aegis_replication._client.transactions.own_writes import RUNNING, note_write
 from aegis_replication._core.consensus.peer_info import JOINS_RECORDS
+from aegis_replication.errors import InvalidCommand, PermissionDenied
 from aegis_replication.shard.map import Shard
 from aegis_replication.state_machine.commands import Get, KeyValue
 from aegis_replication.state_machine.message import Message
+
+UNSUPPORTED_SECONDS: Final = 1.0
+"""For how long a client presumes that a cluster still lacks the entry format that it has just lacked."""
 
 
 class ClientBase:
@@ -44,6 +48,7 @@ class ClientBase:
         self._connector = Connector(dialer, ClusterIdentity(), login.log_in)
         self._indexed = IndexedRanges()
         self._takes_rewrites = False  # whether the cluster is known to have the entry format for Rewrite
+        self._unsupported_until = 0.0  # in event loop time; see `_write_if_supported`
         self._assemble(AddressBook(endpoints))
 
     def _assemble(self, addresses: AddressBook) -> None:
@@ -140,6 +145,24 @@ class ClientBase:
             except ShardSplit as split:
                 seconds = await _wait_for_shards(router, split)
         return await router.write(command, consistency, seconds, name)
+
+    async def _write_if_supported(
+        self, command: Message, consistency: str | None, timeout: float | None, *, name: str
+    ) -> Any:
+        """Execute a command as `_write` does. If the cluster can't take it, write nothing and return None."""
+        if self._key_router is None:  # only a connection tells what the nodes support
+            _, timeout = await self._route(name or command, timeout)
+        links = self._exchange.links
+        if not links.all_have_format(command.format_lowest) or deadline_in(0) < self._unsupported_until:
+            return None
+        try:
+            return await self._write(command, consistency, timeout, name=name)
+        except InvalidCommand:
+            self._unsupported_until = deadline_in(UNSUPPORTED_SECONDS)
+        except PermissionDenied:  # a node also denies a user the commands that it doesn't know
+            if links.all_have_format(command.format_lowest):
+                raise
+        return None
 
     async def _read(self, query: KeyQuery, options: ReadOptions | None, timeout: float | None) -> Any:
         """Run a query, and return its result."""

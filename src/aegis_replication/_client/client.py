@@ -39,7 +39,7 @@ from aegis_replication._client.classes.instances import InstancesClient
 from aegis_replication._client.closing import finish_claims, finish_sweeps
 from aegis_replication._client.collections.generics import K, T
 from aegis_replication._client.coordination.calls import CoordinationClient
-from aegis_replication._client.counters import write_counters
+from aegis_replication._client.counters import with_ttls, write_counters
 from aegis_replication._client.guards import Guards, LeaseLike, Ttl, ttl_ms_of
 from aegis_replication._client.objects.signatures import Kind
 from aegis_replication._client.rpc.calls import describe
@@ -408,14 +408,17 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         self, command: Increment | Batch, ttls_ms: Mapping[int, int], consistency: str | None, timeout: float | None
     ) -> Any:
         """Execute a command whose increments at the positions in `ttls_ms` give a new key that ttl."""
-        name = describe(command)
+        name, deadline = describe(command), self._deadline(timeout)
+        result = await self._write_if_supported(with_ttls(command, ttls_ms), consistency, timeout, name=name)
+        if result is not None:
+            return result
         await move_to_loop()
         return await write_counters(
             lambda batch, seconds: self._write(batch, consistency, seconds, name=name),
             lambda keys, seconds: self._get_many(keys, READ_OPTIONS[QUORUM], seconds, name=name),
             command,
             ttls_ms,
-            self._seconds(timeout),
+            seconds_until(deadline),
         )
 
     # --- ranges ---

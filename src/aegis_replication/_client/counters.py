@@ -1,8 +1,8 @@
 """Increments that give a new key a ttl.
 
-No command does both, so the client predicts which keys exist. It creates the absent ones with their ttl and increments
-the others, in one batch that fails without effect if a prediction is wrong. A prediction doesn't depend on the value,
-so concurrent increments conflict only when a key is created or removed.
+Below entry format 11, no command does both, so the client predicts which keys exist. It creates the absent ones with
+their ttl and increments the others, in one batch that fails without effect if a prediction is wrong. A prediction
+doesn't depend on the value, so concurrent increments conflict only when a key is created or removed.
 """
 
 import asyncio
@@ -21,11 +21,22 @@ from aegis_replication.state_machine.commands import (
     Delete,
     DeleteRange,
     Increment,
+    IncrementExpiring,
     KeyValue,
     Operation,
 )
 from aegis_replication.state_machine.limits import REVISION_HIGHEST
 from aegis_replication.state_machine.message import contains
+
+
+def with_ttls(command: Increment | Batch, ttls_ms: Mapping[int, int]) -> IncrementExpiring | Batch:
+    """Return `command` as entry format 11 expresses it. `ttls_ms` has the ttls of its increments, by position."""
+    if isinstance(command, Increment):
+        return IncrementExpiring(command.key, command.by, ttls_ms[0])
+    operations: list[Any] = [*command.operations]
+    for position, ttl_ms in ttls_ms.items():
+        operations[position] = IncrementExpiring(operations[position].key, operations[position].by, ttl_ms)
+    return Batch(tuple(operations), command.conditions)
 
 
 async def write_counters(
@@ -35,7 +46,7 @@ async def write_counters(
     ttls_ms: Mapping[int, int],
     seconds: float,
 ) -> Any:
-    """Execute `command`, and return its result. `ttls_ms` has the ttls of its increments, by their positions."""
+    """Execute `command` by prediction, and return its result. `ttls_ms` is that of `with_ttls`."""
     batch = command if isinstance(command, Batch) else Batch((command,))
     operations: Sequence[Any] = batch.operations
     keys = [*dict.fromkeys(operations[position].key for position in ttls_ms)]

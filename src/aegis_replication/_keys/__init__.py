@@ -5,7 +5,7 @@
 Reading order:
 
 1. `machine`: the handlers of commands and queries, and the machine's snapshots.
-2. `write_set`, `reading`: the uncommitted writes of a command, and the reads of several keys.
+2. `write_set`, `reading`, `records`: a command's uncommitted writes, reads of several keys, and updates of fields.
 3. `store`: the ordered store in memory. `storage` has the one on disk.
 4. `coordination`: the history, leases and deadlines, which a group keeps from their first use.
 5. `indexes`, `queues`: the little that the machine knows of these features, which are mostly client code.

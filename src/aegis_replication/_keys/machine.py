@@ -42,6 +42,7 @@ from aegis_replication._keys.instances.messages import InstanceQuery
 from aegis_replication._keys.instances.state import Instances
 from aegis_replication._keys.queues import Claim, QueueRoots, apply_claim
 from aegis_replication._keys.reading import OMITTED_BYTES_MAX, READ_HANDLERS, check_range
+from aegis_replication._keys.records import updated
 from aegis_replication._keys.snapshot_formats import SnapshotFormat
 from aegis_replication._keys.store.basic import as_ordered_store
 from aegis_replication._keys.store.divided_rows import LoadedPiece
@@ -90,6 +91,7 @@ from aegis_replication.state_machine.commands import (
     Get,
     GetMany,
     Increment,
+    IncrementExpiring,
     Keys,
     Lift,
     MachineStats,
@@ -104,6 +106,7 @@ from aegis_replication.state_machine.commands import (
     Swap,
     Take,
     Touch,
+    UpdateFields,
 )
 from aegis_replication.state_machine.coordination import DELETE, EXPIRY, PUT, Track, TrackingQuery
 from aegis_replication.state_machine.index_commands import (
@@ -142,7 +145,7 @@ Observer: TypeAlias = Callable[[int, Sequence[Change]], None]
 
 _Handler: TypeAlias = Callable[[Any], Any]
 
-_DIRECT_WRITE_TYPES: Final = (Put, Delete, Take, CompareAndSet, Increment)
+_DIRECT_WRITE_TYPES: Final = (Put, Delete, Take, CompareAndSet, Increment, UpdateFields)
 """The operations that write at most once and can't fail afterwards. On their own, they need no write set."""
 
 
@@ -200,6 +203,8 @@ class KeyValueMachine(MessageMachine):
             CompareAndStore: self._compare_and_store,
             Rewrite: self._rewrite,
             Touch: self._reset_ttl,
+            UpdateFields: self._update_fields,
+            IncrementExpiring: self._increment_expiring,
             CheckRange: self._check_range,
             MarkRevision: self._mark_revision,
             Priority: lambda command: None,
@@ -434,6 +439,15 @@ class KeyValueMachine(MessageMachine):
             return self._compare_and_store(command)
         return Swap(True, self._put(Put(command.key, command.value), *expiry_of(stored)))
 
+    def _update_fields(self, command: UpdateFields) -> Swap:
+        """Change fields of a record, which keeps its expiry, unless it is absent or the update is declined."""
+        if (stored := self._view.get(command.key)) is None:
+            return Swap(False, 0)
+        is_decided = self._pending_writes is not None and self._pending_writes.is_decided  # before the index came
+        if (self.marks.covers(command.key) and not is_decided) or (value := updated(stored[0], command)) is None:
+            return Swap(False, stored[1])
+        return Swap(True, self._put(Put(command.key, value), *expiry_of(stored)))
+
     def _reset_ttl(self, command: Touch) -> int | Failure:
         """Give a key a new ttl. Return its new version, or 0 if the key is absent."""
         stored = self._view.get(command.key)
@@ -483,6 +497,13 @@ class KeyValueMachine(MessageMachine):
             )
         self._put(Put(command.key, b"%d" % total), *expiry_of(stored))
         return total
+
+    def _increment_expiring(self, command: IncrementExpiring) -> int | Failure:
+        """Add to the integer in a key, or create the key with a ttl; returns the sum."""
+        if self._view.get(command.key) is not None:
+            return self._increment(Increment(command.key, command.by))
+        result = self._store(Store(command.key, b"%d" % command.by, 0, command.ttl_ms))
+        return result if isinstance(result, Failure) else command.by
 
     def _delete_range(self, command: DeleteRange) -> Steps:
         """Delete the keys of a range in steps; returns how many they were."""

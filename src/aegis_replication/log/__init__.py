@@ -17,6 +17,7 @@ _HOMES = {
     "FORMAT_QUEUES": "log.frames",
     "FORMAT_SHARDING": "log.frames",
     "FORMAT_TALLIES": "log.frames",
+    "FORMAT_UPDATES": "log.frames",
     "FRAME_HEADER_BYTES": "log.frames",
     "NOTHING": "log.frames",
     "Entry": "log.frames",

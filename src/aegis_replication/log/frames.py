@@ -23,6 +23,7 @@ FORMAT_INTERLEAVING = 7
 FORMAT_INDEXES = 8
 FORMAT_EFFECTS = 9
 FORMAT_TALLIES = 10
+FORMAT_UPDATES = 11
 
 ENTRY_FORMATS = {
     FORMAT_LOWEST: "commands and configurations",
@@ -35,6 +36,7 @@ ENTRY_FORMATS = {
     FORMAT_INDEXES: "indexes that notice bypassing writes",
     FORMAT_EFFECTS: "effects of replicated classes, writes that keep an expiry, and seals with marks",
     FORMAT_TALLIES: "tallies in the counters of CRDT objects",
+    FORMAT_UPDATES: "updates of fields, and increments with a ttl",
 }
 """The entry formats that this release reads and writes, with what each adds, as error messages name it.
 

@@ -13,7 +13,7 @@ import msgspec
 from aegis_replication._base.arguments import as_builtin_value, as_real_number, as_whole_number
 from aegis_replication._base.ids import SessionId
 from aegis_replication.errors import InvalidArgument, InvalidCommand, LimitExceeded
-from aegis_replication.log import FORMAT_COORDINATION, FORMAT_EFFECTS, FORMAT_LOWEST
+from aegis_replication.log import FORMAT_COORDINATION, FORMAT_EFFECTS, FORMAT_LOWEST, FORMAT_UPDATES
 from aegis_replication.state_machine.index_commands import AnyIndexGuard, FlagStatus, Indexed, ReadMarks, is_status_key
 from aegis_replication.state_machine.job_keys import are_moved_jobs, is_job_key
 from aegis_replication.state_machine.limits import (
@@ -316,6 +316,51 @@ class Rewrite(Message, frozen=True, tag=88):
         _validate_expiry(self.lease, self.ttl_ms)
 
 
+class UpdateFields(Message, frozen=True, tag=90):
+    """Replace top-level values of the JSON object in `key`, add to others, and keep the key's expiry. Result: Swap.
+
+    `assigned` has names with JSON texts, and `added` names with integers. The result is false if the key is absent, or
+    if the update is *declined*, so that the client must rewrite the whole record. That happens if an index covers the
+    key, a field is missing, a sum is no signed 64-bit number, or the result would exceed `bytes_max`.
+    """
+
+    key: bytes
+    assigned: tuple[tuple[bytes, bytes], ...]
+    added: tuple[tuple[bytes, int], ...]
+    bytes_max: int
+
+    result = Swap
+    format_lowest = FORMAT_UPDATES
+    footprint = writes_key
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Check the sizes, and that the command names at least one field, and none twice."""
+        limits.check(self.key)
+        check_between("bytes_max", self.bytes_max, 0, limits.value_bytes)
+        names = [name for name, _ in (*self.assigned, *self.added)]
+        if not names or len({*names}) < len(names):
+            raise InvalidCommand("an update must name at least one field, and each field only once")
+
+
+class IncrementExpiring(Message, frozen=True, tag=91):
+    """Add like Increment. If this creates `key`, it expires after `ttl_ms`. Result: the sum."""
+
+    key: bytes
+    by: int
+    ttl_ms: int
+
+    result = int
+    adds_data = property(_is_no_status_key)
+    needs_tracking = True
+    format_lowest = FORMAT_UPDATES
+    footprint = writes_key
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Check the sizes and the ttl."""
+        Increment(self.key, self.by).validate(limits)
+        _validate_expiry(0, self.ttl_ms)
+
+
 class Touch(Message, frozen=True, tag=19):
     """Rewrite `key` with its value, no lease and a new ttl (0: none). Result: the new version, or 0 if it is absent."""
 
@@ -407,7 +452,7 @@ Guard: TypeAlias = CheckRange | MarkRevision | Priority | AnyIndexGuard
 
 Operation: TypeAlias = (
     Put | Delete | Take | CompareAndSet | Increment | DeleteRange | Store | CompareAndStore | Touch | Guard
-) | (Rewrite | Indexed | FlagStatus)
+) | (Rewrite | Indexed | FlagStatus | UpdateFields | IncrementExpiring)
 
 
 class Batch(Message, frozen=True, tag=7):

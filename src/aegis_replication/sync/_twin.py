@@ -36,14 +36,20 @@ class Twin(Generic[Inner]):
 
 def on_loop(owner: Any, target: object) -> Any:
     """Return a proxy whose methods run those of `target` on the loop of `owner`, a client, transaction or snapshot."""
-    return _Proxy(owner, target)
+    return _Proxy(owner, target, "call")
+
+
+def on_short_path(owner: Any, target: object) -> Any:
+    """Return a proxy like that of `on_loop`, for methods that begin in the calling thread."""
+    return _Proxy(owner, target, "call_short")
 
 
 class _Proxy:
     """Blocks the calling thread until a coroutine method of its target is done."""
 
-    def __init__(self, owner: Any, target: object) -> None:
-        self._owner, self._target = owner, target
+    def __init__(self, owner: Any, target: object, how: str) -> None:
+        self._owner, self._target, self._how = owner, target, how
 
     def __getattr__(self, name: str) -> Any:
-        return lambda *args, **options: self._owner._thread.call(getattr(self._target, name)(*args, **options))
+        method = getattr(self._target, name)
+        return lambda *args, **options: getattr(self._owner._thread, self._how)(method(*args, **options))

@@ -20,6 +20,8 @@ OPERATIONS = [
     kv.Put(b"k", b"1"),
     kv.Store(b"k", b"1", 0, 50),
     kv.Increment(b"k"),
+    kv.IncrementExpiring(b"k", 1, 50),
+    kv.UpdateFields(b"k", (), ((b"n", 1),), 99),
     kv.Touch(b"k", 50),
     kv.Take(b"k"),
     kv.Delete(b"k"),

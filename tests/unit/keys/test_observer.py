@@ -32,7 +32,7 @@ def observe(machine):
 
 def operations(random):
     key, other = (b"%d" % random.randrange(8) for _ in range(2))
-    value = random.choice((b"1", b"text", b"12345678" + SEALED))
+    value = random.choice((b"1", b'{"n":1}', b"12345678" + SEALED))
     return [
         kv.Put(key, value),
         kv.Delete(key),
@@ -44,6 +44,8 @@ def operations(random):
         kv.CompareAndStore(key, b"2", value, ttl_ms=7),
         kv.Touch(key, 9),
         kv.Rewrite(key, value, ttl_ms=3),
+        kv.UpdateFields(key, (), ((b"n", 1),), 99),
+        kv.IncrementExpiring(key, 1, 4),
         FlagStatus(key),
         Indexed(key, 1, ()),
     ]

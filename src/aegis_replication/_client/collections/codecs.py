@@ -50,6 +50,14 @@ def json_codec(kind: Any) -> Codec[Any]:
         raise InvalidArgument(f"{name_of(kind)} can't be stored as JSON ({reason}): {advice}") from None
 
 
+def field_codec(kind: Any, hint: Any) -> Codec[Any] | None:
+    """Return the codec that treats a value of `hint` as the codec of `kind` treats such a field, if there is one."""
+    try:
+        return _PydanticJson(hint) if _needs_pydantic(kind) else _MsgspecJson(hint)
+    except (TypeError, NameError, RuntimeError):  # the annotation has a meaning only within its class
+        return None
+
+
 def name_of(kind: Any) -> str:
     """Return the name of a type, for messages."""
     return kind.__name__ if isinstance(kind, type) else str(kind)

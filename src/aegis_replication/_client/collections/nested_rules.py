@@ -17,7 +17,7 @@ from aegis_replication._client.collections.annotations import (
 )
 from aegis_replication._client.collections.field_errors import FieldError, from_pydantic
 
-_QUALIFIERS: Final = ("Final", "Required", "NotRequired", "ReadOnly")
+QUALIFIERS: Final = ("Final", "Required", "NotRequired", "ReadOnly")
 
 
 def is_constraint(metadata: Any) -> bool:
@@ -84,7 +84,7 @@ class NestedRules:
             return Annotated[(self._translate(arguments[0]), None, *rules)]
         if not arguments or origin is Literal:
             return hint
-        if getattr(origin, "_name", "") in _QUALIFIERS:
+        if getattr(origin, "_name", "") in QUALIFIERS:
             return self._translate(arguments[0])
         return (Union if origin is UnionType else origin)[tuple(map(self._translate, arguments))]
 

@@ -89,7 +89,31 @@ class Schema(Keyed[T, K]):
             return self._encode(value)
         except Exception as error:
             raise_unless_own(error, self._encode, value)
-            raise self._invalid(whole_key, "the new value", error, "nothing was written") from error
+            raise self.invalid_new_value(whole_key, error) from error
+
+    def encode_readable(self, whole_key: bytes, value: T) -> bytes:
+        """Return what `encode` returns, but also make sure that a codec of the user's can decode it."""
+        data = self.encode(whole_key, value)
+        if not self.is_json:
+            try:
+                self._codec.decode(data)
+            except Exception as error:
+                raise_unless_own(error, self._codec.decode, data)
+                raise self.invalid_new_value(whole_key, error) from error
+        return data
+
+    def encode_field(self, whole_key: bytes, name: str, codec: Codec[Any], value: object) -> bytes:
+        """Return the JSON to store for `value` in the field `name`. Raises InvalidValue as `encode` does."""
+        try:
+            return codec.encode(value)
+        except Exception as error:
+            raise_unless_own(error, codec.encode, value)
+            located = error if isinstance(error, FieldError) else FieldError("", str(error) or type(error).__name__)
+            raise self.invalid_new_value(whole_key, located.within(name)) from error
+
+    def invalid_new_value(self, whole_key: bytes, error: Exception) -> InvalidValue:
+        """Return the InvalidValue for an error that prevents a write."""
+        return self._invalid(whole_key, "the new value", error, "nothing was written")
 
     def _encode(self, value: T) -> bytes:
         """Return the codec's bytes for `value`."""

@@ -80,6 +80,15 @@ class Links:
                 return False
         return True
 
+    def all_have_format(self, format: int) -> bool:
+        """Return whether all connected nodes support the entry format `format`. Any thread may call this."""
+        return all(link.connection.hello.format_highest >= format for link in self._links.copy().values())
+
+    def value_bytes(self) -> int:
+        """Return the lowest value size limit of the connected nodes, or the default. Any thread may call this."""
+        limits = [link.connection.hello.limits.value_bytes for link in self._links.copy().values()]
+        return min(limits) if limits else wire.Limits().value_bytes
+
     async def get(self, address: str, timeout: float, *, allow_unverified: bool = False) -> Link:
         """Return the link to `address`, connecting if there is none. Raises what `Dialer.dial` raises.
 

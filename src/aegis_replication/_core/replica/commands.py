@@ -21,7 +21,7 @@ from aegis_replication._core.replica.stamps import StampClock
 from aegis_replication._core.transactions.lock_waits import LockWaits
 from aegis_replication._keys.instances.messages import InstanceCommand
 from aegis_replication.errors import IncompatibleVersion
-from aegis_replication.log import ENTRY_FORMATS, FORMAT_COORDINATION, Entry, Kind
+from aegis_replication.log import ENTRY_FORMATS, FORMAT_COORDINATION, FORMAT_UPDATES, Entry, Kind
 from aegis_replication.state_machine.base import DurableMachine, Failure, Machine, Steps, finish, stepwise_apply
 from aegis_replication.state_machine.coordination import Track
 from aegis_replication.state_machine.message import Message
@@ -260,10 +260,12 @@ def format_refusal(raft: Raft, command: Message) -> Failure | None:
     awaited = sorted(infos) if is_limited else members
     if old := [node for node in awaited if node in infos and infos[node].format_highest < format_lowest]:
         return Failure(wire.INVALID, f"{what}: upgrade {', '.join(old)}, or raise format_highest there")
+    # Clients have another way to do what FORMAT_UPDATES adds, so they must not wait for a node that is down.
+    status = wire.INVALID if format_lowest == FORMAT_UPDATES else wire.REFUSED
     if absent := [node for node in members if node not in infos]:
-        return Failure(wire.REFUSED, f"{what}: start {', '.join(absent)}, or remove it from the members")
+        return Failure(status, f"{what}: start {', '.join(absent)}, or remove it from the members")
     if is_limited:
-        return Failure(wire.REFUSED, f"{what} of the cluster: start or remove the nodes that are down (aegis status)")
+        return Failure(status, f"{what} of the cluster: start or remove the nodes that are down (aegis status)")
     return Failure(wire.REFUSED, f"{what}, and the group is about to switch to it: try again")
 
 

@@ -17,6 +17,8 @@ from aegis_replication.state_machine.base import Failure, Machine
 _encode = msgspec.msgpack.Encoder().encode
 _decode_untyped = msgspec.msgpack.Decoder().decode
 
+_Conditional = commands.CompareAndSet | commands.Rewrite | commands.CheckRange | commands.UpdateFields
+
 Answer = Any
 """A result as plain values (Swap as [succeeded, version]), or ("failure", status)."""
 
@@ -225,7 +227,7 @@ class KeyValueModel(SessionModel):
             answer, changed = self._execute_operation(operation, version)
             if isinstance(answer, tuple):  # a failure
                 return answer, False
-            if isinstance(operation, commands.CompareAndSet | commands.Rewrite | commands.CheckRange) and not answer[0]:
+            if isinstance(operation, _Conditional) and not answer[0]:
                 return [False, [], len(conditions) + position], False
             answers.append(answer)
             wrote = wrote or changed

@@ -33,6 +33,7 @@ TTL_MS_MAX: Final = 1_500
 LOCK_RECIPES: Final = (Recipe(b"locks", b"one"), Recipe(b"locks", b"two", 2))
 KEYS: Final = [b"%b/%d" % (name, number) for name in (b"expiring", b"leased") for number in range(4)]
 
+_RECORD: Final = b'{"a":[{"n":"]"}],"n":1,"text":"\\""}'
 _FLOOD_KEYS: Final = [b"flood/%02d" % number for number in range(45)]
 _LEASE_TRUST_INVARIANT: Final = "no lease expires while its client trusts it"
 _ROUNDING_MS: Final = 1.0  # a Tick carries whole milliseconds
@@ -57,7 +58,8 @@ Slots = dict[bytes, tuple[int, Lease]]
 
 def _batchable_writes(key: bytes, ttl_ms: int) -> list[commands.Operation]:
     """Return the writes of `key` that the model can also prepare."""
-    return [commands.Store(key, b"1", 0, ttl_ms), commands.Increment(key), commands.Rewrite(key, b"4", ttl_ms=ttl_ms)]
+    increments = commands.Increment(key), commands.IncrementExpiring(key, 2, ttl_ms)
+    return [commands.Store(key, b"1", 0, ttl_ms), commands.Rewrite(key, b"4", ttl_ms=ttl_ms), *increments]
 
 
 class LockHolder(CoordinatingClient):
@@ -78,7 +80,9 @@ class LockHolder(CoordinatingClient):
             yield {random.choice(self._ranges.shards).id: LimitHistory(random.choice((8, 40, 200)))}
             if chance < 0.03:
                 yield from self._flood_history()
-        elif chance < 0.45:
+        elif chance < 0.12:
+            yield from self._update_record()
+        elif chance < 0.48:
             yield from self._write_expiring_keys()
         else:
             lease = self._lease = Lease(random.getrandbits(62) + 1, random.choice((1_000, TTL_MS_MAX)), self)
@@ -118,6 +122,18 @@ class LockHolder(CoordinatingClient):
         writes = [random.choice(_batchable_writes(each, ttl_ms)) for each in (first, second)]
         conditions = [commands.Condition(random.choice((key, first)), b"1")] if random.random() < 0.3 else []
         yield from self._commit(commands.batch(writes, conditions))
+
+    def _update_record(self) -> Script:
+        """Maybe store a record with a ttl, and then update its fields, alone and in a batch. Some are declined."""
+        random = self._random
+        key, other = random.sample(KEYS, 2)
+        if random.random() < 0.8:
+            yield {self._shard_of(key): commands.Store(key, _RECORD, 0, random.choice((1, 50, 400)))}
+        assigned = (random.choice((b"a", b"a", b"a", b"missing")), random.choice((b"null", b'"longer than before"')))
+        added = (random.choice((b"n", b"n", b"n", b"text")), random.randint(-9, 9))
+        update = commands.UpdateFields(key, (assigned,), (added,), random.choice((len(_RECORD), 99, 99)))
+        yield {self._shard_of(key): update}
+        yield from self._commit(commands.batch([update, commands.Put(other, b"2")]))
 
     def _maybe_end_ttl(self, key: bytes) -> Script:
         """Sometimes give `key` the shortest ttl, and go on at once, so that the next write precedes the Tick."""

@@ -1,5 +1,6 @@
 """The reference model of a group that keeps a history, leases and expiring keys. It never forgets a change."""
 
+import json
 from collections.abc import Iterable
 from math import inf
 from typing import Any, ClassVar, Final, NamedTuple, Self
@@ -28,6 +29,7 @@ from aegis_replication.state_machine.coordination import Annul, Grant, LimitHist
 OVERDUE_MS: Final = 1
 
 _TrackingCommand = Grant | Renew | Revoke | Annul | Tick | LimitHistory
+_ExpiryKeeper = commands.Increment | commands.IncrementExpiring | commands.Rewrite | commands.UpdateFields
 
 
 class KeyChange(NamedTuple):
@@ -141,6 +143,13 @@ class CoordinationModel(RangeModel):
         """Return an operation's result and whether it wrote."""
         if isinstance(body, commands.Rewrite):
             return self._rewrite(body, version)
+        if isinstance(body, commands.UpdateFields):
+            return self._update_fields(body, version)
+        if isinstance(body, commands.IncrementExpiring):
+            if body.key in self.items:
+                return self._increment(body.key, body.by, version)
+            answer, wrote = self._execute_operation(commands.Store(body.key, b"%d" % body.by, 0, body.ttl_ms), version)
+            return body.by if wrote else answer, wrote
         if not isinstance(body, commands.Store | commands.Touch):
             return super()._execute_operation(body, version)
         if isinstance(body, commands.Touch):
@@ -164,6 +173,22 @@ class CoordinationModel(RangeModel):
             return [True, version], True
         answer, wrote = self._execute_operation(commands.Store(body.key, body.value, body.lease, body.ttl_ms), version)
         return [True, version] if wrote else answer, wrote
+
+    def _update_fields(self, body: commands.UpdateFields, version: int) -> tuple[Answer, bool]:
+        """Return the result of an UpdateFields and whether it wrote. The workload writes compact JSON."""
+        if (held := self.items.get(body.key)) is None:
+            return [False, 0], False
+        try:
+            record = json.loads(held[0])
+            new = {name.decode(): json.loads(text) for name, text in body.assigned}
+            new |= {name.decode(): record[name.decode()] + by for name, by in body.added}
+            value = json.dumps(record | new, separators=(",", ":")).encode()
+        except (ValueError, TypeError, KeyError):
+            return [False, held[1]], False
+        if not new.keys() <= record.keys() or len(value) > body.bytes_max:
+            return [False, held[1]], False
+        self.items[body.key] = _with_expiry_of(held, (value, version))
+        return [True, version], True
 
     def _increment(self, key: bytes, by: int, version: int) -> tuple[Answer, bool]:
         """Return the result of an Increment and whether it wrote. The key keeps its expiry."""
@@ -200,10 +225,12 @@ class CoordinationModel(RangeModel):
             return False
         batch, writes = self.prepared[transaction]
         for each in batch.operations:
-            if isinstance(each, commands.Increment | commands.Rewrite) and each.key in self.items:
+            if isinstance(each, _ExpiryKeeper) and each.key in self.items:
                 writes[each.key] = (item := writes[each.key]) and _with_expiry_of(self.items[each.key], item)
             elif isinstance(each, commands.Store | commands.Rewrite) and (item := writes[each.key]):
                 writes[each.key] = self._item_to_store(each, item[1])
+            elif isinstance(each, commands.IncrementExpiring) and (item := writes[each.key]):
+                writes[each.key] = self._item_to_store(commands.Store(each.key, item[0], 0, each.ttl_ms), item[1])
         before = dict(self.items)
         super()._resolve_transaction(transaction, is_committed)
         self._record_changes(before, "delete")

@@ -159,6 +159,23 @@ def rewrite_restarts_ttl(machine: KeyValueMachine, command: Any) -> Any:
     return machine._compare_and_store(command)
 
 
+@bugs.around(KeyValueMachine, "_update_fields")
+def update_drops_ttl(update: Any, machine: KeyValueMachine, command: Any) -> Any:
+    """An update of fields makes its record permanent."""
+    put = machine._put
+    with replaced(machine, "_put", lambda command, *expiry: put(command)):
+        return update(machine, command)
+
+
+@bugs.around(KeyValueMachine, "_increment_expiring")
+def increment_restarts_ttl(increment: Any, machine: KeyValueMachine, command: Any) -> Any:
+    """An increment gives an existing key the ttl that is meant for a new one."""
+    total = increment(machine, command)
+    if not isinstance(total, Failure):
+        machine._store(Store(command.key, b"%d" % total, 0, command.ttl_ms))
+    return total
+
+
 @bugs.instead(Participant, "is_key_locked", scenario="coordination-shards")
 def expiry_ignores_shared_lock(machine: Participant, key: bytes) -> bool:
     """The key of a fence expires while a prepared transaction relies on it."""

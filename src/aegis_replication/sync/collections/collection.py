@@ -13,17 +13,18 @@ from aegis_replication._base.options import ReadLevel, ReadOptions, ReadReplica,
 from aegis_replication._client.arguments import TIMEOUT_SECONDS, async_form, deadline_in, seconds_of, seconds_until
 from aegis_replication._client.collections.codecs import T
 from aegis_replication._client.collections.generics import K, Keyed
+from aegis_replication._client.collections.indexes.calls import on_loop, on_short_path
 from aegis_replication._client.collections.indexes.layout import IndexSet
 from aegis_replication._client.collections.indexes.maintenance import IndexProgress, IndexReport, Maintenance
 from aegis_replication._client.collections.indexes.writes import ClientWrites
 from aegis_replication._client.collections.keys import Bound
 from aegis_replication._client.collections.pages import Entry, EntryPage, PageQuery
 from aegis_replication._client.collections.schema import Schema
+from aegis_replication._client.collections.updates import ClientUpdates, Update
 from aegis_replication._client.guards import LeaseLike, Ttl
 from aegis_replication._client.outcomes import settled_as
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.state_machine.commands import KeyValue, Page, Swap
-from aegis_replication.sync._twin import on_loop
 from aegis_replication.sync.collections.finder import Finder
 from aegis_replication.sync.collections.streams import CollectionMirror, CollectionWatch
 from aegis_replication.sync.collections.views import CollectionBatch, CollectionReader, CollectionTransaction
@@ -54,6 +55,7 @@ class Collection(Keyed[T, K]):
         self._indexes = indexes = indexes or IndexSet(async_form(client), schema)
         self._all_writes: _Client = on_loop(client, ClientWrites(indexes))
         self._writes = self._all_writes if indexes.declared else client  # for those without `keep_ttl`
+        self._updates = on_short_path(client, ClientUpdates(indexes))
         self._finder = Finder(client, indexes)
         if indexes.declared:
             self._finder.guard_argument_names(self)
@@ -252,6 +254,27 @@ class Collection(Keyed[T, K]):
             stored = found.value
         cas = partial(self._all_writes.cas, keep_ttl=True) if keep_ttl and data is not None else self._writes.cas
         return cas(name, data, expect=stored, expect_version=expect_version, ttl=ttl, lease=lease, **options)
+
+    def update(
+        self,
+        key: K,
+        *,
+        set: Mapping[str, object] | None = None,
+        increment: Mapping[str, int] | None = None,
+        **options: Unpack[WriteOptions],
+    ) -> int:
+        """Set some top-level fields of the record at `key`, and add to others, atomically. Return its new version.
+
+            users.update("ada", set={"name": "Ada"}, increment={"visits": 1})
+
+        If the key is absent, nothing is written and the result is 0. The record keeps its ttl or lease. Concurrent
+        updates don't conflict, unless an index, a codec or a validator needs the whole record.
+
+        Raises InvalidArgument for an unknown field, InvalidValue for an invalid value, and NotAnInteger if an
+        incremented field holds no integer or the sum doesn't fit 64 bits. Nothing is written then.
+        """
+        version: int = self._updates.update(Update(self._schema, self.key(key), set, increment), **options)
+        return version
 
     def delete(self, key: K, **options: Unpack[WriteOptions]) -> int:
         """Remove `key`, and return the version that it had; 0 if it was absent."""

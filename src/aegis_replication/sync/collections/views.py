@@ -16,6 +16,7 @@ from aegis_replication._client.collections.indexes.writes import TransactionWrit
 from aegis_replication._client.collections.keys import Bound
 from aegis_replication._client.collections.pages import Entry, EntryPage, PageQuery
 from aegis_replication._client.collections.schema import Schema
+from aegis_replication._client.collections.updates import Update
 from aegis_replication._client.guards import LeaseLike, Ttl
 from aegis_replication.sync._twin import on_loop
 from aegis_replication.sync.collections.finder import Finder
@@ -169,6 +170,14 @@ class CollectionTransaction(CollectionReader[T, K]):
             self._all_writes().put(name, data, ttl=ttl, lease=lease, keep_ttl=True)
         else:
             self._transaction.put(name, data, ttl=ttl, lease=lease)
+
+    def update(
+        self, key: K, *, set: Mapping[str, object] | None = None, increment: Mapping[str, int] | None = None
+    ) -> bool:
+        """Change fields as in `Collection.update` when the transaction commits. Return whether the record exists."""
+        update = Update(self._schema, self._schema.whole_key(key), set, increment)
+        exists: bool = self._all_writes().change(update.key, update.applied_to)
+        return exists
 
     def delete(self, key: K) -> None:
         """Remove `key` when the transaction commits."""

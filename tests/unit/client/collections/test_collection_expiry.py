@@ -177,3 +177,17 @@ async def test_an_ended_lease_that_is_only_the_fallback_is_ignored(db: aegis.Cli
     await sessions.put("ada", Session("b"), lease=lease, keep_ttl=True)
 
     assert await db.ttl("s/ada") == ABOUT_AN_HOUR
+
+
+def test_blocking_updates_keep_the_ttl() -> None:
+    with sync.open() as db:
+        sessions = db.collection("s/", Session)
+        indexed = db.collection("s/", Session, indexes=[Index("page")])
+        version = sessions.put("a", Session("a"), ttl=HOUR)
+
+        assert sessions.update("a", set={"page": "b"}) == version + 1
+        assert sessions.update("absent", set={"page": "b"}) == 0
+        assert db.transact(lambda tx: sessions.within(tx).update("a", set={"page": "c"})) is True
+        assert indexed.update("a", set={"page": "d"}) > version
+
+        assert (sessions.get("a"), db.ttl("s/a")) == (Session("d"), ABOUT_AN_HOUR)

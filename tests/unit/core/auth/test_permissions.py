@@ -41,6 +41,7 @@ def wrapped(batch: kv.Batch) -> list[Any]:
 def writes(key: bytes) -> list[Any]:
     swap, clear = kv.CompareAndSet(key, b"", b""), kv.DeleteRange(key, kv.prefix_end(key))
     expiring = kv.Store(key, b""), kv.CompareAndStore(key, b"", b""), kv.Touch(key, 1), kv.Rewrite(key, b"")
+    expiring += kv.IncrementExpiring(key, 1, 1), kv.UpdateFields(key, (), ((b"n", 1),), 99)
     upkeep = ix.Indexed(key, 1, ()), ix.FlagStatus(key)
     return [kv.Put(key, b""), kv.Delete(key), kv.Take(key), kv.Increment(key), swap, clear, *expiring, *upkeep]
 

@@ -102,6 +102,13 @@ class TransactionWrites:
             attempt_of(self._tx).has_refused_write = True
         return is_expected(found)
 
+    async def change(self, key: bytes, changed: Callable[[KeyValue], bytes]) -> bool:
+        """Replace the record at `key` with `changed(record)`, and keep its expiry. Return whether it exists."""
+        while found := await self._tx.get(key):  # another task of the transaction may change it meanwhile
+            if await self.cas(key, changed(found), expect=found.value, keep_ttl=True):
+                return True
+        return False
+
     async def touch(self, key: bytes, ttl: Ttl | None) -> KeyValue | None:
         """Give the record at `key` a new ttl, and return the record."""
         if found := await self._tx.get(key):
@@ -294,6 +301,13 @@ class ClientWrites:
         """Give a record a new ttl, and return its new version."""
         Guards().expiry(key, ttl, None)
         return await self._run(key, lambda tx: tx.touch(key, ttl), lambda _, version: version, **options)
+
+    async def change(
+        self, key: bytes, changed: Callable[[KeyValue], bytes], consistency: str | None, timeout: float
+    ) -> int:
+        """Replace a record with `changed(record)`, and keep its expiry. Return its new version; 0 if it is absent."""
+        work = partial(TransactionWrites.change, key=key, changed=changed)
+        return int(await self._run(key, work, lambda _, version: version, consistency, timeout))
 
     async def delete_range(
         self,

@@ -1,0 +1,134 @@
+"""Updates of a record's fields: as one command that the nodes apply, or else in a transaction."""
+
+from collections.abc import Mapping
+from typing import Any
+
+from aegis_replication._base.interruptions import raise_unless_own
+from aegis_replication._base.short_paths import move_to_loop
+from aegis_replication._client.arguments import seconds_until, whole
+from aegis_replication._client.collections.fields import Field, field_of, has_field, number_in, with_fields
+from aegis_replication._client.collections.indexes.layout import IndexSet
+from aegis_replication._client.collections.indexes.writes import ClientWrites
+from aegis_replication._client.collections.schema import Schema
+from aegis_replication._client.outcomes import convert_settled
+from aegis_replication.errors import InvalidArgument, NotAnInteger, OutcomeUnknown
+from aegis_replication.state_machine.commands import KeyValue, UpdateFields
+from aegis_replication.state_machine.limits import INTEGER_HIGHEST, INTEGER_LOWEST
+
+
+class Update:
+    """The arguments of one `update`, checked as far as that is possible without the record."""
+
+    def __init__(
+        self,
+        schema: Schema[Any, Any],
+        key: bytes,
+        assigned: Mapping[str, object] | None,
+        added: Mapping[str, int] | None,
+    ) -> None:
+        self._schema, self.key = schema, key
+        self._assigned = _by_name("set", assigned)
+        self._added = {name: _step(name, by) for name, by in _by_name("increment", added).items()}
+        if not (self._assigned or self._added):
+            raise InvalidArgument("update has nothing to change: give set= or increment=")
+        if both := self._assigned.keys() & self._added:
+            raise InvalidArgument(f"field {min(both)!r} is in both set= and increment=: give it in one of them")
+        self._texts: list[tuple[bytes, bytes]] = []  # the fields that need no whole record, by their stored names
+        self._steps: list[tuple[bytes, int]] = []
+        for name, value in self._assigned.items():
+            if (field := self._field(name)).codec is not None:
+                self._texts.append((_utf8(field.stored_name), schema.encode_field(key, name, field.codec, value)))
+        for name, by in self._added.items():
+            if not (field := self._field(name)).may_be_integer:
+                raise NotAnInteger(f"field {name!r} of {schema!r} is not declared as an int: use transact")
+            if field.codec is not None and field.takes_any_integer:
+                self._steps.append((_utf8(field.stored_name), by))
+
+    def _field(self, name: str) -> Field:
+        """Return the field `name`. Raises InvalidArgument if the collection's type lacks it."""
+        if (field := field_of(self._schema.kind, name, is_json=self._schema.is_json)) is None:
+            raise self._unknown(name)
+        return field
+
+    def _unknown(self, name: str) -> InvalidArgument:
+        """Return the error for a name that is no field."""
+        return InvalidArgument(f"{self._schema!r} has no field {name!r}: give a top-level field by its name in Python")
+
+    @property
+    def needs_record(self) -> bool:
+        """Whether some field can be checked only in the whole record."""
+        return len(self._texts) + len(self._steps) < len(self._assigned) + len(self._added)
+
+    def command(self, bytes_max: int) -> UpdateFields:
+        """Return the command for an update that doesn't need the record."""
+        return UpdateFields(self.key, tuple(self._texts), tuple(self._steps), bytes_max)
+
+    def applied_to(self, found: KeyValue) -> bytes:
+        """Return the stored record `found` after the update."""
+        schema, values = self._schema, self._assigned.copy()
+        record = schema.decode(self.key, found.value)
+        for name in (*values, *self._added):
+            if not has_field(record, name):
+                raise self._unknown(name)
+        for name, by in self._added.items():
+            number = number_in(record, name)
+            if type(number) is not int or not INTEGER_LOWEST <= number + by <= INTEGER_HIGHEST:
+                where = f"key {schema.keys.describe(self.key)}, field {name!r}"
+                raise NotAnInteger(f"{where}: no 64-bit integer comes of adding {by} to its {type(number).__name__}")
+            values[name] = number + by
+        try:
+            changed = with_fields(record, values, runs_post_init=schema.is_json)
+        except Exception as error:
+            raise_unless_own(error, lambda: with_fields(record, values, runs_post_init=schema.is_json))
+            raise schema.invalid_new_value(self.key, error) from error
+        return schema.encode_readable(self.key, changed)
+
+
+class ClientUpdates:
+    """Executes the updates of a collection outside transactions."""
+
+    def __init__(self, indexes: IndexSet) -> None:
+        self._indexes, self._client = indexes, indexes.client
+
+    async def update(self, update: Update, *, consistency: str | None = None, timeout: float | None = None) -> int:
+        """Return the record's new version, or 0 if it is absent. It may begin off the event loop."""
+        client = self._client
+        deadline = client._deadline(timeout)
+        if not (self._indexes.declared or update.needs_record):
+            command = update.command(client._exchange.links.value_bytes())
+            try:
+                swap = await client._write_if_supported(command, consistency, timeout, name="")
+            except OutcomeUnknown as error:
+                convert_settled(error, lambda swap: swap.version if _is_final(swap) else None)
+                raise
+            if swap is not None and _is_final(swap):
+                return int(swap.version)
+        await move_to_loop()
+        writes = ClientWrites(self._indexes)
+        return await writes.change(update.key, update.applied_to, consistency, seconds_until(deadline))
+
+
+def _is_final(swap: Any) -> bool:
+    """Return whether the nodes have updated the record or found none, rather than declined the update."""
+    return bool(swap.succeeded or not swap.version)
+
+
+def _by_name(argument: str, fields: Mapping[str, Any] | None) -> dict[str, Any]:
+    """Return a copy of the argument `set` or `increment`. Raises InvalidArgument unless it maps names to values."""
+    if fields is None:
+        return {}
+    if not isinstance(fields, Mapping) or not all(isinstance(name, str) for name in fields):
+        raise InvalidArgument(f'{argument}= needs a mapping from the names of fields, such as {{"visits": 1}}')
+    return dict(fields)
+
+
+def _step(name: str, by: int) -> int:
+    """Return the number to add to a field. Raises InvalidArgument unless it is a signed 64-bit integer."""
+    if not INTEGER_LOWEST <= (step := whole(f"increment[{name!r}]", by)) <= INTEGER_HIGHEST:
+        raise InvalidArgument(f"increment[{name!r}] = {by}: give a signed 64-bit number")
+    return step
+
+
+def _utf8(name: str) -> bytes:
+    """Return a name as a record stores it. One that JSON must escape is then not found, and is declined."""
+    return name.encode(errors="surrogatepass")
