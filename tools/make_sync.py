@@ -72,7 +72,7 @@ TWINS = {
     "ObjectHandle": "aegis_replication.sync.objects",
     "Collection": "aegis_replication.sync.collections.collection",
     "on_loop": "aegis_replication.sync._twin",
-    "on_short_path": "aegis_replication.sync._twin",
+    "on_loop, on_short_path": "aegis_replication.sync._twin",  # imported in one statement
     "Database": "aegis_replication.sync.database",
     "LocalCluster": "aegis_replication.sync.local",
 }

@@ -35,7 +35,8 @@ def updated(record: bytes, update: UpdateFields) -> bytes | None:
         if name not in spans or (total := incremented(record[slice(*spans[name])], by)) is None:
             return None
         edits[spans[name]] = b"%d" % total
-    parts, position = [], 0
+    parts: list[bytes] = []
+    position = 0
     for (start, end), text in sorted(edits.items()):
         parts += record[position:start], text
         position = end

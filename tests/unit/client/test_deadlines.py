@@ -76,6 +76,8 @@ WRITES: Calls = {
     "Client.put with a lease": lambda c: c.db.put(c.key, "2", lease=c.lease, **c.options),
     "Client.cas with a lease": lambda c: c.db.cas(c.key, "2", expect="1", lease=c.lease, **c.options),
     "Collection.put with an index": lambda c: c.forms.put("a", Form("b"), **c.options),
+    "Collection.update": lambda c: c.db.collection(c.prefix, Form).update("form", set={"text": "b"}, **c.options),
+    "Collection.update with an index": lambda c: c.forms.update("a", set={"text": "b"}, **c.options),
     "Collection.touch with an index": lambda c: c.forms.touch("a", 600, **c.options),
     "Collection.delete_range with an index": lambda c: c.forms.delete_range(all_keys=True, **c.options),
     "Client.delete": lambda c: c.db.delete(c.key, **c.options),
@@ -201,6 +203,8 @@ class Caller:
         await admin.write_batch([Put(key.encode(), b"1") for key in self.keys])
         await admin.instance(Notes, self.key).write("", "1")
         await admin.crdt(self.key, PNCounter).increment(consistency="all")
+        if self.name == "Collection.update":
+            await admin.collection(self.prefix, Form).put("form", Form("a"))
         if "index" in self.name:
             forms = admin.collection(self.prefix + "forms/", Form, indexes=[BY_TEXT])
             await forms.put("a", Form("a"))

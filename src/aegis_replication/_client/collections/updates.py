@@ -113,7 +113,7 @@ def _is_final(swap: Any) -> bool:
     return bool(swap.succeeded or not swap.version)
 
 
-def _by_name(argument: str, fields: Mapping[str, Any] | None) -> dict[str, Any]:
+def _by_name(argument: str, fields: object) -> dict[str, Any]:
     """Return a copy of the argument `set` or `increment`. Raises InvalidArgument unless it maps names to values."""
     if fields is None:
         return {}

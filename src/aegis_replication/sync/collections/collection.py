@@ -13,7 +13,6 @@ from aegis_replication._base.options import ReadLevel, ReadOptions, ReadReplica,
 from aegis_replication._client.arguments import TIMEOUT_SECONDS, async_form, deadline_in, seconds_of, seconds_until
 from aegis_replication._client.collections.codecs import T
 from aegis_replication._client.collections.generics import K, Keyed
-from aegis_replication._client.collections.indexes.calls import on_loop, on_short_path
 from aegis_replication._client.collections.indexes.layout import IndexSet
 from aegis_replication._client.collections.indexes.maintenance import IndexProgress, IndexReport, Maintenance
 from aegis_replication._client.collections.indexes.writes import ClientWrites
@@ -25,6 +24,7 @@ from aegis_replication._client.guards import LeaseLike, Ttl
 from aegis_replication._client.outcomes import settled_as
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.state_machine.commands import KeyValue, Page, Swap
+from aegis_replication.sync._twin import on_loop, on_short_path
 from aegis_replication.sync.collections.finder import Finder
 from aegis_replication.sync.collections.streams import CollectionMirror, CollectionWatch
 from aegis_replication.sync.collections.views import CollectionBatch, CollectionReader, CollectionTransaction

@@ -33,11 +33,13 @@ from aegis_replication.errors import (
     AegisError,
     Conflict,
     InvalidArgument,
+    InvalidCommand,
     InvalidValue,
     LimitExceeded,
     NotEverywhere,
     OutcomeUnknown,
 )
+from aegis_replication.log import FORMAT_COORDINATION
 from aegis_replication.state_machine.commands import (
     OPERATIONS_PER_BATCH_MAX,
     Batch,
@@ -105,7 +107,14 @@ class TransactionWrites:
     async def change(self, key: bytes, changed: Callable[[KeyValue], bytes]) -> bool:
         """Replace the record at `key` with `changed(record)`, and keep its expiry. Return whether it exists."""
         while found := await self._tx.get(key):  # another task of the transaction may change it meanwhile
-            if await self.cas(key, changed(found), expect=found.value, keep_ttl=True):
+            swap = partial(self.cas, key, changed(found), expect=found.value)
+            try:
+                is_set = await swap(keep_ttl=True)
+            except InvalidCommand:
+                if self._indexes.client._exchange.links.all_have_format(FORMAT_COORDINATION):
+                    raise
+                is_set = await swap()  # no key can expire in this cluster yet
+            if is_set:
                 return True
         return False
 
