@@ -25,7 +25,7 @@ GROUPS = {
     },
     "Collection": {
         "Read values": "get get_entry get_many list scan count key",
-        "Write values": "put cas delete take touch increment delete_range",
+        "Write values": "put cas update delete take touch increment delete_range",
         "Find values by index": "find find_one",
         "Maintain indexes": "build_indexes check_indexes drop_undeclared_indexes",
         "Watch changes": "watch mirror",
