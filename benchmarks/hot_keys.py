@@ -1,17 +1,22 @@
 """Transactions that all write the same four keys, in this checkout and in earlier commits, in turns.
 
     python benchmarks/hot_keys.py [--against COMMIT ...] [--clients 32] [--rounds 3] [--seconds 4] [--in-process]
+    python benchmarks/hot_keys.py --lone [--rounds 3]
 
 Three nodes have eight shards. Each client has its own connections, and increments four keys of four shards, one after
 the other, in `db.transact`. The nodes are processes with logs on disk; with --in-process they are a LocalCluster.
 
 Figures are medians of the rounds. `ratio` compares commits a second with those of the last commit in --against.
+
+With --lone, one blocking client runs transactions on one key, without shards and with eight. The figures are the CPU
+time and the waits of the client's process for each transaction. PYTHONPATH selects the checkout that is measured.
 """
 
 import argparse
 import asyncio
 import json
 import os
+import resource
 import statistics
 import subprocess
 import sys
@@ -23,11 +28,13 @@ from importlib import import_module
 from pathlib import Path
 
 import aegis_replication as aegis
+from aegis_replication import sync
 from aegis_replication.cli.output import print_rows
 
 ROOT = Path(__file__).resolve().parents[1]
 NODES, SHARDS, HOT_KEYS = 3, 8, 4
 WARM_UP_SECONDS = 1.0
+LONE_TRANSACTIONS = 300  # in each round, and before the first one
 
 
 async def contend(
@@ -95,6 +102,49 @@ def round_on_processes(clients: int, seconds: float) -> dict[str, float]:
         return asyncio.run(contend(lambda: aegis.connect(cluster.endpoints), clients, seconds, cpu_seconds))
 
 
+def lone_loads(db: sync.Client) -> dict[str, Callable[[sync.Transaction], object]]:
+    """Return the functions that --lone passes to `transact`, by name."""
+    records = db.collection("records/", dict[str, int])
+
+    def update_record(tx: sync.Transaction) -> None:
+        within = records.within(tx)
+        within.put("a", {"visits": (within.get("a") or {"visits": 0})["visits"] + 1})
+
+    return {
+        "get, put": lambda tx: (tx.get("plain"), tx.put("plain", "value")),
+        "get, put with a ttl": lambda tx: (tx.get("expiring"), tx.put("expiring", "value", ttl=600)),
+        "increment": lambda tx: tx.increment("counter"),
+        "get, put in a collection": update_record,
+        "get": lambda tx: tx.get("plain"),
+    }
+
+
+def lone_round(db: sync.Client, work: Callable[[sync.Transaction], object]) -> tuple[float, float]:
+    """Return the microseconds of CPU time and the number of waits that this process needs for `db.transact(work)`."""
+    cpu_before, waits_before = time.process_time(), resource.getrusage(resource.RUSAGE_SELF).ru_nvcsw
+    for _ in range(LONE_TRANSACTIONS):
+        db.transact(work)
+    cpu, waits = time.process_time() - cpu_before, resource.getrusage(resource.RUSAGE_SELF).ru_nvcsw - waits_before
+    return 1e6 * cpu / LONE_TRANSACTIONS, waits / LONE_TRANSACTIONS
+
+
+def lone_rows(shards: int | None, rounds: int) -> list[dict[str, object]]:
+    """Return the medians of each of the `lone_loads` on new node processes."""
+    processes, rows = import_module("aegis_replication.processes"), list[dict[str, object]]()
+    with (
+        tempfile.TemporaryDirectory(prefix="aegis-hot-keys-") as directory,
+        processes.LocalProcesses(Path(directory), sharding=processes.local_sharding(shards, NODES)) as cluster,
+    ):
+        cluster.start()
+        cluster.wait_at_rest()
+        with sync.connect(cluster.endpoints) as db:
+            for name, work in lone_loads(db).items():
+                _, *measured = [lone_round(db, work) for _ in range(1 + rounds)]
+                cpu_us, waits = (round(statistics.median(each), 1) for each in zip(*measured, strict=True))
+                rows.append({"transaction": name, "shards": shards or 0, "client_cpu_us": cpu_us, "waits": waits})
+    return rows
+
+
 def check_out(commit: str, directory: Path) -> Path:
     """Extract the source of `commit` into the new `directory`, and return the folder that holds the package."""
     archive = subprocess.run(["git", "archive", commit, "src"], cwd=ROOT, stdout=subprocess.PIPE, check=False)
@@ -123,11 +173,16 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=4.0)
     parser.add_argument("--in-process", action="store_true")
+    parser.add_argument("--lone", action="store_true")
     parser.add_argument("-o", "--output", choices=("table", "json"), default="table")
     parser.add_argument("--one-round", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if min(options.clients, options.rounds, options.seconds) <= 0:
         parser.error("--clients, --rounds and --seconds must be above 0")
+    if options.lone:
+        lone = [*lone_rows(None, options.rounds), *lone_rows(SHARDS, options.rounds)]
+        print_rows(lone, options.output, columns=list(lone[0]))
+        return
     if options.one_round:
         load = options.clients, options.seconds
         print(json.dumps(asyncio.run(round_in_process(*load)) if options.in_process else round_on_processes(*load)))

@@ -93,7 +93,7 @@ COPIED = {
 SHORT = {
     "Client": {"get", "get_many", "put", "delete", "take", "cas", "increment", "write_batch"},
     "InstancesClient": {"call", "query"},
-    "Transaction": {"__aenter__", "get", "get_many", "put", "delete"},
+    "Transaction": {"__aenter__", "get", "get_many", "put", "delete", "cas", "increment"},
     "WriteBatch": {"commit"},
 }
 
@@ -275,8 +275,15 @@ class Writer:
             head = f"    def __exit__(self, {signature(method)}) -> None:\n"
             work = "self._inner.__aexit__(kind, error, traceback)"
             if owner == "Transaction":  # `call_close` may skip its work, which must not happen to a commit
-                head += "        call = self._thread.call if error is None else self._thread.call_close\n"
-                return f"{head}        call({work})"
+                lines = [
+                    "call = self._thread.call_short if error is None else self._thread.call_close",
+                    "try:",
+                    f"    call({work})",
+                    "except BaseException:",
+                    "    self._inner._attempt.abandon_commit()",
+                    "    raise",
+                ]
+                return head + "\n".join(f"        {line}" for line in lines)
             return f"{head}        self._thread.call_close({work})"
         if name == "__len__":
             return "    def __len__(self) -> int:\n        return len(self._inner)"

@@ -1,12 +1,13 @@
 """The base class of `Client` and its feature classes: connections, the default timeout, and the routing of keys."""
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from random import Random
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
 from aegis_replication._base.forks import notice_fork
+from aegis_replication._base.ids import GroupId
 from aegis_replication._base.short_paths import move_to_loop, running_loop
 from aegis_replication._client.arguments import Result, deadline_in, seconds_of, seconds_until
 from aegis_replication._client.held_jobs import HeldJobs
@@ -17,7 +18,7 @@ from aegis_replication._client.rpc.dialing import Dialer
 from aegis_replication._client.rpc.direct import DirectCalls
 from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.groups import Group
-from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS, ReadOptions, check_write_level
+from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS, UNCONFIRMED, ReadOptions, check_write_level
 from aegis_replication._client.rpc.links import Connector
 from aegis_replication._client.rpc.locators import UNSHARDED, HomeLocator, ShardLocator, UnshardedLocator
 from aegis_replication._client.rpc.polls import Polls
@@ -196,6 +197,17 @@ class ClientBase:
             except ShardSplit as split:
                 seconds = await _wait_for_shards(router, split)
         return await router.get_many(names, options, seconds, name)
+
+    async def _ask_leaders(
+        self, layout: Layout, queries: Mapping[GroupId, Message], is_confirmed: bool, seconds: float, name: str
+    ) -> dict[GroupId, Any]:
+        """Send the leader of each shard its query, and return the results by shard. A single query may be direct."""
+        if running_loop() is None and len(queries) == 1 and self._direct.admit():
+            [(shard, query)] = queries.items()
+            return {shard: await self._direct.read(layout.groups[shard], query, seconds, name, is_confirmed)}
+        await move_to_loop()
+        options = READ_OPTIONS[QUORUM] if is_confirmed else UNCONFIRMED
+        return await layout.read_each(queries, options, deadline_in(seconds), name)
 
     async def _on_layout(
         self, attempt: Callable[[Layout, float], Awaitable[Result]], timeout: float | None, name: str

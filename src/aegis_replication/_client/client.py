@@ -702,7 +702,9 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
             timeout=seconds,
             random=self._random,
             log_keys=self._log_keys,
-            keyspace=ClusterKeyspace(self._on_layout, self._offers_unconfirmed),
+            keyspace=ClusterKeyspace(
+                self._on_layout, self._ask_leaders, self._offers_unconfirmed, lambda: self._exchange.loop
+            ),
         )
 
     async def transact(

@@ -215,7 +215,7 @@ class Transaction(GeneratedTwin):
         must hold; if neither is, it raises InvalidArgument. Returns whether the key will be set; the transaction
         continues in either case. As with `put`, the key becomes permanent unless `ttl` or `lease` is given.
         """
-        return self._thread.call(
+        return self._thread.call_short(
             self._inner.cas(key, new, expect=expect, expect_version=expect_version, ttl=ttl, lease=lease)
         )
 
@@ -226,7 +226,7 @@ class Transaction(GeneratedTwin):
 
         Raises NotAnInteger if the key holds anything else, or the sum doesn't fit 64 bits.
         """
-        return self._thread.call(self._inner.increment(key, by, ttl=ttl))
+        return self._thread.call_short(self._inner.increment(key, by, ttl=ttl))
 
     def enlist(self, resource: Resource) -> Any:
         """Commit `resource`, such as another database, atomically with this transaction.
@@ -272,8 +272,12 @@ class Transaction(GeneratedTwin):
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        call = self._thread.call if error is None else self._thread.call_close
-        call(self._inner.__aexit__(kind, error, traceback))
+        call = self._thread.call_short if error is None else self._thread.call_close
+        try:
+            call(self._inner.__aexit__(kind, error, traceback))
+        except BaseException:
+            self._inner._attempt.abandon_commit()
+            raise
 
 
 class Snapshot(GeneratedTwin):

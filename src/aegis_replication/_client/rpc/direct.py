@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple, TypeAlias
 from weakref import WeakSet
 
+from aegis_replication._base.handler_errors import note_interruption
 from aegis_replication._base.interruptions import raise_unless_own
 from aegis_replication._base.short_paths import loop_time, move_to_loop
 from aegis_replication._client.arguments import seconds_until
@@ -67,13 +68,15 @@ class DirectCalls:
             return not self._exchange.calls and self._open_channel is not None
         return False
 
-    async def read(self, group: Group, query: Any, seconds: float) -> Any:
-        """Run a linearizable query at the leader, and return its result."""
-        deadline, body, attempt = loop_time() + seconds, encode_query(query), None
+    async def read(self, group: Group, query: Any, seconds: float, name: str = "", is_confirmed: bool = True) -> Any:
+        """Run a query at the leader, and return its result. It is linearizable if it `is_confirmed`."""
+        deadline, kind, body, attempt = loop_time() + seconds, wire.QUERY, encode_query(query), None
+        if not is_confirmed:
+            kind, body = wire.READ, wire.encode_read(wire.UNCONFIRMED_MS, body)
         self._callers.add(caller := _Caller())
         try:
             if (link := self._link_to(group)) and link.channels:
-                attempt = self._ask(group, link, wire.QUERY, body, deadline)
+                attempt = self._ask(group, link, kind, body, deadline)
             elif link:
                 await self._open_if_due(group, link, deadline)
         finally:
@@ -81,7 +84,7 @@ class DirectCalls:
         if attempt and attempt.status == wire.OK:
             return query.decode_result(attempt.reply)
         await move_to_loop()
-        call = group.router.new_call(wire.QUERY, query, body, seconds_until(deadline))
+        call = group.router.new_call(kind, name or query, body, seconds_until(deadline))
         if attempt:
             group.router.take_over(call, *attempt)
         else:
@@ -161,6 +164,9 @@ class DirectCalls:
         answer = None
         try:
             answer = channel.ask(kind, locator.group, body, min(leader_timeout.seconds, seconds_until(deadline)))
+        except BaseException as interruption:  # a channel raises nothing itself
+            note_interruption(interruption)
+            raise
         finally:
             if answer is None:  # also after an interrupt: the reply may still come
                 channel.close()
@@ -169,9 +175,10 @@ class DirectCalls:
             return _Attempt(link, started_at, wire.UNKNOWN, b"")
         self._keep(link, channel)
         self._calls_before_channel = CALLS_BEFORE_CHANNEL
-        leader_timeout.add((now := loop_time()) - started_at)
-        if answer[0] == wire.OK:
-            group.router.on_direct_answer(now)
+        if kind != wire.READ:  # a reply that needs no majority says nothing about the leader's health
+            leader_timeout.add((now := loop_time()) - started_at)
+            if answer[0] == wire.OK:
+                group.router.on_direct_answer(now)
         return _Attempt(link, started_at, *answer)
 
     def _keep(self, link: Link, channel: Channel) -> None:

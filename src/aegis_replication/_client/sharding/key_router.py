@@ -3,6 +3,7 @@
 from collections.abc import AsyncIterator, Awaitable, Callable
 
 from aegis_replication._base.loop_thread import page_items
+from aegis_replication._base.short_paths import move_to_loop
 from aegis_replication._client.arguments import Result, deadline_in, seconds_until
 from aegis_replication._client.rpc.calls import ShardSplit
 from aegis_replication._client.rpc.levels import ReadOptions
@@ -16,7 +17,10 @@ async def retry_on_split(
     router: Layouts, attempt: Callable[[Layout, float], Awaitable[Result]], seconds: float
 ) -> Result:
     """Return `attempt(layout, seconds_left)`. After ShardSplit, which means no effect, retry with a newer layout."""
-    layout, deadline = router.layout, deadline_in(seconds)
+    layout, deadline = router.known_layout, deadline_in(seconds)
+    if layout is None:
+        await move_to_loop()  # only the loop may create groups
+        layout = router.layout
     while True:
         try:
             return await attempt(layout, seconds)

@@ -1,14 +1,14 @@
 """Reads that a commit can validate, and reservations, with or without shards."""
 
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 from aegis_replication._base.ids import GroupId
+from aegis_replication._base.short_paths import running_loop
 from aegis_replication._client.arguments import Result, deadline_in
 from aegis_replication._client.rpc.groups import key_values
-from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS, UNCONFIRMED
+from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS
 from aegis_replication._client.sharding.layouts import Layout
 from aegis_replication._client.spans import covered
 from aegis_replication._client.transactions.attempt import READ, Found
@@ -17,7 +17,7 @@ from aegis_replication._client.transactions.tickets import Ticket
 from aegis_replication.errors import InvalidCommand, PermissionDenied
 from aegis_replication.state_machine.commands import CheckRange, Item, KeyValue, Page, Range, Summarize
 from aegis_replication.state_machine.lookup_queries import GetWithTerm
-from aegis_replication.state_machine.message import Footprint, Span, contains, intersection
+from aegis_replication.state_machine.message import Footprint, Message, Span, contains, intersection
 
 _OF_OLDER_LEADER: Final = (InvalidCommand, PermissionDenied)  # 0.1.0 denies a user the queries that it doesn't know
 
@@ -31,20 +31,47 @@ class OnLayout(Protocol):
         """Return `attempt(layout, seconds)`, repeating it after a split. `name` is used in errors."""
 
 
+class AskLeaders(Protocol):
+    """Queries the leaders of shards. It may begin on the thread of a blocking caller."""
+
+    async def __call__(
+        self, layout: Layout, queries: Mapping[GroupId, Message], is_confirmed: bool, seconds: float, name: str
+    ) -> dict[GroupId, Any]:
+        """Send the leader of each shard its query, and return the results by shard. `name` is used in errors."""
+
+
 class ClusterKeyspace:
     """The Keyspace of a client's transactions."""
 
-    def __init__(self, on_layout: OnLayout, offers_unconfirmed: Callable[[], bool]) -> None:
-        self._on_layout, self.offers_unconfirmed = on_layout, offers_unconfirmed
+    def __init__(
+        self, on_layout: OnLayout, ask: AskLeaders, offers_unconfirmed: Callable[[], bool], loop: Callable[[], object]
+    ) -> None:
+        self._on_layout, self._ask = on_layout, ask
+        self.offers_unconfirmed, self.loop = offers_unconfirmed, loop
 
     async def get_unconfirmed(self, keys: list[bytes], timeout: float | None) -> tuple[Found, Leaders] | None:
         """Return the items of `keys` and the leaders that have read them; None if an ordinary read is needed."""
         try:
-            return await self._on_layout(partial(_get_unconfirmed, keys), timeout, READ)
+            return await self._on_layout(partial(self._get_unconfirmed, keys), timeout, READ)
         except _OF_OLDER_LEADER as error:
+            if running_loop() is None:  # refusals arrive on the loop, so a signal handler has raised this
+                raise
             if isinstance(error, PermissionDenied) and self.offers_unconfirmed():  # no connected node is older
                 raise
         return None
+
+    async def _get_unconfirmed(self, keys: list[bytes], layout: Layout, seconds: float) -> tuple[Found, Leaders] | None:
+        """Send one request to each shard of `keys`. Return None if a reply is incomplete, or isn't that of a leader."""
+        parts = layout.keys_by_shard(keys)
+        queries = {shard: GetWithTerm(tuple(part)) for shard, part in parts.items()}
+        replies = await self._ask(layout, queries, is_confirmed=False, seconds=seconds, name=READ)
+        items: dict[bytes, Item | None] = {}
+        for shard, reply in replies.items():
+            if not reply.term or len(reply.items) < len(parts[shard]):
+                return None
+            items.update(zip(parts[shard], reply.items, strict=True))
+        leaders = frozenset([(layout.map[shard], reply.term) for shard, reply in replies.items()])
+        return key_values(keys, [items[key] for key in keys]), leaders
 
     async def still_lead(self, leaders: Leaders, timeout: float) -> bool:
         """Return whether a majority confirms each of `leaders` in its term."""
@@ -54,11 +81,14 @@ class ClusterKeyspace:
             if not all(layout.has(shard) for shard, _ in leaders):
                 return False
             queries = {shard.id: GetWithTerm(()) for shard, _ in leaders}
-            replies = await layout.read_each(queries, READ_OPTIONS[QUORUM], deadline_in(seconds), READ)
+            replies = await self._ask(layout, queries, is_confirmed=True, seconds=seconds, name=READ)
             return all(replies[shard.id].term == term for shard, term in leaders)
 
-        with suppress(*_OF_OLDER_LEADER):
+        try:
             return await self._on_layout(attempt, timeout, READ)
+        except _OF_OLDER_LEADER:
+            if running_loop() is None:  # as in `get_unconfirmed`
+                raise
         return False
 
     async def page(self, query: Range, timeout: float | None) -> tuple[Page, list[CheckRange]]:
@@ -78,20 +108,6 @@ class ClusterKeyspace:
             return bool(parts) and await ticket.acquire(layout.groups, parts, work_seconds, deadline_in(seconds))
 
         return await self._on_layout(attempt, timeout, READ)
-
-
-async def _get_unconfirmed(keys: list[bytes], layout: Layout, seconds: float) -> tuple[Found, Leaders] | None:
-    """Send one request to each shard of `keys`. Return None if a reply is incomplete, or isn't that of a leader."""
-    parts = layout.keys_by_shard(keys)
-    queries = {shard: GetWithTerm(tuple(part)) for shard, part in parts.items()}
-    replies = await layout.read_each(queries, UNCONFIRMED, deadline_in(seconds), READ)
-    items: dict[bytes, Item | None] = {}
-    for shard, reply in replies.items():
-        if not reply.term or len(reply.items) < len(parts[shard]):
-            return None
-        items.update(zip(parts[shard], reply.items, strict=True))
-    leaders = frozenset([(layout.map[shard], reply.term) for shard, reply in replies.items()])
-    return key_values(keys, [items[key] for key in keys]), leaders
 
 
 async def read_page(query: Range, name: str, layout: Layout, seconds: float) -> tuple[Page, list[CheckRange]]:

@@ -21,15 +21,20 @@ from aegis_replication.errors import AegisError, Conflict, InvalidCommand, NotEv
 from aegis_replication.partition.slots import hash_tag
 from aegis_replication.shard.map import Shard, ShardMap
 from aegis_replication.state_machine.commands import (
+    OPERATIONS_PER_BATCH_MAX,
+    Batch,
     Condition,
+    Delete,
     DeleteRange,
     Get,
     Guard,
+    Increment,
     Operation,
     Priority,
     Put,
     Range,
     ReverseRange,
+    Store,
     prefix_end,
 )
 from aegis_replication.state_machine.message import Footprint, Message, Span
@@ -38,6 +43,7 @@ _PAUSE_SECONDS: Final = 0.01  # between two requests for the routes after a spli
 _PAUSE_SECONDS_MAX: Final = 0.2
 _PAUSE_GROWTH: Final = 1.25
 _BATCH_ITEMS: Final = Condition | Operation
+_ON_ONE_KEY: Final = frozenset([Condition, Delete, Increment, Put, Store])
 _UNSHARDED_MAP: Final = ShardMap("range", [UNSHARDED])
 
 
@@ -66,6 +72,16 @@ class Layout:
         """Return the Group of the shard that holds `key`."""
         shards = self.map.shards
         return self.groups[(self.map.shard_for_key(key) if shards[-1].start else shards[0]).id]
+
+    def group_of_batch(self, batch: Batch) -> Group | None:
+        """Return the Group of a batch whose items each name one key, all in the same shard, or else None."""
+        items: tuple[Any, ...] = (*batch.conditions, *batch.operations)
+        if len(items) > OPERATIONS_PER_BATCH_MAX:
+            return None
+        if not all(type(each) in _ON_ONE_KEY and type(each.key) is bytes for each in items):
+            return None
+        shards = {self.id_of(key) for key in {each.key for each in items}}
+        return self.groups[shards.pop()] if len(shards) == 1 else None
 
     def owner_of(self, asked: Message | Condition) -> GroupId:
         """Return the shard that holds the whole footprint of `asked`. Raises InvalidCommand if no single shard does."""
@@ -188,11 +204,22 @@ class Layouts:
             layout = self._layout = Layout(shards, dict(self.groups))
         return layout
 
+    @property
+    def known_layout(self) -> Layout | None:
+        """The last layout if it is that of the newest routes, or else None. Any thread may read this."""
+        layout, shards = self._layout, self._routes.map
+        return layout if layout and layout.map is (_UNSHARDED_MAP if shards is None else shards) else None
+
     def known_group(self, request: Any) -> Group | None:
-        """Return the Group of a request for one key in the last layout, or else None. Any thread may call this."""
+        """Return the Group of a request for one key, or of a plain batch within one shard, or else None.
+
+        Any thread may call this.
+        """
         layout, key = self._layout, getattr(request, "key", None)
-        if layout is None or layout.map is not self._routes.map or type(key) is not bytes:
+        if layout is None or layout.map is not self._routes.map:
             return None
+        if type(key) is not bytes:
+            return layout.group_of_batch(request) if type(request) is Batch else None
         return layout.group_of(key) if type(request) in (Get, Put) else layout.groups[layout.owner_of(request)]
 
     async def after_split(self, shard: Shard, name: str, deadline: float) -> Layout:

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import threading
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
@@ -14,7 +15,7 @@ from aegis_replication._base.asyncio_tools import ignore_error
 from aegis_replication._base.forks import is_inherited, require_own
 from aegis_replication._base.handler_errors import is_interruption
 from aegis_replication._base.short_paths import loop_time, move_to_loop, running_loop
-from aegis_replication._client.guards import Guards, LeaseLike, Ttl
+from aegis_replication._client.guards import Guards, LeaseLike, Ttl, ttl_ms_of
 from aegis_replication._client.rpc.groups import Write
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS
 from aegis_replication._client.transactions.commits import KeyReserved
@@ -73,6 +74,10 @@ UNCOMMITTED: Final = (TransactionState.PREPARING, TransactionState.ABORTED)
 
 _TIMEOUTS: Final = (DeadlineExceeded, DiskFull, Overloaded, Unavailable)  # the ways in which a request runs out of time
 
+# Who may claim an attempt.
+_LOOP: Final = "loop"
+_CREATOR: Final = "creator"
+
 Found: TypeAlias = list[KeyValue | None]
 
 Ending: TypeAlias = Callable[[BaseException | None], Awaitable[None]]
@@ -107,6 +112,9 @@ class Attempt:
     """The state behind a Transaction, until its commit or rollback. A retry gets a new one from `Retries`.
 
     Invariant: the commit is conditional on each item of `read` and each check of `ranges`.
+
+    In the blocking API, the thread that has created the attempt buffers writes and commits without the event loop.
+    That ends when the loop first uses the attempt, as it does for other threads, ranges, leases, hooks and resources.
     """
 
     def __init__(self, requests: Requests, seconds: float | None, earlier: "Attempt | None" = None) -> None:
@@ -138,7 +146,12 @@ class Attempt:
         self.forms: dict[bytes, Store | Rewrite | Increment] = {}  # the operation, where it isn't a Put or a Delete
         self.plain_keys: set[bytes] | None = None  # from the first use of an index on: the keys that bypass indexes
         self.guards = Guards()
-        self._is_confined = False  # whether only the event loop may change `written`
+
+        # Threads.
+        self._creator = threading.get_ident()
+        self._claims: list[str] = []  # the first one decides who ends the attempt; appending is atomic
+        self._is_confined = False  # whether only the event loop may change `written` and `forms`
+        self._written_off_loop: dict[bytes, bytes | None] = {}  # `written` at the moment of the confinement
 
         # What others add.
         self._hooks: dict[type, CommitHook] = {}
@@ -192,17 +205,16 @@ class Attempt:
                 seconds = max(seconds, CONFIRM_SECONDS_MIN)
             found = await self._read_keys(missing, seconds)
             self.require_open()
-        confirmation.is_due |= confirmation.is_deferred and bool(confirmation.leaders)
+        if confirmation.is_deferred and confirmation.leaders:
+            confirmation.is_due = True
         return found
 
     async def _read_keys(self, names: list[bytes], seconds: float | None) -> Found:
         """Return the items of `names`, without confirmation if that is allowed and possible."""
         confirmation, keyspace = self.confirmation, self.requests.keyspace
         if confirmation.is_deferred and keyspace is not None and keyspace.offers_unconfirmed():
-            await move_to_loop()
             read = await keyspace.get_unconfirmed(names, seconds)
-            if read and confirmation.is_deferred:  # otherwise `confirm_early` has missed this read
-                confirmation.leaders, confirmation.loop = confirmation.leaders | read[1], running_loop()
+            if read and confirmation.defer(read[1], keyspace.loop()):
                 return read[0]
             seconds = self.time_left()
         return await self.requests.get_many(names, READ_OPTIONS[QUORUM], seconds, name=READ)
@@ -229,22 +241,27 @@ class Attempt:
         if self.plain_keys is not None:
             self.plain_keys.add(name)
 
-    async def write_from_any_thread(
-        self, name: bytes, value: bytes | None, ttl: Ttl | None = None, lease: LeaseLike | None = None
-    ) -> None:
-        """Buffer a write. A plain one stays on a blocking caller's thread, until the loop has used this attempt."""
-        written = self.written
-        is_short = not self._is_confined and ttl is None and lease is None and running_loop() is None
+    async def write_off_loop(self, name: bytes, value: bytes | None, form: Store | Rewrite | Increment | None) -> bool:
+        """Buffer a write on a blocking caller's thread if possible. Otherwise move to the loop, and return False.
+
+        An interrupt must not leave half of a write. So the form of a buffered write isn't changed here, and that of a
+        new one is set first: it means nothing until the key is in `written`.
+        """
+        written, forms = self.written, self.forms
+        is_short = self._may_stay_off_loop() and (name not in written or forms.get(name) == form)
         if is_short:
             self.require_open()
             if name not in written:
                 self.require_capacity(1)
-            written[name] = value  # the only change, so that an interrupt can't leave half of it
+            if form is None:
+                forms.pop(name, None)
+            else:
+                forms[name] = form
+            written[name] = value
             if not self._is_confined:
-                return
+                return True
         await move_to_loop()
-        if not (is_short and name in self.written and self.written[name] is value):  # else the loop's copy has it
-            self.write(name, value, ttl, lease)
+        return is_short and name in self._written_off_loop and self._written_off_loop[name] is value
 
     def _operations(self) -> Iterator[Operation]:
         """Yield the operations that apply the buffered writes."""
@@ -268,8 +285,11 @@ class Attempt:
     # --- commit and rollback ---
 
     async def commit(self) -> None:
-        """Do the work of `Transaction.commit`."""
+        """Do the work of `Transaction.commit`. If it begins off the loop, an exception calls for `abandon_commit`."""
         self.require_open()
+        if running_loop() is None and not (self._may_stay_off_loop() and self._claim(_CREATOR)):
+            await move_to_loop()
+            self.require_open()
         has_writes = self.written or self.ranges.cleared or self.enlistment
         if not (has_writes or self._needs_validation() or any(each.has_writes for each in self._hooks.values())):
             self.state = TransactionState.ABORTED  # unless the confirmation succeeds
@@ -280,25 +300,38 @@ class Attempt:
         self.state = TransactionState.COMMITTING
         try:
             await (self.enlistment.commit(self._submit) if self.enlistment else self._submit())
-        except NotEverywhere:  # committed on a majority, although not applied by every voter
-            self._end(TransactionState.COMMITTED)
-            raise
-        except (OutcomeUnknown, asyncio.CancelledError):
-            self._end(TransactionState.UNKNOWN)
-            raise
-        except Conflict:  # the error itself says that the reads were outdated
-            self.state, self.confirmation.is_due = TransactionState.ABORTED, False
-            if not self.is_retried:  # a retry that lost its turn would disturb the next owner
-                self.release()
-            raise
         except BaseException as error:
-            self._end(TransactionState.ABORTED, error)
+            self._end_failed_commit(error)
             raise
         self._end(TransactionState.COMMITTED)
 
+    def _end_failed_commit(self, error: BaseException) -> None:
+        """Enter the state that follows from the exception of a commit."""
+        if running_loop() is None:  # the commit raises its own errors on the loop, so this is a signal handler's
+            self._end(TransactionState.UNKNOWN)
+        elif isinstance(error, NotEverywhere):  # committed on a majority, although not applied by every voter
+            self._end(TransactionState.COMMITTED)
+        elif isinstance(error, OutcomeUnknown | asyncio.CancelledError | GeneratorExit):
+            self._end(TransactionState.UNKNOWN)
+        elif isinstance(error, Conflict):  # the error itself says that the reads were outdated
+            self.state, self.confirmation.is_due = TransactionState.ABORTED, False
+            if not self.is_retried:  # a retry that lost its turn would disturb the next owner
+                self.release()
+        else:
+            self._end(TransactionState.ABORTED, error)
+
+    def abandon_commit(self) -> None:
+        """End a commit that has begun off the loop, in case an interrupt has kept it from reaching a final state."""
+        if self._claims[:1] == [_CREATOR] and self.state in (TransactionState.PREPARING, TransactionState.COMMITTING):
+            self.state = TransactionState.UNKNOWN
+
     async def _submit(self, decision: Batch | None = None) -> None:
         """Send the writes as one batch, conditional on what was read. `decision` joins that batch."""
-        self.require_time()
+        try:
+            self.require_time()
+        except DeadlineExceeded:
+            await move_to_loop()  # see `_end_failed_commit`
+            raise
         operations = [*self.ranges.operations(), *self._operations()]
         conditions = [*self._conditions(), *self.guards.fences]
         if self.forms:  # a key may have a lease
@@ -327,6 +360,7 @@ class Attempt:
         for hook in hooks and sorted(hooks, key=lambda each: not each.has_writes):  # one with writes goes inside
             write = partial(hook, write)
         if not (result := await write(batch, None, self.time_left(), name=COMMIT)):
+            await move_to_loop()  # see `_end_failed_commit`
             self.guards.check(failed := failed_part(batch, result))
             raise _conflict_at(failed)
 
@@ -340,7 +374,7 @@ class Attempt:
 
     async def rollback(self, error: BaseException | None = None) -> None:
         """End the attempt without writing anything, unless it has ended. `error` is the reason, if that is known."""
-        if self.state is TransactionState.PREPARING and not is_inherited(self.process):
+        if self.state is TransactionState.PREPARING and not is_inherited(self.process) and self._claim(_LOOP):
             self._end(TransactionState.ABORTED, error)
             if self.enlistment:
                 await self.enlistment.rollback()
@@ -469,6 +503,25 @@ class Attempt:
         was_acted_on = self.enlistment or (self.has_refused_write and self.is_retried)
         return reads > (0 if was_acted_on else 1) or self.has_read_ahead
 
+    # --- threads ---
+
+    def _may_stay_off_loop(self) -> bool:
+        """Return whether the calling thread, which runs no event loop, may change this attempt."""
+        return not self._is_confined and self._creator == threading.get_ident()
+
+    def _claim(self, claimant: str) -> bool:
+        """Claim the attempt for the loop, or for a commit on its creator's thread. Return False if the other has it."""
+        self._claims.append(claimant)
+        if self._claims[0] != claimant:
+            return False
+        if claimant == _CREATOR:
+            self.state = TransactionState.COMMITTING  # first, because the loop trusts the state of a confined attempt
+        if not self._is_confined:
+            self._is_confined = True
+            self._written_off_loop = {**self.written}  # `write_off_loop` may still change the originals
+            self.written, self.forms = {**self._written_off_loop}, {**self.forms}
+        return True
+
     # --- limits ---
 
     def require_open(self) -> None:
@@ -476,11 +529,11 @@ class Attempt:
         if self.process != os.getpid():
             require_own(self.process, "transaction")  # a child's reads and writes would never reach the commit
             self.process = os.getpid()
-        if not self._is_confined and running_loop() is not None:
-            self._is_confined = True
-            self.written = self.written.copy()  # `write_from_any_thread` may still change the original
+        is_lost = not self._is_confined and running_loop() is not None and not self._claim(_LOOP)
         if self.state is not TransactionState.PREPARING:
             raise TransactionEnded(self.state.value)
+        if is_lost:
+            raise TransactionEnded(TransactionState.COMMITTING.value)
 
     def require_capacity(self, more: int) -> None:
         """Raise LimitExceeded if `more` keys are too many for one commit."""
@@ -512,6 +565,11 @@ class Attempt:
         if self.deadline is None:
             self.deadline = now + self.seconds
         return max(self.deadline - now, self._grace_until - now, 0.001)  # a late request ends at once, and says why
+
+
+def expiring(name: bytes, ttl: Ttl | None) -> Store | None:
+    """Return the form of a write that gives the key `name` a ttl, or None. The commit fills in the value."""
+    return None if ttl is None else Store(name, b"", 0, ttl_ms_of(ttl))
 
 
 def failed_part(batch: Batch, result: BatchResult) -> Condition | Operation:

@@ -31,16 +31,24 @@ class Confirmation:
     def __init__(self, earlier: "Confirmation | None") -> None:
         self.is_deferred: bool = earlier is not None and earlier.is_deferred  # whether further reads may be unconfirmed
         # Values that come with a reservation are only as recent as the earlier attempt's, so its leaders count too.
-        self.leaders: Leaders = earlier.leaders if earlier and self.is_deferred else frozenset()
+        self.leaders: set[tuple[Shard, Term]] = {*earlier.leaders} if earlier and self.is_deferred else set()
         self.is_due = False  # whether any value is unconfirmed
         self.loop: object = earlier and earlier.loop  # the event loop of the reads
         self.repeated: Container[bytes] = ()  # the keys of the previous attempt, if its confirmation has failed
         self._has_failed = False
 
+    def defer(self, leaders: Leaders, loop: object) -> bool:
+        """Record a read that `leaders` have answered alone, on any thread, and return whether it may be used."""
+        if self.is_deferred:
+            self.loop = loop
+            self.leaders.update(leaders)
+            self.is_due = True
+        return self.is_deferred  # checked again, since an early confirmation on the loop may have missed the read
+
     async def confirm(self, still_lead: StillLead) -> None:
         """Confirm the reads that no commit has validated. Raises LeaderChanged if they may be stale."""
         if self.is_due:
-            is_confirmed = await still_lead(self.leaders)
+            is_confirmed = await still_lead(frozenset(self.leaders))
             if self.is_due:  # otherwise another task was faster, and has acted on its result
                 self.is_due, self._has_failed = False, not is_confirmed
         if self._has_failed:

@@ -24,7 +24,13 @@ from aegis_replication.state_machine.message import Footprint, Span, contains, i
 
 
 class Keyspace(Protocol):
-    """The requests of a transaction that depend on how keys are divided among shards."""
+    """The requests of a transaction that depend on how keys are divided among shards.
+
+    `get_unconfirmed` and `still_lead` may begin on the thread of a blocking caller.
+    """
+
+    loop: Callable[[], object]
+    """Returns the event loop of a client that has sent a request."""
 
     offers_unconfirmed: Callable[[], bool]
     """Returns whether `get_unconfirmed` is likely to save a round trip. Any thread may call it."""

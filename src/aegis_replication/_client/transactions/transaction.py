@@ -9,6 +9,7 @@ from typing import Any, Self
 from aegis_replication._base.arguments import several
 from aegis_replication._base.forks import is_inherited
 from aegis_replication._base.handler_errors import is_interruption
+from aegis_replication._base.short_paths import move_to_loop, running_loop
 from aegis_replication._client.arguments import (
     Text,
     async_form,
@@ -21,7 +22,7 @@ from aegis_replication._client.arguments import (
 from aegis_replication._client.guards import Fence, LeaseLike, Ttl, ttl_ms_of
 from aegis_replication._client.rpc.groups import Write
 from aegis_replication._client.spans import at_most, range_query, scan_pages, scan_query
-from aegis_replication._client.transactions.attempt import NO_CLIENT, Attempt, Found, Requests
+from aegis_replication._client.transactions.attempt import NO_CLIENT, Attempt, Found, Requests, expiring
 from aegis_replication._client.transactions.decisions import LogKeys
 from aegis_replication._client.transactions.enclosing import note_entry
 from aegis_replication._client.transactions.enlistment import Enlistment
@@ -177,7 +178,10 @@ class Transaction:
 
     async def put(self, key: Text, value: Text, *, ttl: Ttl | None = None, lease: LeaseLike | None = None) -> None:
         """Set `key` to `value` when the transaction commits. `ttl` and `lease` are those of `Client.put`."""
-        await self._attempt.write_from_any_thread(text_key(key), value_bytes(value), ttl, lease)
+        attempt, name, data = self._attempt, text_key(key), value_bytes(value)
+        if running_loop() is None and await _write_off_loop(attempt, name, data, ttl, lease):
+            return
+        attempt.write(name, data, ttl, lease)
 
     def fence(self, held: Fence) -> Self:
         """Commit writes only if the lock `held` is still held. Otherwise the commit raises LeaseLost."""
@@ -187,7 +191,10 @@ class Transaction:
 
     async def delete(self, key: Text) -> None:
         """Remove `key` when the transaction commits."""
-        await self._attempt.write_from_any_thread(text_key(key), None)
+        attempt, name = self._attempt, text_key(key)
+        if running_loop() is None and await attempt.write_off_loop(name, None, None):
+            return
+        attempt.write(name, None)
 
     async def cas(
         self,
@@ -213,8 +220,14 @@ class Transaction:
         if wanted is not None and (found is None or found.value != wanted):
             return False
         if wanted_version not in (None, version):
-            self._attempt.has_refused_write |= wanted_version == 0
+            if wanted_version == 0:
+                self._attempt.has_refused_write = True
             return False
+        if running_loop() is None:
+            if await _write_off_loop(self._attempt, name, value, ttl, lease):
+                return True
+            # Another thread of the transaction may have written the key since the comparison.
+            return await self.cas(name, value, expect=expect, expect_version=expect_version, ttl=ttl, lease=lease)
         self._attempt.write(name, value, ttl, lease)
         return True
 
@@ -237,6 +250,11 @@ class Transaction:
                 f"{name!r} holds {found and found.value[:40]!r}: adding {by} doesn't give a 64-bit integer"
             )
         attempt = self._attempt
+        if running_loop() is None:
+            kept = attempt.forms.get(name) if name in attempt.written else Increment(name)
+            if await attempt.write_off_loop(name, b"%d" % total, expiring(name, ttl) if found is None else kept):
+                return total
+            return await self.increment(name, by, ttl=ttl)  # another thread may have outdated the sum
         if found is None:
             attempt.write(name, b"%d" % total, ttl)
         elif name in attempt.written:  # it keeps the expiry of the earlier write
@@ -304,6 +322,8 @@ class Transaction:
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         attempt = self._attempt
+        if attempt.endings or attempt.state is not TransactionState.PREPARING:  # only a commit may stay off the loop
+            await move_to_loop()
         try:
             if error is not None or is_inherited(attempt.process):
                 await attempt.rollback(error)
@@ -318,8 +338,19 @@ class Transaction:
         finally:
             endings, attempt.endings = attempt.endings, None
             for ending in endings if endings and not is_inherited(attempt.process) else ():
+                await move_to_loop()  # another thread may have added it during the commit
                 await ending(error)
             del error  # its traceback refers to this frame
+
+
+async def _write_off_loop(
+    attempt: Attempt, name: bytes, value: bytes | None, ttl: Ttl | None, lease: LeaseLike | None
+) -> bool:
+    """Do as `Attempt.write_off_loop` for the arguments of a put. A lease needs the loop."""
+    if lease is None:
+        return await attempt.write_off_loop(name, value, None if value is None else expiring(name, ttl))
+    await move_to_loop()
+    return False
 
 
 def attempt_of(tx: object) -> Attempt:
