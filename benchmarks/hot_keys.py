@@ -34,7 +34,7 @@ from aegis_replication.cli.output import print_rows
 ROOT = Path(__file__).resolve().parents[1]
 NODES, SHARDS, HOT_KEYS = 3, 8, 4
 WARM_UP_SECONDS = 1.0
-LONE_TRANSACTIONS = 300  # in each round, and before the first one
+LONE_SECONDS = 0.5  # of each round, and of the warm-up
 
 
 async def contend(
@@ -122,10 +122,12 @@ def lone_loads(db: sync.Client) -> dict[str, Callable[[sync.Transaction], object
 def lone_round(db: sync.Client, work: Callable[[sync.Transaction], object]) -> tuple[float, float]:
     """Return the microseconds of CPU time and the number of waits that this process needs for `db.transact(work)`."""
     cpu_before, waits_before = time.process_time(), resource.getrusage(resource.RUSAGE_SELF).ru_nvcsw
-    for _ in range(LONE_TRANSACTIONS):
+    done, ends_at = 0, time.perf_counter() + LONE_SECONDS
+    while time.perf_counter() < ends_at:
         db.transact(work)
+        done += 1
     cpu, waits = time.process_time() - cpu_before, resource.getrusage(resource.RUSAGE_SELF).ru_nvcsw - waits_before
-    return 1e6 * cpu / LONE_TRANSACTIONS, waits / LONE_TRANSACTIONS
+    return 1e6 * cpu / done, waits / done
 
 
 def lone_rows(shards: int | None, rounds: int) -> list[dict[str, object]]:
@@ -135,8 +137,7 @@ def lone_rows(shards: int | None, rounds: int) -> list[dict[str, object]]:
         tempfile.TemporaryDirectory(prefix="aegis-hot-keys-") as directory,
         processes.LocalProcesses(Path(directory), sharding=processes.local_sharding(shards, NODES)) as cluster,
     ):
-        cluster.start()
-        cluster.wait_at_rest()
+        cluster.start_and_wait()
         with sync.connect(cluster.endpoints) as db:
             for name, work in lone_loads(db).items():
                 _, *measured = [lone_round(db, work) for _ in range(1 + rounds)]
