@@ -206,11 +206,13 @@ def test_conflict_from_a_signal_handler_does_not_repeat_a_commit(db, monkeypatch
     def handler():
         raise Conflict(b"", "from a handler")
 
+    runs = []
     after_commit_is_answered(monkeypatch, handler)
 
     with pytest.raises(Conflict, match="from a handler"):
-        db.transact(lambda tx: tx.increment(A))
+        db.transact(lambda tx: (runs.append(tx), tx.increment(A)))
 
+    assert [tx.state for tx in runs] == [TransactionState.UNKNOWN]
     assert db.get(A).value == b"1"
 
 
