@@ -31,6 +31,8 @@ import aegis_replication as aegis
 from aegis_replication import sync
 from aegis_replication.cli.output import print_rows
 
+processes = import_module("aegis_replication.processes")  # the path that earlier commits also know
+
 ROOT = Path(__file__).resolve().parents[1]
 NODES, SHARDS, HOT_KEYS = 3, 8, 4
 WARM_UP_SECONDS = 1.0
@@ -88,7 +90,6 @@ async def round_in_process(clients: int, seconds: float) -> dict[str, float]:
 
 def round_on_processes(clients: int, seconds: float) -> dict[str, float]:
     """Return the figures of one round on new node processes."""
-    processes = import_module("aegis_replication.processes")  # the path that earlier commits also know
     with (
         tempfile.TemporaryDirectory(prefix="aegis-hot-keys-") as directory,
         processes.LocalProcesses(Path(directory), sharding=processes.local_sharding(SHARDS, NODES)) as cluster,
@@ -132,7 +133,7 @@ def lone_round(db: sync.Client, work: Callable[[sync.Transaction], object]) -> t
 
 def lone_rows(shards: int | None, rounds: int) -> list[dict[str, object]]:
     """Return the medians of each of the `lone_loads` on new node processes."""
-    processes, rows = import_module("aegis_replication.processes"), list[dict[str, object]]()
+    rows: list[dict[str, object]] = []
     with (
         tempfile.TemporaryDirectory(prefix="aegis-hot-keys-") as directory,
         processes.LocalProcesses(Path(directory), sharding=processes.local_sharding(shards, NODES)) as cluster,
