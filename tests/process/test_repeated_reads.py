@@ -248,3 +248,10 @@ def test_lifeline_does_not_keep_the_node_alive(db, data):
 
         assert lifeline.recv(1) == b""
     assert not (data / "shared/changes").exists()
+
+
+def test_reads_ask_the_node_once_a_library_has_removed_poll(db, monkeypatch):
+    monkeypatch.delattr("select.poll")  # as eventlet does
+
+    assert not learns(db)
+    assert db.get("a").value == b"old"

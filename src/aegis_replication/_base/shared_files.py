@@ -135,6 +135,8 @@ def open_unlinked(path: str, flags: int) -> int:
 
 def is_silent(descriptor: int) -> bool:
     """Return whether a socket is open at both ends, and has nothing to read."""
+    if not hasattr(select, "poll"):  # eventlet removes it
+        return False
     events = select.poll()  # threads can't share one
     events.register(descriptor, select.POLLIN)
     return not events.poll(0)

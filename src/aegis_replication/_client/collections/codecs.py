@@ -53,9 +53,11 @@ def json_codec(kind: Any) -> Codec[Any]:
 def field_codec(kind: Any, hint: Any) -> Codec[Any] | None:
     """Return the codec that treats a value of `hint` as the codec of `kind` treats such a field, if there is one."""
     try:
-        return _PydanticJson(hint) if _needs_pydantic(kind) else _MsgspecJson(hint)
+        codec = _PydanticJson(hint) if _needs_pydantic(kind) else _MsgspecJson(hint)
     except (TypeError, NameError, RuntimeError):  # the annotation has a meaning only within its class
         return None
+    codec.checks_class = False
+    return codec
 
 
 def name_of(kind: Any) -> str:
@@ -75,12 +77,15 @@ def _cached_codec(kind: Any, spelling: str = "") -> "_Json":
 class _Json(ABC):
     """A JSON codec that encodes only values that it can restore."""
 
+    checks_class = True  # a record must be of its class, while a field may hold an equal value, as 0 for a Decimal
+
     def __init__(self, kind: Any) -> None:
         self._kind, self._round_trip = kind, RoundTrip(kind)
 
     def encode(self, value: Any, /) -> bytes:
         """Return `value` as JSON. Raises FieldError if readers would get an error or another value."""
-        _check_class(self._kind, value)
+        if self.checks_class:
+            _check_class(self._kind, value)
         data = self.dump(value, by_alias=False)
         try:
             self._round_trip.check(value, self.decode(data))  # both libraries validate only when they decode

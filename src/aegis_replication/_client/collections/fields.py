@@ -122,6 +122,7 @@ def with_fields(record: Any, values: Mapping[str, object], *, runs_post_init: bo
     changed = copy(record)  # `dataclasses.replace` would reset the fields with init=False
     for name, value in values.items():
         assign(changed, name, value)
-    if runs_post_init and hasattr(changed, "__post_init__"):
-        changed.__post_init__()
+    for hook in ("__post_init__", "__attrs_post_init__") if runs_post_init else ():
+        if hasattr(changed, hook):
+            getattr(changed, hook)()
     return changed

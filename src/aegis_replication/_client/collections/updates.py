@@ -1,7 +1,10 @@
 """Updates of a record's fields: as one command that the nodes apply, or else in a transaction."""
 
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
+
+import msgspec
 
 from aegis_replication._base.interruptions import raise_unless_own
 from aegis_replication._base.short_paths import move_to_loop
@@ -11,7 +14,7 @@ from aegis_replication._client.collections.indexes.layout import IndexSet
 from aegis_replication._client.collections.indexes.writes import ClientWrites
 from aegis_replication._client.collections.schema import Schema
 from aegis_replication._client.outcomes import convert_settled
-from aegis_replication.errors import InvalidArgument, NotAnInteger, OutcomeUnknown
+from aegis_replication.errors import InvalidArgument, InvalidValue, NotAnInteger, OutcomeUnknown
 from aegis_replication.state_machine.commands import KeyValue, UpdateFields
 from aegis_replication.state_machine.limits import INTEGER_HIGHEST, INTEGER_LOWEST
 
@@ -74,14 +77,35 @@ class Update:
             number = number_in(record, name)
             if type(number) is not int or not INTEGER_LOWEST <= number + by <= INTEGER_HIGHEST:
                 where = f"key {schema.keys.describe(self.key)}, field {name!r}"
-                raise NotAnInteger(f"{where}: no 64-bit integer comes of adding {by} to its {type(number).__name__}")
+                raise NotAnInteger(f"{where}: its {type(number).__name__} plus {by} is not a 64-bit integer")
             values[name] = number + by
         try:
             changed = with_fields(record, values, runs_post_init=schema.is_json)
         except Exception as error:
             raise_unless_own(error, lambda: with_fields(record, values, runs_post_init=schema.is_json))
             raise schema.invalid_new_value(self.key, error) from error
-        return schema.encode_readable(self.key, changed)
+        data = schema.encode_readable(self.key, changed)
+        return self._with_unknown_members(found.value, data) if schema.is_json else data
+
+    def _with_unknown_members(self, stored: bytes, data: bytes) -> bytes:
+        """Return `data` with the members of the `stored` object that the type ignores, as the nodes would keep them."""
+        schema = self._schema
+        try:
+            before, after = _members(stored), _members(data)
+        except msgspec.DecodeError:  # it is no object, or has what only pydantic reads
+            return data
+        if not (dropped := [name for name in before if name not in after]):
+            return data
+        expected, kept = schema.encode(self.key, schema.decode(self.key, data)), after
+        for names in (dropped, *([name] for name in dropped)):
+            # A member that changes the decoded record isn't unknown: it is an alias, or has been set to its default.
+            candidate = kept | {name: before[name] for name in names}
+            with suppress(InvalidValue):
+                if schema.encode(self.key, schema.decode(self.key, msgspec.json.encode(candidate))) == expected:
+                    kept = candidate
+                    if names is dropped:
+                        break
+        return msgspec.json.encode(kept)
 
 
 class ClientUpdates:
@@ -106,6 +130,11 @@ class ClientUpdates:
         await move_to_loop()
         writes = ClientWrites(self._indexes)
         return await writes.change(update.key, update.applied_to, consistency, seconds_until(deadline))
+
+
+def _members(data: bytes) -> dict[str, msgspec.Raw]:
+    """Return the undecoded members of a JSON object. Raises DecodeError."""
+    return msgspec.json.decode(data, type=dict[str, msgspec.Raw])
 
 
 def _is_final(swap: Any) -> bool:

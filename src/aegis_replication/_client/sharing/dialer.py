@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import os
+import select
 import socket
 import sys
 import tempfile
@@ -118,7 +119,8 @@ class SharedDialer(TcpDialer):
     async def renew_repeats(self, seconds: float) -> None:
         """Replace `repeats` by an empty one; by None if the node offers no change table within `seconds`."""
         self._keep_repeats(None)
-        if (dialed := self._dialed) is not None and "gevent.monkey" not in sys.modules:  # it replaces `poll`
+        has_poll = hasattr(select, "poll") and "gevent.monkey" not in sys.modules  # gevent's would switch greenlets
+        if (dialed := self._dialed) is not None and has_poll:
             repeats = await run_in_thread(_open_repeats, self.files, dialed, seconds)
             if self._dialed is dialed:
                 self._keep_repeats(repeats)

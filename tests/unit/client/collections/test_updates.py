@@ -3,6 +3,7 @@
 import asyncio
 import json
 from dataclasses import dataclass, field
+from decimal import Decimal
 from functools import partial
 from typing import Annotated, Any, NotRequired, TypedDict
 
@@ -305,3 +306,35 @@ def test_increments_with_a_ttl_act_alike_and_take_one_write_in_the_new_format(fo
         assert left == pytest.approx([100, 100, 1_000, float("inf")], rel=0.1)
 
     story(work, shards=shards, format_highest=format_highest)
+
+
+@pytest.mark.parametrize("kind", [User, Renamed, Model, Aliased])
+def test_update_in_a_transaction_keeps_the_fields_that_the_type_does_not_declare(kind):
+    async def main():
+        async with aegis.LocalCluster(1, seed=1) as cluster:
+            users = (db := cluster.client()).collection("users/", kind)
+            await db.put("users/ada", b'{"email":"a@b","VISITS":7}')
+
+            await db.transact(lambda tx: users.within(tx).update("ada", set={"visits": 0}))
+
+            assert json.loads((await db.get("users/ada")).value)["email"] == "a@b"
+            assert (await users.get("ada")).visits == 0
+
+    run(main())
+
+
+def test_update_takes_a_value_that_put_takes_in_that_field():
+    @dataclass
+    class Order:
+        total: Decimal
+
+    async def main():
+        async with aegis.LocalCluster(1, seed=1) as cluster:
+            orders = cluster.client().collection("orders/", Order)
+            await orders.put("1", Order(5))
+
+            await orders.update("1", set={"total": 0})
+
+            assert await orders.get("1") == Order(Decimal(0))
+
+    run(main())
