@@ -96,6 +96,17 @@ def _has_own_schema(model: Any) -> bool:
     return any("__get_pydantic_core_schema__" in vars(base) for base in own)
 
 
+def declared_names(cls: Any) -> set[str]:
+    """Return every name under which a record of `cls` may store one of its fields."""
+    names = {*(field_types(cls) or ()), *getattr(cls, "__struct_encode_fields__", ())}
+    if is_model(cls):
+        for name, field in (cls.model_fields | cls.model_computed_fields).items():
+            read = getattr(field, "validation_alias", None)
+            paths = [getattr(each, "path", [each]) for each in getattr(read, "choices", [read])]
+            names |= {name, field.alias, getattr(field, "serialization_alias", None), *(path[0] for path in paths)}
+    return {name for name in names if isinstance(name, str)}
+
+
 def has_field(record: Any, name: str) -> bool:
     """Return whether `name` can be assigned in the decoded `record`."""
     if isinstance(record, dict):

@@ -9,7 +9,14 @@ import msgspec
 from aegis_replication._base.interruptions import raise_unless_own
 from aegis_replication._base.short_paths import move_to_loop
 from aegis_replication._client.arguments import seconds_until, whole
-from aegis_replication._client.collections.fields import Field, field_of, has_field, number_in, with_fields
+from aegis_replication._client.collections.fields import (
+    Field,
+    declared_names,
+    field_of,
+    has_field,
+    number_in,
+    with_fields,
+)
 from aegis_replication._client.collections.indexes.layout import IndexSet
 from aegis_replication._client.collections.indexes.writes import ClientWrites
 from aegis_replication._client.collections.schema import Schema
@@ -85,27 +92,24 @@ class Update:
             raise_unless_own(error, lambda: with_fields(record, values, runs_post_init=schema.is_json))
             raise schema.invalid_new_value(self.key, error) from error
         data = schema.encode_readable(self.key, changed)
-        return self._with_unknown_members(found.value, data) if schema.is_json else data
+        return self._with_unknown_members(found.value, data, type(record)) if schema.is_json else data
 
-    def _with_unknown_members(self, stored: bytes, data: bytes) -> bytes:
-        """Return `data` with the members of the `stored` object that the type ignores, as the nodes would keep them."""
-        schema = self._schema
-        try:
-            before, after = _members(stored), _members(data)
-        except msgspec.DecodeError:  # it is no object, or has what only pydantic reads
-            return data
-        if not (dropped := [name for name in before if name not in after]):
-            return data
-        expected, kept = schema.encode(self.key, schema.decode(self.key, data)), after
-        for names in (dropped, *([name] for name in dropped)):
-            # A member that changes the decoded record isn't unknown: it is an alias, or has been set to its default.
-            candidate = kept | {name: before[name] for name in names}
-            with suppress(InvalidValue):
-                if schema.encode(self.key, schema.decode(self.key, msgspec.json.encode(candidate))) == expected:
-                    kept = candidate
-                    if names is dropped:
-                        break
-        return msgspec.json.encode(kept)
+    def _with_unknown_members(self, stored: bytes, data: bytes, cls: type) -> bytes:
+        """Return `data` with the members of the `stored` object that `cls` doesn't declare, as the nodes keep them."""
+        with suppress(msgspec.DecodeError, InvalidValue):  # it is no object, or only pydantic reads it
+            declared, members = declared_names(cls), _members(data)
+            unknown = {name: text for name, text in _members(stored).items() if name not in declared}
+            if unknown.keys() - members.keys():
+                merged = msgspec.json.encode(unknown | members)
+                # A validator may read an undeclared member, such as a field's former name.
+                if self._new_values(merged) == self._new_values(data):
+                    return merged
+        return data
+
+    def _new_values(self, data: bytes) -> list[object]:
+        """Return the values that readers of `data` get for the updated fields."""
+        record = self._schema.decode(self.key, data)
+        return [number_in(record, name) for name in (*self._assigned, *self._added)]
 
 
 class ClientUpdates:

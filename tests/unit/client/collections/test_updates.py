@@ -313,11 +313,12 @@ def test_update_in_a_transaction_keeps_the_fields_that_the_type_does_not_declare
     async def main():
         async with aegis.LocalCluster(1, seed=1) as cluster:
             users = (db := cluster.client()).collection("users/", kind)
-            await db.put("users/ada", b'{"email":"a@b","VISITS":7}')
+            await db.put("users/ada", b'{"email":"a@b","VISITS":7,"Visits":7}')
 
             await db.transact(lambda tx: users.within(tx).update("ada", set={"visits": 0}))
 
-            assert json.loads((await db.get("users/ada")).value)["email"] == "a@b"
+            stored = json.loads((await db.get("users/ada")).value)
+            assert (stored["email"], "Visits" in stored) == ("a@b", kind is not Aliased)
             assert (await users.get("ada")).visits == 0
 
     run(main())
