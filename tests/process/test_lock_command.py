@@ -279,9 +279,9 @@ def test_lock_command_warns_if_a_signal_ends_its_wait_for_the_release(jobs: Jobs
     release()
     until("the command ends", lambda: have_ended(shell))
 
-    until("aegis ends", lambda: process.terminate() or process.poll() is not None)
+    process.terminate()
 
-    assert (process.returncode, b"couldn't be released" in process.stderr.read()) == (0, True)
+    assert (process.wait(HUNG_SECONDS), b"couldn't be released" in process.stderr.read()) == (0, True)
 
 
 @pytest.mark.parametrize("code", [0, pytest.param(75, marks=long)])

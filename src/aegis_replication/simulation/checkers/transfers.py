@@ -15,8 +15,8 @@ class TransferChecker:
 
     def __init__(self, host: Any, work: TransferWork) -> None:
         self._host, self._work = host, work
-        # Of each transfer after the last turn: the term, the snapshot's index, and the log's last index and size.
-        self._running: dict[tuple[GroupId, NodeId], tuple[Term, LogIndex, LogIndex, int]] = {}
+        # Of each transfer after the last turn: the term, the transfer, and the log's last index and size.
+        self._running: dict[tuple[GroupId, NodeId], tuple[Term, Any, LogIndex, int]] = {}
         self._failed: set[tuple[GroupId, NodeId]] = set()  # those that couldn't read a chunk, until they end
 
     def on_chunk_read(self, event: ChunkRead) -> None:
@@ -34,7 +34,7 @@ class TransferChecker:
             if key[0] in replicas and key not in self._failed and not self._host.disk.is_damaged:
                 self._check_log(replicas[key[0]], key[1], *seen)
         self._running = {
-            (group, target): (each.raft.term, transfer.meta.index, each.raft.log.last_index, each.raft.log.held_bytes)
+            (group, target): (each.raft.term, transfer, each.raft.log.last_index, each.raft.log.held_bytes)
             for group, each in replicas.items()
             for target, transfer in each.sending.transfers.items()
         }
@@ -43,8 +43,11 @@ class TransferChecker:
             if not self._host.engine.has_more:
                 raise InvariantBroken("an ended transfer holds nothing", f"{self._host.node}, {group}, for {target}")
 
-    def _check_log(self, replica: Any, target: NodeId, term: Term, index: LogIndex, last: LogIndex, held: int) -> None:
-        """Check that a leader has kept the entries after the snapshot at `index`, unless they exceed a limit."""
+    def _check_log(self, replica: Any, target: NodeId, term: Term, transfer: Any, last: LogIndex, held: int) -> None:
+        """Check that a leader has kept the entries after the snapshot of `transfer`, unless they exceed a limit."""
+        index = transfer.meta.index
+        if not transfer.sent and replica.sending.receivers.get(target, 0) > index:
+            return  # a newer file has replaced one of which the follower had nothing
         raft, log, role = replica.raft, replica.raft.log, replica.raft.current_role
         progress = role.replication.progress.get(target) if isinstance(role, Leader) and raft.term == term else None
         if progress is None or progress.match >= index or log.base.index <= max(index, replica.snapshots.unwanted):
