@@ -1,4 +1,4 @@
-"""What a collection's type says about its top-level fields, and how to assign them in a decoded record."""
+"""The top-level fields of a collection's type: their descriptions, and their assignment in a decoded record."""
 
 from collections.abc import Mapping
 from copy import copy

@@ -23,7 +23,7 @@ _Entry: TypeAlias = tuple[int, int, KeyValue | None, int]  # the counter's place
 
 
 class RepeatedReads:
-    """What one client has read from one node. `table` is that node's, and `lifeline` is silent until it ends."""
+    """One client's cache of reads from one node. `table` is that node's, and `lifeline` is silent until it ends."""
 
     def __init__(self, table: memoryview, lifeline: socket.socket) -> None:
         self._table, self._lifeline, self._descriptor = table, lifeline, lifeline.fileno()

@@ -54,7 +54,7 @@ class Reclaiming:
 
     @property
     def gain_bytes(self) -> int:
-        """What a snapshot would give back: the log after the newest one, and what the data has shrunk by since then.
+        """The bytes that a snapshot would free: the log after the newest one, and the data's shrinkage since then.
 
         If the size of the data in that snapshot is unknown, all of it may have been deleted.
         """

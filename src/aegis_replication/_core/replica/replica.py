@@ -199,7 +199,7 @@ class Replica:
 
     @property
     def why_full(self) -> str:
-        """What to tell users while this node's disk takes no writes; "" while it does."""
+        """The reason that users get while this node's disk takes no writes; "" while it does."""
         return self.full and (self.measured_full or self.full)
 
     @property

@@ -64,7 +64,7 @@ def memory_holdings_of(engine: ReplicationEngine) -> MemoryHoldings:
 
 
 class MemoryBalance(NamedTuple):
-    """What is free under a memory limit, and what is needed."""
+    """The free memory under a limit, and the memory that the node needs for each purpose."""
 
     limit_bytes: int
     free_bytes: int
@@ -73,7 +73,7 @@ class MemoryBalance(NamedTuple):
 
     @property
     def room_bytes(self) -> int:
-        """What is free beyond the needs; negative if memory is missing."""
+        """The free memory beyond the needs; negative if memory is missing."""
         return self.free_bytes - sum(self.needs.values())
 
     def explain(self, name: str) -> str:

@@ -4,8 +4,8 @@ from collections.abc import Iterable
 from typing import Final
 
 from aegis_replication._core.replica.replica import Replica
+from aegis_replication._server.node.room_budget import MIB
 
-_MIB: Final = 1024 * 1024
 _GROWTH_DIVISOR: Final = 4  # the state may grow by this share while the node is away
 
 
@@ -23,7 +23,7 @@ def transfer_warnings(replicas: Iterable[Replica], *, store_bytes: int, free_byt
     if needed <= free_bytes:
         return []
     text = (
-        f"{free_bytes // _MIB:,} MiB of its disk are free, but if it falls far behind, it needs about "
-        f"{-(-needed // _MIB):,} MiB to receive its leader's state: enlarge the volume, or delete data"
+        f"{free_bytes // MIB:,} MiB of its disk are free, but if it falls far behind, it needs about "
+        f"{-(-needed // MIB):,} MiB to receive its leader's state: enlarge the volume, or delete data"
     )
     return [text]

@@ -1,4 +1,4 @@
-"""What a transaction's commit checks about stale entries, so that neither their number nor their removal fails it.
+"""A commit's checks of stale index entries, which neither their number nor their removal can fail.
 
 A writer can make a stale entry valid without touching it, so the commit checks each record that a lookup has skipped.
 A change of such a record is a conflict only if it has made the entry valid.
