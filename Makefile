@@ -62,10 +62,10 @@ WORKERS ?= 4
 # The versions that `make test-pythons` runs: those of the classifiers in pyproject.toml.
 PYTHONS ?= 3.11 3.12 3.13 3.14 3.15
 
-.PHONY: help install install-extras install-frameworks install-windows test-windows demo test test-long test-pythons test-postgres test-manual test-frameworks test-grpc test-browser test-deploy test-machines check-deploy test-etcdctl test-interop bench-gateway test-lowest test-newest check format cost bench bench-python bench-peers sim sim-many application index-versions class-versions soak aging mutants scenarios laws fuzz sync references lock docs site clean
+.PHONY: help install install-extras install-frameworks install-windows test-windows demo test test-long test-released test-pythons test-postgres test-manual test-frameworks test-grpc test-browser test-deploy test-machines check-deploy test-etcdctl test-interop bench-gateway test-lowest test-newest check format cost bench bench-python bench-peers sim sim-many application index-versions class-versions soak aging mutants scenarios laws fuzz sync references lock docs site clean
 
 # The order of a set of strings is the same in each run. `make test PYTHONHASHSEED=random` looks for what depends on it.
-test test-long test-newest: export PYTHONHASHSEED ?= 0
+test test-long test-released test-newest: export PYTHONHASHSEED ?= 0
 
 ##@ Start here
 
@@ -93,6 +93,9 @@ install: $(INSTALLED) ## .venv with hash-pinned tools and this package in it
 
 test-long: install ## the tests that take too long for `make test`; MARKS=variant for a part
 	$(BIN)/pytest $(TESTS) -m '$(MARKS)' -n $(WORKERS) --dist loadgroup
+
+test-released: install ## the previous release's version of each changed quick test, against today's source; TESTS= names others
+	$(BIN)/python tools/released_tests/run.py $(filter-out tests,$(TESTS))
 
 test-pythons: install ## `make test` on each supported Python, from PATH or else from micromamba; PYTHONS=3.15 for some
 	@failed=; for version in $(PYTHONS); do \
