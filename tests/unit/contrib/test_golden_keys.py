@@ -1,11 +1,13 @@
 """The backends read the keys that their releases have stored, without and with a site's name."""
 
 import json
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
 from django.core.management import call_command
 from django.test import override_settings
+from django.utils import timezone
 
 from aegis_replication.contrib import client_for, limits
 from aegis_replication.contrib.django.sessions import SessionStore
@@ -18,7 +20,7 @@ LOCATIONS = {"contrib-1.json": "memory://", "contrib-site-1.json": "memory://?si
 def golden(request, django_project):
     """Store the keys of a golden file, and return its contents with the location that reads them."""
     found = json.loads((Path(__file__).parents[2] / "golden" / request.param).read_text(encoding="utf-8"))
-    location = LOCATIONS[request.param]
+    location = LOCATIONS.get(request.param, "memory://")
     for key, value in found["keys"].items():
         client_for(location).put(key, value)
     for key, value in found.get("queue_keys_in_hex", {}).items():
@@ -38,6 +40,14 @@ def test_stored_limits_keep_their_counts(golden):
 @pytest.mark.usefixtures("golden")
 def test_stored_session_loads():
     assert SessionStore("a" * 32).load() == {"user": "ada"}
+
+
+@pytest.mark.parametrize("golden", ["session-deadline-1.json"], indirect=True)
+@pytest.mark.parametrize(("seconds_left", "data"), [(1, {"user": "ada"}), (0, {})])
+def test_stored_session_ends_at_its_deadline(golden, monkeypatch, seconds_left, data):
+    monkeypatch.setattr(timezone, "now", lambda: datetime.fromtimestamp(golden["deadline"] - seconds_left, UTC))
+
+    assert SessionStore("a" * 32).load() == data
 
 
 def test_stored_task_has_its_arguments_and_result(golden):
