@@ -7,6 +7,7 @@ from typing import Any, Self
 import msgspec
 
 from aegis_replication.crdt import kernel
+from aegis_replication.crdt._pickling import NewActor, restore
 from aegis_replication.crdt.delta import NOTHING, Delta, Round, require_same
 from aegis_replication.crdt.encoding import Parts, decode, encode
 from aegis_replication.crdt.kernel import KINDS, CausalContext, Changes, Kind, Shape, Store
@@ -278,14 +279,18 @@ class Replica(Kind):
         return self.copy()
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickle the replica as its bytes, which have no actor id, clock or subscribers, and as `__getstate__`."""
-        return self.from_bytes, (self.to_bytes(),), self.__getstate__()
+        """Pickle the replica without its subscribers. If it has an actor id, each load gets a new, random one."""
+        arguments, state, kept = (self.to_bytes(),), self.__getstate__(), self._pickled_slots()
+        if hasattr(self, "__setstate__") and not _is_of_library(self.__setstate__):  # its state may have any form
+            return self.from_bytes, arguments, (state, kept), None, None, restore
+        attributes, slots = state if isinstance(state, tuple) else (state, {})
+        return self.from_bytes, arguments, (attributes, slots | kept)
 
     def __getstate__(self) -> Any:
         """Return the attributes that a program's subclass has added, in the form of `object.__getstate__`."""
         state: Any = super().__getstate__()
         attributes, slots = state
-        library = [each for each in type(self).__mro__ if each.__module__.startswith(f"{__package__}.")]
+        library = [each for each in type(self).__mro__ if _is_of_library(each)]
         added = {name: value for name, value in slots.items() if not any(name in vars(each) for each in library)}
         return (attributes, added) if added else attributes
 
@@ -299,6 +304,10 @@ class Replica(Kind):
         return f"{type(self).__name__}({self.value()!r})"
 
     # --- helpers for subclasses
+
+    def _pickled_slots(self) -> dict[str, Any]:
+        """Return the slots that a loaded replica needs for its updates, and that `to_bytes` omits."""
+        return {"_actor": None if self._actor is None else NewActor(), "_oldest_read": self._oldest_read}
 
     def _state_parts(self) -> Parts:
         return Parts(self._settings, self._store, self._context, self._stable, self._retired)
@@ -494,6 +503,11 @@ class Replica(Kind):
     def _is_small(self, their_context: CausalContext) -> bool:
         """Return whether looking up the dots of a context is cheaper than a pass over the store."""
         return len(their_context) < len(self._store) // 4
+
+
+def _is_of_library(definition: object) -> bool:
+    """Return whether this package, rather than a program, defines a class or method."""
+    return definition.__module__.startswith(f"{__package__}.")
 
 
 def _exported_parts(other: Replica | Delta) -> Parts:

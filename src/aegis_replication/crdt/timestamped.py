@@ -4,6 +4,7 @@ from collections.abc import Callable
 from typing import Any, Final, Self, TypeAlias
 
 from aegis_replication._base.arguments import as_real_number
+from aegis_replication.crdt._pickling import is_picklable
 from aegis_replication.crdt.encoding import Parts
 from aegis_replication.crdt.kernel import CausalContext, Store
 from aegis_replication.crdt.replica import Replica
@@ -21,7 +22,8 @@ _CLOCK_SECONDS_MAX: Final = PHYSICAL_MAX // 1000
 class TimestampedReplica(Replica):
     """A replica with an optional clock, which stamps the writes that are given no timestamp.
 
-    The clock is no part of the replicated state: `copy` keeps it, and `from_bytes` takes it as an argument.
+    The clock is no part of the replicated state: `copy` keeps it, and `from_bytes` takes it as an argument. A pickle
+    keeps it unless it can't be pickled, like a lambda.
     """
 
     __slots__ = ("_clock",)
@@ -45,6 +47,9 @@ class TimestampedReplica(Replica):
         replica = super()._from_parts(parts, actor)
         replica._clock = getattr(self, "_clock", None)  # `from_bytes` calls this on an uninitialized instance
         return replica
+
+    def _pickled_slots(self) -> dict[str, Any]:
+        return super()._pickled_slots() | {"_clock": self._clock if is_picklable(self._clock) else None}
 
     def _stamp_for(self, timestamp: Stamp | None) -> tuple[int, int]:
         """Return the stamp that a local write asks for: `timestamp`, else the clock's time in ms, else zero."""

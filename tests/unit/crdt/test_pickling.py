@@ -1,13 +1,30 @@
-"""Tests that pickling or copying a replica, a delta or a context has the effect of `to_bytes`."""
+"""Tests of pickling and copying replicas, deltas and contexts."""
 
 import copy
 import pickle  # noqa: TID251  # users' programs pickle
+import threading
+import time
+from collections import deque
+from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from aegis_replication._core.objects.methods import Call, change
-from aegis_replication.crdt import KINDS, Bag, Delta, LWWMap, ORMap, ORSet, ResettableCounter
+from aegis_replication.crdt import (
+    KINDS,
+    Bag,
+    BoundedCounter,
+    Delta,
+    LWWMap,
+    LWWRegister,
+    ORMap,
+    ORSet,
+    ResettableCounter,
+)
+from aegis_replication.errors import ContextTooOld
 from aegis_replication.vector_clock import VectorClock, VersionVector
 from tests.fuzz.object_samples import CALLS
 
@@ -42,6 +59,30 @@ class Stamp(Owned, VectorClock):
 
 class Seen(Owned, VersionVector):
     pass
+
+
+class Device:
+    """A clock that refers to another object."""
+
+    def __init__(self, part=None):
+        self.part = part
+
+    def __call__(self):
+        return 100.0
+
+    @classmethod
+    def now(cls):
+        return 100.0
+
+
+class Titled(LWWRegister):
+    """A subclass with its own form of pickled state."""
+
+    def __getstate__(self):
+        return self.title
+
+    def __setstate__(self, state):
+        self.title = state
 
 
 def pickled(value):
@@ -97,7 +138,7 @@ def test_increment_survives_a_reset_with_the_context_of_an_earlier_delta():
 
 @EXPORTS
 @pytest.mark.parametrize("name", CALLS)
-def test_exported_replica_has_the_same_state_and_no_actor(name, export):
+def test_exported_replica_has_the_same_state_and_not_the_same_actor(name, export):
     replica = KINDS[name]("a")
     replica.subscribe(lambda change: None)
     for method, *args in CALLS[name]:
@@ -105,12 +146,85 @@ def test_exported_replica_has_the_same_state_and_no_actor(name, export):
 
     sent, delta = export(replica), export(replica.delta())
 
-    assert (type(sent), sent.actor, type(delta)) == (type(replica), None, Delta)
+    assert (type(sent), type(delta)) == (type(replica), Delta)
+    assert sent.actor not in ("a", None) if export is pickled else sent.actor is None
     assert sent.to_bytes() == delta.to_bytes() == replica.to_bytes()
 
 
-def test_replica_is_pickled_without_its_clock():
-    replica = LWWMap("a", clock=lambda: 1.0)
+@pytest.mark.parametrize("name", CALLS)
+def test_original_and_each_load_of_its_pickle_can_write_and_merge(name):
+    original = KINDS[name]("a")
+    saved = pickle.dumps(original)
+    replicas = [original, pickle.loads(saved), pickle.loads(saved)]
+
+    for replica in replicas:
+        for method, *args in CALLS[name]:
+            change(replica, Call((), method, tuple(args), {}), 1)
+        original.merge(replica)
+
+    assert len({each.actor for each in replicas}) == 3
+    assert all(each.merged(original) == original for each in replicas)
+
+
+def test_pickled_replica_without_an_actor_gets_none():
+    assert pickled(ORSet()).actor is None
+
+
+def test_pickled_bounded_counter_has_its_rights_only_under_the_old_id():
+    (counter := BoundedCounter("a")).increment(5)
+
+    assert (pickled(counter).rights(), pickled(counter).copy("a").rights()) == (0, 5)
+
+
+def test_pickled_replica_still_refuses_older_reads():
+    counter = ResettableCounter("a")
+    old = counter.context()
+    counter.refuse_older_reads(counter.increment().context)
+
+    with pytest.raises(ContextTooOld):
+        pickled(counter).reset(context=old)
+
+
+WRITES = {
+    LWWRegister: LWWRegister.set,
+    LWWMap: lambda map, value: map.set("x", value),
+    ORMap: lambda map, value: map.at("outer", ORMap).at("x", LWWRegister).set(value),
+}
+
+
+@pytest.mark.parametrize("kind", WRITES)
+@pytest.mark.parametrize(
+    "clock",
+    [time.time, Device(), Device().__call__, Device.now, partial(abs, 100), datetime(2020, 1, 1, tzinfo=UTC).timestamp],
+)
+def test_later_write_of_a_pickled_replica_wins(kind, clock):
+    mine, peer = pickled(kind("a", clock=clock)), kind("b", clock=lambda: 50.0)
+    WRITES[kind](peer, "earlier")
+
+    peer.merge(WRITES[kind](mine, "later"))
+
+    assert "later" in peer.to_json()
+
+
+def test_subclass_with_its_own_state_keeps_a_clock_that_refers_to_it():
+    device, peer = Device(), LWWRegister("b", clock=lambda: 50.0)
+    device.part = Titled("a", clock=device)
+    device.part.title = "note"
+    peer.set("earlier")
+
+    sent = pickled(device.part)
+    sent.set("later")
+    peer.merge(Delta.from_bytes(sent.to_bytes()))
+
+    assert (sent.title, peer.value()) == ("note", "later")
+
+
+@pytest.mark.parametrize(
+    "clock",
+    [lambda: 1.0, partial(lambda: 1.0), Device(threading.Lock()).__call__, Device(deque([time])), Mock(return_value=1)],
+)
+def test_replica_is_pickled_without_a_clock_that_pickle_refuses(clock):
+    replica = LWWMap("a", clock=clock)
     replica.set("key", 1)
 
     assert pickled(replica) == replica
