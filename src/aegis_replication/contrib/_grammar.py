@@ -18,6 +18,7 @@ MEMORY: Final = "memory://"
 _FORMS: Final = "give a directory, or a URL such as 'aegis:///var/lib/shop' or 'aegis://n1:7480,n2:7480'"
 _ESCAPE: Final = "write a directory that has '?' in its path as 'aegis://' and its absolute path, with %3F for the '?'"
 _SITE: Final = re.compile(r"[A-Za-z0-9_.-]{1,64}")
+_PARAMETERS_MARK: Final = re.compile(r"\?(?=[^?/]*=)")  # any other "?" in a plain path belongs to a file's name
 
 Readers = Mapping[str, Callable[[str], Any]]
 
@@ -94,7 +95,7 @@ class Location:
 def parse(location: object) -> Location:
     """Return the parts of a location, which is text or a path object. Raises ConfigError."""
     text = os.fspath(location) if isinstance(location, os.PathLike) else location
-    if not isinstance(text, str) or not text.partition("?")[0]:
+    if not isinstance(text, str) or not text or _PARAMETERS_MARK.match(text):
         raise ConfigError(f"the location is {'empty' if isinstance(text, str) else repr(location)}: {_FORMS}")
     return _parse(text)
 
@@ -102,20 +103,15 @@ def parse(location: object) -> Location:
 @functools.cache
 def _parse(text: str) -> Location:
     """Do as `parse`. The backends call it for each request."""
-    place, separator, query = text.partition("?")
+    place, _, query = text.partition("?")
     is_directory = "://" not in place or place.startswith("aegis:///") or _has_drive(place.removeprefix("aegis://"))
     if "://" in place:
         place = unquote(place.removeprefix("aegis://")) if is_directory else place
         place = place[1:] if _has_drive(place[1:]) else place  # the slash of "aegis:///C:/shop"
     elif ":" in place.partition("/")[0] and not _has_drive(place):
         raise ConfigError(f"the location is neither a URL nor a plain path: {_FORMS}")
-    elif separator and os.path.lexists(os.path.expanduser(text)):  # its data mustn't be left behind unnoticed
-        if "=" in query:
-            raise ConfigError(
-                f"the location has parameters, but is also the path of an existing directory. To keep that data, "
-                f"{_ESCAPE}. To use {place!r} with the parameters, move that directory away"
-            )
-        place, query = text, ""
+    else:
+        place, query = _split_path(text)
     pairs = (pair.partition("=") for pair in query.split("&") if pair)
     parameters = {name: unquote(value) for name, _, value in pairs}
     site = parameters.pop("site", None)
@@ -123,6 +119,26 @@ def _parse(text: str) -> Location:
         raise ConfigError("the location's site is invalid: give 1 to 64 ASCII letters, digits, '_', '.' or '-'")
     place = os.path.expanduser(place) if is_directory else place
     return Location(place, is_directory, tuple(parameters.items()), site or "")
+
+
+def _split_path(text: str) -> tuple[str, str]:
+    """Return the directory and the parameters of a plain path. Raises ConfigError if that is ambiguous."""
+    if (mark := _PARAMETERS_MARK.search(text)) is None:
+        place, _, rest = text.partition("?")
+        # Release 0.4.0 has put the data of "shop?" into "shop".
+        return place if not rest.strip("&") and _exists(place) and not _exists(text) else text, ""
+    place = text[: mark.start()]
+    if _exists(text):  # its data mustn't be left behind unnoticed
+        raise ConfigError(
+            f"the location has parameters, but is also the path of an existing directory. To keep that data, "
+            f"{_ESCAPE}. To use {place!r} with the parameters, move that directory away"
+        )
+    return place, text[mark.end() :]
+
+
+def _exists(path: str) -> bool:
+    """Return whether there is a file, directory or link at `path`."""
+    return os.path.lexists(os.path.expanduser(path))
 
 
 def _has_drive(path: str) -> bool:

@@ -9,10 +9,10 @@ from aegis_replication.contrib._grammar import MEMORY, Location, parse
 from aegis_replication.errors import ConfigError, InvalidArgument
 
 _clients: Final[dict[tuple[object, ...], sync.Client]] = {}
-_handed_out: Final[set[Location]] = set()
+_handed_out: Final[dict[tuple[object, ...], Location]] = {}  # by the keys of `_clients`
 
-GUARDS: Final[list[Callable[[Location], None]]] = []
-"""The functions that may refuse to hand out the client of a location, by raising."""
+GUARDS: Final[list[Callable[[Location], Location]]] = []
+"""The functions that return the location to use in place of a wanted one, or refuse it by raising."""
 
 
 def client_for(location: str | os.PathLike[str], *, token: str = "") -> sync.Client:
@@ -25,8 +25,9 @@ def client_for(location: str | os.PathLike[str], *, token: str = "") -> sync.Cli
 
     * A path, or "aegis:///" and an absolute path, opens a shared directory. It takes the settings of a shared `open`:
       `store`, `value_bytes`, `memory_bytes`, `consistency_level`, `shards`, `node_id`, `host`, `zone`, and those of
-      RaftConfig that are one value, such as `election_timeout_min`. They apply to all sites of the directory. If the
-      path itself has a "?", use the URL, and write "%3F". On Windows, a URL names the drive: "aegis:///C:/shop".
+      RaftConfig that are one value, such as `election_timeout_min`. They apply to all sites of the directory. If a
+      name in the path has a "?" and then a "=", use the URL, and write "%3F". On Windows, a URL names the drive:
+      "aegis:///C:/shop".
     * "aegis://" or "grpc://" and addresses connect to a cluster. It takes `insecure` of `connect`; and `tls_cert`,
       `tls_key` and `tls_ca`, the files of `Tls`.
     * "memory://" opens a database for tests, which only this process sees, and which ends with it. It takes the
@@ -34,6 +35,8 @@ def client_for(location: str | os.PathLike[str], *, token: str = "") -> sync.Cli
 
     Each location also takes `timeout`, `cluster`, `token_file`, which holds a user's token, and `site`. The backends
     keep the sessions, tasks and rate limits of each `site` apart. Your own keys get no prefix.
+
+    In the tests of a project with the Django application, `AEGIS_TEST_LOCATION` replaces `AEGIS_LOCATION` here too.
 
     `token` is a user's token, instead of `token_file`. The client connects at its first call, and works in all threads
     and after a fork. Raises ConfigError if the location is invalid.
@@ -44,7 +47,7 @@ def client_for(location: str | os.PathLike[str], *, token: str = "") -> sync.Cli
 def client_at(location: Location, token: str) -> sync.Client:
     """Do as `client_for`, for a parsed location."""
     for guard in GUARDS:
-        guard(location)
+        location = guard(location)
     # A database in memory has no users, and is the only one whose client doesn't survive a fork.
     key = location.place, location.parameters, os.getpid() if location.place == MEMORY else token
     if (client := _clients.get(key)) is None:
@@ -52,13 +55,18 @@ def client_at(location: Location, token: str) -> sync.Client:
         made = new_client(location, token)
         if (client := _clients.setdefault(key, made)) is not made:
             made.close()
-    _handed_out.add(location)
+    _handed_out[key] = location
     return client
 
 
-def has_handed_out(location: Location) -> bool:
-    """Return whether this process has given out a client for the place of `location`, with any site."""
-    return any(location.has_place_of(each) for each in _handed_out.copy())
+def close_clients(location: Location) -> bool:
+    """Close and forget the clients for the place of `location`, with any site. Return whether there were any."""
+    keys = [key for key, each in _handed_out.copy().items() if location.has_place_of(each)]
+    for key in keys:
+        _handed_out.pop(key, None)
+        if (client := _clients.pop(key, None)) is not None:
+            client.close()
+    return bool(keys)
 
 
 def new_client(location: Location, token: str) -> sync.Client:

@@ -16,6 +16,8 @@ from django.test.utils import setup_test_environment, teardown_test_environment
 from aegis_replication.contrib import client_for
 from aegis_replication.contrib.django import clear_test_data, client
 from aegis_replication.contrib.django.sessions import SessionStore
+from aegis_replication.errors import Unusable
+from tests.support.free_ports import NOBODY
 
 pytestmark = pytest.mark.usefixtures("django_project")
 
@@ -107,25 +109,44 @@ def start_tests(request):
 
 
 @pytest.mark.usefixtures("outside_pytest")
-@pytest.mark.parametrize("hand_out", [lambda _: client(), lambda path: client_for(f"aegis://{path}/?timeout=2")])
-def test_process_that_has_handed_out_the_real_client_refuses_to_run_tests(tmp_path, request, hand_out):
-    with override_settings(AEGIS_LOCATION=tmp_path):
-        hand_out(tmp_path)
+@pytest.mark.parametrize("is_cluster", [False, True])
+@pytest.mark.parametrize("hand_out", [lambda _: client(), lambda url: client_for(f"{url}?timeout=2")])
+@pytest.mark.parametrize(
+    "begin",
+    [lambda: DiscoverRunner(verbosity=0).run_checks([]), client, lambda: apps.get_app_config("aegis").ready()],
+    ids=["checks", "first-client", "setup"],
+)
+def test_real_client_from_before_the_tests_is_closed(tmp_path, request, caplog, hand_out, begin, is_cluster):
+    url = f"aegis://{NOBODY if is_cluster else tmp_path / 'data'}"
+    with override_settings(AEGIS_LOCATION=url):
+        early = hand_out(url)
+        carts = early.collection("carts/", int)
+        setup_test_environment()
+        request.addfinalizer(teardown_test_environment)
 
-        with pytest.raises(SystemCheckError, match=r"aegis\.E005"):
-            start_tests(request)
-        with pytest.raises(ImproperlyConfigured, match="could change the real data"):  # for a runner without checks
-            clear_test_data()
-        with pytest.raises(ImproperlyConfigured, match="could change the real data"):  # for a later `django.setup()`
-            next(iter(apps.get_app_configs())).ready()
+        begin()
+
+        for each in (carts, early.collection("orders/", int)):
+            with pytest.raises(Unusable):
+                each.put("ada", 1)
+        assert hand_out(url) is client_for("memory://")
+    assert caplog.text.count("could change the real data") == 1
+    assert not (tmp_path / "data").exists()
 
 
 @pytest.mark.parametrize("site", ["", "?site=production"])
-def test_running_tests_get_no_client_for_the_real_database(tmp_path, site):
+def test_running_tests_get_their_own_database_in_place_of_the_real_one(tmp_path, site):
     with override_settings(AEGIS_LOCATION=f"{tmp_path}{site}"):
-        with pytest.raises(ImproperlyConfigured, match="could change the real data"):
-            client_for(tmp_path)
-        with override_settings(AEGIS_TEST_LOCATION=f"{tmp_path}?site=test"), pytest.raises(ImproperlyConfigured):
+        assert client_for(tmp_path) is client_for(f"{tmp_path}?timeout=2") is client_for("memory://")
+        assert client_for(tmp_path / "other") is not client()
+
+
+@pytest.mark.parametrize("site", ["", "?site=production"])
+def test_tests_at_another_site_of_the_real_database_are_refused(tmp_path, request, site):
+    with override_settings(AEGIS_LOCATION=f"{tmp_path}{site}", AEGIS_TEST_LOCATION=f"{tmp_path}?site=test"):
+        with pytest.raises(SystemCheckError, match=r"aegis\.E005"):
+            start_tests(request)
+        with pytest.raises(ImproperlyConfigured, match="could change the real data"):  # for a runner without checks
             clear_test_data()
 
 

@@ -85,9 +85,9 @@ def test_threads_get_one_client_for_a_location(tmp_path):
         ("aegis://n1?token_file=secret", "token_file can't be read"),
         ("aegis://n1?timeout=secret", "timeout is invalid"),
         ("?timeout=2", "give a directory"),
-        ("data?timeout", "timeout is invalid"),
+        ("data?timeout=", "timeout is invalid"),
         ("data?patience=secret", "unknown parameter 'patience'"),
-        ("/srv/what?/data", "%3F"),
+        ("/srv/what?a=b/data", "%3F"),
         ("data?site=", "site is invalid"),
         ("aegis://n1?site=secret/b", "site is invalid"),
         ("aegis://n1?value_bytes=2000000", "unknown parameter 'value_bytes'"),
@@ -124,6 +124,19 @@ def test_existing_directory_whose_path_looks_like_parameters_is_refused(tmp_path
 
     with pytest.raises(sync.ConfigError, match=r"existing directory.*%3F"):
         client_for(directory)
+
+
+@pytest.mark.posix("no file's name can have a question mark")
+@pytest.mark.parametrize("path", ["what next?/data", "why?", "?", "?a/data", "a?b", "a??/b?", "what?/year=2026"])
+@pytest.mark.parametrize(("query", "arguments"), [("", {}), ("?timeout=2", {"timeout": 2})])
+def test_new_path_keeps_a_question_mark_that_no_parameter_follows(calls, path, query, arguments):
+    client_for(path + query)
+
+    assert calls == [("open", path, {"shared": True, **arguments})]
+
+
+def test_existing_directory_opens_with_an_empty_list_of_parameters(tmp_path):
+    assert client_for(f"{tmp_path}?") is client_for(tmp_path)
 
 
 @pytest.mark.posix("no file's name can have a question mark")

@@ -1,5 +1,6 @@
 """The location and the client that Django's settings name."""
 
+import logging
 import os
 import sys
 from collections.abc import Iterator
@@ -13,14 +14,17 @@ from django.core.exceptions import ImproperlyConfigured
 
 from aegis_replication import sync
 from aegis_replication.contrib._grammar import MEMORY, Location, parse
-from aegis_replication.contrib._locations import GUARDS, client_at, has_handed_out, new_client
+from aegis_replication.contrib._locations import GUARDS, client_at, close_clients, new_client
 from aegis_replication.errors import ConfigError
 
 _REFUSAL: Final = (
-    "these tests could change the real data, because this process uses a client for the database of AEGIS_LOCATION. "
-    "Get each client from aegis_replication.contrib.django.client(), and give AEGIS_TEST_LOCATION another database, "
-    f"not only another site. Or give the tests settings with AEGIS_LOCATION = {MEMORY!r}. If the data may be changed, "
-    "give both settings the same value"
+    "these tests could change the real data, because AEGIS_TEST_LOCATION names the database of AEGIS_LOCATION. Give "
+    "it another database, not only another site. If the data may be changed, give both settings the same value"
+)
+_CLOSED: Final = (
+    "a client for the database of AEGIS_LOCATION was made before the tests were set up. It is now closed, because "
+    "they could change the real data. If they need it, get it after Django's setup, or give them settings with "
+    f"AEGIS_LOCATION = {MEMORY!r}. If the data may be changed, give AEGIS_TEST_LOCATION the same value"
 )
 
 
@@ -65,30 +69,41 @@ def trial_client() -> closing[sync.Client]:
 
 @checks.register  # here, because `client` and the session engine also work without the application
 def check_tests(**_: object) -> list[checks.CheckMessage]:
-    """Return an error if tests could reach the real data. Django's test runner calls this before the first test."""
-    return [checks.Error(_REFUSAL, id="aegis.E005")] if _tests_reach_real_data(None) else []
+    """Run `protect_real_data`, and return its error. Django's test runner calls this before the first test."""
+    try:
+        protect_real_data()
+    except ImproperlyConfigured as error:
+        return [checks.Error(str(error), id="aegis.E005")]
+    return []
 
 
-def refuse_real_data(wanted: Location | None = None) -> None:
-    """Raise ImproperlyConfigured if tests could reach the real data, with the client of `wanted` or earlier ones."""
-    if _tests_reach_real_data(wanted):
-        raise ImproperlyConfigured(_REFUSAL)
+def protect_real_data() -> Location | None:
+    """Close the clients for the location that running tests must not reach, and return it; None if there is none.
 
-
-GUARDS.append(refuse_real_data)  # a module may ask for its client at any time, and pytest runs no system checks
-
-
-def _tests_reach_real_data(wanted: Location | None) -> bool:
-    """Return whether this process runs tests, and has or wants a client for real data that isn't meant for them."""
+    Raises ImproperlyConfigured if the tests' own location is another site of that database.
+    """
     if not is_testing():
-        return False
+        return None
     try:
         real, own = parse(getattr(settings, "AEGIS_LOCATION", None)), location()
     except (ConfigError, ImproperlyConfigured):  # tests need no real location, and their own is checked elsewhere
-        return False
+        return None
     if real.place == MEMORY or (real.has_place_of(own) and real.site == own.site):
-        return False
-    return has_handed_out(real) or any(real.has_place_of(each) for each in (own, wanted or own))
+        return None
+    if real.has_place_of(own):
+        raise ImproperlyConfigured(_REFUSAL)
+    if close_clients(real):  # a module may have kept one, and its collections can't be redirected
+        logging.getLogger("aegis.client").warning(_CLOSED)
+    return real
+
+
+def _redirect_tests(wanted: Location) -> Location:
+    """Return `wanted`, or the tests' location in place of the real one. Raises as `protect_real_data` does."""
+    real = protect_real_data()
+    return location() if real and real.has_place_of(wanted) else wanted
+
+
+GUARDS.append(_redirect_tests)  # a module may ask for its client at any time, and pytest runs no system checks
 
 
 def _token() -> str:

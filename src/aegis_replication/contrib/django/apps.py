@@ -7,7 +7,7 @@ from django.apps import AppConfig
 from django.core import checks
 
 from aegis_replication.contrib.django._checks import check_django_version, check_location
-from aegis_replication.contrib.django._settings import refuse_real_data
+from aegis_replication.contrib.django._settings import protect_real_data
 
 
 class AegisConfig(AppConfig):
@@ -18,7 +18,7 @@ class AegisConfig(AppConfig):
 
     def ready(self) -> None:
         """Register the system checks. Django checks the backends of tasks only if that package has been imported."""
-        refuse_real_data()  # a module may have got its client before this package was imported
+        protect_real_data()  # a module may have got its client before this package was imported
         checks.register(check_location)
         checks.register(check_django_version)
         with suppress(ModuleNotFoundError):  # before Django 6
