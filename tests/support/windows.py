@@ -17,6 +17,7 @@ LEFT_OUT = {
     "tests/paper": _PURE,
     "tests/process": "drives processes with POSIX's signals; tests/windows has the tests of real processes",
     "tests/properties": _PURE,
+    "tests/released": _PURE,
     "tests/scenarios": _PURE,
     "tests/simulation": _PURE,
     "tests/typing": "runs the type checkers, which `make check` runs for Windows too",
