@@ -60,9 +60,7 @@ async def written(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
 
 
 async def test_indexes_are_written_as_in_the_golden_file(monkeypatch: pytest.MonkeyPatch) -> None:
-    permanent = {key: "pb" if value == "xb" else value for key, value in REGISTERED.items()}  # no new entry expires
-
-    assert await written(monkeypatch) == permanent
+    assert await written(monkeypatch) == REGISTERED
 
 
 @variants.quick("unregistered")

@@ -2,14 +2,18 @@
 
 from typing import Any
 
-from aegis_replication._client.collections.indexes import cleanup, queries, writes
-from aegis_replication._client.collections.indexes.layout import StoredIndex
+from aegis_replication._client.collections.indexes import cleanup, lifetimes, queries, writes
+from aegis_replication._client.collections.indexes.layout import PERMANENT, StoredIndex
 from aegis_replication._client.collections.indexes.maintenance import Maintenance
 from aegis_replication._client.collections.indexes.stale import StaleEntries
 from aegis_replication.state_machine.commands import Batch
 
 _check, _bounds = Maintenance.check, queries._bounds
 _send = writes._Commit.__call__  # only the commit of a transaction has a name
+
+
+def _halved_ttl(client: Any, ttl: float | None, lease: Any) -> Any:
+    return lifetimes.lifetime_of_entries(client, ttl and ttl / 2, lease)
 
 
 async def _ranges_as_they_are(self: Any) -> Any:
@@ -35,6 +39,8 @@ Patch = tuple[object, str, Any]
 SEQUENTIAL: dict[str, Patch] = {
     "a unique value is taken over": (StoredIndex, "is_stale", lambda *_: True),
     "a stale entry blocks its value": (StoredIndex, "is_stale", lambda *_: False),
+    "entries expire before their record": (writes, "lifetime_of_entries", _halved_ttl),
+    "a permanent record keeps expiring entries": (lifetimes, "EXPIRING", PERMANENT),
     "an interval includes its end": (queries, "_bounds", _inclusive_end),
     "a repair changes nothing": (Maintenance, "check", lambda job, _: _check(job, False)),
 }

@@ -539,15 +539,15 @@ def entry_ttls(db, key):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("db", [("memory", None), ("memory", 2)], indirect=True)
-def test_entries_of_an_imported_record_that_expires_are_permanent(db, save, users):
+@pytest.mark.parametrize(("db", "ttl"), [(("memory", None), 9e4), (("memory", 2), inf)], indirect=["db"])
+def test_entries_of_an_imported_record_expire_with_it_unless_there_are_shards(db, save, users, ttl):
     users.touch("a", 9e4)
     undo = save()
     users.delete("a")
 
     undo()
 
-    assert entry_ttls(db, "a") == [inf, inf]
+    assert entry_ttls(db, "a") == pytest.approx([ttl, ttl], rel=0.1)
     assert (owners(users), users.check_indexes()) == ("abcd", IndexReport())
 
 
@@ -568,10 +568,10 @@ def test_entries_are_permanent_if_shards_are_enabled_during_the_import(db, save,
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("db", [("memory", None), ("memory", 2)], indirect=True)
+@pytest.mark.parametrize(("db", "ttl"), [(("memory", None), 9e4), (("memory", 2), inf)], indirect=["db"])
 @from_both_sources
 @with_both_kinds_of_index
-def test_record_that_differs_only_in_expiry_keeps_its_indexes_built(db, save, users):
+def test_record_that_differs_only_in_expiry_keeps_its_indexes_built(db, save, users, ttl):
     users.touch("a", 9e4)
     users.touch("b", 9e4)
     undo = save()
@@ -587,7 +587,7 @@ def test_record_that_differs_only_in_expiry_keeps_its_indexes_built(db, save, us
             assert ("4 keys" in told, "unbuilt" in told, "check_indexes" in told) == (True, False, False)
 
     ttls = [each for key in "abcd" for each in entry_ttls(db, key)]
-    assert ttls == [inf] * 12
+    assert ttls == pytest.approx([ttl] * 6 + [inf] * 6, rel=0.1)
     assert (owners(users), newer.check_indexes()) == ("abcd", IndexReport())
 
 

@@ -15,7 +15,8 @@ from typing import Final, TypeAlias
 
 from aegis_replication._client.client import Client
 from aegis_replication._client.collections.indexes.builds import REGISTERED
-from aegis_replication._client.collections.indexes.layout import EXPIRING, PERMANENT
+from aegis_replication._client.collections.indexes.layout import EXPIRING
+from aegis_replication._client.collections.indexes.lifetimes import lifetime_of_entries
 from aegis_replication._client.guards import Guards
 from aegis_replication.cli.importing.backup_source import BackupSource
 from aegis_replication.cli.importing.index_search import Index, IndexSearch
@@ -109,18 +110,20 @@ class IndexImport:
         """Replace the `current` record, under the conditions from `rivals`. Return False if any has failed."""
         key, ttl, plan = line.key, ttl_of(line), _Plan()
         indexes = self.search.of(key)
-        writes = [Guards().put(key, line.value, ttl, None)]
+        lifetime = lifetime_of_entries(self._database, ttl, None)
+        writes, checks = [Guards().put(key, line.value, ttl, None)], []
         for index in indexes:
             if self._is_registered[index] and has_rivals:
                 continue  # rivals aren't marked, so they keep their entries until they are replaced
             if entries := await self._plan_index(index, line, current, plan):
-                writes += [Put(entry, PERMANENT + key[len(index.prefix) :]) for entry in entries]
+                value, checks = lifetime.tag + key[len(index.prefix) :], lifetime.checks(index.base)
+                writes += [Guards().put(entry, value, lifetime.ttl, None) for entry in entries]
         # Indexed concerns one collection, and would exempt the record from the indexes of those around it.
         outermost = min(len(index.prefix) for index in indexes)
         maintained = [index for index in plan.maintained if len(index.prefix) == outermost]
         stated = [Indexed(key, outermost, (*[index.name.encode() for index in maintained],))] if maintained else []
         is_unchanged = Condition(key, None, current.version if current else 0)
-        batch = Batch((*writes, *stated), (is_unchanged, *conditions, *plan.conditions))
+        batch = Batch((*writes, *checks, *stated), (is_unchanged, *conditions, *plan.conditions))
         if (version := await self._commit(batch, plan.unknown)) is None:
             return False
         self.note_equal(key, current.version if current and self._is_dry else version)
@@ -135,7 +138,7 @@ class IndexImport:
         key, is_registered = line.key, self._is_registered[index]
         if entries := self._saved_entries(index, line):
             self._note_overwritten(index, line, current, entries)
-        elif current and is_same_record(current.value, line.value):  # its entries may be ones that expire
+        elif current and is_same_record(current.value, line.value):  # its entries must get the new expiry
             versions = await self._stored_entries(index, key)
             entries = [*versions]
             plan.conditions += [Condition(entry, None, version) for entry, version in versions.items()]
@@ -293,7 +296,7 @@ class IndexImport:
             return 0
         try:
             done = await self._database._write(batch, None, None)
-        except Conflict:  # the cluster has gained shards
+        except Conflict:  # the cluster has gained shards, so entries may no longer expire
             return None
         return done.results[0] if done else None
 

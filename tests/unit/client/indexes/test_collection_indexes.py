@@ -582,7 +582,43 @@ async def test_a_write_checks_the_status_in_a_shard_that_it_uses_anyway(db: Any,
 # --- expiry ---
 
 
-async def test_entries_outlive_their_record_until_a_sweep(db: Any, users: Users, monkeypatch: Any) -> None:
+@one_group
+async def test_entries_follow_the_expiry_of_their_record(db: Any, users: Users) -> None:
+    async def ttls() -> list[float]:
+        return [await db.ttl(key) for key in await entries(db)]
+
+    await users.put("ada", User("a@x"), ttl=100)
+    assert all(ttl < 102 for ttl in await ttls())
+    assert min(await ttls()) > await db.ttl("users/ada")
+    await users.touch("ada", 5_000)
+    assert all(4_000 < ttl < 5_002 for ttl in await ttls())
+    await users.put("ada", User("a@x"))
+    assert await ttls() == [math.inf] * 2
+    async with db.lease() as lease:
+        await users.put("ada", User("a@x"), lease=lease)
+    assert await entries(db) == []
+
+
+@variants.quick("build-one group")
+@one_group
+@pytest.mark.parametrize("remedy", ["build", "repair"])
+async def test_entries_stop_expiring_if_a_raw_write_has_extended_their_record(db: Any, remedy: str) -> None:
+    users = declare(db, BY_EMAIL, BY_CITY)
+    if remedy == "repair":
+        await users.build_indexes()
+    for key in ("ada", "bob", "eve"):
+        await users.put(key, User(f"{key}@x"), ttl=100)
+    await declare(db).put("ada", User("ada@x"))
+    await db.touch("users/bob", 5_000)
+
+    await (users.build_indexes() if remedy == "build" else users.check_indexes(repair=True))
+
+    assert [await db.ttl(key) == math.inf for key in await entries(db)] == [True, True, False] * 2
+    assert await users.check_indexes()
+
+
+@shards
+async def test_with_shards_entries_outlive_their_record_until_a_sweep(db: Any, users: Users, monkeypatch: Any) -> None:
     monkeypatch.setattr(cleanup, "WRITES_PER_STEP", 1)
     async with db.lease() as lease:
         await users.put("ada", User("a@x"), lease=lease)

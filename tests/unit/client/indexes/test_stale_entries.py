@@ -297,9 +297,7 @@ async def test_a_class_that_reads_differently_detects_the_mutant(db: Any, users:
 
 @one_group
 @pytest.mark.parametrize("write", ["put", "touch", "bypass"])
-async def test_an_expiring_entry_becomes_permanent_when_its_record_is_extended(
-    db: Any, users: Any, old: Any, write: str
-) -> None:
+async def test_an_expiring_entry_becomes_permanent_with_its_record(db: Any, users: Any, old: Any, write: str) -> None:
     key, user = users.key("ada"), User("ada@x")
     entries = [index.entry_of(key, user)[0] for index in users._indexes.declared]
     stores = [
@@ -309,7 +307,7 @@ async def test_an_expiring_entry_becomes_permanent_when_its_record_is_extended(
     assert await db._write(Batch((*stores, maintained(users._indexes, key))), None, None)
     assert await found(users, email="ada@x") == ["ada"]
 
-    await (users.touch("ada", 5_000) if write == "touch" else (users if write == "put" else old).put("ada", user))
+    await (users.touch("ada", None) if write == "touch" else (users if write == "put" else old).put("ada", user))
     await users.build_indexes()
 
     assert [await db.ttl(each) for each in entries] == [float("inf")] * 2

@@ -3,14 +3,13 @@
 * Every record has its entries, or is marked in its shard. The nodes mark each write that doesn't maintain the index.
 * An entry whose record is absent or doesn't match is stale. Readers ignore it, and writers may replace it.
 * While the status keys keep one seal, no write bypasses the index. Without a seal, a call must read the marks.
-* Entries are permanent, and cleanups remove the stale ones. One that an earlier release wrote may expire, but never
-  before its record.
+* An entry never expires before its record. Cleanups remove the stale ones that are permanent.
 
 Read the modules in this order:
 
 1. The keys. `layout`: declarations, entries and status keys. `values`: the encoding of fields. `sources`: what the
    code needs from a client. `statuses`: which status key a call reads.
-2. Writes. `writes`: a record with its entries, as one batch or in a transaction.
+2. Writes. `writes`: a record with its entries, as one batch or in a transaction. `lifetimes`: their expiry.
 3. Lookups. `queries` turns field values into a range, with `normalizers` and `mistakes`. `lookups` reads that range,
    through `lookup_reads` and `records`; `joins` has its short paths. `calls` connects it to the blocking API.
 4. Marks. `registry`: the requests about them. `marked`: the protocol that accounts for marked records. `overlay` adds

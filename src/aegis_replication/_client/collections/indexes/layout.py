@@ -24,7 +24,7 @@ from aegis_replication.state_machine.limits import KEY_BYTES_HIGHEST
 from aegis_replication.state_machine.message import Span, contains, prefix_end
 
 PERMANENT, EXPIRING = b"p", b"x"
-"""The first byte of an entry's value; the record's key follows. Only earlier releases write entries that expire."""
+"""The first byte of an entry's value; the record's key follows."""
 
 
 @dataclass(frozen=True, init=False, repr=False)
@@ -105,9 +105,9 @@ class StoredIndex:
         first = bisect_left(entries, span[0])
         return status != sealed or (first < len(entries) and contains(span, entries[first]))
 
-    def value_of(self, key: bytes) -> bytes:
+    def value_of(self, key: bytes, tag: bytes = PERMANENT) -> bytes:
         """Return the value of an entry for the record at `key`."""
-        return PERMANENT + key[len(self.schema.prefix) :]
+        return tag + key[len(self.schema.prefix) :]
 
     def owner_of(self, entry: KeyValue) -> bytes:
         """Return the key of the record to which `entry` refers."""

@@ -13,7 +13,8 @@ from aegis_replication._client.arguments import NOTHING_TO_COMPARE, async_form, 
 from aegis_replication._client.collections.expiries import Expiry, kept_expiry, read_expiry
 from aegis_replication._client.collections.indexes.cleanup import sweep_for_write
 from aegis_replication._client.collections.indexes.doubts import has_fallback
-from aegis_replication._client.collections.indexes.layout import IndexSet, StoredIndex
+from aegis_replication._client.collections.indexes.layout import EXPIRING, IndexSet, StoredIndex
+from aegis_replication._client.collections.indexes.lifetimes import FOREVER, Lifetime, lifetime_of_entries
 from aegis_replication._client.collections.indexes.sources import LiveReads
 from aegis_replication._client.collections.indexes.statuses import (
     await_registration,
@@ -119,7 +120,7 @@ class TransactionWrites:
         return False
 
     async def touch(self, key: bytes, ttl: Ttl | None) -> KeyValue | None:
-        """Give the record at `key` a new ttl, and return the record."""
+        """Give the record at `key` and its entries a new ttl, and return the record."""
         if found := await self._tx.get(key):
             await self.replace(key, found.value, _stored_entries(self._indexes, found), Expiry(ttl), is_touch=True)
         return found
@@ -157,8 +158,8 @@ class TransactionWrites:
             expiry = await kept_expiry(indexes.client, attempt, key, expiry)
         write = _RecordWrite(indexes, attempt, key, new)
         if is_expected(found := await write.read()):
-            # The value of a touched record may come from another class, which computes other entries, and those of an
-            # earlier release expire. If in doubt, the record is marked, so that a repair gives it entries that last.
+            # The value of a touched record may come from another class, which computes other entries. If in doubt,
+            # the record is marked, so that a repair gives it entries that last.
             write.apply(data, expiry, is_maintained=not is_touch or write.knows_entries())
         elif is_expected(None):
             attempt.has_refused_write = True
@@ -247,16 +248,22 @@ class _RecordWrite:
         indexes, attempt, key, old, new = self._indexes, self._attempt, self._key, self._old, self._new
         for entry, index in self._taken().items():
             self._take(entry, index)
-        attempt.require_capacity(1 + len(old | new))
+        lifetime = lifetime_of_entries(indexes.client, expiry.ttl, expiry.lease) if new else FOREVER
+        checks = [each for each in lifetime.checks(indexes.root) if each not in attempt.ranges.checks]
+        attempt.require_capacity(1 + len(old | new) + len(checks))
+        attempt.ranges.checks |= dict.fromkeys(checks)
         if data is not None and new and (expiry.ttl is not None or expiry.lease is not None):
             sweep_for_write(indexes, len(data))
         attempt.write(key, data, expiry.ttl, expiry.lease)
         if expiry.is_kept and data is not None:
             attempt.forms[key] = Rewrite(key, data, None, None, *Guards().expiry(key, expiry.ttl, None))
-        for entry, (index, _) in new.items():
-            value, held = index.value_of(key), self._found[entry]
-            if held is None or held.value != value or entry not in old:  # a cleanup may remove a stale one
-                attempt.write(entry, value)
+        for entry, (index, is_unique) in new.items():
+            value, held = index.value_of(key, lifetime.tag), self._found[entry]
+            is_current = held is not None and held.value == value and entry in old  # a cleanup may remove a stale one
+            if not is_current or lifetime.tag == EXPIRING:
+                attempt.write(entry, value, lifetime.ttl, lifetime.lease)
+                if not is_unique:  # no other record can own it, so a check would only use up the commit's capacity
+                    attempt.read.pop(entry, None)
             else:
                 self._upkeep.stale.kept.add(entry)
         for entry in old:
@@ -402,7 +409,8 @@ class ClientWrites:
             if not (is_insert or (entries and known.inserts >= BLIND_INSERTS_AFTER and is_expected(None))):
                 found = await LiveReads(client, deadline).get(key, UNCONFIRMED)
             is_change = (found or entries) and is_expected(found)  # otherwise no write would validate the read
-            if is_change and (batch := self._replacement(found, record, entries)):
+            lifetime = lifetime_of_entries(client, ttl, lease)
+            if is_change and (batch := self._replacement(found, record, entries, lifetime)):
                 if lease is not None:
                     await guards.prepare(seconds_until(deadline))
                 commit = _Commit(self._indexes, key, partial(result, found), consistency)
@@ -433,7 +441,9 @@ class ClientWrites:
             if index.known.is_unregistered:
                 await await_registration(self._indexes, index, seconds_until(deadline))
 
-    def _replacement(self, found: KeyValue | None, record: Put | Store | Delete, new: _Entries) -> Batch | None:
+    def _replacement(
+        self, found: KeyValue | None, record: Put | Store | Delete, new: _Entries, lifetime: Lifetime
+    ) -> Batch | None:
         """Return the batch that replaces `found`, or None if marked records must be read.
 
         Its conditions state the usual case: the record owns its old entries, no other record has a new unique one, and
@@ -441,7 +451,7 @@ class ClientWrites:
         """
         indexes, key = self._indexes, record.key
         old = _stored_entries(indexes, found)
-        value = indexes.declared[0].value_of(key)
+        value = indexes.declared[0].value_of(key, lifetime.tag)
         conditions = [Condition(key, None, found.version if found else 0)]
         operations: list[Operation] = [record]
         for entry, (index, is_unique) in new.items():
@@ -453,13 +463,14 @@ class ClientWrites:
             if is_taken or not known.state:
                 status = status_key_beside(indexes, index, (key, *new))
                 conditions.append(Condition(status, known.value, 0 if known.value is None else None))
-            if not is_kept:
-                operations.append(Put(entry, value))
+            if not is_kept or lifetime.tag == EXPIRING:
+                operations.append(Guards().put(entry, value, lifetime.ttl, lifetime.lease))
         for entry, (_, is_unique) in old.items():
             if is_unique or entry in new:
                 conditions.append(Condition(entry, value))
             if entry not in new:
                 operations.append(Delete(entry))
+        operations += lifetime.checks(indexes.root)
         if new and (operation := maintained(indexes, key)):
             operations.append(operation)
         return Batch(tuple(operations), tuple(conditions))
