@@ -170,13 +170,40 @@ def test_new_release_serves_again_once_a_recycled_old_worker_has_gone(site):
 
 
 @long
-def test_script_without_classes_keeps_no_class_in_service(site):
-    worker, script = site.start(release := site.install(1)), site.start(release, "script")
-    assert (worker("add"), script("add")) == (1, 2)
+@pytest.mark.parametrize("kind", ["machines", "state_machine"])
+def test_script_runs_its_own_class_only_while_no_application_is_connected(site, kind):
+    worker, waiting = site.start(release := site.install(1), kind), site.start(release, kind)
+    waiting("wait"), worker("add")
+    script = site.start(site.install(2), "script")
+    assert (script("add"), script("release")) == (2, 1)
 
     worker("close")
 
-    assert "no class Till" in script("add")
+    assert (script("add"), script("release")) == (3, 2)
+    assert (waiting("release"), script("release"), script("add")) == (1, 1, 4)
+
+
+@long
+@pytest.mark.parametrize("price", ["0", "10"])
+def test_script_that_supplies_a_class_keeps_no_variables_in_service(site, price):
+    release = site.install(1, "import os; PRICE = int(os.environ['PRICE'])")
+    (release / "shop.py").write_text((release / "shop.py").read_text().replace("return 1", "return PRICE"))
+    script, before = site.start(release, "script", PRICE=price), site.start(release, PRICE="10")
+    assert (script("release"), before("release"), script("release")) == (int(price), 10, 10)
+
+    before("close")
+
+    assert site.start(release, PRICE="20")("release") == 20
+
+
+@long
+def test_script_learns_why_it_cannot_supply_a_class(site):
+    script = site.start(site.install(1, IN_NODE + "exit('set SHOP_URL')"), "script")
+
+    error = script("add")
+
+    assert error.startswith("InvalidCommand")
+    assert "set SHOP_URL" in error
     assert script("count") == 1
 
 

@@ -21,6 +21,7 @@ from aegis_replication._client.rpc.local_ports import LocalDialer
 from aegis_replication._client.rpc.tokens import Login
 from aegis_replication._client.sharing.client import SharedClient
 from aegis_replication._client.sharing.dialer import SharedDialer
+from aegis_replication._client.sharing.scripts import ScriptClient
 from aegis_replication._client.sharing.wishes import not_shared_error, wishes_of
 from aegis_replication._core.consensus.cluster_settings import DefaultLevel
 from aegis_replication._database import server
@@ -163,7 +164,8 @@ def open(
         name = DEFAULT_NODE_ID
         if has_settings or wishes.settings or raft or (classes and state_machine is not None):
             name = server.checked_node_id(arguments, raft, classes, state_machine)
-        return _SharedDatabase(SharedDialer(absolute_path(os.fspath(path)), wishes), name, timeout, token)
+        kind = _SharedDatabase if wishes.code.classes else _ScriptDatabase
+        return kind(SharedDialer(absolute_path(os.fspath(path)), wishes), name, timeout, token)
     member = server.embed(
         server.config_from_arguments(config, arguments, peers, raft, joins=joins),
         server.NodeParts(storage=path, state_machine=state_machine, machines=machines, joins=joins, join_token=token),
@@ -425,6 +427,10 @@ class _SharedDatabase(SharedClient, Database):
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         await self.close()
+
+
+class _ScriptDatabase(ScriptClient, _SharedDatabase):
+    """A shared Database that was opened without classes."""
 
 
 def _closed_error() -> Unusable:

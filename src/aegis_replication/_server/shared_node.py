@@ -8,6 +8,7 @@ import json
 import logging
 import os
 import time
+from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
 from typing import Final
@@ -25,7 +26,7 @@ from aegis_replication._classes.api import StateMachine
 from aegis_replication._client.sharing.launch import report, report_takeover
 from aegis_replication._client.sharing.sources import ImportedSources
 from aegis_replication._client.sharing.succession import Order
-from aegis_replication._client.sharing.wishes import SOLE_CLASS, ClassPlace, folder_of
+from aegis_replication._client.sharing.wishes import SOLE_CLASS, SUPPLIED_NS, ClassPlace, folder_of
 from aegis_replication._database.opening import Database
 from aegis_replication._server.assembly import NodeParts
 from aegis_replication._server.embedded import embed
@@ -47,6 +48,7 @@ LINGER_SECONDS: Final = 1.0
 HUNG_SECONDS: Final = 60.0
 """How long an import or a method may block the node. No other node can start meanwhile."""
 
+_STARTER: Final = object()
 _CHECK_SECONDS: Final = 0.1
 _CLOSE_SECONDS: Final = 0.005  # until the ends of a leaving process's other connections have been read
 _CONNECT_CHECKS: Final = 30  # the further time for an announced client, whose event loop may be busy
@@ -76,9 +78,10 @@ class SharedNode:
         self._notes = notes_of(wishes, classes[SOLE_CLASS].__name__ if SOLE_CLASS in classes else "")
         self._number = order.given_ns
         # A starter of release 0.3.0 holds nothing. It runs this code after an upgrade in place.
-        self._hold_count, self._was_held = int(order.is_held), order.is_held
+        self._holds: dict[object, int] = {_STARTER: code.opened_ns} if order.is_held else {}  # the date of each holder
+        self._was_held = order.is_held
         self._has_guests = SOLE_CLASS in classes  # without its `state_machine`, a node is of no use
-        self._wishes = replace(wishes, code=replace(code, classes=places))
+        self._wishes = replace(wishes, code=replace(code, classes=places), state_machine=self._notes.state_machine)
         self._stop = asyncio.Event()
         self._unused_checks = -_CONNECT_CHECKS  # counted, so that a pause of this process doesn't end it
         self._port: UnixClientPort
@@ -106,8 +109,8 @@ class SharedNode:
                 running.callback(self._changes.end)  # while the directory is still locked
                 failed.add_done_callback(lambda _: self._changes.end())
                 write_notes(files, self._notes)
-                if self._hold_count:
-                    node_process.call_when_starter_leaves(self._end_hold)
+                if self._holds:
+                    node_process.call_when_starter_leaves(partial(self._end_hold, _STARTER))
                 control = await local_sockets.start_server(self._answer, local_sockets.bind(files.control))
                 self._own_files[files.control] = os.stat(files.control)
                 gc.freeze()  # what was imported and loaded stays: never visit it again
@@ -172,7 +175,7 @@ class SharedNode:
     @property
     def _is_released(self) -> bool:
         """Whether the last process that has the node's classes has left."""
-        return self._was_held and not self._hold_count
+        return self._was_held and not self._holds
 
     @property
     def _must_make_way(self) -> bool:
@@ -187,13 +190,15 @@ class SharedNode:
 
     async def _hold(self, opened_ns: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Count a process that has the node's code, until it closes its connection."""
-        self._date_code(max(opened_ns, self._wishes.code.opened_ns))
-        self._hold_count, self._was_held = self._hold_count + 1, True
+        self._date_code(max(opened_ns, self._wishes.code.opened_ns or SUPPLIED_NS))
+        self._holds[writer], self._was_held = opened_ns, True
+        if self._wishes.code.is_of_application():  # scripts must not keep its release in service after it has left
+            self._holds = {holder: date for holder, date in self._holds.items() if date != SUPPLIED_NS}
         self._withhold_classes()
         try:
             await _accept_until_closed(reader, writer)
         finally:
-            self._end_hold()
+            self._end_hold(writer)
 
     async def _keep_lifeline(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Offer the change table, and keep the connection open. It counts neither as a client nor as a hold."""
@@ -203,9 +208,9 @@ class SharedNode:
         close_transport_on_fork(writer.transport)  # a child of a user's class would keep it open after a kill
         await _accept_until_closed(reader, writer)
 
-    def _end_hold(self) -> None:
+    def _end_hold(self, holder: object) -> None:
         """Forget a holder. After the last one, the node waits for another unless a guest may be connected."""
-        self._hold_count -= 1
+        self._holds.pop(holder, None)
         if self._is_released:
             self._date_code(0)
             self._withhold_classes()

@@ -19,7 +19,7 @@ from aegis_replication._base.asyncio_tools import ignore_error
 from aegis_replication._base.change_table import map_table
 from aegis_replication._base.forks import cancel_close_on_fork, close_file_on_fork
 from aegis_replication._base.paths import IDENTITY_NAME, has_identity, storage_errors
-from aegis_replication._base.shared_files import SharedFiles
+from aegis_replication._base.shared_files import Answer, SharedFiles
 from aegis_replication._base.system import local_sockets
 from aegis_replication._base.system.node_process import Spawned, user_id
 from aegis_replication._base.system.private_files import open_locked
@@ -32,7 +32,7 @@ from aegis_replication._client.rpc.tokens import Login
 from aegis_replication._client.sharing.launch import Launch
 from aegis_replication._client.sharing.repeats import RepeatedReads
 from aegis_replication._client.sharing.succession import Description, Order, has_code, is_earlier, order_for, will_do
-from aegis_replication._client.sharing.wishes import Wishes
+from aegis_replication._client.sharing.wishes import SOLE_CLASS, Wishes, supplied_code
 from aegis_replication.errors import (
     AegisError,
     ConfigError,
@@ -76,6 +76,7 @@ class SharedDialer(TcpDialer):
         self.failure: AegisError | None = None  # of the last start, until a node is reached
         self._retry_at = self._retry_takeover_at = 0.0
         self._tolerated: Wishes | None = None  # of a node that this process has failed to add its classes to
+        self._supplied: set[type] = set()  # by this process, since it has last met an application's node
         self._is_closed = False
         self._hold: socket.socket | Spawned | None = None  # tells the node that this process has its code
         self._dialed: os.stat_result | None = None  # the socket of the node that the client's requests go to
@@ -161,11 +162,47 @@ class SharedDialer(TcpDialer):
             raise _copy_of(error)
         task.result()
 
+    async def supply(self, candidates: set[type]) -> None:
+        """Let the node run the class of a refused call, unless an application decides which classes it runs.
+
+        Raises ConfigError if the node can't import the class.
+        """
+        try:
+            with contextlib.suppress(*_TRANSIENT), storage_errors(self.files.root):  # the call then waits for a node
+                await self._start_node(partial(self._plan_supply, candidates))
+        except AegisError:
+            self._supplied -= candidates
+            raise
+
+    def _plan_supply(self, candidates: set[type]) -> _Plan | None:
+        """Return the node to start for the only suitable one of `candidates`, if any. Blocks, and raises OSError."""
+        answer = self.files.ask("connect classes")
+        if answer is None or answer.is_stalled or answer.is_stopping or self._is_closed:
+            return None
+        running = _description_of(answer)
+        if running.wishes.code.is_of_application():
+            self._supplied.clear()
+            return None
+        is_sole = SOLE_CLASS in running.wishes.code.classes
+        suitable = [cls for cls in candidates if not is_sole or cls.__name__ == running.wishes.state_machine]
+        if len(suitable) != 1:
+            return None
+        [cls] = suitable
+        self._supplied.add(cls)
+        own = replace(self._wishes, code=supplied_code(SOLE_CLASS if is_sole else cls.__name__, cls))
+        if has_code(own.code, running) or (running.wishes.code.opened_ns and will_do(own, running)):  # another script's
+            self._keep_hold(self.files.hold(answer.node, own.code.opened_ns))
+            return None
+        return _Plan(order_for(self.files.root, own, running), None)
+
     async def _reach_node(self) -> None:
         """Start or replace the node if that is necessary, and no other process does it first."""
         with storage_errors(self.files.root):
-            while await run_in_thread(self._plan) is not None and not await self._start_node():
+            while await run_in_thread(self._plan) is not None and not await self._start_node(self._plan):
                 pass
+        for cls in [*self._supplied]:  # a command that is sent again and then refused would have an unknown outcome
+            with contextlib.suppress(ConfigError):
+                await self.supply({cls})
         self.failure, self._has_served = None, True
 
     def _plan(self) -> _Plan | None:
@@ -175,7 +212,7 @@ class SharedDialer(TcpDialer):
         if answer is not None and answer.is_stalled:
             raise Unavailable(f"the node of {root} doesn't answer: it is paused or overloaded")
         if answer is not None and not answer.is_stopping:
-            running = Description(msgspec.convert(answer.wishes, Wishes), answer.sources, bool(answer.node))
+            running = _description_of(answer)
             if own.are_settings_met_by(running.wishes) and has_code(own.code, running):
                 if (hold := self.files.hold(answer.node, own.opened_ns)) is None:
                     raise Unavailable(f"the node of {root} is stopping, or doesn't answer: try again")
@@ -211,14 +248,14 @@ class SharedDialer(TcpDialer):
         """Return the error for a database that this client has used, and that is gone."""
         return _DirectoryGone(f"{self.files.root} was removed or replaced while it was in use: restart the application")
 
-    async def _start_node(self) -> bool:
+    async def _start_node(self, make_plan: Callable[[], _Plan | None]) -> bool:
         """Start the planned node. Return False if it fails, but the running one may do instead."""
         if (owner := _other_owner(self.files.root)) is None:
             self.files.make_folder()
         with contextlib.ExitStack() as locked:
             start_lock = await _take_start_lock(self.files.start_lock, creates=owner is None)
             locked.enter_context(_holding(start_lock))
-            if (plan := await run_in_thread(self._plan)) is None:
+            if (plan := await run_in_thread(make_plan)) is None:
                 return True
             if self.failure is not None and time.monotonic() < self._retry_at:
                 raise self.failure
@@ -242,6 +279,11 @@ class SharedDialer(TcpDialer):
 def no_database_error(root: str) -> StorageError:
     """Return the error for a directory that isn't to be created."""
     return StorageError(f"{root} holds no database: give the directory that the application opens")
+
+
+def _description_of(answer: Answer) -> Description:
+    """Return the description of the node that has answered a request to connect."""
+    return Description(msgspec.convert(answer.wishes, Wishes), answer.sources, bool(answer.node))
 
 
 def _open_repeats(files: SharedFiles, dialed: os.stat_result, seconds: float) -> RepeatedReads | None:

@@ -3,6 +3,9 @@
 A process starts only its own code. It replaces a node that lacks one of its settings or classes. If it has classes, it
 also replaces other code, unless a process that opened the directory later holds that code. A new node takes over the
 settings and the names of the classes, which therefore only grow, so processes never take turns.
+
+A script without classes supplies one that it calls, but only while no application has classes. Its code is dated before
+that of every application, which takes over neither its classes nor its variables.
 """
 
 import os
@@ -12,7 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from aegis_replication._client.sharing.sources import Sources, are_own
-from aegis_replication._client.sharing.wishes import ClassPlace, Code, Wishes
+from aegis_replication._client.sharing.wishes import SUPPLIED_NS, ClassPlace, Code, Wishes
 
 
 class Description(msgspec.Struct, frozen=True):
@@ -40,8 +43,9 @@ def has_code(own: Code, running: Description) -> bool:
     """Return whether a process has classes, and a node runs them from the same files."""
     theirs = running.wishes.code
     is_alike = bool(own.classes) and own.classes.items() <= theirs.classes.items() and own.package == theirs.package
-    is_fresh = theirs.opened_ns or own.environment == theirs.environment  # a restart may be meant to change a variable
-    return is_alike and bool(is_fresh) and running.takes_holds and are_own(running.sources)
+    is_held = theirs.opened_ns != 0 and not _displaces_script(own, theirs)
+    is_fresh = is_held or own.environment == theirs.environment  # a restart may be meant to change a variable
+    return is_alike and is_fresh and running.takes_holds and are_own(running.sources)
 
 
 def will_do(own: Wishes, running: Description) -> bool:
@@ -65,13 +69,18 @@ def order_for(root: str, own: Wishes, running: Description | None) -> Order:
     wishes = own
     if running is not None:
         code, theirs = own.code, running.wishes.code
-        if code.classes:
+        if code.classes and not _displaces_script(code, theirs):
             others = {name: _sought(place, code) for name, place in theirs.classes.items()}
             # A process of release 0.3.0 would take the node back if it still counted as later.
             opened_ns = code.opened_ns if running.takes_holds else max(code.opened_ns, theirs.opened_ns)
             code = replace(code, classes=others | code.classes, opened_ns=opened_ns)
         wishes = replace(own.with_settings_of(running.wishes), code=code)
     return Order(root, wishes, tuple(own.code.classes), is_takeover=running is not None, is_held=bool(own.code.classes))
+
+
+def _displaces_script(own: Code, running: Code) -> bool:
+    """Return whether an application meets classes that only scripts hold."""
+    return running.opened_ns == SUPPLIED_NS < own.opened_ns
 
 
 def _sought(place: ClassPlace, own: Code) -> ClassPlace:

@@ -22,6 +22,9 @@ from aegis_replication.errors import ConfigError
 SOLE_CLASS: Final = ""
 """The key of the `state_machine` among the classes."""
 
+SUPPLIED_NS: Final = -1
+"""The date of classes that a script supplies for its calls. Every process that passes classes to `open` is later."""
+
 _SHARED_SETTINGS: Final = frozenset(
     (
         *("cluster.node_id", "cluster.name", "node.host", "node.zone", "sharding", "storage.store"),
@@ -44,9 +47,13 @@ class Code(msgspec.Struct, frozen=True):
     import_path: tuple[str, ...] = ()
     package: str = ""  # the folder that holds this package
     classes: dict[str, ClassPlace] = {}  # by the names under which their instances are stored
-    opened_ns: int = 0  # of the latest process that has held it; 0 once none does
+    opened_ns: int = 0  # of the latest process that has held it; 0 once none does; SUPPLIED_NS if only scripts do
     working_directory: str = ""  # of that process; release 0.2.0 gives none
     environment: str = ""  # a digest of the variables of the process that has started the node
+
+    def is_of_application(self) -> bool:
+        """Return whether a connected process has passed these classes to `open`."""
+        return bool(self.folders()) and self.opened_ns > 0
 
     def folders(self) -> set[str]:
         """Return the folders of the classes."""
@@ -60,6 +67,7 @@ class Wishes(msgspec.Struct, frozen=True):
     raft: dict[str, Any] = {}
     code: Code = Code()
     opened_ns: int = 0  # 0: any running node will do
+    state_machine: str = ""  # the name of that class, which only a node reports
 
     def with_settings_of(self, other: "Wishes") -> "Wishes":
         """Return these wishes with the settings of both, as far as they don't conflict."""
@@ -73,7 +81,7 @@ class Wishes(msgspec.Struct, frozen=True):
         Processes without a common class or folder are two programs, and not two releases of one.
         """
         own, theirs = self.code.classes.keys(), running.code.classes.keys()
-        folders = running.code.folders() if running.code.opened_ns else set()  # else no process has them any more
+        folders = running.code.folders() if running.code.is_of_application() else set()
         are_unrelated = folders and own.isdisjoint(theirs) and self.code.folders().isdisjoint(folders)
         if own and (are_unrelated or (SOLE_CLASS in own) != (SOLE_CLASS in theirs)):
             return f"this process has {_listed(own)}, but the others have {_listed(theirs)}"
@@ -102,6 +110,11 @@ def wishes_of(
     opened_ns = time.time_ns()
     settings, raft = msgspec.json.decode(encoded)  # as JSON returns them, so that they equal what a node reports
     return Wishes(settings, dict(raft), replace(own_code(), classes=classes, opened_ns=opened_ns), opened_ns)
+
+
+def supplied_code(name: str, cls: type) -> Code:
+    """Return the code of a script that supplies `cls` as `name`. Raises ConfigError if a node can't import it."""
+    return replace(own_code(), classes={name: _place_of(cls)}, opened_ns=SUPPLIED_NS)
 
 
 def own_code() -> Code:
