@@ -23,6 +23,7 @@ from aegis_replication._classes.journal import (
     encode_unsorted,
     warn_of_unpreserved_type,
 )
+from aegis_replication._classes.local_times import LocalTimeDict
 from aegis_replication._classes.meanings import AttributeMeanings
 from aegis_replication._classes.records import is_encoded_as
 from aegis_replication._classes.shapes import (
@@ -202,6 +203,18 @@ class ValueAttribute(_Attribute):
         return None if new == stored else Edit(self.name, make_patch(stored, new))
 
 
+class _TrackedTimeDict(LocalTimeDict, TrackedDict):
+    """A TrackedDict whose keys hold datetimes."""
+
+    __slots__ = ()
+
+
+class _TrackedTimeDictOfObjects(LocalTimeDict, TrackedDictOfObjects):
+    """A TrackedDictOfObjects whose keys hold datetimes."""
+
+    __slots__ = ()
+
+
 class DictAttribute(_Attribute):
     """A dict attribute, which is handled key by key."""
 
@@ -216,7 +229,10 @@ class DictAttribute(_Attribute):
 
     def _dict_class(self) -> type[TrackedDict]:
         """Return the class of the attribute's dicts."""
-        return TrackedDictOfObjects if self.is_mutable or self._values.form else TrackedDict
+        has_objects = self.is_mutable or self._values.form
+        if self._keys.shape.has_datetime:
+            return _TrackedTimeDictOfObjects if has_objects else _TrackedTimeDict
+        return TrackedDictOfObjects if has_objects else TrackedDict
 
     def normalized(self, value: Any) -> TrackedDict:
         """Return a dict as it would come back from a snapshot. Raises TypeError if it is not of its type."""

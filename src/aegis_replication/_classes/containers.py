@@ -3,6 +3,8 @@
 import copy
 import dataclasses
 from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import suppress
+from datetime import UTC, datetime
 from functools import cache
 from operator import attrgetter, is_
 from typing import Any
@@ -31,13 +33,37 @@ class Managed:
     __slots__ = ()
 
 
+def comparable_key(key: Any) -> Any:
+    """Return `key`, or a copy in which each local time that isn't equal to its instant in UTC is that instant."""
+    kind: Any = type(key)
+    if isinstance(key, datetime):
+        if key.tzinfo is not UTC and key.utcoffset() is not None:
+            with suppress(OverflowError):
+                return key if (instant := key.astimezone(UTC)) == key else instant
+    elif isinstance(key, tuple):
+        parts = [*map(comparable_key, key)]
+        return key if all(map(is_, parts, key)) else tuple.__new__(kind, parts)
+    else:
+        for name in field_names(kind):
+            before = getattr(key, name, None)
+            if (after := comparable_key(before)) is not before:
+                set_field(key := copy.copy(key), name, after)
+    return key
+
+
 def require_keys_kept(keys: Collection[Any], converted: Collection[Any]) -> None:
     """Raise TypeError if storing the keys of a dict or a set has merged some, or made one unequal within its type."""
     if len(keys) != len(converted):
         raise TypeError("several keys would be stored as one: give them the annotated type, and datetimes in UTC")
     for key in keys:
-        if key not in converted and type(key) in map(type, converted):
+        is_found = key in converted or (isinstance(converted, dict) and comparable_key(key) in converted)
+        if not is_found and _plain_type(key) in map(_plain_type, converted):
             raise TypeError(f"{key!r}: {UNEQUAL_KEY}")
+
+
+def _plain_type(key: Any) -> type:
+    """Return the type of a key, with frozenset for its ordered subclass."""
+    return frozenset if isinstance(key, frozenset) else type(key)
 
 
 def require_all_keys_kept(value: Any, copy: Any) -> None:

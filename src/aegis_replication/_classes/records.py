@@ -5,11 +5,12 @@ stored fields that its class lacks, and lets its `__post_init__` overwrite the o
 sets without sorting dicts too.
 """
 
+import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from functools import partial
+from functools import cache, partial
 from itertools import chain
 from typing import Any, Final, Literal, TypeAlias, Union, get_origin
 from uuid import UUID
@@ -30,6 +31,9 @@ Each entry has the object, which keeps its `id` in use, whether it was stored as
 
 Loader: TypeAlias = Callable[[bytes, NewerFields], Any]
 """Decodes bytes that msgspec has accepted, and adds the unknown fields of their objects to the map."""
+
+Replacer: TypeAlias = Callable[[Any, NewerFields], Any]
+"""Returns a decoded value with the containers that methods get. See `state_containers`."""
 
 _PLAIN_TYPES: Final[dict[type, Any]] = {
     inspect.NoneType: None,
@@ -116,23 +120,25 @@ def is_pydantic_field(default: Any) -> bool:
     return type(default).__name__ == "FieldInfo" and type(default).__module__.startswith("pydantic.")
 
 
-def make_loader(info: inspect.Type) -> Loader:
-    """Return the Loader of a type."""
+def make_loader(info: inspect.Type, replace: Replacer | None = None) -> Loader:
+    """Return the Loader of a type. It applies `replace` to the fields of an object before its `__post_init__` runs."""
     if not record_forms_in(form_of(info)):
         decode = msgspec.msgpack.Decoder(_hint_of(info)).decode
         return lambda data, newer: decode(data)
     match info:
         case inspect.Metadata():
-            return make_loader(info.type)
+            return make_loader(info.type, replace)
         case inspect.UnionType():
-            return partial(_load_union, [(form_of(each), make_loader(each)) for each in info.types], _rest_of(info))
+            return partial(
+                _load_union, [(form_of(each), make_loader(each, replace)) for each in info.types], _rest_of(info)
+            )
         case inspect.TupleType():
-            return partial(_load_tuple, list(map(make_loader, info.item_types)))
+            return partial(_load_tuple, [make_loader(each, replace) for each in info.item_types])
         case inspect.CollectionType():
-            return partial(_load_collection, _COLLECTION_TYPES[type(info)], make_loader(info.item_type))
+            return partial(_load_collection, _COLLECTION_TYPES[type(info)], make_loader(info.item_type, replace))
         case inspect.DictType():
-            return partial(_load_dict, make_loader(info.key_type), make_loader(info.value_type))
-    return _RecordLoader(info)
+            return partial(_load_dict, make_loader(info.key_type, replace), make_loader(info.value_type, replace))
+    return _RecordLoader(info, replace)
 
 
 def _hint_of(info: inspect.Type) -> Any:
@@ -201,10 +207,11 @@ def _require_all(loaded: Any, count: int) -> Any:
 class _RecordLoader:
     """The Loader of one class with fields. Stored fields keep their values, whatever `__post_init__` does to them."""
 
-    def __init__(self, info: Any) -> None:
+    def __init__(self, info: Any, replace: Replacer | None) -> None:
+        self._replace = replace
         self._info, self._cls = info, get_origin(info.cls) or info.cls
         self._fields = {each.encode_name: each for each in info.fields}
-        self._loaders = {each.name: make_loader(each.type) for each in info.fields}
+        self._loaders = {each.name: make_loader(each.type, replace) for each in info.fields}
         self._known_names = list(field_forms(form_of(info)))  # with the tag and `__removed_fields__`
         self._has_post_init = hasattr(self._cls, "__post_init__")
 
@@ -212,6 +219,8 @@ class _RecordLoader:
         is_map, parts = split_container(data)
         stored, unknown = self._divide(is_map, parts)
         values = {name: self._loaders[name](part, newer) for name, part in stored.items()}
+        if self._replace and self._has_post_init:
+            values = self._replace(values, newer)
         record = self._build_unchanged(values, stored, newer) if self._has_post_init else self._build(values)
         if unknown:
             newer[id(record)] = record, is_map, unknown
@@ -241,6 +250,8 @@ class _RecordLoader:
             if (newer and part is not values[name]) or not is_encoded_as(part, data):  # a copy lacks unknown fields
                 is_intact = is_encoded_as(values[name], data)
                 set_field(record, name, values[name] if is_intact else self._loaders[name](stored[name], newer))
+                if not _is_stored_alike(part, getattr(record, name)):
+                    _warn_of_kept_field(self._cls, name)
         return record
 
     def _build(self, values: dict[str, Any]) -> Any:
@@ -259,6 +270,25 @@ class _RecordLoader:
         if self._has_post_init:
             record.__post_init__()
         return record
+
+
+def _is_stored_alike(value: Any, other: Any) -> bool:
+    """Return whether two values can be encoded, and have the same bytes apart from the order of their sets."""
+    try:
+        return encode_by_parts(value, {}) == encode_by_parts(other, {})
+    except (TypeError, ValueError, OverflowError):
+        return False
+
+
+@cache
+def _warn_of_kept_field(cls: type, name: str) -> None:
+    """Log once for each field that its `__post_init__` was overruled. Only the program knows which value is right."""
+    logging.getLogger("aegis.state_machine").warning(
+        "%s.%s keeps its value when it is loaded, although __post_init__ computes another, which releases before 0.4.0 "
+        "used. If the field must follow other fields, assign it whenever they change, or make it a property",
+        cls.__qualname__,
+        name,
+    )
 
 
 def _default_of(field: inspect.Field) -> Any:

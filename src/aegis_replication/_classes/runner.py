@@ -46,6 +46,7 @@ from aegis_replication._classes.fields import format_field_paths
 from aegis_replication._classes.journal import LOG, CallMode, Journal
 from aegis_replication._classes.legacy.replaying import prepare_replay
 from aegis_replication._classes.shapes import Codec, shape_of
+from aegis_replication._classes.state_containers import replace_containers
 from aegis_replication._classes.type_forms import removed_fields
 from aegis_replication._keys.instances.classes import IS_OTHER_THREAD, NEEDS_NODE, NO_ROOM, Draft, Instance, Unreadable
 from aegis_replication._keys.instances.encoded import CALLS_TOKEN, EncodedInstance, Value, parts_of
@@ -422,10 +423,16 @@ def _make_decoders(methods: list[Method]) -> tuple[Callable[[bytes], Any], ...]:
 
 
 def _make_argument_getter(method: Method) -> Callable[[Any], tuple[Any, ...]]:
-    """Return a function that returns the arguments of a call, without shared defaults."""
-    if default_ids := shape_of(method.arguments).shared_default_ids:
-        return lambda call: msgspec.structs.astuple(copy_defaults(call, default_ids))
-    return msgspec.structs.astuple
+    """Return a function that returns the arguments of a call, with ordered sets and without shared defaults."""
+    shape = shape_of(method.arguments)
+    default_ids, has_sets = shape.shared_default_ids, shape.has_unordered_set
+
+    def arguments_of(call: Any) -> tuple[Any, ...]:
+        """Return the arguments of a decoded call."""
+        call = copy_defaults(call, default_ids) if default_ids else call
+        return msgspec.structs.astuple(replace_containers(call, {}, sets=True, dicts=False) if has_sets else call)
+
+    return arguments_of if default_ids or has_sets else msgspec.structs.astuple
 
 
 def _marked_methods(cls: type) -> dict[str, Method]:

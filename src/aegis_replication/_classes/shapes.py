@@ -24,7 +24,15 @@ from aegis_replication._classes.containers import (
     require_keys_kept,
     set_defaults,
 )
-from aegis_replication._classes.records import Loader, NewerFields, encode_by_parts, is_pydantic_field, make_loader
+from aegis_replication._classes.records import (
+    Loader,
+    NewerFields,
+    Replacer,
+    encode_by_parts,
+    is_pydantic_field,
+    make_loader,
+)
+from aegis_replication._classes.state_containers import replace_containers
 from aegis_replication._classes.type_forms import form_of, form_with_records
 
 INT64_RANGE = range(-(2**63), 2**63)
@@ -46,6 +54,7 @@ class Shape(NamedTuple):
     has_text_set: bool = False  # whether values hold sets that Python orders anew in each process
     has_dict: bool = False  # whether values hold dicts or typed dicts
     has_other_keys: bool = False  # whether values hold dicts whose keys aren't text
+    has_time_keys: bool = False  # whether values hold dicts whose keys hold datetimes
     has_pydantic_fields: bool = False  # whether values hold fields whose default is pydantic's `Field(...)`
     has_post_init: bool = False  # whether a user's __post_init__ runs each time that a value is decoded
     has_parts: bool = False  # whether a value can hold others that can be changed in place
@@ -53,6 +62,11 @@ class Shape(NamedTuple):
     has_factories: bool = False  # whether values hold fields whose default may differ each time
     has_datetime: bool = False  # whether values hold datetimes, whose bytes don't show their time zone
     shared_default_ids: frozenset[int] = frozenset()  # of the mutable defaults, which msgspec doesn't copy
+
+    @property
+    def has_unordered_set(self) -> bool:
+        """Whether values hold sets whose builtin order may differ between processes."""
+        return self.has_text_set or self.has_unsortable_set
 
     def merged_with(self, other: "Shape") -> "Shape":
         """Return the shape of a type that holds, or is, either of the two."""
@@ -186,7 +200,9 @@ class _ShapeVisitor:
                 return members.merged_with(own).as_container(mutable=is_mutable, has_text_set=is_text)
             case inspect.DictType(key_type=key, value_type=value):
                 other_keys = not isinstance(key, inspect.StrType)
-                return self._visit_all((key, value)).as_container(has_dict=True, has_other_keys=other_keys)
+                return self._visit_all((key, value)).as_container(
+                    has_dict=True, has_other_keys=other_keys, has_time_keys=self.visit(key).has_datetime
+                )
             case inspect.StructType(cls=cls, fields=fields):
                 return self._fields(cls, fields, (get_origin(cls) or cls).__struct_config__.frozen)
             case inspect.DataclassType(cls=cls, fields=fields):
@@ -263,7 +279,17 @@ def _has_randomized_hash(item: inspect.Type) -> bool:
 class Codec:
     """Encodes and decodes values of one annotated type. Raises TypeError for values that aren't of this type."""
 
-    __slots__ = ("_decode", "_encode", "_loader", "exact_type", "form", "hint", "is_loaded_by_parts", "shape")
+    __slots__ = (
+        "_decode",
+        "_encode",
+        "_loader",
+        "_replace",
+        "exact_type",
+        "form",
+        "hint",
+        "is_loaded_by_parts",
+        "shape",
+    )
 
     def __init__(self, hint: Any) -> None:
         self.hint, self.shape = hint, shape_of(hint)
@@ -273,11 +299,16 @@ class Codec:
             decode = self._decode
             self._decode = lambda data: copy_defaults(decode(data), default_ids)
         self._loader: Loader | None = None
+        self._replace = self._make_replacer()
         # Whether msgspec alone may give a value other fields than the encoded ones and their defaults.
         self.is_loaded_by_parts = self.shape.has_post_init or self.shape.has_pydantic_fields
         # The annotation if it is a builtin type whose values come back from a snapshot as they are, else None.
         self.exact_type: Any = hint if hint in (int, str, bytes, bool, float, type(None)) else None
         self.form = form_with_records(hint)
+
+    def _make_replacer(self) -> Replacer | None:
+        """Return None: callers get builtin containers."""
+        return None
 
     def _make_encoder(self) -> Callable[[Any], bytes]:
         """Return the fastest function that sorts the sets of this type, and none of its dicts."""
@@ -316,9 +347,10 @@ class Codec:
 
     def _load(self, data: bytes, newer: NewerFields) -> Any:
         """Decode valid bytes object by object, and add their unknown fields to `newer`."""
-        self._loader = self._loader or make_loader(_type_info(self.hint))
+        self._loader = self._loader or make_loader(_type_info(self.hint), self._replace)
         value, default_ids = self._loader(bytes(data), newer), self.shape.shared_default_ids
-        return copy_defaults(value, default_ids) if default_ids else value
+        value = copy_defaults(value, default_ids) if default_ids else value
+        return self._replace(value, newer) if self._replace else value
 
     def normalized(self, value: Any) -> Any:
         """Return `value` as it would come back from a snapshot. It shares nothing that can change with `value`."""
@@ -358,6 +390,11 @@ class StateCodec(Codec):
         super().__init__(hint)
         self._newer = newer
 
+    def _make_replacer(self) -> Replacer | None:
+        """Return the Replacer of this type, or None if builtin containers suffice."""
+        sets, dicts = self.shape.has_unordered_set, self.shape.has_time_keys
+        return partial(replace_containers, sets=sets, dicts=dicts) if sets or dicts else None
+
     def encode(self, value: Any) -> bytes:
         """Return a value as bytes, with the unknown fields of its objects."""
         try:
@@ -375,7 +412,10 @@ class StateCodec(Codec):
         value = self.decode(data)
         if self._newer and self.form:
             return self._load(data, self._newer)
-        return set_defaults(value) if self.shape.has_defaults else value
+        if self._replace and self.shape.has_post_init:  # which may keep references to the containers of its fields
+            return self._load(data, {})
+        value = set_defaults(value) if self.shape.has_defaults else value
+        return self._replace(value, {}) if self._replace else value
 
     def with_newer_fields(self, value: Any, stored: bytes) -> Any:
         """Return the decoded `value` of `stored`, or a copy whose objects carry its unknown fields, if it has any."""
@@ -397,7 +437,7 @@ class StateCodec(Codec):
     def settled(self, value: Any, data: bytes, *, is_changed: bool = True) -> Any:
         """Do as `Codec.settled`. Raises TypeError if a dict or set within `value` would lose a key."""
         if not is_changed and not self._newer:
-            return self.decode(data)  # which has all fields
+            return self.decode_for_state(data) if self._replace else self.decode(data)  # `data` has all fields
         shape = self.shape
         # Encoding bypasses the methods of a dict attribute within the value, which find its unknown fields.
         if shape.has_dict and self.form and [each for each in parts_within(value) if isinstance(each, Managed)]:

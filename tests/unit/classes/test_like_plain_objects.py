@@ -155,10 +155,8 @@ REPEATED_HOUR = datetime(2026, 10, 25, 2, tzinfo=ZoneInfo("Europe/Berlin"))
 @pytest.mark.parametrize(
     ("hint", "initial", "change"),
     [
-        (dict[datetime, int], {}, lambda box: box.held.update({REPEATED_HOUR: 1})),
-        (dict[datetime, int], {}, lambda box: setattr(box, "held", {REPEATED_HOUR: 1})),
-        (dict[tuple[str, datetime], int], {}, lambda box: box.held.update({("a", REPEATED_HOUR): 1})),
-        (dict[str, dict[datetime, int]], {}, lambda box: box.held.update(a={REPEATED_HOUR: 1})),
+        (dict[float, int], {}, lambda box: box.held.update({float("nan"): 1})),
+        (dict[frozenset[datetime], int], {}, lambda box: setattr(box, "held", {frozenset([REPEATED_HOUR]): 1})),
         (set[datetime], set(), lambda box: box.held.add(REPEATED_HOUR)),
     ],
 )
@@ -167,6 +165,79 @@ def test_key_that_is_unequal_to_its_stored_form_fails_the_command(hint, initial,
 
     assert "a datetime in UTC" in box.change(change).detail[1]
     box.assert_holds(initial)
+
+
+@dataclass(frozen=True)
+class Slot:
+    start: datetime
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+@pytest.mark.parametrize(("values", "one"), [(int, 1), (list[int], [1])])
+@pytest.mark.parametrize(
+    ("keys", "key_of"), [(datetime, lambda at: at), (tuple[str, datetime], lambda at: ("a", at)), (Slot, Slot)]
+)
+def test_dict_finds_a_local_time_in_the_repeated_hour(keys, key_of, values, one, is_nested):
+    first, second = key_of(REPEATED_HOUR), key_of(REPEATED_HOUR.replace(fold=1))
+    box = Box(list[dict[keys, values]], []) if is_nested else Box(dict[keys, values], {})
+    box.change(lambda held: setattr(held, "held", [{first: one}] if is_nested else {first: one}))
+
+    def run(function, method=box.change):
+        return method(lambda held: function(held.held[0] if is_nested else held.held))
+
+    run(lambda times: times.update({first: times[first] + one}))
+    run(lambda times: times.setdefault(second, one))
+    run(lambda times: (times.pop(first), 1 / 0))
+    box.node = box.node.restarted()
+
+    assert run(lambda times: (times.get(first), times[second]), box.look) == repr((one + one, one))
+    assert run(lambda times: len(times | {first: one})) == "2"
+    assert run(lambda times: first in times and times.keys() >= {second}) == "True"
+    assert run(lambda times: (times.pop(second), times.__delitem__(first), times)) == repr((one, None, {}))
+
+
+NAMES = [f"name {number:03}" for number in range(100)]
+Letter = enum.Enum("Letter", list("abcdefghij"))
+
+
+@pytest.mark.parametrize("kind", [set, frozenset])
+@pytest.mark.parametrize(
+    ("hint", "members"),
+    [
+        (str, NAMES),
+        (bytes, [each.encode() for each in NAMES]),
+        (tuple[int, str], list(enumerate(NAMES))),
+        (str | int, [*NAMES, 0]),
+        (Letter, list(Letter)),
+        (Tag, list(map(Tag, NAMES))),
+        (frozenset[str], [frozenset([each]) for each in NAMES]),
+    ],
+)
+def test_order_of_a_stored_set_does_not_depend_on_hashes(kind, hint, members):
+    box = Box(dict[str, list[tuple[kind[hint]]]], {})
+
+    box.change(lambda held: held.held.update(a=[(kind(members),)]))
+
+    for _ in range(2):
+        for method in (box.change, box.change, box.look):
+            assert method(lambda held: list(held.held["a"][0][0])) == repr(members)
+        box.node = box.node.restarted()
+
+
+def test_query_that_swaps_a_member_of_a_large_set_is_refused():
+    box = Box(set[str], set(NAMES))
+
+    assert box.look(lambda held: held.held.add(held.held.pop() + "!")).detail[0] == "ReadOnly"
+    assert box.look(lambda held: list(held.held)) == repr(NAMES)
+
+
+def test_set_in_an_argument_is_sorted():
+    class School(aegis.StateMachine):
+        @aegis.command
+        def names(self, course: Course) -> list[str]:
+            return list(course.enrolled)
+
+    assert EffectNode(School)(School.names, Course(set(NAMES))) == NAMES
 
 
 def test_type_of_a_dict_attribute_makes_plain_dicts():
@@ -244,6 +315,39 @@ def test_post_init_still_normalizes_a_new_object_and_derives_its_cache():
     box.change(lambda held: repaid(held.held.by_principal[2]))
 
     box.assert_holds(Book("debts", [repaid(Loan(1)), repaid(Loan(2))]))
+
+
+def test_post_init_may_keep_a_reference_to_a_set():
+    @dataclass
+    class Team:
+        editors: set[str]
+
+        def __post_init__(self) -> None:
+            self.by_role = {"editor": self.editors}
+
+    box = Box(Team, Team({"ada"}))
+
+    box.change(lambda held: held.held.by_role["editor"].add("bob"))
+
+    box.assert_holds(Team({"ada", "bob"}))
+
+
+def test_field_that_post_init_would_change_is_named_in_one_warning(caplog):
+    @dataclass
+    class Basket:
+        items: set[str]
+        count: int = 0
+
+        def __post_init__(self) -> None:
+            self.items, self.count = set(self.items), len(self.items)
+
+    box = Box(Basket, Basket(set(NAMES)))
+    assert not caplog.messages
+
+    for _ in range(2):
+        box.change(lambda held: held.held.items.pop())
+
+    assert ["Basket.count keeps its value" in each for each in caplog.messages] == [True]
 
 
 def test_logged_call_still_stores_what_post_init_makes_of_a_value():

@@ -13,7 +13,8 @@ from aegis_replication._classes.attributes import DictAttribute, ValueAttribute
 from aegis_replication._classes.containers import SCALAR_TYPES, field_names, set_field
 from aegis_replication._classes.journal import TrackedDict, TrackedDictOfObjects
 from aegis_replication._classes.legacy.newer_fields import FieldsByPlace
-from aegis_replication._classes.legacy.ordered_sets import OrderedKeys, as_ordered_set
+from aegis_replication._classes.legacy.ordered_sets import OrderedKeys
+from aegis_replication._classes.ordered_sets import as_ordered_set
 from aegis_replication._classes.shapes import Codec, Shape, StateCodec
 from aegis_replication._keys.instances.encoded import EncodedInstance, as_bytes
 from aegis_replication._keys.instances.messages import Edit, EditItems
@@ -76,6 +77,9 @@ class SortingStateCodec(SortingCodec, StateCodec):
     """The Codec of an attribute during logged calls."""
 
     __slots__ = ()
+
+    def _make_replacer(self) -> None:
+        """Return None: `in_order` replaces the sets, and dicts stay builtin."""
 
     def sort_dicts(self) -> None:
         """Sort the dicts in each value, because snapshots keep it together with a key that has a set."""

@@ -1,0 +1,123 @@
+"""Sets that iterate and pop in the same order in every process.
+
+Python orders a set of text, bytes or dates by hashes that it draws anew at each start. Queries that page through such a
+set would miss members, and a logged call would take another member on every replica. Builtin sets of numbers have the
+same order everywhere. The results of logged calls depend on the order, so it must not change.
+"""
+
+from collections.abc import Callable, Iterable, Iterator, Set
+from datetime import date, datetime
+from itertools import chain
+from operator import is_
+from typing import Any
+from uuid import UUID
+
+from aegis_replication._classes.containers import Managed
+
+_NUMBER_TYPES = frozenset((bool, int, float))
+_TOTALLY_ORDERED_TYPES = _NUMBER_TYPES | {str, bytes, date, datetime, UUID}
+_CACHED_MEMBERS_MIN = 64
+
+
+class OrderedSet(set[Any], Managed):
+    """A set whose members come in sorted order."""
+
+    _next: list[Any] | None = None
+    """Members as of an earlier call of `pop`, which takes the last one. Some of them may have been removed since."""
+
+    def __iter__(self) -> Iterator[Any]:
+        size = len(self)
+        for member in _sort_cached(self, [*set.__iter__(self)]):
+            yield member
+            if len(self) != size:
+                raise RuntimeError("Set changed size during iteration")  # as any set does
+
+    def pop(self) -> Any:
+        """Remove the first member and return it; members that were added since the last `pop` may wait for the next."""
+        while self:
+            if not self._next:
+                self._next = _sort_deterministically(set.__iter__(self))
+                self._next.reverse()
+            member = self._next.pop()
+            if member in self:
+                self.remove(member)
+                return member
+        return super().pop()  # raises KeyError
+
+    def __repr__(self) -> str:
+        return f"{{{', '.join(map(repr, self))}}}" if self else "set()"
+
+    def __reduce__(self) -> Any:
+        return OrderedSet, (list(self),)
+
+
+class OrderedFrozenSet(frozenset[Any], Managed):
+    """A frozenset whose members come in sorted order."""
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(_sort_cached(self, [*frozenset.__iter__(self)]))
+
+    def __repr__(self) -> str:
+        return f"frozenset({{{', '.join(map(repr, self))}}})" if self else "frozenset()"
+
+    def __reduce__(self) -> Any:
+        return OrderedFrozenSet, (list(self),)
+
+
+def as_ordered_set(members: Any) -> Any:
+    """Return a set or frozenset with the same members that iterates in the same order in every process.
+
+    A set of numbers does so already and is returned as it is, since logged commands may rely on that order.
+    """
+    first = next(iter(members), ())  # all are of one type
+    if is_numeric(first) and first != ():
+        return members
+    return OrderedSet(members) if isinstance(members, set) else OrderedFrozenSet(members)
+
+
+def is_numeric(member: Any) -> bool:
+    """Return whether a member of a set is a number, or a tuple of numbers."""
+    return _NUMBER_TYPES.issuperset(map(type, member if type(member) is tuple else (member,)))
+
+
+def _sort_cached(owner: Any, members: list[Any]) -> list[Any]:
+    """Return the members of the set `owner` sorted. A large set keeps the result, since each query encodes it twice."""
+    if len(members) < _CACHED_MEMBERS_MIN:
+        return _sort_deterministically(members)
+    last: tuple[list[Any], list[Any]] = getattr(owner, "_last_sort", ([], []))
+    if len(last[0]) != len(members) or not all(map(is_, last[0], members)):
+        last = owner._last_sort = members, _sort_deterministically(members)
+    return last[1]
+
+
+def _sort_deterministically(members: Iterable[Any]) -> list[Any]:
+    """Return all of `members` in an order that doesn't depend on the one in which they come."""
+    listed = list(members)
+    types = set(map(type, listed))
+    if not _TOTALLY_ORDERED_TYPES.issuperset(map(type, chain.from_iterable(listed)) if types == {tuple} else types):
+        listed.sort(key=repr)  # a partial order, such as that of frozensets, depends on the order of its input
+    try:
+        listed.sort()
+    except (TypeError, ArithmeticError):  # members of several types or without an order, or a decimal NaN
+        listed.sort(key=repr)
+    return listed
+
+
+def _wrap_set_operator(kind: type, operator: Callable[..., Any]) -> Callable[..., Any]:
+    """Return `operator` of a builtin set, changed so that its result is of the class `kind`."""
+
+    def ordered(self: Any, *others: Any) -> Any:
+        """Return the operator's result as a set that has one order."""
+        result = operator(self, *others)
+        if result is NotImplemented and isinstance(others[0], Set):  # such as the keys of a dict
+            result = operator(self, set(others[0]))
+        return result if result is NotImplemented else kind(result)
+
+    return ordered
+
+
+for _kind, _base in ((OrderedSet, set), (OrderedFrozenSet, frozenset)):
+    for _name in ("and", "or", "sub", "xor", "rand", "ror", "rsub", "rxor"):
+        setattr(_kind, f"__{_name}__", _wrap_set_operator(_kind, getattr(_base, f"__{_name}__")))
+    for _name in ("copy", "union", "intersection", "difference", "symmetric_difference"):
+        setattr(_kind, _name, _wrap_set_operator(_kind, getattr(_base, _name)))
