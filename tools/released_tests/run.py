@@ -81,7 +81,7 @@ def run_tests(selected: list[str], moved: dict[str, str]) -> set[str]:
         sys.exit(f"The release has no {missing[0]}: name one of its test files or folders")
     shutil.copy(Path(__file__).with_name("released_plugin.py"), TREE)
     (TREE / "plan.json").write_text(json.dumps({"selected": selected, "moved": moved}), encoding="utf-8")
-    command = [sys.executable, "-m", "pytest", "-p", "released_plugin", "-m", "not long", "-q", "-rN", "--tb=line"]
+    command = [sys.executable, "-m", "pytest", "-p", "released_plugin", "-m", "not long", "-q", "--tb=no"]
     command += ["--continue-on-collection-errors", "-n", "4", "--dist", "loadgroup"]
     status = subprocess.run(command, cwd=TREE, check=False).returncode
     if status in (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED):
