@@ -5,12 +5,13 @@ import secrets
 import sys
 from collections.abc import Iterable
 from operator import attrgetter
-from types import FunctionType, NoneType
+from types import EllipsisType, FunctionType, MethodType, NoneType, NotImplementedType
 from typing import Any, Final
 
 from aegis_replication.crdt.kernel import Kind
 
 _PROTOCOL: Final = 4
+_SINGLETON_TYPES: Final = (NoneType, EllipsisType, NotImplementedType)  # pickle needs no names for these
 
 
 class NewActor:
@@ -30,7 +31,7 @@ def restore(replica: Any, saved: tuple[Any, dict[str, Any]]) -> None:
 
 
 def is_picklable(value: object) -> bool:
-    """Return whether pickle accepts `value` and everything that it refers to."""
+    """Return whether pickle can save and load `value` and everything that it refers to."""
     pending = [value]
     seen: dict[int, object] = {}  # keeps temporary objects alive, so that their ids aren't reused
     try:
@@ -46,12 +47,14 @@ def is_picklable(value: object) -> bool:
 def _pickled_parts(value: Any) -> Iterable[object]:
     """Return the objects that pickle would store for `value`. Raises an exception if it would refuse `value`."""
     kind = type(value)
-    if kind in (NoneType, bool, int, float, str, bytes):
+    if kind in (*_SINGLETON_TYPES, bool, int, float, str, bytes) or (kind is type and value in _SINGLETON_TYPES):
         return ()
     if kind in (tuple, list, set, frozenset, dict):
         return [*value.items()] if kind is dict else [*value]
     if isinstance(value, Kind):  # reducing a replica would examine its clock again, which may refer to the replica
         return kind, value.__getstate__()
+    if kind is MethodType and not hasattr(value.__self__, value.__name__):  # it could be saved, but never loaded
+        raise LookupError(f"{value.__name__} isn't the name of the method")
     if isinstance(value, (type, FunctionType)):
         reduced: Any = value.__qualname__
     else:

@@ -70,6 +70,11 @@ class Device:
     def __call__(self):
         return 100.0
 
+    def __read(self):
+        return 100.0
+
+    renamed = __read
+
     @classmethod
     def now(cls):
         return 100.0
@@ -228,6 +233,23 @@ def test_replica_is_pickled_without_a_clock_that_pickle_refuses(clock):
     replica.set("key", 1)
 
     assert pickled(replica) == replica
+
+
+def test_replica_loads_if_its_clock_is_a_method_that_its_name_does_not_find():
+    replica = LWWRegister("a", clock=Device().renamed)
+    replica.set(1)
+
+    assert pickled(replica) == replica
+
+
+@pytest.mark.parametrize("part", [int | None, tuple[int, ...], NotImplemented])
+def test_pickled_replica_keeps_a_clock_that_refers_to_a_singleton(part):
+    mine, peer = pickled(LWWRegister("a", clock=Device(part))), LWWRegister("b", clock=lambda: 50.0)
+    peer.set("earlier")
+
+    peer.merge(mine.set("later"))
+
+    assert peer.value() == "later"
 
 
 @EXPORTS
