@@ -7,6 +7,7 @@ same order everywhere. The results of logged calls depend on the order, so it mu
 
 from collections.abc import Callable, Iterable, Iterator, Set
 from datetime import date, datetime
+from heapq import heappop, heappush
 from itertools import chain
 from operator import is_
 from typing import Any
@@ -16,6 +17,7 @@ from aegis_replication._classes.containers import Managed
 
 _NUMBER_TYPES = frozenset((bool, int, float))
 _TOTALLY_ORDERED_TYPES = _NUMBER_TYPES | {str, bytes, date, datetime, UUID}
+_HEAP_TYPES = frozenset((int, str, bytes, date, UUID))  # any two values of one such type can be compared
 _CACHED_MEMBERS_MIN = 64
 
 
@@ -25,12 +27,57 @@ class OrderedSet(set[Any], Managed):
     _next: list[Any] | None = None
     """Members as of an earlier call of `pop`, which takes the last one. Some of them may have been removed since."""
 
+    _heap: list[Any] | None = None
+    """The members, and some removed ones. With it, a loop around `next(iter(members))` doesn't sort in each round."""
+
+    _was_peeked = False
+    """Whether the last iteration stopped at the first member."""
+
     def __iter__(self) -> Iterator[Any]:
         size = len(self)
-        for member in _sort_cached(self, [*set.__iter__(self)]):
+        for member in self._in_order():
             yield member
             if len(self) != size:
                 raise RuntimeError("Set changed size during iteration")  # as any set does
+
+    def _in_order(self) -> Iterator[Any]:
+        """Yield the members. Only the first comes from the heap, so one that bypassed `add` isn't lost."""
+        while self._heap and self._heap[0] not in self:
+            heappop(self._heap)
+        if self._heap:
+            yield (first := self._heap[0])
+            yield from (each for each in _sort_cached(self, [*set.__iter__(self)]) if each != first)
+            return
+        members = _sort_cached(self, [*set.__iter__(self)])
+        if self._was_peeked and len(members) >= _CACHED_MEMBERS_MIN and _can_share_heap(members):
+            self._heap = members.copy()
+        self._was_peeked = True
+        yield from members[:1]
+        self._was_peeked = False
+        yield from members[1:]
+
+    def add(self, member: Any, /) -> None:
+        """Add a member, as a set does."""
+        if self._heap and member not in self:
+            if _can_share_heap([self._heap[0], member]):
+                heappush(self._heap, member)
+            else:
+                self._heap = None
+        set.add(self, member)
+
+    def update(self, *others: Iterable[Any]) -> None:
+        """Add the members of `others`, as a set does."""
+        if self._heap:
+            for member in chain(*others):
+                self.add(member)
+        else:
+            set.update(self, *others)
+
+    def __ior__(self, other: Any) -> Any:  # type: ignore[misc]
+        if not isinstance(other, set | frozenset):
+            return NotImplemented
+        self.update(other)
+        return self
 
     def pop(self) -> Any:
         """Remove the first member and return it; members that were added since the last `pop` may wait for the next."""
@@ -44,6 +91,10 @@ class OrderedSet(set[Any], Managed):
                 return member
         return super().pop()  # raises KeyError
 
+    def isdisjoint(self, other: Iterable[Any], /) -> bool:
+        """Return whether the set has no member of `other`."""
+        return _is_disjoint(self, other)
+
     def __repr__(self) -> str:
         return f"{{{', '.join(map(repr, self))}}}" if self else "set()"
 
@@ -54,8 +105,15 @@ class OrderedSet(set[Any], Managed):
 class OrderedFrozenSet(frozenset[Any], Managed):
     """A frozenset whose members come in sorted order."""
 
+    _sorted: list[Any] | None = None
+
     def __iter__(self) -> Iterator[Any]:
-        return iter(_sort_cached(self, [*frozenset.__iter__(self)]))
+        self._sorted = self._sorted or _sort_deterministically(frozenset.__iter__(self))
+        return iter(self._sorted)
+
+    def isdisjoint(self, other: Iterable[Any], /) -> bool:
+        """Return whether the set has no member of `other`."""
+        return _is_disjoint(self, other)
 
     def __repr__(self) -> str:
         return f"frozenset({{{', '.join(map(repr, self))}}})" if self else "frozenset()"
@@ -78,6 +136,15 @@ def as_ordered_set(members: Any) -> Any:
 def is_numeric(member: Any) -> bool:
     """Return whether a member of a set is a number, or a tuple of numbers."""
     return _NUMBER_TYPES.issuperset(map(type, member if type(member) is tuple else (member,)))
+
+
+def _can_share_heap(members: list[Any]) -> bool:
+    """Return whether all members have the same one of `_HEAP_TYPES`, or are tuples of the same ones."""
+    kinds = (tuple(map(type, each)) if type(each) is tuple else type(each) for each in members)
+    first = next(kinds)
+    return _HEAP_TYPES.issuperset(first if isinstance(first, tuple) else [first]) and all(
+        each == first for each in kinds
+    )
 
 
 def _sort_cached(owner: Any, members: list[Any]) -> list[Any]:
@@ -116,6 +183,27 @@ def _wrap_set_operator(kind: type, operator: Callable[..., Any]) -> Callable[...
     return ordered
 
 
+def _dropping_heap(method: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a method of a builtin set that may insert members, changed so that it discards the heap."""
+
+    def call(self: OrderedSet, *others: Any) -> Any:
+        """Return the method's result."""
+        try:
+            return method(self, *others)
+        finally:
+            self._heap = None
+
+    return call
+
+
+def _is_disjoint(self: Any, other: Iterable[Any], /) -> bool:
+    """Return whether a set has no member of `other`. The builtin method would sort an ordered `other`."""
+    base: Any = set if isinstance(self, set) else frozenset
+    return not base.intersection(self, other) if isinstance(other, set | frozenset) else base.isdisjoint(self, other)
+
+
+for _name in ("__ixor__", "__iand__", "symmetric_difference_update", "intersection_update"):
+    setattr(OrderedSet, _name, _dropping_heap(getattr(set, _name)))
 for _kind, _base in ((OrderedSet, set), (OrderedFrozenSet, frozenset)):
     for _name in ("and", "or", "sub", "xor", "rand", "ror", "rsub", "rxor"):
         setattr(_kind, f"__{_name}__", _wrap_set_operator(_kind, getattr(_base, f"__{_name}__")))

@@ -14,7 +14,7 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication import sync
-from aegis_replication._classes import journal
+from aegis_replication._classes import journal, ordered_sets
 from aegis_replication._classes.api import call
 from aegis_replication._classes.machine import user_machine_of
 from aegis_replication.state_machine.commands import encode_query
@@ -157,7 +157,6 @@ REPEATED_HOUR = datetime(2026, 10, 25, 2, tzinfo=ZoneInfo("Europe/Berlin"))
     [
         (dict[float, int], {}, lambda box: box.held.update({float("nan"): 1})),
         (dict[frozenset[datetime], int], {}, lambda box: setattr(box, "held", {frozenset([REPEATED_HOUR]): 1})),
-        (set[datetime], set(), lambda box: box.held.add(REPEATED_HOUR)),
     ],
 )
 def test_key_that_is_unequal_to_its_stored_form_fails_the_command(hint, initial, change):
@@ -229,6 +228,33 @@ def test_query_that_swaps_a_member_of_a_large_set_is_refused():
 
     assert box.look(lambda held: held.held.add(held.held.pop() + "!")).detail[0] == "ReadOnly"
     assert box.look(lambda held: list(held.held)) == repr(NAMES)
+
+
+@pytest.mark.parametrize("kind", [set, frozenset])
+@pytest.mark.parametrize(("hint", "key_of"), [(datetime, lambda at: at), (Slot, Slot)])
+def test_set_finds_a_local_time_in_the_repeated_hour(kind, hint, key_of):
+    first, second = key_of(REPEATED_HOUR), key_of(REPEATED_HOUR.replace(fold=1))
+    box = Box(kind[hint], kind())
+
+    for key in (first, first, second):
+        assert box.change(lambda held, key=key: setattr(held, "held", held.held | {key})) == "None"
+    box.node = box.node.restarted()
+
+    assert box.look(lambda held: (len(held.held), first in held.held, len(held.held - {second}))) == "(2, True, 1)"
+
+
+def test_loop_that_takes_the_first_member_does_not_sort_in_each_round():
+    box = Box(set[str], set(NAMES))
+
+    def drain(held):
+        while held.held:
+            yield (first := next(iter(held.held)))
+            held.held.remove(first)
+            held.held |= {first + "!"} if first in NAMES else set()
+
+    with patch.object(ordered_sets, "_sort_deterministically", wraps=ordered_sets._sort_deterministically) as sort:
+        assert box.change(lambda held: [*drain(held)]) == repr([name + end for name in NAMES for end in ("", "!")])
+    assert sort.call_count < 20
 
 
 def test_set_in_an_argument_is_sorted():
