@@ -56,7 +56,7 @@ def require_keys_kept(keys: Collection[Any], converted: Collection[Any]) -> None
     if len(keys) != len(converted):
         raise TypeError("several keys would be stored as one: give them the annotated type, and datetimes in UTC")
     for key in keys:
-        is_found = key in converted or comparable_key(key) in converted
+        is_found = key in converted or (isinstance(converted, dict) and comparable_key(key) in converted)
         if not is_found and _plain_type(key) in map(_plain_type, converted):
             raise TypeError(f"{key!r}: {UNEQUAL_KEY}")
 

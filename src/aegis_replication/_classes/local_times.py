@@ -1,15 +1,13 @@
-"""Dicts and sets that find a key by its local time in the hour of a clock change.
+"""Dicts that find a key by its local time in the hour of a clock change.
 
 Datetimes are stored in UTC. Python never finds a local time in a repeated or skipped hour equal to a time in another
 zone, so a plain dict would miss the stored key.
 """
 
-from collections.abc import Callable, Iterator, KeysView, Set
-from types import MappingProxyType
+from collections.abc import Iterator, KeysView
 from typing import Any
 
 from aegis_replication._classes.containers import Managed, comparable_key
-from aegis_replication._classes.ordered_sets import OrderedFrozenSet, OrderedSet
 
 
 class LocalTimeDict(dict[Any, Any], Managed):
@@ -71,53 +69,8 @@ class _Keys(KeysView[Any]):
     def __iter__(self) -> Iterator[Any]:
         return iter(self._mapping)
 
-    @property
-    def mapping(self) -> MappingProxyType[Any, Any]:
-        """A read-only view of the dict."""
-        return MappingProxyType(self._mapping)
-
     def __reversed__(self) -> Iterator[Any]:
         return reversed(self._mapping)
 
     def __repr__(self) -> str:
         return repr(dict.keys(self._mapping))
-
-
-class LocalTimeSet(OrderedSet):
-    """An OrderedSet that passes the members in its methods' arguments through `comparable_key`."""
-
-
-class LocalTimeFrozenSet(OrderedFrozenSet):
-    """An OrderedFrozenSet that passes the members in its methods' arguments through `comparable_key`."""
-
-
-def _comparable_operand(other: Any) -> Any:
-    """Return a set with comparable members in place of a set, and any other operand as it is."""
-    if isinstance(other, LocalTimeSet | LocalTimeFrozenSet) or not isinstance(other, Set):
-        return other
-    return set(map(comparable_key, other))
-
-
-def _converting(method: Callable[..., Any], convert: Callable[[Any], Any]) -> Callable[..., Any]:
-    """Return a method of an ordered set, changed so that it converts its arguments and keeps the set's class."""
-
-    def call(self: Any, *arguments: Any) -> Any:
-        """Return the method's result for the converted arguments."""
-        result = method(self, *map(convert, arguments))
-        return type(self)(result) if type(result) in (OrderedSet, OrderedFrozenSet) else result
-
-    return call
-
-
-_CONVERTERS: dict[str, Callable[[Any], Any]] = {
-    "__contains__ add discard remove": comparable_key,
-    "__and__ __or__ __sub__ __xor__ __rand__ __ror__ __rsub__ __rxor__ __iand__ __ior__ __isub__ __ixor__ "
-    "__le__ __lt__ __ge__ __gt__": _comparable_operand,
-    "copy union intersection difference symmetric_difference isdisjoint issubset issuperset update "
-    "intersection_update difference_update symmetric_difference_update": lambda other: [*map(comparable_key, other)],
-}
-for _kind in (LocalTimeSet, LocalTimeFrozenSet):
-    for _names, _convert in _CONVERTERS.items():
-        for _name in _names.split():
-            if hasattr(_kind, _name):
-                setattr(_kind, _name, _converting(getattr(_kind, _name), _convert))

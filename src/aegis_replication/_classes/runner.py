@@ -430,7 +430,7 @@ def _make_argument_getter(method: Method) -> Callable[[Any], tuple[Any, ...]]:
     def arguments_of(call: Any) -> tuple[Any, ...]:
         """Return the arguments of a decoded call."""
         call = copy_defaults(call, default_ids) if default_ids else call
-        return msgspec.structs.astuple(replace_containers(call, {}, sets=True, times=False) if has_sets else call)
+        return msgspec.structs.astuple(replace_containers(call, {}, sets=True, dicts=False) if has_sets else call)
 
     return arguments_of if default_ids or has_sets else msgspec.structs.astuple
 

@@ -54,7 +54,7 @@ class Shape(NamedTuple):
     has_text_set: bool = False  # whether values hold sets that Python orders anew in each process
     has_dict: bool = False  # whether values hold dicts or typed dicts
     has_other_keys: bool = False  # whether values hold dicts whose keys aren't text
-    has_time_keys: bool = False  # whether values hold dicts or sets whose keys hold datetimes
+    has_time_keys: bool = False  # whether values hold dicts whose keys hold datetimes
     has_pydantic_fields: bool = False  # whether values hold fields whose default is pydantic's `Field(...)`
     has_post_init: bool = False  # whether a user's __post_init__ runs each time that a value is decoded
     has_parts: bool = False  # whether a value can hold others that can be changed in place
@@ -195,7 +195,7 @@ class _ShapeVisitor:
                 members = self.visit(item)
                 if members.mutable or not _is_hashable(item):
                     raise Unsupported("has a set of values that can change or have no hash: freeze them, or use a list")
-                own = Shape(has_set=True, has_unsortable_set=not _is_sortable(item), has_time_keys=members.has_datetime)
+                own = Shape(has_set=True, has_unsortable_set=not _is_sortable(item))
                 is_mutable, is_text = isinstance(info, inspect.SetType), _has_randomized_hash(item)
                 return members.merged_with(own).as_container(mutable=is_mutable, has_text_set=is_text)
             case inspect.DictType(key_type=key, value_type=value):
@@ -392,8 +392,8 @@ class StateCodec(Codec):
 
     def _make_replacer(self) -> Replacer | None:
         """Return the Replacer of this type, or None if builtin containers suffice."""
-        sets, times = self.shape.has_unordered_set, self.shape.has_time_keys
-        return partial(replace_containers, sets=sets, times=times) if sets or times else None
+        sets, dicts = self.shape.has_unordered_set, self.shape.has_time_keys
+        return partial(replace_containers, sets=sets, dicts=dicts) if sets or dicts else None
 
     def encode(self, value: Any) -> bytes:
         """Return a value as bytes, with the unknown fields of its objects."""

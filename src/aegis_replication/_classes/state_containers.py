@@ -6,13 +6,13 @@ from operator import is_
 from typing import Any
 
 from aegis_replication._classes.containers import SCALAR_TYPES, field_names, parts_within, set_field
-from aegis_replication._classes.local_times import LocalTimeDict, LocalTimeFrozenSet, LocalTimeSet
+from aegis_replication._classes.local_times import LocalTimeDict
 from aegis_replication._classes.ordered_sets import OrderedFrozenSet, OrderedSet, as_ordered_set, is_numeric
 from aegis_replication._classes.records import NewerFields
 
 
-def replace_containers(value: Any, newer: NewerFields, *, sets: bool, times: bool) -> Any:
-    """Return a decoded value with ordered sets if `sets`, and with containers that find local times if `times`.
+def replace_containers(value: Any, newer: NewerFields, *, sets: bool, dicts: bool) -> Any:
+    """Return a decoded value with ordered sets if `sets`, and with dicts that find local times if `dicts`.
 
     Lists, other dicts and objects change in place. A named tuple that is rebuilt keeps its fields in `newer`.
     """
@@ -24,18 +24,16 @@ def replace_containers(value: Any, newer: NewerFields, *, sets: bool, times: boo
         """Return a list of `parts` with their containers replaced, or `parts` itself if each stays the same object."""
         if SCALAR_TYPES.issuperset(map(type, parts)):
             return parts
-        new = [replace_containers(each, newer, sets=sets, times=times) for each in parts]
+        new = [replace_containers(each, newer, sets=sets, dicts=dicts) for each in parts]
         return parts if all(map(is_, new, parts)) else new
 
     if sets and kind in (set, frozenset):
         if all(map(is_numeric, value)):
             return as_ordered_set(value)
-        if times and _has_time_key(value):
-            return (LocalTimeSet if kind is set else LocalTimeFrozenSet)(replaced(value))
         return (OrderedSet if kind is set else OrderedFrozenSet)(replaced(value))
     if kind is dict:
         items = [*zip(replaced(value), replaced(value.values()), strict=True)]
-        if times and _has_time_key(value):
+        if dicts and any(type(part) is datetime for key in value for part in parts_within(key)):
             return LocalTimeDict(items)
         value.clear()
         value.update(items)
@@ -52,8 +50,3 @@ def replace_containers(value: Any, newer: NewerFields, *, sets: bool, times: boo
             if after is not before:
                 set_field(value, name, after)
     return value
-
-
-def _has_time_key(keys: Any) -> bool:
-    """Return whether a key of a dict or a member of a set holds a datetime."""
-    return any(type(part) is datetime for key in keys for part in parts_within(key))

@@ -157,6 +157,7 @@ REPEATED_HOUR = datetime(2026, 10, 25, 2, tzinfo=ZoneInfo("Europe/Berlin"))
     [
         (dict[float, int], {}, lambda box: box.held.update({float("nan"): 1})),
         (dict[frozenset[datetime], int], {}, lambda box: setattr(box, "held", {frozenset([REPEATED_HOUR]): 1})),
+        (set[datetime], set(), lambda box: box.held.add(REPEATED_HOUR)),
     ],
 )
 def test_key_that_is_unequal_to_its_stored_form_fails_the_command(hint, initial, change):
@@ -228,19 +229,6 @@ def test_query_that_swaps_a_member_of_a_large_set_is_refused():
 
     assert box.look(lambda held: held.held.add(held.held.pop() + "!")).detail[0] == "ReadOnly"
     assert box.look(lambda held: list(held.held)) == repr(NAMES)
-
-
-@pytest.mark.parametrize("kind", [set, frozenset])
-@pytest.mark.parametrize(("hint", "key_of"), [(datetime, lambda at: at), (Slot, Slot)])
-def test_set_finds_a_local_time_in_the_repeated_hour(kind, hint, key_of):
-    first, second = key_of(REPEATED_HOUR), key_of(REPEATED_HOUR.replace(fold=1))
-    box = Box(kind[hint], kind())
-
-    for key in (first, first, second):
-        assert box.change(lambda held, key=key: setattr(held, "held", held.held | {key})) == "None"
-    box.node = box.node.restarted()
-
-    assert box.look(lambda held: (len(held.held), first in held.held, len(held.held - {second}))) == "(2, True, 1)"
 
 
 def test_loop_that_takes_the_first_member_does_not_sort_in_each_round():
