@@ -1,4 +1,4 @@
-"""Decoders of msgpack that report malformed bytes with one of the package's errors."""
+"""Typed decoding with msgspec: decoders that raise the package's errors, and support for non-ASCII field names."""
 
 from collections.abc import Callable
 from typing import Any, TypeAlias, TypeVar
@@ -22,3 +22,25 @@ def decoder_of(kind: Any, problem: str, error: type[Exception] = ProtocolError) 
             raise error(f"{problem}: {cause}") from None
 
     return decode
+
+
+def prepare_field_names(kind: Any) -> None:
+    """Make msgspec recognize the non-ASCII field names in `kind`, at any depth. Call it before decoding a user's type.
+
+    For dataclasses, attrs classes and TypedDicts, msgspec compares keys with the UTF-8 form that Python caches in each
+    name, but doesn't fill that cache. It therefore skips such a field until the same string object has been encoded.
+    """
+    try:
+        pending: list[object] = [msgspec.inspect.type_info(kind)]
+    except (TypeError, ValueError, NameError, RuntimeError):  # the caller's decoder reports an unsupported type
+        return
+    seen: set[int] = set()
+    for part in pending:
+        if isinstance(part, msgspec.inspect.Field):
+            msgspec.msgpack.encode(part.encode_name)
+            pending.append(part.type)
+        elif isinstance(part, tuple):
+            pending.extend(part)
+        elif isinstance(part, msgspec.inspect.Type) and id(part) not in seen:
+            seen.add(id(part))
+            pending.extend(msgspec.structs.astuple(part))

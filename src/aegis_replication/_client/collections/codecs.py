@@ -11,6 +11,7 @@ from typing import Annotated, Any, Final, Protocol, Union, get_args, get_origin
 
 import msgspec
 
+from aegis_replication._base.typed_decoders import prepare_field_names
 from aegis_replication._client.collections.annotations import field_types, is_typed_dict, parts_of, unaliased
 from aegis_replication._client.collections.field_errors import FieldError, from_msgspec, from_pydantic
 from aegis_replication._client.collections.generics import T as T
@@ -112,6 +113,7 @@ class _MsgspecJson(_Json):
     def __init__(self, kind: Any) -> None:
         self._encoders = [msgspec.json.Encoder(enc_hook=partial(_encode_nested, each)) for each in (False, True)]
         self._decoder = msgspec.json.Decoder(kind, dec_hook=_decode_nested)
+        prepare_field_names(kind)
         self._rules = NestedRules(kind) if has_nested_rules(kind) else None
         super().__init__(kind)
 
