@@ -320,6 +320,18 @@ def test_frozen_copy_outlasts_a_restore(db, database):
     assert [path.name for path in db.directory.iterdir()] == ["1.db"]
 
 
+def test_thread_runs_only_one_checkpoint_after_a_commit(db, monkeypatch):
+    """Before SQLite 3.51.3, a second one can lose a concurrent commit."""
+    db.machine._thread.submit(int).result()
+    statements, connection = [], sqlite3.connect(db.directory / "0.db")
+    connection.set_trace_callback(statements.append)
+    monkeypatch.setattr(sqlite3, "connect", lambda _: connection)
+
+    assert db.machine._copy_log()
+
+    assert statements == ["pragma wal_checkpoint"]
+
+
 def test_log_of_sqlite_starts_over_once_a_frozen_copy_is_dropped(db):
     def grow() -> int:
         """Write with a checkpoint after every other entry, and return by how much the log has grown."""
