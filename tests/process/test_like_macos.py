@@ -4,6 +4,7 @@ import json
 import signal
 import subprocess
 import sys
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -91,6 +92,15 @@ def test_lock_command_passes_a_signal_to_descendants_and_releases_the_lock(clust
         assert job.returncode == -signal.SIGTERM
         with db.lock("job", timeout=HUNG_SECONDS) as held:
             assert held.is_valid
+
+
+def test_node_raises_the_default_limit_of_open_files(cluster_of):
+    cluster = cluster_of(count=1, prefix=("sh", "-c", 'ulimit -Sn 256 && exec "$@"', "sh"))
+    start_all(cluster)
+
+    with ExitStack() as stack:
+        for _ in range(70):  # 256 files allow 64 connections
+            assert stack.enter_context(sync.connect(cluster.url, timeout=HUNG_SECONDS)).get("key") is None
 
 
 def test_idle_connections_are_probed():

@@ -8,6 +8,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Literal
 
+from aegis_replication._base.system.resources import raise_descriptor_limit
 from aegis_replication._server.observability.logs import configure_logging
 from aegis_replication._tools.harness.processes import LocalProcesses
 from aegis_replication.cli.loops import run
@@ -26,7 +27,7 @@ app = make_command("gateway", "aegis gateway etcd --endpoints 127.0.0.1:7480")
 
 @subcommand(
     app,
-    "aegis gateway etcd         # then: etcdctl put hello world",
+    "aegis gateway etcd",
     "aegis gateway etcd --listen g1:2379 --listen-cert etcd/g1.crt",
 )
 def etcd(
@@ -41,6 +42,8 @@ def etcd(
     target: Target = TARGET,
 ) -> None:
     """Serve the etcd v3 API, as gRPC and JSON, for a cluster without shards.
+
+    To try it, run `etcdctl put hello world` in a second terminal.
 
     The gateway is stateless and has no permissions of its own. If the cluster has users, an etcd client sends its token
     as the password. The --tls-* options secure the connections to the nodes, and the --listen-* options secure the
@@ -93,6 +96,7 @@ def etcd(
         certificate_tokens=None if cert_tokens is None else read_certificate_tokens(cert_tokens),
         insecure=target.insecure,
     )
+    raise_descriptor_limit()
     with suppress(KeyboardInterrupt):
         run(_serve(gateway, nodes), "auto")
 

@@ -132,10 +132,10 @@ class AcceptingPort(NodePort):
         fitting = max(free // 2, free - DESCRIPTORS_OF_STRANGERS) // self.descriptors_each
         connections_max = min(self.limits.connections, max(16, fitting))
         if len(self.open_connections) + len(self.tunnels) - self.surplus_now >= connections_max:
-            return (
-                f"{self.own.node} has reached its limit of {connections_max} connections: use another node, or try "
-                "again later"
-            )
+            advice = "use another node, or try again later"
+            if connections_max < self.limits.connections:
+                advice += "; to allow more, raise the node's limit of open files (ulimit -n; systemd: LimitNOFILE)"
+            return f"{self.own.node} has reached its limit of {connections_max} connections: {advice}"
         if self._connections_per_address[address] >= self.limits.connections_per_address:
             return (
                 f"{self.own.node} has reached its limit of {self.limits.connections_per_address} connections from "

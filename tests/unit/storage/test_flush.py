@@ -9,11 +9,13 @@ import signal
 import sys
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from aegis_replication._base.system.files import sync_descriptor
 from aegis_replication.errors import DiskFailed
 from aegis_replication.log import Kind, LogWrite, make_entry
 from aegis_replication.storage import flush, flush_helper
@@ -515,3 +517,31 @@ async def test_missing_interpreter_keeps_flushes_inline_and_is_logged_once(
 
     assert disk.flusher.is_inline
     assert caplog.text.count("no Python interpreter is available to start a flush helper") == 1
+
+
+@aside_only
+@pytest.mark.parametrize(("elapsed_ms", "level"), [(20.0, "INFO"), (151.0, "WARNING")])
+async def test_slow_disk_causes_warnings_only_if_a_flush_stalls(disk, monkeypatch, caplog, elapsed_ms, level):
+    monkeypatch.setattr(flush, "find_python", lambda: "")
+    caplog.set_level("INFO", "aegis.storage")
+
+    for _ in range(40):
+        disk.flusher.count_inline_flush(elapsed_ms)
+
+    assert [record.levelname for record in caplog.records] == [level, level]
+
+
+@pytest.mark.posix("imitates the fcntl of macOS")
+@pytest.mark.parametrize("flush_file", [sync_descriptor, flush_helper.flush_one])
+@pytest.mark.parametrize("code", ["ENOTSUP", "ENOTTY", "EINVAL", "EIO"])
+def test_macos_uses_fsync_only_if_a_full_flush_is_unsupported(monkeypatch, flush_file, code):
+    with monkeypatch.context() as patch:
+        patch.setattr("fcntl.F_FULLFSYNC", 51, raising=False)
+        patch.setattr("fcntl.fcntl", Mock(side_effect=OSError(getattr(errno, code), code)))
+        patch.setattr(os, "fsync", fsync := Mock())
+        patch.setattr(sys, "platform", "darwin")
+
+        with pytest.raises(OSError, match=code) if code == "EIO" else contextlib.nullcontext():
+            flush_file(7)
+
+    assert fsync.called == (code != "EIO")

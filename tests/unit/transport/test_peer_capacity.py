@@ -47,3 +47,16 @@ async def test_oversized_control_request_is_rejected_from_its_header(sandbox, ki
     accepted.data_received(head[cut:])
 
     assert wire.decode_reply((await client.read_to_end())[4:])[:2] == (7, wire.LIMIT_EXCEEDED)
+
+
+@pytest.mark.parametrize("descriptors", [256, 1_000_000])
+async def test_refusal_advises_ulimit_only_if_open_files_limit_the_connections(sandbox, monkeypatch, descriptors):
+    monkeypatch.setattr(accepted_client, "descriptors_max", lambda: descriptors)
+    port = await sandbox.clients_port()
+
+    with monkeypatch.context() as patch:
+        patch.setattr(port, "open_connections", range(port.limits.connections))
+        reason = port._over_limit_reason("127.0.0.1")
+
+    assert "has reached its limit" in reason
+    assert ("ulimit -n" in reason) == (descriptors == 256)
