@@ -43,15 +43,15 @@ from aegis_replication.transport.kinds import with_scheme
 
 app = make_command(
     "demo",
-    "aegis demo                 # Ctrl-C stops and removes everything",
-    "aegis demo kill n1         # from a second terminal",
+    "aegis demo",
+    "aegis demo kill n1",
     "aegis demo start n1",
-    "aegis demo --check         # exit code 0 only if nothing was lost",
+    "aegis demo --check",
     "aegis demo --check -o json",
     "aegis demo --check --tls",
     "aegis demo --check --transport grpc",
     "aegis demo --port 9000",
-    "aegis demo --etcd          # then: etcdctl put hello world",
+    "aegis demo --etcd",
     "aegis demo --shards 16",
     "aegis demo --shards 1 --strategy range --check",
     "aegis demo --shards 16 --add 1 --check",
@@ -92,7 +92,8 @@ def demo(
     Parameters
     ----------
     check
-        Run the durability check and exit.
+        Run the durability check, and exit with code 0 only if nothing was lost. Without --check, the cluster runs
+        until Ctrl-C, so use a second terminal for other commands.
     nodes
         The number of nodes.
     shards

@@ -64,7 +64,7 @@ Typed = Annotated[
     "aegis kv put hello world",
     "aegis kv put photo --file photo.jpg",
     "date | aegis kv put now --file -",
-    "aegis kv put flags -- --verbose         # a value that begins with a dash",
+    "aegis kv put flags -- --verbose",
 )
 def put(
     key: str,
@@ -84,7 +84,7 @@ def put(
     key
         The key. It is created if it doesn't exist.
     value
-        The new value.
+        The new value. If it begins with a dash, put -- before it.
     file
         Read the value from this file instead of VALUE, byte for byte. Use - for standard input.
     ttl
@@ -172,7 +172,7 @@ def delete(
     app,
     "aegis kv cas counter 2 --expect 1",
     "aegis kv cas config new --expect-version 17",
-    "aegis kv cas owner me --absent          # only if the key doesn't exist",
+    "aegis kv cas owner me --absent",
 )
 def cas(
     key: str,
@@ -195,7 +195,7 @@ def cas(
     key
         The key to set.
     value
-        The new value.
+        The new value. If it begins with a dash, put -- before it.
     expect
         The expected value.
     expect_version

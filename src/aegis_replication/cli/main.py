@@ -24,9 +24,8 @@ from aegis_replication.cli.usage import usage_text
 from aegis_replication.errors import AegisError, cure_of
 
 EPILOGUE = (
-    "Examples:\n\n  aegis demo                 run three nodes on this machine\n  aegis demo --check         kill the "
-    "leader under load and check the data\n  aegis kv put hello world   write a key (see --endpoints, "
-    "AEGIS_ENDPOINTS)\n  aegis status               show the health of the cluster\n\nAdd --help to a command for its "
+    "Examples:\n\n  aegis demo\n  aegis demo --check\n  aegis kv put hello world\n  aegis status\n\n"
+    "To reach other nodes than the demo's, set --endpoints or AEGIS_ENDPOINTS.\nAdd --help to a command for its "
     "options, or --debug for a traceback on error.\nExit codes: 0 ok, 1 error, 2 usage, 3 unavailable, 4 not found, 5 "
     "conflict,\n6 outcome unknown, 7 unhealthy, 8 not allowed, 130 interrupted."
 )

@@ -16,12 +16,12 @@ from aegis_replication.cli.target import CLIENT_OPTIONS, ClientOptions
 from aegis_replication.cluster import Cluster
 from aegis_replication.errors import UnknownMember
 
-drain_app = make_command("drain", "aegis node drain n2", "aegis node resume n2   # afterwards")
+drain_app = make_command("drain", "aegis node drain n2", "aegis node resume n2")
 decommission_app = make_command(
     "decommission",
     "aegis node decommission n2 --dry-run",
     "aegis node decommission n2",
-    "aegis node resume n2   # cancels it",
+    "aegis node resume n2",
 )
 resume_app = make_command("resume", "aegis node resume n2")
 

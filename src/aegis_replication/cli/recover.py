@@ -17,9 +17,9 @@ from aegis_replication.storage.inspection import Inspection
 
 app = make_command(
     "recover",
-    "aegis cluster recover ./n1 ./n2               # compare the logs of the survivors",
+    "aegis cluster recover ./n1 ./n2",
     "aegis cluster recover ./n2 --unsafe",
-    "aegis cluster recover ./n1 ./n2 --unsafe      # with shards: all survivors together",
+    "aegis cluster recover ./n1 ./n2 --unsafe",
     "aegis node start --name n2 --data ./n2 --listen 127.0.0.1:7490 --peer-listen 127.0.0.1:7491",
     "aegis node start --name n4 --data ./n4 --listen 127.0.0.1:7500 --peer-listen 127.0.0.1:7501 --join 127.0.0.1:7490",
 )
@@ -42,8 +42,9 @@ def recover(
     ----------
     directories
         The data directories of stopped nodes of one cluster. For a cluster without shards, --unsafe takes exactly one.
+        With shards, list all survivors.
     unsafe
-        Perform the recovery.
+        Perform the recovery. Without this flag, the command only compares the survivors' logs.
     abandon
         The shards that have no surviving replica and are recreated empty, such as 5,7.
     """

@@ -26,7 +26,7 @@ app = make_command(
     "aegis simulate --transactions --seeds 300",
     "aegis simulate --crdt --seeds 300",
     "aegis simulate --mutant list",
-    "aegis simulate --mutant NAME --seeds 200       # expected to fail with exit code 1",
+    "aegis simulate --mutant NAME --seeds 200",
     "aegis simulate --machine package.module:Class --seeds 100",
     "aegis simulate --seeds 100 --record run.json && echo good || aegis replay run.json",
 )
@@ -74,7 +74,8 @@ def simulate(
         Update CRDT objects on five nodes, with 30% packet loss, partitions, crashes, and disks restored from old
         copies.
     mutant
-        Inject this known bug, which the simulation is expected to detect. Use "list" to list the mutants.
+        Inject this known bug, which the simulation is expected to detect, with exit code 1. Use "list" to list the
+        mutants.
     machine
         Simulate your own StateMachine instead of the key-value machine, given as package.module:Class or
         path/to/file.py:Class. Its commands needn't be deterministic, but its queries must depend only on the state and

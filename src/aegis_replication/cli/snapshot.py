@@ -105,14 +105,14 @@ def list_(directory: StoppedDirectory, /, *, format: Format = FORMAT) -> None:
 
 @subcommand(
     app,
-    "aegis snapshot dump ./n1 -o jsonl > state.jsonl     # `aegis import` reads it",
+    "aegis snapshot dump ./n1 -o jsonl > state.jsonl",
     "aegis snapshot dump ./n1/snapshots/1-4-1009.snap",
 )
 def dump(path: Path, /, *, format: Format = FORMAT) -> None:
     """Verify a snapshot and print its keys and values. Later log entries are not applied.
 
     In JSON, a key with a TTL has the field expires_ms. A leased key has its lease's id, and the snapshot's time as
-    expires_ms, so that `aegis import` leaves it out.
+    expires_ms, so that `aegis import` leaves it out. That command reads the output of -o jsonl.
 
     Parameters
     ----------

@@ -36,7 +36,7 @@ import_app = make_command(
     "import",
     "aegis import people.jsonl",
     "aegis import people.csv",
-    "aegis import people.jsonl --from-line 120001   # resume an interrupted import",
+    "aegis import people.jsonl --from-line 120001",
     "zcat dump.gz | aegis import - --as jsonl",
     "aegis import orders.backup --prefix users/ --dry-run",
     "zcat orders.backup.gz | aegis import - --prefix users/ --only-missing",
@@ -93,7 +93,7 @@ def import_file(
     encoding
         The text encoding, such as cp1252. Default: UTF-8, or UTF-16 if the file starts with its byte order mark.
     from_line
-        The number of the first line to import, counted from 1.
+        The number of the first line to import, counted from 1. Use it to resume an interrupted import.
     in_flight
         The number of concurrent writes.
     """
