@@ -46,10 +46,10 @@ class HeldJobs:
                     await asyncio.wait(self._writes)
 
     def wait_at_exit(self) -> None:
-        """Do as `wait` if the client's event loop still runs, as the one of blocking clients does."""
+        """Wait for the writes so far if the client's event loop still runs, as the one of blocking clients does."""
         if self._process == os.getpid() and (writes := [*self._writes]) and (loop := writes[0].get_loop()).is_running():
             with suppress(TimeoutError):
-                asyncio.run_coroutine_threadsafe(self.wait(), loop).result(self._seconds)
+                asyncio.run_coroutine_threadsafe(asyncio.wait(writes), loop).result(self._seconds)
 
 
 _ALL: Final = WeakSet[HeldJobs]()

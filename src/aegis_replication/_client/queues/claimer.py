@@ -76,6 +76,8 @@ class Claimer:
     async def get(self, seconds: float | None) -> Delivery | None:
         """Return a claimed job, or None after `seconds`. With 0, try once, and raise the error of an outage."""
         loop = self._client._exchange.check_usable()
+        if self._client._held_jobs.is_closing:
+            raise ClientClosed(_CLOSED)
         if self._offered:
             return self._offered.popleft()
         caller: asyncio.Future[Delivery] = loop.create_future()

@@ -196,6 +196,7 @@ class Job(JobEnding, Generic[T]):
                 await asyncio.sleep(0)  # one may be on its way, and would look like the job's own
             for transaction in (enclosing := enclosing_attempts()):
                 await transaction.confirm_early()  # an exception in the block ends the job's attempt for good
+                transaction.is_rollback_final = True  # and so does a rollback
             if self._is_ended or self._is_lost or self._is_older_than(AGE_AT_ENTRY):
                 await self._confirm()
         except BaseException:
@@ -213,6 +214,8 @@ class Job(JobEnding, Generic[T]):
         note_progress(owner)
         _BLOCKS.setdefault(owner, []).append(self)
         self._hold()
+        if self._queue.client._held_jobs.is_closing and not exchange.is_closed:  # it began after `get` had returned
+            self._on_client_closing()
         return self
 
     async def _confirm(self) -> None:

@@ -121,6 +121,7 @@ class Attempt:
         self.requests, self.state = requests, TransactionState.PREPARING
         self.process = 0  # that has entered or used the transaction first
         self.is_retried = earlier is not None  # whether a loop runs the transaction again after a conflict
+        self.is_rollback_final = False  # whether a return after a rollback ends that loop, even after outdated reads
         self.successor: Attempt | None = None
 
         # Time, by the loop's clock. The timeout covers all attempts, from the first request on.
@@ -475,6 +476,14 @@ class Attempt:
         await self.confirm()
         if not self.has_outdated_itself and self._needs_validation():
             await (self._checks or self._check())
+
+    async def finish_aborted(self) -> None:
+        """Check the reads of a block that has returned after its rollback. Raises as `validate` does."""
+        has_failed_commit = self._submitted_at is not None  # and has handled that error itself
+        if self.is_retried and not (self.is_rollback_final or has_failed_commit):
+            await self.validate()
+        self.release()  # no retry follows
+        await self.confirm()
 
     async def _check(self) -> None:
         """Send the commit's batch without its writes. Raises as `validate` does."""

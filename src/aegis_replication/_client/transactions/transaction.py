@@ -329,9 +329,8 @@ class Transaction:
                 await attempt.rollback(error)
             elif attempt.state is TransactionState.PREPARING:
                 await self.commit()
-            elif attempt.state is TransactionState.ABORTED:  # the function has returned after its rollback
-                attempt.release()  # no exception is left to validate, and no retry follows
-                await attempt.confirm()
+            elif attempt.state is TransactionState.ABORTED:
+                await attempt.finish_aborted()
         except BaseException as failure:
             error = failure
             raise

@@ -250,3 +250,38 @@ async def test_dead_letter_names_a_lowered_number_of_attempts(cluster, db):
     assert [each.error async for each in before.dead_letters()] == [
         "attempt 3 has failed, and the next worker had attempts=2; before that: LookupError"
     ]
+
+
+@story()
+async def test_job_that_fails_in_transact_is_not_entered_again_after_outdated_reads(cluster, db):
+    async def handle(tx):
+        async with job:
+            await tx.get_many(["a", "b"])
+            await cluster.client().increment("a")
+            raise LookupError
+
+    await (queue := db.queue("q", int)).put(1)
+    job = await queue.get()
+
+    await db.transact(handle)
+
+    assert [each.attempts async for each in queue.jobs()] == [1]
+
+
+@story()
+async def test_closing_client_hands_out_no_job_and_refunds_one_that_is_entered_late(cluster, db):
+    queue = (deployed := cluster.client()).queue("q", int)
+    for number in range(3):
+        await queue.put(number)
+    running, late = await queue.get(), await queue.get()
+
+    with suppress(aegis.Unusable):
+        async with running:
+            closing = asyncio.create_task(deployed.close())
+            await asyncio.sleep(0)
+            async with late:
+                (outcome,) = await asyncio.gather(queue.get(), return_exceptions=True)
+                await closing
+
+    assert isinstance(outcome, aegis.Unusable)
+    assert [each.attempts async for each in db.queue("q", int).jobs()] == [0, 0, 0]

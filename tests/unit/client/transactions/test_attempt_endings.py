@@ -200,3 +200,20 @@ async def test_conflict_names_expiry_as_a_cause(read):
 
         with pytest.raises(aegis.Conflict, match="has expired"):
             await tx.commit()
+
+
+@layouts
+@in_virtual_time
+async def test_function_that_returns_after_a_rollback_runs_again_if_its_reads_were_mixed(shards):
+    async def total(tx):
+        first = int((await tx.get("a")).value)
+        if first == 50:
+            await other.batch().increment("a", -10).increment("b", 10).commit()
+        second = int((await tx.get("b")).value)
+        await tx.rollback()
+        return first + second
+
+    async with clients(shards) as (db, other):
+        await db.batch().put("a", "50").put("b", "50").commit()
+
+        assert await db.transact(total) == 100

@@ -495,6 +495,7 @@ class ClientWrites:
                         _Commit, partial(_Commit, self._indexes, key, partial(result, outcome), consistency)
                     )
                     if not (attempt.written or attempt.has_refused_write):  # the outcome follows from one read
+                        attempt.is_rollback_final = True
                         await tx.rollback()
                 return result(outcome, commit.version)
             except AegisError as error:
