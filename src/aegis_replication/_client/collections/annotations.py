@@ -26,6 +26,7 @@ def field_types(hint: Any) -> dict[str, Any] | None:
     if not isinstance(cls, type):
         return None
     if is_model(cls):
+        cls.model_rebuild(raise_errors=False)  # type: ignore[attr-defined]  # it may name a class defined after it
         return {name: each.rebuild_annotation() for name, each in cls.model_fields.items()}  # type: ignore[attr-defined]
     if (defaults := _declared_fields(cls)) is None:
         return None

@@ -54,7 +54,7 @@ def json_codec(kind: Any) -> Codec[Any]:
 def field_codec(kind: Any, hint: Any) -> Codec[Any] | None:
     """Return the codec that treats a value of `hint` as the codec of `kind` treats such a field, if there is one."""
     try:
-        codec = _PydanticJson(hint) if _needs_pydantic(kind) else _MsgspecJson(hint)
+        codec = _PydanticJson(hint) if needs_pydantic(kind) else _MsgspecJson(hint)
     except (TypeError, NameError, RuntimeError):  # the annotation has a meaning only within its class
         return None
     codec.checks_class = False
@@ -72,7 +72,7 @@ def _cached_codec(kind: Any, spelling: str = "") -> "_Json":
 
     `spelling` distinguishes unions that are equal, but whose members pydantic tries in another order.
     """
-    return _PydanticJson(kind) if _needs_pydantic(kind) else _MsgspecJson(kind)
+    return _PydanticJson(kind) if needs_pydantic(kind) else _MsgspecJson(kind)
 
 
 class _Json(ABC):
@@ -182,11 +182,11 @@ def _field_keys(schema: Any, key: Any = None) -> Iterator[tuple[str, Any]]:
             yield from _field_keys(inner)
 
 
-def _needs_pydantic(kind: Any, outer: tuple[Any, ...] = ()) -> bool:
+def needs_pydantic(kind: Any, outer: tuple[Any, ...] = ()) -> bool:
     """Return whether `kind` is or contains a model of pydantic 2, or one of pydantic's types or constraints."""
     is_own = hasattr(kind, "__pydantic_validator__") or hasattr(kind, "__get_pydantic_core_schema__")
     parts = (kind.__value__,) if hasattr(kind, "__value__") else get_args(kind)  # a type alias may be recursive
-    inner = (_needs_pydantic(each, (*outer, kind)) for each in parts if each not in outer)
+    inner = (needs_pydantic(each, (*outer, kind)) for each in parts if each not in outer)
     return is_own or is_constraint(kind) or any(inner)
 
 
@@ -196,7 +196,7 @@ def _ambiguous_classes(kind: Any) -> list[str]:
     msgspec chooses among JSON objects only by the tag of a struct, and ignores `Literal` fields. Trying each class in
     turn would accept more unions, but could read a value as the wrong class, because unknown fields are ignored.
     """
-    for part in [] if _needs_pydantic(kind) else parts_of(kind, in_models=False):
+    for part in [] if needs_pydantic(kind) else parts_of(kind, in_models=False):
         classes = [each for each in dict.fromkeys(_union_members(part)) if _is_json_object(each)]
         if len(classes) > 1 and not all(map(_is_tagged_struct, classes)):
             return [each.__name__ for each in classes]
@@ -236,11 +236,11 @@ def _check_class(kind: Any, value: object) -> None:
 def _encode_nested(by_alias: bool, value: Any) -> msgspec.Raw:
     """Encode a pydantic model that is a field of a dataclass or struct."""
     kind: type = type(value)
-    if not _needs_pydantic(kind):
+    if not needs_pydantic(kind):
         raise FieldError("", f"JSON can't hold a {kind.__name__}, so the collection needs codec=")
     return msgspec.Raw(_cached_codec(kind).dump(value, by_alias=by_alias))
 
 
 def _decode_nested(kind: type, plain: Any) -> Any:
     """Decode a pydantic model that is a field of a dataclass or struct. msgspec rejects other unknown types."""
-    return _cached_codec(kind).decode(msgspec.json.encode(plain)) if _needs_pydantic(kind) else plain
+    return _cached_codec(kind).decode(msgspec.json.encode(plain)) if needs_pydantic(kind) else plain

@@ -1,15 +1,16 @@
 """The top-level fields of a collection's type: their descriptions, and their assignment in a decoded record."""
 
 from collections.abc import Mapping
-from copy import copy
 from dataclasses import is_dataclass
 from functools import lru_cache
+from inspect import getattr_static, isdatadescriptor, ismemberdescriptor
 from typing import Annotated, Any, Final, NamedTuple, get_args, get_origin
 
 import msgspec
 
 from aegis_replication._client.collections.annotations import field_types, is_model, is_typed_dict, parts_of, unaliased
 from aegis_replication._client.collections.codecs import Codec, field_codec
+from aegis_replication._client.collections.indexes.normalizers import normalized, normalizers_of
 from aegis_replication._client.collections.nested_rules import QUALIFIERS
 
 _HOOKS: Final = ("__post_init__", "__pydantic_validator__", "__pydantic_config__", "__get_pydantic_core_schema__")
@@ -78,11 +79,17 @@ def _is_separable(cls: Any, name: str) -> bool:
             or any(map(_has_function, (field_types(cls) or {}).values()))
             or cls.model_config.keys() - _NEUTRAL_SETTINGS
         )
-    if any(hasattr(cls, hook) for hook in _HOOKS):
+    if any(hasattr(cls, hook) for hook in _HOOKS) or _has_setter(cls):
         return False
     if issubclass(cls, msgspec.Struct):
         return not cls.__struct_config__.array_like
     return is_dataclass(cls) or is_typed_dict(cls)
+
+
+def _has_setter(cls: type) -> bool:
+    """Return whether a field of `cls` is a property or another descriptor, whose code runs when a record is decoded."""
+    attributes = (getattr_static(cls, name, None) for name in field_types(cls) or ())
+    return any(isdatadescriptor(each) and not ismemberdescriptor(each) for each in attributes)
 
 
 def _has_function(hint: Any) -> bool:
@@ -122,7 +129,7 @@ def number_in(record: Any, name: str) -> object:
 
 
 def with_fields(record: Any, values: Mapping[str, object], *, runs_post_init: bool) -> Any:
-    """Return a copy of `record` with these field values, even if its class is frozen."""
+    """Return `record` with these field values. This may change it in place, even if its class is frozen."""
     if isinstance(record, dict):
         return record | dict(values)
     if is_model(type(record)):
@@ -130,10 +137,10 @@ def with_fields(record: Any, values: Mapping[str, object], *, runs_post_init: bo
     if isinstance(record, tuple):
         return record._replace(**values)  # type: ignore[attr-defined]
     assign = msgspec.structs.force_setattr if isinstance(record, msgspec.Struct) else object.__setattr__
-    changed = copy(record)  # `dataclasses.replace` would reset the fields with init=False
-    for name, value in values.items():
-        assign(changed, name, value)
+    for name, value in values.items():  # `dataclasses.replace` would reset the fields with init=False
+        converters = normalizers_of(type(record), (name,)) if hasattr(record, "__attrs_attrs__") else ()
+        assign(record, name, normalized(converters[0], value) if converters else value)
     for hook in ("__post_init__", "__attrs_post_init__") if runs_post_init else ():
-        if hasattr(changed, hook):
-            getattr(changed, hook)()
-    return changed
+        if hasattr(record, hook):
+            getattr(record, hook)()
+    return record

@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 from contextlib import suppress
+from copy import copy
 from typing import Any
 
 import msgspec
@@ -9,6 +10,7 @@ import msgspec
 from aegis_replication._base.interruptions import raise_unless_own
 from aegis_replication._base.short_paths import move_to_loop
 from aegis_replication._client.arguments import seconds_until, whole
+from aegis_replication._client.collections.codecs import needs_pydantic
 from aegis_replication._client.collections.fields import (
     Field,
     declared_names,
@@ -76,7 +78,7 @@ class Update:
     def applied_to(self, found: KeyValue) -> bytes:
         """Return the stored record `found` after the update."""
         schema, values = self._schema, self._assigned.copy()
-        record = schema.decode(self.key, found.value)
+        record = self._own_record(found)
         for name in (*values, *self._added):
             if not has_field(record, name):
                 raise self._unknown(name)
@@ -89,27 +91,42 @@ class Update:
         try:
             changed = with_fields(record, values, runs_post_init=schema.is_json)
         except Exception as error:
-            raise_unless_own(error, lambda: with_fields(record, values, runs_post_init=schema.is_json))
+            raise_unless_own(error, lambda: with_fields(self._own_record(found), values, runs_post_init=schema.is_json))
             raise schema.invalid_new_value(self.key, error) from error
         data = schema.encode_readable(self.key, changed)
         return self._with_unknown_members(found.value, data, type(record)) if schema.is_json else data
 
-    def _with_unknown_members(self, stored: bytes, data: bytes, cls: type) -> bytes:
-        """Return `data` with the members of the `stored` object that `cls` doesn't declare, as the nodes keep them."""
-        with suppress(msgspec.DecodeError, InvalidValue):  # it is no object, or only pydantic reads it
-            declared, members = declared_names(cls), _members(data)
-            unknown = {name: text for name, text in _members(stored).items() if name not in declared}
-            if unknown.keys() - members.keys():
-                merged = msgspec.json.encode(unknown | members)
-                # A validator may read an undeclared member, such as a field's former name.
-                if self._new_values(merged) == self._new_values(data):
-                    return merged
-        return data
+    def _own_record(self, found: KeyValue) -> Any:
+        """Return the decoded record, which the caller may change."""
+        record = self._schema.decode(self.key, found.value)
+        # A codec of the user's may cache its results. Otherwise avoid `copy`, which can lose a descriptor's value.
+        return record if self._schema.is_json else copy(record)
 
-    def _new_values(self, data: bytes) -> list[object]:
-        """Return the values that readers of `data` get for the updated fields."""
-        record = self._schema.decode(self.key, data)
-        return [number_in(record, name) for name in (*self._assigned, *self._added)]
+    def _with_unknown_members(self, stored: bytes, data: bytes, cls: type) -> bytes:
+        """Return `data` with the members of the `stored` object that `cls` doesn't declare, as the nodes keep them.
+
+        Members that would change the record are left out: a validator of pydantic may read a field's former name.
+        """
+        try:
+            members, earlier = _members(data), _members(stored)
+        except msgspec.DecodeError:  # it is no object, or only pydantic reads it
+            return data
+        known = declared_names(cls) | members.keys()
+        unknown = {name: text for name, text in earlier.items() if name not in known}
+        if unknown and needs_pydantic(self._schema.kind) and not self._reads_as(unknown | members, data):
+            candidates, unknown = unknown, {}
+            for name, text in candidates.items():
+                if self._reads_as(unknown | {name: text} | members, data):
+                    unknown[name] = text
+        return msgspec.json.encode(unknown | members) if unknown else data
+
+    def _reads_as(self, members: dict[str, msgspec.Raw], data: bytes) -> bool:
+        """Return whether readers get the same record from an object with `members` as from `data`."""
+        schema, key = self._schema, self.key
+        with suppress(InvalidValue):
+            record, expected = schema.decode(key, msgspec.json.encode(members)), schema.decode(key, data)
+            return schema.encode(key, record) == schema.encode(key, expected)
+        return False
 
 
 class ClientUpdates:

@@ -7,6 +7,7 @@ from decimal import Decimal
 from functools import partial
 from typing import Annotated, Any, NotRequired, TypedDict
 
+import attrs
 import msgspec
 import pydantic
 import pytest
@@ -339,3 +340,74 @@ def test_update_takes_a_value_that_put_takes_in_that_field():
             assert await orders.get("1") == Order(Decimal(0))
 
     run(main())
+
+
+def updated(kind, stored, indexes=(), **changes):
+    """Return the JSON object `stored` after an update through a collection of `kind`."""
+
+    async def main():
+        async with aegis.LocalCluster(1, seed=1) as cluster:
+            await (db := cluster.client()).put("records/1", json.dumps(stored))
+            await db.collection("records/", kind, indexes=indexes).update("1", **changes)
+            return json.loads((await db.get("records/1")).value)
+
+    return run(main())
+
+
+def test_update_drops_only_the_undeclared_members_that_would_change_a_field():
+    class Product(pydantic.BaseModel):
+        price: int
+        views: int = 0
+
+        @pydantic.model_validator(mode="before")
+        @classmethod
+        def include_shipping(cls, data):
+            return data | {"price": data["price"] + data.get("shipping", 0)}
+
+    stored = updated(Product, {"price": 20, "shipping": 5, "color": "red"}, increment={"views": 1})
+
+    assert stored == {"price": 25, "views": 1, "color": "red"}
+
+
+@pytest.mark.parametrize(
+    ("converter", "expected"),
+    [(str.lower, "ada"), (attrs.Converter(str.lower), "ada"), ([str.strip, str.lower], "ada"), ("#{}".format, "Ada")],
+)
+def test_update_applies_an_attrs_converter_unless_it_changes_its_own_result(converter, expected):
+    @attrs.frozen
+    class Account:
+        name: str = attrs.field(converter=converter)
+
+    assert updated(Account, {"name": "bob"}, set={"name": "Ada"}) == {"name": expected}
+
+
+def test_update_runs_the_descriptor_of_a_field():
+    values = {}
+
+    class NotNegative:
+        def __get__(self, record, owner):
+            return values.get(record, 0)
+
+        def __set__(self, record, value):
+            if value < 0:
+                raise ValueError("must not be negative")
+            values[record] = value
+
+    @dataclass(eq=False)
+    class Item:
+        name: str
+        stock: int = NotNegative()
+
+    assert updated(Item, {"name": "a", "stock": 1}, set={"name": "b"}) == {"name": "b", "stock": 1}
+    with pytest.raises(InvalidValue, match="negative"):
+        updated(Item, {"name": "a", "stock": 0}, increment={"stock": -1})
+
+
+@pytest.mark.parametrize("indexes", [[], [Index("status")]])
+def test_update_and_index_accept_a_field_whose_type_is_defined_after_its_model(indexes, monkeypatch):
+    class Order(pydantic.BaseModel):
+        status: "Status"  # noqa: F821
+
+    monkeypatch.setitem(globals(), "Status", str)
+
+    assert updated(Order, {"status": "open"}, indexes, set={"status": "paid"}) == {"status": "paid"}

@@ -1,4 +1,4 @@
-"""The conversions that pydantic and attrs apply to one field, such as lowercasing, for the values of lookups.
+"""The conversions that pydantic and attrs apply to one field, such as lowercasing, for lookups and updates.
 
 Conversions of a whole object, such as a model validator or `__post_init__`, can't run without the other fields, which a
 lookup doesn't have. They aren't found here.
@@ -22,7 +22,8 @@ def normalizers_of(owner: Any, steps: tuple[str, ...]) -> tuple[Normalizer, ...]
     if hasattr(cls, "__pydantic_validator__"):
         return _pydantic_validators(cls, steps)
     attributes = getattr(cls, "__attrs_attrs__", ())
-    return tuple(each.converter for each in attributes if (each.name,) == steps and each.converter)
+    converters = (each.converter for each in attributes if (each.name,) == steps and each.converter)
+    return tuple(each.converter if hasattr(each, "takes_self") else each for each in converters)  # `attrs.Converter`
 
 
 def normalized(normalize: Normalizer, value: object) -> object:
