@@ -147,8 +147,10 @@ class ObjectStore:
         id, stored, limits = (name, kind), self.find(name, kind), self.limits
         if call.method == methods.DELETE and not call.path:
             return (yield from self._delete(id, stored))
-        if id not in self.objects and len(self.objects) >= limits.objects:
-            raise LimitExceeded(f"with {name!r}, this node", len(self.objects) + 1, limits.objects, "objects")
+        is_new = id not in self.objects or id in self.deleted
+        # Tombstones don't count, because one with a former process's tallies stays for good.
+        if is_new and (count := len(self.objects) - len(self.deleted)) >= limits.objects:
+            raise LimitExceeded(f"with {name!r}, this node", count + 1, limits.objects, "objects")
         if call.can_grow(kind):
             yield from self._check_room(name, stored)
         read = call.kwargs.get("context")

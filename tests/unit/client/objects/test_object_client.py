@@ -419,3 +419,15 @@ async def test_refused_update_leaves_no_field_in_a_map(lab, db):
 
     assert not lab.replica("a", ("notes", "ORMap")).has_field("absent", ORMap)
     assert await notes.value() == {"kept": "x"}
+
+
+@story(objects=1)
+async def test_only_existing_objects_count_towards_the_limit(lab, db):
+    old, new = db.crdt("old", PNCounter), db.crdt("new", PNCounter)
+    await old.increment()
+    await old.delete_object()
+
+    await new.increment()
+
+    with pytest.raises(errors.LimitExceeded):
+        await old.increment()
