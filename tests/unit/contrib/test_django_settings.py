@@ -14,7 +14,7 @@ from django.test.runner import DiscoverRunner
 from django.test.utils import setup_test_environment, teardown_test_environment
 
 from aegis_replication.contrib import client_for
-from aegis_replication.contrib.django import clear_test_data, client
+from aegis_replication.contrib.django import _settings, clear_test_data, client
 from aegis_replication.contrib.django.sessions import SessionStore
 from aegis_replication.errors import Unusable
 from tests.support.free_ports import NOBODY
@@ -180,3 +180,16 @@ def test_clear_test_data_keeps_the_data_of_other_sites():
         clear_test_data()
 
     assert (other.exists(other.session_key), client().count()) == (True, 1)
+
+
+@pytest.mark.usefixtures("outside_pytest")
+@pytest.mark.parametrize("is_allowed", [False, True])
+@pytest.mark.parametrize("argv", [["python -m unittest"], ["manage.py", "testserver"]])
+def test_other_runners_warn_once_of_real_data_unless_it_is_allowed(argv, is_allowed, tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(sys, "argv", argv)
+    _settings._warn_of_real_data.cache_clear()
+
+    with override_settings(AEGIS_LOCATION=tmp_path, AEGIS_TEST_LOCATION=tmp_path if is_allowed else "memory://"):
+        assert client() is client_for(tmp_path)
+
+    assert caplog.text.count("use the real data") == (0 if is_allowed else 1)

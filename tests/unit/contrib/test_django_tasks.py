@@ -393,3 +393,21 @@ def test_worker_refuses_an_unknown_queue_or_backend(tasks, options):
 def test_check_reports_a_wrong_setting_of_the_backend(tasks, settings):
     with with_backend(**settings):
         assert [each.id for each in checks.run_checks()] == ["aegis.E004"]
+
+
+def test_cancelled_task_has_failed(tasks):
+    cancelled, waiting = tasks.add.enqueue(1), tasks.add.enqueue(2)
+
+    client().queue("django.default.default", str).cancel(cancelled.id)
+
+    assert (refreshed(cancelled).status, refreshed(waiting).status) == ("FAILED", "READY")
+    assert "cancelled" in cancelled.errors[0].traceback
+
+
+def test_task_whose_job_has_another_id_is_ready(tasks):
+    result, queue = tasks.add.enqueue(1), client().queue("django.default.default", str)
+    queue.clear()
+
+    queue.put(result.id)
+
+    assert refreshed(result).status == "READY"

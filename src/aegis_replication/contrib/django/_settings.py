@@ -4,7 +4,8 @@ import logging
 import os
 import sys
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
+from functools import cache
 from pathlib import Path
 from typing import Final
 
@@ -20,6 +21,10 @@ from aegis_replication.errors import ConfigError
 _REFUSAL: Final = (
     "these tests could change the real data, because AEGIS_TEST_LOCATION names the database of AEGIS_LOCATION. Give "
     "it another database, not only another site. If the data may be changed, give both settings the same value"
+)
+_UNPROTECTED: Final = (
+    "these tests use the real data, because their runner hasn't set up Django's test environment. Give them settings "
+    f"with AEGIS_LOCATION = {MEMORY!r}. If the data may be changed, give AEGIS_TEST_LOCATION the same value"
 )
 _CLOSED: Final = (
     "a client for the database of AEGIS_LOCATION was made before the tests were set up. It is now closed, because "
@@ -103,7 +108,28 @@ def _redirect_tests(wanted: Location) -> Location:
     return location() if real and real.has_place_of(wanted) else wanted
 
 
-GUARDS.append(_redirect_tests)  # a module may ask for its client at any time, and pytest runs no system checks
+def _notice_other_runners(wanted: Location) -> Location:
+    """Return `wanted`, with a warning if unittest or testserver gets the real data, which may be a scratch copy."""
+    is_command = sys.argv[1:2] == ["testserver"] or "".join(sys.argv[:1]).endswith(" -m unittest")
+    has_results = getattr(sys.modules.get("unittest.signals"), "_results", None)  # as under `unittest.main()`
+    if (is_command or has_results) and wanted.place != MEMORY and not is_testing():
+        with suppress(ImproperlyConfigured):
+            if (
+                location().has_place_of(wanted)
+                and getattr(settings, "AEGIS_TEST_LOCATION", None) != settings.AEGIS_LOCATION
+            ):
+                _warn_of_real_data()
+    return wanted
+
+
+@cache
+def _warn_of_real_data() -> None:
+    """Log once that tests use the real data."""
+    logging.getLogger("aegis.client").warning(_UNPROTECTED)
+
+
+# A module may ask for its client at any time, and pytest runs no system checks.
+GUARDS.extend((_redirect_tests, _notice_other_runners))
 
 
 def _token() -> str:

@@ -5,6 +5,7 @@ TASKS = {"default": {"BACKEND": "aegis_replication.contrib.django.tasks.Backend"
 
 import time
 import uuid
+from dataclasses import replace
 from datetime import timedelta
 from typing import Any, Final, ParamSpec, TypeVar
 
@@ -99,11 +100,17 @@ class Backend(BaseTaskBackend):
         return result
 
     def get_result(self, result_id: str) -> "TaskResult[..., Any]":
-        """Return the current result of a task. Raises TaskResultDoesNotExist if it is unknown or has expired."""
-        call, progress = self._read(str(result_id))
-        if call is None:
-            raise TaskResultDoesNotExist(result_id)
-        return Call.decode(call).result(Progress.decode(progress))
+        """Return the current result of a task. Raises TaskResultDoesNotExist if it is unknown or has expired.
+
+        A task whose job was removed from its queue has failed with a TaskException.
+        """
+        call, progress = self._load(result_id)
+        if progress.finished_at is None and not self._has_job(call):
+            call, progress = self._load(result_id)  # it may have finished just now
+            if progress.finished_at is None:
+                failed = progress.failed(TaskException("the task's job was cancelled"))
+                progress = replace(failed, finished_at=progress.last_attempted_at or call.enqueued_at)
+        return call.result(progress)
 
     def check(self, **kwargs: Any) -> list[checks.CheckMessage]:
         """Return the faults of this backend's settings."""
@@ -140,6 +147,18 @@ class Backend(BaseTaskBackend):
         """Return the keys of a task's call and of its progress. The braces keep them in one shard."""
         prefix = f"{location().prefix}tasks/{self.alias}/{{{digest(result_id)}}}/"
         return prefix + "call", prefix + "progress"
+
+    def _has_job(self, call: Call) -> bool:
+        """Return whether a task is in its queue. The jobs of release 0.3.0 have other ids, so they need a scan."""
+        queue = self._queue(call.queue_name)
+        return queue.find(call.id) is not None or any(job.value == call.id for job in queue.jobs())
+
+    def _load(self, result_id: str) -> tuple[Call, Progress]:
+        """Return a task's decoded call and progress. Raises TaskResultDoesNotExist."""
+        call, progress = self._read(str(result_id))
+        if call is None:
+            raise TaskResultDoesNotExist(result_id)
+        return Call.decode(call), Progress.decode(progress)
 
     def _read(self, result_id: str) -> list[sync.KeyValue | None]:
         """Return a task's stored call and progress."""
