@@ -15,6 +15,7 @@ from aegis_replication._core.replica import snapshots
 from aegis_replication._core.replica.snapshot_flow import TRANSFER_KEPT_MS
 from aegis_replication._server.runtime.snapshot_work import SnapshotWork
 from aegis_replication.log import EntryId
+from aegis_replication.storage.files import RealFiles
 from tests.support.own_machines import bank
 from tests.support.stored_shards import _quick_disks  # noqa: F401
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
@@ -59,6 +60,11 @@ async def until(condition):
 
 async def put(db, number):
     await db.put(str(number), bytes(2000))
+
+
+async def put_large(db):
+    for number in range(8):
+        await db.put(str(number), bytes(200_000))
 
 
 async def deposit(db, number):
@@ -253,6 +259,87 @@ def test_status_warns_of_a_disk_store_that_could_not_receive_the_state(tmp_path,
             return leader.status_report().warnings
 
     assert sum("to receive its leader's state" in text for text in run(main())) == warnings
+
+
+@pytest.mark.parametrize(("free_bytes", "warnings"), [(90_000, 1), (10**9, 0)])
+def test_status_warns_of_a_sole_node_that_could_not_restore_its_backup(tmp_path, monkeypatch, free_bytes, warnings):
+    async def main():
+        async with lagging(tmp_path, nodes=1, store="disk") as (_, node):
+            stats = msgspec.structs.replace(node.disk_stats(), free_bytes=free_bytes, size_bytes=10**10)
+            monkeypatch.setattr(node, "disk_stats", lambda: stats)
+            return node.status_report().warnings
+
+    assert sum("restoring its backup" in text for text in run(main())) == warnings
+
+
+def measure_room(node, *, free_bytes=0, replaced_bytes=2**30):
+    """Have a node measure once, and find so much free space and so many replaced files in its disk store."""
+    store = node.storage.state.engine
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(RealFiles, "space", lambda *_: (free_bytes, 2**40))
+        patch.setattr(type(store), "size_bytes", store.live_bytes + replaced_bytes)
+        node.room.stop()
+        node.room.measure()
+
+
+@pytest.mark.parametrize(
+    ("found", "is_kept"),
+    [({}, False), ({"free_bytes": 2**29}, False), ({"free_bytes": 2**32}, True), ({"replaced_bytes": 1000}, True)],
+)
+def test_transfer_starts_again_only_if_it_holds_space_that_the_leader_lacks(tmp_path, arrived, found, is_kept):
+    async def main():
+        async with lagging(tmp_path, store="disk", **SLOW) as (cluster, leader, follower):
+            await cluster.start(follower)
+            await until(lambda: len(arrived) > 2)
+            frozen = leader._snapshot_work.transfers.frozen
+            state = frozen[DATA_GROUP, follower]
+
+            measure_room(leader, **found)
+            await asyncio.sleep(0.01)
+
+            assert (frozen.get((DATA_GROUP, follower)) is state) == is_kept
+            await assert_catches_up(cluster, leader, follower)
+
+    run(main())
+
+
+@pytest.mark.parametrize("options", [{}, {"shards": 2}])
+def test_backup_starts_again_if_it_holds_space_that_the_node_lacks(tmp_path, options):
+    async def main():
+        async with aegis.LocalCluster(1, directory=tmp_path / "old", store="disk", seed=1, **options) as cluster:
+            db, (node,), attempts = cluster.client(timeout=60), cluster.nodes.values(), set()
+            await put_large(db)
+
+            def on_progress(*_):
+                if not attempts:
+                    measure_room(node)
+                attempts.update(node.engine.backups.running)
+
+            await db.backup(tmp_path / "backup", on_progress=on_progress)
+
+        assert len(attempts) == 2
+        assert (await aegis.restore(tmp_path / "backup", tmp_path / "new", cluster="new")).contents.keys == 8
+
+    run(main())
+
+
+def test_comparison_is_skipped_if_it_holds_space_that_the_node_lacks(tmp_path):
+    async def main():
+        async with aegis.LocalCluster(2, directory=tmp_path, store="disk", seed=1) as cluster:
+            db = cluster.client(timeout=60)
+            await put_large(db)
+            leader = cluster.nodes[cluster.leader]
+            comparison = leader.replica().comparison
+            await until(lambda: comparison._pieces is not None)
+
+            measure_room(leader)
+            await asyncio.sleep(0.01)
+
+            assert comparison._pieces is None
+            await until(lambda: comparison.last_compared_index == leader.replica().applied)
+            assert not comparison.differing
+
+    run(main())
 
 
 def test_start_removes_the_exports_of_an_earlier_release(tmp_path):

@@ -133,6 +133,11 @@ class StateComparison:
         self.requested_index, self._requester, self._pieces = index, asker, None
         self.resume_ms = inf
 
+    def skip(self, now_ms: float, effects: Effects) -> None:
+        """Stop the digest in progress, and tell the leader that this replica skips the round."""
+        if self._pieces is not None:
+            self._answer(b"", now_ms, effects)
+
     def abandon(self) -> None:
         """Stop the digest in progress without an answer."""
         self._schedule_digest(0, self._requester)

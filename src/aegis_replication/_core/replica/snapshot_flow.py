@@ -226,6 +226,11 @@ class SnapshotFlow:
         progress = role.replication.progress.get(target) if isinstance(role, Leader) else None
         return progress is not None and progress.mode is SNAPSHOT
 
+    def release_frozen(self) -> None:
+        """End the transfers that are still reading a frozen state. Raft requests them again."""
+        transfers = self.sending.transfers
+        self.sending.forget({target for target, each in transfers.items() if each.is_frozen and not each.is_sent})
+
     def stop_sending(self, effects: Effects) -> None:
         """End all transfers, because this replica has stepped down or is closed."""
         self._awaiting_freeze.clear()

@@ -36,6 +36,7 @@ _STEP_DIVISOR: Final = 128  # small rows of an instance take up to 80 times thei
 _STEP_BYTES_MIN: Final = 32 * 1024
 _STORE_RECOVERY_BYTES: Final = 150 * MIB  # after a failed write, RocksDB waits for the size of its write buffers
 _INODES_MIN: Final = 4
+_PINNED_MARGIN: Final = 2  # so that ordinary compactions restart no backup or transfer
 _WARNING_GAP_SECONDS: Final = 60.0  # near the limit, room comes and goes with each snapshot
 
 
@@ -84,7 +85,8 @@ class RoomWatch:
             free_bytes = self._snapshot_work.free_bytes()
             disk_bytes, disk_why = rooms.get("disk", (0, ""))
             full = disk_why if disk_bytes < 0 and self._storage.room_bytes is not None else ""
-            self._on_measured(RoomMeasured(room_bytes, self.shortage, free_bytes, full))
+            is_pinned = self._is_store_pinned(disk_bytes)
+            self._on_measured(RoomMeasured(room_bytes, self.shortage, free_bytes, full, is_pinned))
         self.due_bytes = self._written_bytes + max(min(room_bytes, PLENTY_BYTES) // _STEP_DIVISOR, _STEP_BYTES_MIN)
         self._timer = loop.call_later(_SHORT_PERIOD_SECONDS if least_bytes < 0 else _PERIOD_SECONDS, self.measure)
 
@@ -109,6 +111,18 @@ class RoomWatch:
         if self._timer is not None:
             self._timer.cancel()
         self._timer = None
+
+    def _is_store_pinned(self, room_bytes: int) -> bool:
+        """Return whether frozen states should release the disk store's replaced files, given the disk's room.
+
+        They should if the room is used up, or if it is scarce and most of their data has been deleted.
+        """
+        storage = self._storage
+        if not isinstance(storage, DirectoryStorage) or storage.state is None or room_bytes >= PLENTY_BYTES:
+            return False
+        store = storage.state.engine
+        allowed_bytes = store.deleted_bytes_max + (store.live_bytes if room_bytes >= 0 else 0)
+        return store.size_bytes - store.live_bytes > _PINNED_MARGIN * allowed_bytes
 
     def _disk_rooms(self, holdings: Holdings) -> Iterator[tuple[int, str]]:
         """Yield the room on each volume, with the text for its lack. Files that are being written count as free."""

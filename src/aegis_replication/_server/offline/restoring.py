@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from itertools import count
 from random import Random
 from typing import TypeAlias
@@ -26,8 +27,15 @@ from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES
 from aegis_replication.state_machine.sessions import machine_of
 from aegis_replication.storage.backup_file import BackupHead, BackupReader
 from aegis_replication.storage.base import FORMAT_FIRST, FORMAT_SHARDED, Identity
-from aegis_replication.storage.directory import create_from_snapshots, read_identity
-from aegis_replication.storage.files import Files, RealFiles
+from aegis_replication.storage.directory import (
+    IDENTITY_NAME,
+    LOCK_NAME,
+    LOG_NAME,
+    SNAPSHOTS_NAME,
+    create_from_snapshots,
+    read_identity,
+)
+from aegis_replication.storage.files import Files, RealFiles, is_full
 from aegis_replication.storage.segments import SEGMENT_BYTES
 from aegis_replication.storage.snapshots import FileSnapshots
 
@@ -37,6 +45,7 @@ OnProgress: TypeAlias = Callable[[int, int], None]
 _Snapshots: TypeAlias = dict[GroupId, tuple[SnapshotMeta, Iterable[bytes], int]]  # with the number of pieces
 
 _IGNORED_DIRECTORY_ENTRIES = frozenset(("lost+found",))  # a directory that is a file system of its own has this
+_LOG_SEGMENTS = 3  # of a new log: the current one, the next one and the reserve
 
 
 class Restored(msgspec.Struct, frozen=True):
@@ -78,7 +87,8 @@ def restore(
     Shards can be restored on several `nodes`: the same call for each of them gives it its share of the replicas.
     With `shards` or `strategy`, a backup without shards becomes one shard, which the running cluster splits.
 
-    Raises StorageError when something is in `directory`, CorruptRecord when the backup is damaged, WrongIdentity.
+    Raises StorageError when something is in `directory` or its disk fills up, CorruptRecord when the backup is damaged,
+    and WrongIdentity.
     """
     root, name, files = os.fspath(directory), parse_node_id(node), files or RealFiles()
     if not cluster:
@@ -124,9 +134,50 @@ def restore(
             for group, (meta, pieces, _) in first.items():
                 bootstrap.save_snapshot(snapshots, group, meta, counted(pieces))
 
-        with keeping_owner(root, files):
+        absent_bytes = sum(backup.parts[shard].size_bytes for shard in backup.shards if shard not in first)
+        with _undoing_if_full(files, root, backup.size - absent_bytes, segment_bytes), keeping_owner(root, files):
             create_from_snapshots(root, identity, fill, files=files, segment_bytes=segment_bytes)
         return Restored(root, cluster, name, identity.incarnation, head, held, contents)
+
+
+@contextmanager
+def _undoing_if_full(files: Files, root: str, state_bytes: int, segment_bytes: int) -> Iterator[None]:
+    """If the disk fills up during the block, remove the restore's files, and add the needed space to the error.
+
+    The free space isn't checked in advance, because a file system that compresses needs less.
+    """
+    is_new = not os.path.lexists(root)
+    try:
+        yield
+    except AegisError as error:
+        if _is_caused_by_full_disk(error) and isinstance(files, RealFiles):
+            _remove_files(files, root, is_new=is_new)
+            state_mib, log_mib = -(-state_bytes // 2**20), -(-_LOG_SEGMENTS * segment_bytes // 2**20)
+            error.args = (
+                f"{root}: the disk is full, so nothing was restored. The restore needs {state_mib + log_mib:,} MiB, "
+                f"and the node about {state_mib:,} MiB more for its disk store or its next snapshot: free that much, "
+                "or use a larger volume",
+            )
+        raise
+
+
+def _is_caused_by_full_disk(error: BaseException | None) -> bool:
+    """Return whether the system's error behind `error` is a lack of space."""
+    while error is not None and not isinstance(error, OSError):
+        error = error.__cause__ or error.__context__
+    return error is not None and is_full(error)
+
+
+def _remove_files(files: RealFiles, root: str, *, is_new: bool) -> None:
+    """Remove what a failed restore has written in `root`, and the directory itself if it `is_new`."""
+    for name in (IDENTITY_NAME, f"{IDENTITY_NAME}.tmp", LOCK_NAME):
+        with suppress(OSError):
+            files.unlink(f"{root}/{name}")
+    for name in (LOG_NAME, SNAPSHOTS_NAME):
+        files.remove_tree(f"{root}/{name}")
+    if is_new:
+        with suppress(OSError):
+            os.rmdir(root)
 
 
 def _pieces(backup: BackupReader, group: GroupId) -> tuple[Iterable[bytes], int]:

@@ -1,6 +1,7 @@
 """Tests of `aegis.restore`, which never overwrites existing data."""
 
 import asyncio
+import errno
 from pathlib import Path
 
 import pytest
@@ -8,6 +9,7 @@ import pytest
 import aegis_replication as aegis
 from aegis_replication import sync
 from aegis_replication.errors import CorruptRecord, StorageError, WrongIdentity
+from aegis_replication.storage.files import RealFiles
 
 pytestmark = pytest.mark.usefixtures("small_segments")
 
@@ -49,6 +51,26 @@ async def test_restore_rejects_existing_data_old_cluster_name_and_damaged_backup
     assert not (tmp_path / "restored").exists()
     async with aegis.open(tmp_path / "orders") as db:
         assert await db.count() == 1
+
+
+@pytest.mark.parametrize(("part", "exists"), [("/log/", False), ("/snapshots/", True), ("/identity", False)])
+async def test_restore_without_room_states_its_need_and_leaves_nothing(tmp_path: Path, part: str, exists: bool) -> None:
+    backup, target, open_file = await backed_up(tmp_path), tmp_path / "restored", RealFiles.open
+    if exists:
+        target.mkdir()
+
+    def open_unless_full(files, path, mode, **options):
+        if part in path and mode != "read":
+            raise OSError(errno.ENOSPC, "No space left on device")
+        return open_file(files, path, mode, **options)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(RealFiles, "open", open_unless_full)
+        with pytest.raises(StorageError, match=r"nothing was restored\. The restore needs \d+ MiB"):
+            await aegis.restore(backup, target, cluster="orders-2")
+
+    assert (target.exists(), [*target.glob("*")]) == (exists, [])
+    assert (await aegis.restore(backup, target, cluster="orders-2")).contents.keys == 1
 
 
 async def test_restore_rejects_a_directory_as_backup_file(tmp_path: Path) -> None:
