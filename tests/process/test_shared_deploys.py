@@ -138,13 +138,64 @@ def test_release_stops_serving_when_its_last_process_is_killed(site, is_connecte
     check = site.start(site.install(2))
     assert check("release") == 2
     assert not is_connected or worker("release") == 2
-    node = node_of(site.data)
+    files = SharedFiles(str(site.data))
 
     check.process.kill()
     check.process.wait()
-    until("the node ends", lambda: not is_connected or node not in node_processes(site.data))
+    until("the hold ends", lambda: not is_connected or not files.ask("connect classes").wishes["code"]["opened_ns"])
 
     assert worker("release") == 1
+
+
+@long
+@pytest.mark.parametrize(("kind", "has_package"), [("machines", False), ("machines", True), ("state_machine", False)])
+def test_worker_whose_release_was_deleted_keeps_the_node_of_a_migration(site, kind, has_package):
+    variables = {"PYTHONPATH": site.other_installation()} if has_package else {}
+    worker = site.start(old := site.install(1), kind, **variables)
+    assert worker("add") == 1
+    migration = site.start(site.install(2), kind)
+    assert (migration("add"), worker("add")) == (2, 3)
+    for folder in (old, *variables.values()):
+        shutil.rmtree(folder)
+
+    migration("close")
+
+    assert (worker("add"), worker("release")) == (4, 2)
+    assert site.start(site.install(3), kind)("release") == 3
+
+
+@long
+def test_new_release_serves_again_after_an_old_job_although_an_old_worker_stays(site):
+    old = site.start(first := site.install(1))
+    old("add")
+    new = site.start(site.install(2))
+    new("add")
+    job = site.start(first)
+    assert (job("release"), old("release"), new("release")) == (1, 1, 1)
+
+    job("close")
+
+    assert (new("release"), old("release")) == (2, 2)
+
+
+@long
+def test_wrong_cluster_is_refused_although_a_later_process_has_started_the_node(site):
+    wrong = site.start(site.install(1), "script", SETTINGS='{"cluster": "staging"}')
+    wrong("wait")
+
+    with sync.open(site.data, shared=True, cluster="live", timeout=HUNG_SECONDS):
+        assert "staging" in wrong("count")
+
+
+@long
+@pytest.mark.parametrize(("kind", "settings"), [("state_machine", "{}"), ("machines", '{"shards": 2}')])
+def test_status_of_an_idle_directory_is_healthy(site, kind, settings):
+    application = site.start(site.install(1), kind, SETTINGS=settings)
+    application("add"), application("close")
+
+    done = site.command("status")
+
+    assert (done.returncode, done.stderr) == (0, "")
 
 
 @long

@@ -15,8 +15,8 @@ from aegis_replication._base.system.private_files import flush_name, make_privat
 Request: TypeAlias = Literal["state", "connect", "connect classes", "connect plain", "guest", "stop", "stop-if-unused"]
 """A control request, which is sent as one line. "connect" announces a client, and also asks what the node runs.
 
-A process adds "classes" if it has any, or else "plain". It sends "guest" if it then uses a node that has other classes
-than its own. `SharedFiles.hold` and `SharedFiles.lifeline` send the only other requests.
+A process adds "classes" if it has any, or else "plain". Release 0.4.0 sends "guest" in place of `SharedFiles.visit`.
+That method, `hold` and `lifeline` send the only other requests.
 """
 
 PROCESS_NAME: Final = "aegis-shared-node"
@@ -26,7 +26,7 @@ ORDER_VARIABLE: Final = "AEGIS_SHARED_NODE"
 """In the node's process, the environment variable with its `Order`."""
 
 HELD: Final = b"+"
-"""The answer of a node that accepts a hold or a lifeline."""
+"""The answer of a node that accepts a hold, a guest or a lifeline."""
 
 _ANSWER_SECONDS: Final = 2.0
 _ANSWER_BYTES_MAX: Final = 16 * 1024 * 1024
@@ -98,6 +98,10 @@ class SharedFiles:
         Returns None if that node is stopping, gone or silent. Raises OSError.
         """
         return self._keep_open(f"hold {node} {opened_ns}", _ANSWER_SECONDS)
+
+    def visit(self, node: int, opened_ns: int) -> socket.socket | None:
+        """Do as `hold`, for a process with other code. A node of release 0.4.0 takes note, but the result is None."""
+        return self._keep_open(f"guest {node} {opened_ns}", _ANSWER_SECONDS)
 
     def lifeline(self, seconds: float) -> socket.socket | None:
         """Ask the node to keep a change table, and return a socket that `is_silent` until the node ends.

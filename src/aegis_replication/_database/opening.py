@@ -165,7 +165,8 @@ def open(
         if has_settings or wishes.settings or raft or (classes and state_machine is not None):
             name = server.checked_node_id(arguments, raft, classes, state_machine)
         kind = _SharedDatabase if wishes.code.classes else _ScriptDatabase
-        return kind(SharedDialer(absolute_path(os.fspath(path)), wishes), name, timeout, token)
+        dialer = SharedDialer(absolute_path(os.fspath(path)), wishes, wishes.settings.get("cluster.name", ""))
+        return kind(dialer, name, timeout, token)
     member = server.embed(
         server.config_from_arguments(config, arguments, peers, raft, joins=joins),
         server.NodeParts(storage=path, state_machine=state_machine, machines=machines, joins=joins, join_token=token),

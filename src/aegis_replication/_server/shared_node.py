@@ -58,7 +58,8 @@ class SharedNode:
     """Runs the node of `order` until it has no clients, fails, or must make way for another.
 
     Each process that has the node's classes holds them by an open socket. Once none does, the node runs no class.
-    It then stops if it has had *guests*, processes with other code, so that they start their own.
+    *Guests*, processes with other code, keep such a socket too. When one is later than all remaining holders, the node
+    disconnects its clients, so that each decides again. It runs on, because a guest's own code may no longer start.
 
     The classes are imported, and the constructor checks the settings, so that their errors leave a running node alone.
     """
@@ -80,7 +81,8 @@ class SharedNode:
         # A starter of release 0.3.0 holds nothing. It runs this code after an upgrade in place.
         self._holds: dict[object, int] = {_STARTER: code.opened_ns} if order.is_held else {}  # the date of each holder
         self._was_held = order.is_held
-        self._has_guests = SOLE_CLASS in classes  # without its `state_machine`, a node is of no use
+        self._guests: dict[object, int] = {}  # the date of each; 0 once it was disconnected
+        self._needs_holder = SOLE_CLASS in classes  # without its `state_machine`, a node is of no use
         self._wishes = replace(wishes, code=replace(code, classes=places), state_machine=self._notes.state_machine)
         self._stop = asyncio.Event()
         self._unused_checks = -_CONNECT_CHECKS  # counted, so that a pause of this process doesn't end it
@@ -180,18 +182,18 @@ class SharedNode:
     @property
     def _must_make_way(self) -> bool:
         """Whether the node's clients may need their own code, now that no process has the node's."""
-        return self._is_released and self._has_guests
+        return self._is_released and self._needs_holder
 
     def _withhold_classes(self) -> None:
         """Refuse the calls of classes as a node without them does, while the node runs on for such processes."""
         for replica in self._database.node.engine.replicas.values():
             if (calls := replica.class_services.calls) is not None:
-                calls.instances.are_withheld = self._is_released and not self._has_guests
+                calls.instances.are_withheld = self._is_released and not self._needs_holder
 
     async def _hold(self, opened_ns: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Count a process that has the node's code, until it closes its connection."""
-        self._date_code(max(opened_ns, self._wishes.code.opened_ns or SUPPLIED_NS))
         self._holds[writer], self._was_held = opened_ns, True
+        self._date_code()
         if self._wishes.code.is_of_application():  # scripts must not keep its release in service after it has left
             self._holds = {holder: date for holder, date in self._holds.items() if date != SUPPLIED_NS}
         self._withhold_classes()
@@ -199,6 +201,14 @@ class SharedNode:
             await _accept_until_closed(reader, writer)
         finally:
             self._end_hold(writer)
+
+    async def _host(self, opened_ns: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Count a guest, until it closes its connection."""
+        self._guests[writer] = opened_ns
+        try:
+            await _accept_until_closed(reader, writer)
+        finally:
+            del self._guests[writer]
 
     async def _keep_lifeline(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Offer the change table, and keep the connection open. It counts neither as a client nor as a hold."""
@@ -209,10 +219,14 @@ class SharedNode:
         await _accept_until_closed(reader, writer)
 
     def _end_hold(self, holder: object) -> None:
-        """Forget a holder. After the last one, the node waits for another unless a guest may be connected."""
+        """Forget a holder, and disconnect the clients if a guest may now replace the code."""
         self._holds.pop(holder, None)
+        self._date_code()
+        if any(date > self._wishes.code.opened_ns for date in self._guests.values()):
+            self._guests = dict.fromkeys(self._guests, 0)
+            for connection in [*self._port.open_connections]:
+                connection.transport.abort()
         if self._is_released:
-            self._date_code(0)
             self._withhold_classes()
             asyncio.get_running_loop().call_later(_CLOSE_SECONDS, self._stop_if_serving_others)
 
@@ -221,8 +235,9 @@ class SharedNode:
         if self._must_make_way and self._port.open_connections:
             self._stop.set()
 
-    def _date_code(self, opened_ns: int) -> None:
+    def _date_code(self) -> None:
         """Set the time by which a process with other code decides whether it is the later one."""
+        opened_ns = max(self._holds.values(), default=0)
         self._wishes = replace(self._wishes, code=replace(self._wishes.code, opened_ns=opened_ns))
 
     def _is_abandoned(self) -> bool:
@@ -230,7 +245,7 @@ class SharedNode:
 
         Each call counts as one check.
         """
-        self._unused_checks = 0 if self._port.open_connections else self._unused_checks + 1
+        self._unused_checks = 0 if self._port.open_connections or self._guests else self._unused_checks + 1
         return self._unused_checks * _CHECK_SECONDS > LINGER_SECONDS or not all(map(self._owns, self._own_files))
 
     def _owns(self, path: str) -> bool:
@@ -244,17 +259,17 @@ class SharedNode:
         """Answer one control request."""
         with contextlib.closing(writer), contextlib.suppress(OSError, ValueError):
             (request, *words), answer = (await reader.readline()).decode().split(), Answer()
-            if request == "hold":
+            if request in ("hold", "guest") and words:
                 node, opened_ns = map(int, words)
                 if node == self._number and not self._stop.is_set():
-                    await self._hold(opened_ns, reader, writer)
+                    await (self._hold if request == "hold" else self._host)(opened_ns, reader, writer)
                 return
             if request == "changes":
                 await self._keep_lifeline(reader, writer)
                 return
             is_unwanted = request == "stop"
-            if request == "guest" or (request == "connect" and not words):  # release 0.3.0 doesn't say what it has
-                self._has_guests = True
+            if request in ("guest", "connect") and not words:  # releases 0.4.0 and 0.3.0 rely on the node's stop
+                self._needs_holder = True
                 self._withhold_classes()
             if request == "connect":
                 self._unused_checks = -_CONNECT_CHECKS
@@ -263,7 +278,7 @@ class SharedNode:
                 is_unwanted = self._must_make_way and words != ["classes"]  # else it holds the code, or replaces it
             elif request == "stop-if-unused":
                 await asyncio.sleep(_CLOSE_SECONDS)
-                is_unwanted = self._must_make_way or not self._port.open_connections
+                is_unwanted = not self._guests and (self._must_make_way or not self._port.open_connections)
             if is_unwanted:
                 self._stop.set()
             answer = replace(answer, is_stopping=self._stop.is_set())

@@ -4,6 +4,8 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
+from msgspec.structs import replace
+
 from aegis_replication._client.client import Client
 from aegis_replication._client.rpc.blocking import ask_overview, ask_status
 from aegis_replication._core.protocol.management import ShardOverview
@@ -75,7 +77,11 @@ def _print_status(target: Target, format: Format) -> int:
     refusals = [node.error for node in nodes if isinstance(node.error, Unauthenticated)]
     if refusals and all(node.error for node in nodes):
         raise refusals[0]
-    found = diagnose(nodes, _fetch_shard_overview(nodes, target))
+    fetched = _fetch_shard_overview(nodes, target)
+    if target.directory and isinstance(fetched, ShardOverview):  # no node can join it, so one replica is complete
+        notes = tuple(note for note in fetched.notes if not note.startswith("replication_factor ="))
+        fetched = replace(fetched, under_replicated=(), notes=notes)
+    found = diagnose(nodes, fetched)
     problems, overview = [problem.text for problem in found.problems], found.overview
     if format.output == "json":
         shards = {"shards": overview_record(overview) if overview else None} if found.is_sharded else {}

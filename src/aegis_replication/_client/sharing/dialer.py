@@ -78,7 +78,10 @@ class SharedDialer(TcpDialer):
         self._tolerated: Wishes | None = None  # of a node that this process has failed to add its classes to
         self._supplied: set[type] = set()  # by this process, since it has last met an application's node
         self._is_closed = False
-        self._hold: socket.socket | Spawned | None = None  # tells the node that this process has its code
+        self._hold: socket.socket | Spawned | None = (
+            None  # tells the node that this process has its code, or is a guest
+        )
+        self._is_guest = False
         self._dialed: os.stat_result | None = None  # the socket of the node that the client's requests go to
         self.repeats: RepeatedReads | None = None  # of that node
         self._starting: asyncio.Task[None] | None = None  # shared by concurrent calls, and outlasts cancelled ones
@@ -91,6 +94,11 @@ class SharedDialer(TcpDialer):
                 self._dialed = os.stat(self.files.clients)
                 self._keep_repeats(None)
                 connected = await local_sockets.connect_on_loop(self.files.clients, timeout)
+                with contextlib.ExitStack() as on_error:
+                    on_error.enter_context(connected)
+                    if self._is_guest:  # the node may have disconnected its clients just before this one connected
+                        await self.ensure_node()
+                    on_error.pop_all()
                 connection = await connect_socket(connected, self.files.root, self._hello, on_replies, on_lost)
             if connection.hello.origin and self.identity.cluster_id not in (0, connection.hello.origin):
                 connection.close()
@@ -207,20 +215,21 @@ class SharedDialer(TcpDialer):
 
     def _plan(self) -> _Plan | None:
         """Return the node to start; None if the running one is to be used. Blocks, and raises OSError."""
-        own, root, running = self._wishes, self.files.root, None
+        own, root, running, self._is_guest = self._wishes, self.files.root, None, False
         answer = self.files.ask("connect classes" if own.code.classes else "connect plain")
         if answer is not None and answer.is_stalled:
             raise Unavailable(f"the node of {root} doesn't answer: it is paused or overloaded")
         if answer is not None and not answer.is_stopping:
             running = _description_of(answer)
             if own.are_settings_met_by(running.wishes) and has_code(own.code, running):
-                if (hold := self.files.hold(answer.node, own.opened_ns)) is None:
-                    raise Unavailable(f"the node of {root} is stopping, or doesn't answer: try again")
-                self._keep_hold(hold)
+                self._hold_code(answer.node, own.opened_ns)
                 return None
             if running.wishes == self._tolerated or (own.are_settings_met_by(running.wishes) and will_do(own, running)):
-                if own.code.classes:
-                    self.files.ask("guest")
+                if own.code.classes and running.wishes.code.is_of_application():
+                    self._is_guest = True
+                    self._keep_hold(self.files.visit(answer.node, min(own.opened_ns, running.wishes.code.opened_ns)))
+                elif own.code.classes:  # its own can't start. Without a date, the hold keeps out no other code.
+                    self._hold_code(answer.node, 0)
                 return None
             if (obstacle := self._obstacle_to_replacing(running.wishes)) is not None:
                 if (stopped := self.files.stop()) is not None and not stopped.is_stopping:
@@ -228,8 +237,15 @@ class SharedDialer(TcpDialer):
                 running = None
         if not has_identity(root) and (self._has_served or not self._creates):
             raise self._removed_error() if self._has_served else no_database_error(root)
-        is_tolerable = running and own.code.classes and is_earlier(own.code, running.wishes.code)
+        both_have_classes = running and own.code.classes and running.wishes.code.folders()
+        is_tolerable = running and both_have_classes and (self._has_served or is_earlier(own.code, running.wishes.code))
         return _Plan(order_for(root, own, running), running.wishes if running and is_tolerable else None)
+
+    def _hold_code(self, node: int, opened_ns: int) -> None:
+        """Keep the classes of a node in service. Blocks, and raises Unavailable or OSError."""
+        if (hold := self.files.hold(node, opened_ns)) is None:
+            raise Unavailable(f"the node of {self.files.root} is stopping, or doesn't answer: try again")
+        self._keep_hold(hold)
 
     def _keep_hold(self, hold: socket.socket | Spawned | None) -> None:
         """Replace the hold on a node's code. One that a thread obtains after `leave` is ended at once."""
@@ -266,8 +282,8 @@ class SharedDialer(TcpDialer):
                 locked.close()  # only the node holds the lock now, so a pause of this process delays no other
                 self._keep_hold(await launch.wait_ready())
             except AegisError as error:
-                if tolerable is not None and isinstance(error, ConfigError):  # a later release has removed a class
-                    self._tolerated = tolerable
+                if tolerable is not None and (isinstance(error, ConfigError) or not order.wishes.code.is_installed()):
+                    self._tolerated = tolerable  # a deploy has removed a class, or this whole release
                     return False
                 self.failure, self._retry_at = error, time.monotonic() + _RETRY_SECONDS
                 if launch is not None and launch.has_taken_over:

@@ -7,6 +7,7 @@ therefore gets the union of what they ask for, and the process that was opened l
 import contextlib
 import hashlib
 import os
+import shutil
 import sys
 import time
 from collections.abc import Iterable, Mapping, Sequence
@@ -32,6 +33,15 @@ _SHARED_SETTINGS: Final = frozenset(
     )
 )
 
+_PER_RUN_VARIABLES: Final = frozenset(
+    (
+        *("INVOCATION_ID", "JOURNAL_STREAM", "SYSTEMD_EXEC_PID", "LISTEN_PID", "WATCHDOG_PID", "MEMORY_PRESSURE_WATCH"),
+        *("TRIGGER_UNIT", "TRIGGER_PATH", "TRIGGER_TIMER_REALTIME_USEC", "TRIGGER_TIMER_MONOTONIC_USEC"),
+        *("XDG_SESSION_ID", "SSH_CLIENT", "SSH_CONNECTION", "SSH_TTY", "SSH_AUTH_SOCK"),
+    )
+)
+"""The variables that systemd and SSH set anew for each run of a job. They are no reason to restart a node."""
+
 
 class ClassPlace(msgspec.Struct, frozen=True):
     """The import name and the folder of a class."""
@@ -47,13 +57,17 @@ class Code(msgspec.Struct, frozen=True):
     import_path: tuple[str, ...] = ()
     package: str = ""  # the folder that holds this package
     classes: dict[str, ClassPlace] = {}  # by the names under which their instances are stored
-    opened_ns: int = 0  # of the latest process that has held it; 0 once none does; SUPPLIED_NS if only scripts do
+    opened_ns: int = 0  # of the latest process that holds it; 0 once none does; SUPPLIED_NS if only scripts do
     working_directory: str = ""  # of that process; release 0.2.0 gives none
     environment: str = ""  # a digest of the variables of the process that has started the node
 
     def is_of_application(self) -> bool:
         """Return whether a connected process has passed these classes to `open`."""
         return bool(self.folders()) and self.opened_ns > 0
+
+    def is_installed(self) -> bool:
+        """Return whether its Python and this package still exist. A deploy may have deleted them."""
+        return shutil.which(self.python) is not None and os.path.exists(self.package)
 
     def folders(self) -> set[str]:
         """Return the folders of the classes."""
@@ -125,7 +139,9 @@ def own_code() -> Code:
     for each in sys.path:
         with contextlib.suppress(FileNotFoundError):  # the working directory may change, or be deleted already
             import_path.append(os.path.realpath(each))  # a link may be moved to the next release
-    variables = sorted((os.fsencode(name), os.fsencode(value)) for name, value in os.environ.items())
+    variables = sorted(
+        (os.fsencode(name), os.fsencode(value)) for name, value in os.environ.items() if name not in _PER_RUN_VARIABLES
+    )
     environment = hashlib.sha256(repr(variables).encode()).hexdigest()
     return Code(interpreter(), tuple(import_path), folder_of(__name__), {}, 0, working_directory, environment)
 

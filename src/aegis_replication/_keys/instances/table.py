@@ -178,7 +178,7 @@ class InstanceTable:
 
     def unclaimed(self) -> Iterator[str]:
         """Yield the attributes and fields that were stored, and that this node's class neither has nor has removed."""
-        if (cls := self.cls) is not None:
+        if (cls := self.cls) is not None and cls.known_attributes:  # a shared node's stand-in has none
             yield from (f"{cls.kind}.{name}" for name in self.attribute_names if name not in cls.known_attributes)
             for path in self.meanings.keys() & cls.meanings:
                 if path.endswith(FIELDS_SUFFIX):

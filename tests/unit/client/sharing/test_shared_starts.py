@@ -57,7 +57,7 @@ def nodes(monkeypatch):
 
 async def test_node_reads_the_end_of_the_last_connection_before_it_decides_to_stay():
     node = SimpleNamespace(_port=SimpleNamespace(open_connections=1), _stop=asyncio.Event(), _must_make_way=False)
-    reader, writer = asyncio.StreamReader(), Mock()
+    node._guests, reader, writer = {}, asyncio.StreamReader(), Mock()
     reader.feed_data(b"stop-if-unused\n")
     asyncio.get_running_loop().call_soon(setattr, node._port, "open_connections", 0)
 

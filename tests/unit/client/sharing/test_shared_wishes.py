@@ -19,6 +19,15 @@ def test_later_process_decides_a_setting_and_removes_nothing() -> None:
     assert process(1, a=1, b=1).with_settings_of(process(2, b=2)).settings == {"a": 1, "b": 2}
 
 
+@pytest.mark.parametrize(("name", "counts"), [("INVOCATION_ID", False), ("SSH_CLIENT", False), ("SSH_HOST", True)])
+def test_variable_counts_unless_it_is_new_in_each_run(name: str, counts: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    before = own_code()
+
+    monkeypatch.setenv(name, "another")
+
+    assert (own_code() != before) == counts
+
+
 def test_frozen_program_is_told_that_it_cannot_share_a_directory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "frozen", True, raising=False)
 
