@@ -14,7 +14,7 @@ For replicated classes:
 
 - A value of another type than annotated, such as an object of a subclass, becomes the annotated type.
 - An aware datetime becomes the same instant in UTC.
-- `__post_init__` runs again, provided that it changes nothing the second time.
+- `__post_init__` runs again. In a logged call, it must change nothing the second time.
 """
 
 import math

@@ -8,6 +8,7 @@ Reading order:
 1. `api`, `signatures`: what a user writes, and how type checkers see it.
 2. `shapes`, `containers`, `records`: the types that a state can have, and their values as bytes.
    `state_containers`, `ordered_sets`, `local_times`: the sets and dicts that methods get.
+   `lost_attributes`: the warning about attributes that aren't fields.
 3. `runner`: how a command or query runs on an instance.
 4. `journal`, `attributes`, `failures`: finding what a command has changed, and undoing that if it raises.
 5. `fields`, `meanings`, `type_forms`: the data that another version of the class has stored.

@@ -34,6 +34,7 @@ from typing import Any, ClassVar, Concatenate, Self, cast, get_origin, get_type_
 import msgspec
 
 from aegis_replication._base.interruptions import raise_unless_own
+from aegis_replication._base.typed_decoders import prepare_field_names
 from aegis_replication._classes.containers import holds_objects, set_defaults
 from aegis_replication._classes.fields import keep_fields, unknown_fields
 from aegis_replication._classes.journal import LOG, CallMode, Journal
@@ -282,6 +283,7 @@ class Method:
         self.result = _make_codec(hints["return"], f"{where}: its result")
         # The type of this method's messages: arrays [name, arguments...].
         self.arguments: type[msgspec.Struct] = _make_message_type(self.name, fields)
+        prepare_field_names(self.arguments)
         self._decode = msgspec.msgpack.Decoder(self.arguments).decode
         # The same as maps, which name their arguments, by how many they have.
         self._named_types = [_make_named_type(self.name, fields[:count]) for count in range(len(fields) + 1)]
@@ -291,6 +293,7 @@ class Method:
         self.has_records = any(form for _, form in self._parameter_forms)
         # The codecs of the parameters that hold classes with __post_init__.
         self._post_init_codecs = {name: Codec(hint) for name, hint, *_ in fields if shape_of(hint).has_post_init}
+        self.has_post_init = bool(self._post_init_codecs) or self.result.shape.has_post_init
         # How many positional arguments a call may have.
         self.positional_count_range = range(sum(len(field) == 2 for field in fields), len(fields) + 1)
         # The types of messages without the last parameters, by how many they have.
@@ -314,24 +317,28 @@ class Method:
     def build_message(self, arguments: Sequence[Any]) -> msgspec.Struct:
         """Return the message with these arguments. Leave out the last ones to have their defaults.
 
-        Raises InvalidCommand, which names the parameter, if the nodes can't read them or would change them.
+        Raises InvalidCommand, which names the parameter, if the nodes can't read them.
         """
         called = self._shorter_message_types.get(len(arguments), self.arguments)(*arguments)
         try:
             decoded = self._decode(encoded := encode_query(called))
         except _DECODE_ERRORS as error:
             raise InvalidCommand(f"{self.name}: {self._explain_bad_argument(arguments) or error}") from None
-        for name, codec in self._post_init_codecs.items():
-            try:
-                codec.require_stable(getattr(decoded, name))
-            except TypeError as error:
-                raise InvalidCommand(f"{self.name}: parameter {name}: {error}: {_POST_INIT_ADVICE}") from None
+        for name in self._post_init_codecs:
             # Plain data in place of an object hasn't been through its `__post_init__` yet.
             if hasattr(called, name) and not holds_objects(getattr(called, name)):
                 called = msgspec.structs.replace(called, **{name: getattr(decoded, name)})
         if self.has_records and self.unknown_fields(decoded, encoded):  # such as those of a subclass
             return self._keep_fields(called, lambda _, is_known: is_known)
         return called
+
+    def require_stable(self, call_by_position: bytes) -> None:
+        """Raise InvalidCommand if a logged call or an older node would let `__post_init__` change an argument."""
+        for name, codec in self._post_init_codecs.items():
+            try:
+                codec.require_stable(getattr(self._decode(call_by_position), name))
+            except _DECODE_ERRORS as error:
+                raise InvalidCommand(f"{self.name}: parameter {name}: {error}: {_POST_INIT_ADVICE}") from None
 
     def unknown_fields(self, decoded: Any, call: bytes | msgspec.Raw) -> set[str]:
         """Return the paths of the fields in an encoded call that the types of the parameters lack."""
@@ -404,17 +411,24 @@ class Method:
         except TypeError as error:
             raise TypeError(f"the result of {self.name}: {error}") from None
 
-    def decode_result(self, body: bytes) -> Any:
-        """Return the result in the body of a reply. Raises UnreadableResult if it isn't of the annotated type."""
+    def decode_result(self, body: bytes, *, keeps_fields: bool | None = None) -> Any:
+        """Return the result in the body of a reply. Raises UnreadableResult if it isn't of the annotated type.
+
+        `keeps_fields` is True if the node doesn't let `__post_init__` change the fields of a result. By default, that
+        is assumed only for a query, which is never a logged call.
+        """
+        if keeps_fields is None:
+            keeps_fields = self.kind == QUERY_KIND
+        decode = self.result.decode if keeps_fields else self._decode_stable_result
         try:
-            return self._decode_result(body)
+            return decode(body)
         except Exception as error:  # of a user's types, too
-            raise_unless_own(error, self._decode_result, body)
+            raise_unless_own(error, decode, body)
             cure = _POST_INIT_ADVICE.capitalize() if isinstance(error, ChangedByLoading) else ""
             raise UnreadableResult(self.name, str(error), is_applied=self.kind == COMMAND_KIND, cure=cure) from error
 
-    def _decode_result(self, body: bytes) -> Any:
-        """Return the result in the body of a reply. Raises the errors of its type."""
+    def _decode_stable_result(self, body: bytes) -> Any:
+        """Return the result in the body of a reply. Raises ChangedByLoading, and the errors of its type."""
         value = self.result.decode(body)
         if self.result.shape.has_post_init:  # a logged call or an older node has let it change the result
             self.result.require_stable(self.result.decode_plainly(body))
@@ -433,7 +447,11 @@ def call(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> msgspec.
     Parameters at the end that have no value are left out, so that nodes that don't know them yet can read it too.
     Raises InvalidArgument if the arguments don't fit the signature, and InvalidCommand if one is of the wrong type.
     """
-    return method_of(getattr(function, "__func__", function)).message_for(args, kwargs)
+    method = method_of(getattr(function, "__func__", function))
+    called = method.message_for(args, kwargs)
+    if method.has_post_init:  # the message may become a logged call
+        method.require_stable(encode_query(called))
+    return called
 
 
 def decode_method_result(function: Callable[..., Any], body: bytes) -> Any:

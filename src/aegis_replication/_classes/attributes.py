@@ -24,6 +24,7 @@ from aegis_replication._classes.journal import (
     warn_of_unpreserved_type,
 )
 from aegis_replication._classes.local_times import LocalTimeDict
+from aegis_replication._classes.lost_attributes import warn_of_lost_attributes
 from aegis_replication._classes.meanings import AttributeMeanings
 from aegis_replication._classes.records import is_encoded_as
 from aegis_replication._classes.shapes import (
@@ -178,6 +179,8 @@ class ValueAttribute(_Attribute):
                 data = self._codec.encode(value)
                 is_changed = value is not before or data != encoded
                 state[self.name] = self._codec.settled(value, data, is_changed=is_changed)
+                if self._codec.form:
+                    warn_of_lost_attributes(self.where, self._codec, value, state[self.name], encoded)
                 if not is_changed:
                     return False
         except TypeError as error:
@@ -241,7 +244,7 @@ class DictAttribute(_Attribute):
         pairs = value.items()
         try:
             items = {self._keys.normalized(key): self._values.normalized(each) for key, each in pairs}
-            if not self._has_plain_keys:
+            if not self._has_plain_keys or len(items) != len(value):
                 self._keys.require_keys_kept(value, items)
         except TypeError as error:
             raise TypeError(f"{self.where}: {error}") from None
@@ -325,7 +328,12 @@ class DictAttribute(_Attribute):
             if state[name] is before:
                 return False
             warn_of_unpreserved_type(self.where, state[name], has_parts=self._values.shape.mutable)
-            state[name] = self.normalized(state[name])
+            state[name] = self.normalized(given := state[name])
+            if self._values.form:
+                for (key, value), copy in zip(dict.items(given), dict.values(state[name]), strict=False):
+                    saved = before.undo_records.get(key, ABSENT)
+                    previous = None if saved is ABSENT else before.encoded(saved)
+                    warn_of_lost_attributes(self.where, self._values, value, copy, previous)
             return True
 
         self._journal.attributes[name] = partial(setitem, state, name, before), settle, before

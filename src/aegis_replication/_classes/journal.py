@@ -10,6 +10,7 @@ A query only has the values that it gets encoded before and after it runs, to fi
 
 import logging
 from collections.abc import Callable, ItemsView, Iterable, Iterator, ValuesView
+from contextlib import suppress
 from enum import Enum
 from functools import cache, partial
 from itertools import chain, islice
@@ -20,6 +21,7 @@ import msgspec
 from aegis_replication._base.interruptions import raise_unless_repeated
 from aegis_replication._classes.containers import Managed, find_unpreserved_type, instead_of
 from aegis_replication._classes.fields import split_container
+from aegis_replication._classes.lost_attributes import warn_of_lost_attributes
 from aegis_replication._classes.records import NewerFields, is_encoded_as
 from aegis_replication._classes.shapes import StateCodec
 from aegis_replication._keys.instances.classes import IS_OTHER_THREAD
@@ -276,7 +278,15 @@ class TrackedDict(dict[Any, Any], Managed):
 
     def stored_key(self, key: Any) -> Any:
         """Return the key of this dict that equals `key`, and may have other bytes."""
-        return key if type(key) is self._keys.exact_type is not float else _find_equal_key(self, key)
+        if type(key) is self._keys.exact_type is not float:
+            return key
+        if (found := _find_equal_key(self, key)) is not ABSENT:
+            return found
+        with suppress(TypeError):  # the search below takes linear time, which a key with the stored bytes can avoid
+            if self.journal.stored and self._keys.encode(key) in self.journal.stored.items_of(self._attribute):
+                return key
+        wanted = {key}  # which compares as the dict does: by the hash first
+        return next(filter(wanted.__contains__, self), key)
 
     def value_from_undo_record(self, saved: Any) -> Any:
         """Return the value in an undo record, or an equal one."""
@@ -364,23 +374,22 @@ class TrackedDict(dict[Any, Any], Managed):
 
 
 def _find_equal_key(keys: dict[Any, Any], key: Any) -> Any:
-    """Return the object in `keys` that equals `key`. It may be of another type, as 1.0 is equal to 1."""
+    """Return the object in `keys` that equals `key`, or ABSENT if its own `__eq__` doesn't defer to the probe."""
     asked = _KeyProbe(key)
     try:
         dict.__contains__(keys, asked)
     except Exception as error:  # the key's __eq__ can't compare it with other types
         raise_unless_repeated(error, dict.__contains__, keys, asked)
-        return key
     return asked.matched_key
 
 
 class _KeyProbe:
-    """Stands for a key in a look-up, and notes in `met` which key of the dict it was equal to."""
+    """Stands for a key in a look-up, and notes in `matched_key` which key of the dict it was equal to."""
 
     __slots__ = ("key", "matched_key")
 
     def __init__(self, key: Any) -> None:
-        self.key = self.matched_key = key
+        self.key, self.matched_key = key, ABSENT
 
     def __hash__(self) -> int:
         return hash(self.key)
@@ -429,7 +438,9 @@ class TrackedDictOfObjects(TrackedDict):
         encoded = codec.encode(value)
         is_changed = not is_same or encoded != saved[1]
         # The value is replaced even if its encoding is unchanged, because unequal values may have equal bytes.
-        dict.__setitem__(self, key, codec.settled(value, encoded, is_changed=is_changed))
+        dict.__setitem__(self, key, copy := codec.settled(value, encoded, is_changed=is_changed))
+        if codec.form:
+            warn_of_lost_attributes(self._name, codec, value, copy, None if saved is ABSENT else saved[1])
         if is_changed:
             warn_of_unpreserved_type(self._name, value, has_parts=codec.shape.has_parts)
         return is_changed

@@ -262,13 +262,14 @@ class ClassRunner:
         self._begin(draft)
         try:
             outcome = self._attempt(self._targets, command), self._find_changes(draft, self._attributes)
+            has_room = may_grow or draft.encoded.growth_by(outcome[1]) <= 0
         except KeyboardInterrupt:  # meant for the program, not raised by the command
             raise
         except BaseException as error:
             # The SystemExit of a signal handler must end the program. Its other exceptions just fail the call.
             repeat = partial(self._attempt, self._targets, command) if isinstance(error, SystemExit) else None
             return self._fail(draft, self._attributes, error, repeat)
-        if may_grow or draft.encoded.growth_by(outcome[1]) <= 0:
+        if has_room:
             self._journal.end()
             return outcome
         removals = self._journal.removals()

@@ -13,6 +13,7 @@ import msgspec
 from msgspec import inspect
 
 from aegis_replication._base.interruptions import raise_unless_own
+from aegis_replication._base.typed_decoders import prepare_field_names
 from aegis_replication._classes.containers import (
     UNEQUAL_KEY,
     Managed,
@@ -29,6 +30,7 @@ from aegis_replication._classes.records import (
     NewerFields,
     Replacer,
     encode_by_parts,
+    is_encoded_as,
     is_pydantic_field,
     make_loader,
 )
@@ -293,6 +295,7 @@ class Codec:
 
     def __init__(self, hint: Any) -> None:
         self.hint, self.shape = hint, shape_of(hint)
+        prepare_field_names(hint)
         self._encode = self._make_encoder()
         self._decode: Callable[[bytes], Any] = msgspec.msgpack.Decoder(hint).decode
         if default_ids := self.shape.shared_default_ids:
@@ -442,10 +445,9 @@ class StateCodec(Codec):
         # Encoding bypasses the methods of a dict attribute within the value, which find its unknown fields.
         if shape.has_dict and self.form and [each for each in parts_within(value) if isinstance(each, Managed)]:
             data = self.encode(value)
-        if shape.has_post_init:  # no result could hold such a value, and an older node would misread it
-            self.require_stable(self.decode_plainly(data))
         copy = self.decode_for_state(data)
-        if shape.has_other_keys or shape.has_unsortable_set:
+        # Text keys can merge too, if one was given as a date, for example. The copy then has other bytes.
+        if shape.has_other_keys or shape.has_unsortable_set or (shape.has_dict and not is_encoded_as(copy, data)):
             require_all_keys_kept(value, copy)
         return copy
 

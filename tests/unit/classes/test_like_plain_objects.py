@@ -3,8 +3,9 @@
 import decimal
 import enum
 from dataclasses import asdict, dataclass, field
-from datetime import UTC, datetime
+from datetime import UTC, date, datetime
 from decimal import Decimal
+from functools import cached_property
 from typing import Any, NamedTuple
 from unittest.mock import patch
 from zoneinfo import ZoneInfo
@@ -463,3 +464,73 @@ def test_query_that_changes_a_value_in_several_ways_is_refused_and_undone(steps)
 
     assert answer.detail[0] == "ReadOnly"
     box.assert_holds({number: Course() for number in range(100)})
+
+
+# --- keys with several forms ---
+
+
+@dataclass(frozen=True)
+class Email:
+    text: str
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Email) and self.text.lower() == other.text.lower()
+
+    def __hash__(self) -> int:
+        return hash(self.text.lower())
+
+
+def test_key_with_its_own_equality_is_changed_and_removed_by_another_spelling():
+    box = Box(dict[Email, int], {Email("Ada"): 1, Email("Max"): 2, Email("Zoe"): 3})
+
+    box.change(lambda held: held.held.pop(Email("ada")))
+    box.change(lambda held: held.held.update({Email("max"): 5}))
+    box.change(lambda held: held.held.pop(Email("zoe")) / 0)
+    box.node = box.node.restarted()
+
+    assert box.look(lambda held: held.held) == repr({Email("Max"): 5, Email("Zoe"): 3})
+
+
+DAYS = {"2026-05-01": 1, date(2026, 5, 1): 2}
+
+
+@pytest.mark.parametrize(("hint", "value"), [(dict[str, int], DAYS), (dict[str, dict[str, int]], {"home": DAYS})])
+def test_date_key_beside_its_text_fails_the_command(hint, value):
+    box = Box(hint, {})
+
+    assert "stored as one" in box.change(lambda held: setattr(held, "held", value)).detail[1]
+    box.assert_holds({})
+
+
+# --- attributes that aren't fields ---
+
+
+@pytest.mark.parametrize("container", [list, dict])
+@pytest.mark.parametrize("lost", ["is_paid", "note", "greeting", None])
+def test_only_an_attribute_that_a_command_loses_is_named_in_one_warning(container, lost, caplog):
+    @dataclass
+    class Order:
+        prices: list[int]
+
+        def __post_init__(self) -> None:
+            self.is_paid, self.total, self.handle = False, sum(self.prices), object()
+
+        @cached_property
+        def highest(self) -> int:
+            return max(self.prices)
+
+    @dataclass(slots=True)
+    class Gift(Order):
+        greeting: str
+
+    def change(held):
+        held.held[0].prices.append(held.held[0].highest + 1)
+        if lost == "greeting":
+            held.held[0] = Gift([1], "for Ada")
+        elif lost:
+            setattr(held.held[0], lost, True)
+
+    box = Box(list[Order], [Order([1])]) if container is list else Box(dict[int, Order], {0: Order([1])})
+
+    assert [box.change(change), box.change(change)] == ["None", "None"]
+    assert [each.split("`")[1] for each in caplog.messages] == ([lost] if lost else [])

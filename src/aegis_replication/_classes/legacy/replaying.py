@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Generator, Iterator
 from decimal import DefaultContext, setcontext
-from functools import cache, partial
+from functools import cache, cached_property, partial
 from typing import Any, Final, Protocol
 
 from aegis_replication._classes.api import (
@@ -28,10 +28,10 @@ from aegis_replication._classes.legacy.values import (
 )
 from aegis_replication._classes.shapes import key_and_value, shape_of, without_aliases
 from aegis_replication._keys.instances.classes import Draft, Instance
-from aegis_replication._keys.instances.encoded import EncodedInstance
+from aegis_replication._keys.instances.encoded import ABSENT_TOKEN, EncodedInstance
 from aegis_replication._keys.instances.messages import AnyEdit
 from aegis_replication.errors import UNDECODABLE, IncompatibleVersion, InvalidCommand
-from aegis_replication.state_machine.base import Failure
+from aegis_replication.state_machine.base import Failure, finish
 from aegis_replication.state_machine.commands import encode_query
 
 _CURE: Final = "run the version that wrote it, or a newer one"
@@ -107,17 +107,29 @@ class ReplayingRunner:
                 encoded.items_of(name)  # those releases read no slices of a dict
         return draft
 
+    @cached_property
+    def _initial_value_error(self) -> str:
+        """Why logged calls can't store the class's initial values, which would stop each replica; "" if they can."""
+        try:
+            finish(self.make_draft(EncodedInstance(ABSENT_TOKEN, 0, {}), 0))
+        except TypeError as error:
+            return f"{error}, which needs entry format 9: upgrade all nodes. Nothing was done"
+        return ""
+
     def by_position(self, call: bytes) -> bytes:
         """Return a call of a command as the log holds it. Raises InvalidCommand."""
         if self._unsortable:
             raise InvalidCommand(f"{self._runner.kind}.{self._unsortable[0]} {_NEEDS_EFFECTS}")
         if (name := method_name_in(call)) in self._unsortable_commands:
             raise InvalidCommand(f"{self._runner.kind}.{name} {_NEEDS_EFFECTS}")
+        if self._initial_value_error:
+            raise InvalidCommand(f"an initial value of {self._runner.kind}: {self._initial_value_error}")
         if not names_arguments(call):
             return call
         decoded = self._runner.decode_command(call)
         method: Method = self._runner._targets[type(decoded)].method
-        return method.by_position(decoded, call)
+        method.require_stable(positional := method.by_position(decoded, call))
+        return positional
 
     def replay(self, draft: Draft, call: Any, *, has_full_stack: bool = False) -> tuple[Any, list[AnyEdit]]:
         """Do as `ClassRunner.run_command` for a logged call, encoded or not. Raises IncompatibleVersion.

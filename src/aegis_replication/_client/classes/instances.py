@@ -41,6 +41,7 @@ from aegis_replication._keys.instances.messages import (
     SoleCall,
 )
 from aegis_replication.errors import InvalidCommand
+from aegis_replication.log import FORMAT_TALLIES
 from aegis_replication.state_machine.commands import Range, encode_query, text_key
 from aegis_replication.state_machine.message import OwnCall
 
@@ -321,6 +322,11 @@ class InstancesClient(ClientBase):
 
         If a node with an older class refuses fields that have their defaults, the call is sent again without them.
         """
+        if method.has_post_init:
+            if self._key_router is None:  # which connects, so that the nodes' formats are known
+                await self._route(asked, seconds_until(deadline))
+            if not self._nodes_keep_fields():
+                method.require_stable(encode_query(asked))
         links, is_shortened = self._exchange.links, False
         is_named = links.all_support(READS_NAMED_ARGUMENTS)
         while True:
@@ -336,7 +342,11 @@ class InstancesClient(ClientBase):
                 else:
                     is_shortened = True
             else:
-                return method.decode_result(body)
+                return method.decode_result(body, keeps_fields=method.has_post_init and self._nodes_keep_fields())
+
+    def _nodes_keep_fields(self) -> bool:
+        """Return whether the connected nodes load values without letting `__post_init__` change their fields."""
+        return self._exchange.links.all_have_format(FORMAT_TALLIES)  # the first format of the releases that do
 
 
 def _pop_read_options(arguments: dict[str, Any]) -> ReadOptions | None:

@@ -106,6 +106,13 @@ class Resident(NamedTuple):
     is_large: bool  # whether decoding it takes so long that its draft is never dropped
 
 
+def _as_refusal(class_name: str, error: Exception) -> Exception:
+    """Return the error that refuses a call whose effect couldn't be computed because of `error`."""
+    if isinstance(error, Unreadable | InvalidArgument):
+        return error
+    return Unreadable(f"this node can't compute the changes of a command of {class_name} ({error!r:.1000})")
+
+
 class Calls:
     """The calls of users' classes on one replica while it leads. `sole` names the group's `state_machine`, if any."""
 
@@ -288,7 +295,10 @@ class Calls:
             raise InvalidCommand(f"{explain_missing(leader.node, name)}. Nothing was done")
         if table is not None and table.conflict:
             raise Unreadable(table.conflict)
-        command = cls.decode_command(message.call)
+        try:
+            command = cls.decode_command(message.call)
+        except Exception as error:
+            raise _as_refusal(name, error) from None
         newest = self._newest.get((name, message.key))
         draft = (newest and newest.draft) or (yield from self._load(cls, message.key, is_deleted=newest is not None))
         state, base, base_clock_ms = draft.encoded, draft.encoded.token, draft.encoded.clock_ms
@@ -300,28 +310,28 @@ class Calls:
         draft.index, state.clock_ms, draft.instance["clock_ms"] = draft.index + 1, clock_ms, clock_ms
         try:
             result, edits = cls.run_command(draft, command, may_grow=not leader.shortage)
-        except Unreadable:
+            has_failed = type(result) is Failure
+            if result is NO_ROOM or (leader.shortage and base == ABSENT_TOKEN and not has_failed):
+                # The draft is kept, because clients repeat a refused call, and others would wait for each decoding.
+                state.token, state.clock_ms, draft.index = base, base_clock_ms, draft.index - 1
+                if newest is None and table is not None and (resident := table.resident(message.key)) is not None:
+                    resident.draft = draft
+                return leader.refuse_growth(call.caller)
+            if has_failed and base == ABSENT_TOKEN:  # the instance isn't created
+                token, changes = ABSENT_TOKEN, list[Change]()
+            else:
+                for edit in edits:
+                    state.edit(edit)
+                changes, draft.unlogged = [*draft.unlogged, *edits], []
+            outcome = encode_query(result.detail if has_failed else result)
+            meanings = self._meanings_for(cls, base, state, changes) if cls.meanings else {}
+            effect = self._effect_type(
+                name, message.key, base, token, draft.index, clock_ms, outcome, changes, has_failed, meanings
+            )
+            body = encode_command(call.session, call.sequence, call.floor, effect)
+        except Exception as error:  # only the draft has changed, so the node can go on without it
             state.token, self._is_current = _NO_STATE, False
-            raise
-        has_failed = type(result) is Failure
-        if result is NO_ROOM or (leader.shortage and base == ABSENT_TOKEN and not has_failed):
-            # The draft is kept, because clients repeat a refused call, and all others would wait for each decoding.
-            state.token, state.clock_ms, draft.index = base, base_clock_ms, draft.index - 1
-            if newest is None and table is not None and (resident := table.resident(message.key)) is not None:
-                resident.draft = draft
-            return leader.refuse_growth(call.caller)
-        if has_failed and base == ABSENT_TOKEN:  # the instance isn't created
-            token, changes = ABSENT_TOKEN, list[Change]()
-        else:
-            for edit in edits:
-                state.edit(edit)
-            changes, draft.unlogged = [*draft.unlogged, *edits], []
-        outcome = encode_query(result.detail if has_failed else result)
-        meanings = self._meanings_for(cls, base, state, changes) if cls.meanings else {}
-        effect = self._effect_type(
-            name, message.key, base, token, draft.index, clock_ms, outcome, changes, has_failed, meanings
-        )
-        body = encode_command(call.session, call.sequence, call.floor, effect)
+            raise _as_refusal(name, error) from None
         if len(body) > self.part_bytes:
             yield from self._log_in_parts(call, encode_query(Effect(*msgspec.structs.astuple(effect))))
         else:
@@ -346,17 +356,21 @@ class Calls:
         """Return a draft of an instance's applied state, or of an absent instance, in steps. Raises Unreadable."""
         table = self.instances.tables.get(cls.kind)
         if table is None or is_deleted:
-            return (yield from cls.make_draft(EncodedInstance(ABSENT_TOKEN, 0, {}), 0))
-        stored, index = table.find(key)
-        kept, stored.draft, self._last_address = stored.draft, None, (cls.kind, key)
-        # The draft of logged calls has the stored instance itself, and follows their rules.
-        if kept is not None and kept.encoded is not stored and kept.encoded.token == stored.token:
-            draft: Draft = kept
-            return draft
-        if table.resident(key) is not None:
-            self._drop_drafts()
-            stored = stored.copy()
-        return (yield from cls.make_draft(stored, index))
+            stored, index = EncodedInstance(ABSENT_TOKEN, 0, {}), 0
+        else:
+            stored, index = table.find(key)
+            kept, stored.draft, self._last_address = stored.draft, None, (cls.kind, key)
+            # The draft of logged calls has the stored instance itself, and follows their rules.
+            if kept is not None and kept.encoded is not stored and kept.encoded.token == stored.token:
+                draft: Draft = kept
+                return draft
+            if table.resident(key) is not None:
+                self._drop_drafts()
+                stored = stored.copy()
+        try:
+            return (yield from cls.make_draft(stored, index))
+        except Exception as error:
+            raise _as_refusal(cls.kind, error) from None
 
     def _log_in_parts(self, call: _Call, effect: bytes) -> Generator[int, None, None]:
         """Log an effect that is larger than an entry, one part at a time. Other commands are logged in between."""

@@ -1,6 +1,7 @@
 """The leader runs a command once, and all replicas apply its effect."""
 
 import asyncio
+from dataclasses import dataclass
 from unittest.mock import patch
 from uuid import uuid4
 
@@ -8,9 +9,12 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication._classes.legacy.replaying import ReplayingRunner
+from aegis_replication._classes.runner import ClassRunner
 from aegis_replication._core.replica.replica import Replica
+from aegis_replication._keys.instances.encoded import EncodedInstance
 from aegis_replication._keys.instances.messages import Effect, EffectPart, Replace, SoleEffect, SoleEffectPart
 from aegis_replication.errors import CommandFailed, InvalidCommand
+from aegis_replication.log import FORMAT_HIGHEST
 from tests.support.class_deploys import LOGGED_CALLS, NODES, Nodes, effects_in_parts_of, replicating
 from tests.support.stored_shards import _quick_disks  # noqa: F401
 from tests.support.variants import long, quick
@@ -214,5 +218,71 @@ def test_memory_error_or_system_exit_in_a_command_fails_only_that_call(way, kind
                 await db.machine(Notes).fail(kind)
             word = await db.machine(Notes).write()
             assert await db.machine(Notes).read() == (1, word)
+
+    run(main())
+
+
+@in_each_way
+@pytest.mark.parametrize("step", ["decode_command", "make_draft", "edit"])
+def test_error_in_computing_an_effect_fails_the_call_and_changes_nothing(way, step):
+    async def main():
+        async with aegis.LocalCluster(3, **replicating(way, Notes)) as cluster:
+            notes = cluster.client().machine(Notes)
+            if step == "edit":
+                await notes.write()
+            before = await notes.read()
+            with (
+                patch.object(EncodedInstance if step == "edit" else ClassRunner, step, side_effect=KeyError("odd")),
+                pytest.raises(InvalidCommand, match=r"Notes \(KeyError\('odd'\)\). Nothing was done"),
+            ):
+                await notes.write()
+            assert await notes.read() == before
+            word = await notes.write()
+            assert await states(cluster) == [(before[0] + 1, word)] * 3
+
+    run(main())
+
+
+@dataclass
+class Salted:
+    text: str
+
+    def __post_init__(self) -> None:
+        self.text += "#"
+
+
+class Vault(aegis.StateMachine):
+    held: Salted | None = None
+
+    @aegis.command
+    def swap(self, new: Salted | None) -> Salted | None:
+        old, self.held = self.held, new
+        return old
+
+
+class FilledVault(Vault):
+    held: Salted | None = Salted("initial")
+
+
+@pytest.mark.parametrize("way", ["machines", "state_machine", "shards"])
+def test_field_that_post_init_changes_at_each_run_keeps_its_first_value(way):
+    async def main():
+        async with aegis.LocalCluster(1, **replicating(way, FilledVault)) as cluster:
+            vault = cluster.client().machine(FilledVault)
+            assert [(await vault.swap(Salted(text))).text for text in "ab"] == ["initial#", "a#"]
+            if way != "state_machine":
+                assert (await cluster.client().instance(FilledVault, "key").swap(Salted("c"))).text == "initial#"
+
+    run(main())
+
+
+@in_each_way
+@pytest.mark.parametrize(("cls", "argument"), [(Vault, Salted("a")), (FilledVault, None)])
+def test_logged_call_is_refused_if_post_init_changes_a_field_at_each_run(way, cls, argument, tmp_path):
+    async def main():
+        async with Nodes(tmp_path, **replicating(way, cls), **LOGGED_CALLS) as nodes:
+            await nodes.restart("n1", format_highest=FORMAT_HIGHEST)  # so its client leaves the check to the leader
+            with pytest.raises(InvalidCommand, match="changes this one each time"):
+                await (await nodes.lead("n1")).machine(cls).swap(argument)
 
     run(main())
