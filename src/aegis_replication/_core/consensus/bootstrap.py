@@ -82,7 +82,11 @@ class Bootstrap:
         `is_known` means that this node's configuration names its current data directory. A node that is unknown and was
         refused may have lost a directory, and with it votes and entries that others depend on. A node that merely
         started late is never refused.
+
+        A node that joins a running cluster receives entries before it becomes a voter. If it is asked for its vote
+        while it is empty, the candidate may count on an earlier directory of the same name.
         """
-        if self.is_refused and not is_known:
+        is_empty_joiner = not (self._is_initial_voter or self.is_finished)
+        if not is_known and (self.is_refused or (is_empty_joiner and last_index > 1)):
             return False
         return self.may_bootstrap(now_ms) or (last_index > 1 and self.has_all_reports(now_ms))

@@ -40,6 +40,17 @@ Change: TypeAlias = MemberChange
 """The name that MemberChange had first. It stays importable."""
 
 
+def as_name(node: int | str) -> NodeId:
+    """Return the name of a node that may be given as a number. Unlike `parse_node_id`, this accepts any text."""
+    return node if isinstance(node, str) else parse_node_id(node)
+
+
+def with_names(change: MemberChange) -> MemberChange:
+    """Return `change` with names for the nodes that it gives as numbers."""
+    fields = ("old", "new") if isinstance(change, Replace) else ("node",)
+    return msgspec.structs.replace(change, **{field: as_name(getattr(change, field)) for field in fields})
+
+
 def apply_change(configuration: Configuration, change: MemberChange, *, joint: bool = False) -> Configuration:
     """Return the next configuration for `change`, or `configuration` itself if the change is already in effect.
 

@@ -139,6 +139,7 @@ class Leader(Role):
         self.check_change()
         configuration = self.state.configuration
         if configuration.format < FORMAT_COORDINATION:
+            self.state.awaits_unseen = False  # as for a command that needs a newer format
             error = ChangePending if self.membership.next_step() else ChangeRefused
             raise error(
                 f"cluster settings need format {FORMAT_COORDINATION}, and the cluster writes {configuration.format}: "

@@ -26,13 +26,13 @@ def reconcile(raft: Raft, catalog: Catalog, lease_ms: int, may_add: Callable[[No
     try:
         if configuration.placement != placement.version:
             raft.propose(Kind.CONFIGURATION, replace(configuration, placement=placement.version).encode())
+        elif configuration.lease_ms != lease_ms:  # before a move, which may wait indefinitely
+            raft.set_lease(lease_ms)
         elif (change := _next_change(configuration, placement, catalog)) is not None:
             match change:
                 case AddLearner(node=node) | Replace(new=node) if not may_add(node):
                     return
             raft.propose_change(change)
-        else:
-            raft.set_lease(lease_ms)
     except (ChangePending, ChangeRefused):
         pass  # a member is silent or lags; the next period tries again
 

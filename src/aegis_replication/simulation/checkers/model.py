@@ -204,6 +204,8 @@ class KeyValueModel(SessionModel):
                 for key in keys:
                     del items[key]
                 return len(keys), bool(keys)
+            case commands.Priority():
+                return None, False
             case commands.Batch(operations, conditions):
                 return self._execute_batch(operations, conditions, version)
         raise AssertionError(f"the model knows no {body!r}")

@@ -243,6 +243,13 @@ def refused_founder_elects(bootstrap_guard: Bootstrap, last_index: LogIndex, now
     return last_index > 1 or bootstrap_guard.may_bootstrap(now_ms)
 
 
+@bugs.around(Bootstrap, "may_elect", scenario="late-founder")
+def empty_joiner_votes(may_elect: Any, guard: Bootstrap, last_index: LogIndex, now_ms: float, *, is_known: bool) -> Any:
+    """A joining node votes before it has received any entry."""
+    with replaced(guard, "_is_initial_voter", True):
+        return may_elect(guard, last_index, now_ms, is_known=is_known)
+
+
 @bugs.around(Bootstrap, "has_all_reports")
 def founded_without_listening(has_asked: Any, bootstrap_guard: Bootstrap, now_ms: float) -> bool:
     """An empty node without a peer list bootstraps before members of an earlier cluster can connect."""
@@ -273,3 +280,16 @@ def format_raised_without_absent(
     here = msgspec.structs.replace(configuration, voters=members, outgoing=(), learners=())
     wanted = raise_format(here, peer_infos, limit, awaits_unseen).format
     return configuration if wanted == configuration.format else msgspec.structs.replace(configuration, format=wanted)
+
+
+@bugs.instead(Raft, "switch_format_early", scenario="late-founder")
+def format_awaits_unseen_founder(raft: Raft) -> None:
+    """A command that needs a newer format waits for an initial voter that has never connected."""
+
+
+@bugs.around(changing, "raise_format", scenario="late-founder")
+def format_raised_without_demand(
+    raise_format: Any, configuration: Configuration, peer_infos: Any, limit: int, awaits_unseen: bool
+) -> Any:
+    """A new group raises its format without a late initial voter, although no command needs that."""
+    return raise_format(configuration, peer_infos, limit, False)

@@ -7,7 +7,7 @@ import pytest
 
 from aegis_replication._core.consensus.changes import AddLearner, Remove, Replace
 from aegis_replication._core.protocol import wire
-from aegis_replication._core.protocol.admin import Transfer
+from aegis_replication._core.protocol.admin import SetLease, Transfer
 from aegis_replication._core.protocol.management import Describe, MoveReplica, SetNodeState, encode_management
 from aegis_replication._core.replica.events import DiskSpaceChanged
 from aegis_replication._core.sharding import decisions, reconciliation
@@ -189,3 +189,17 @@ def test_drain_is_pending_until_a_majority_has_room_for_it():
     assert refusal[0] == "ChangePending"
     assert "free disk space on n2, n3" in refusal[1]
     assert cluster.manage(SetNodeState("n3", "draining"))[0] == wire.OK
+
+
+def test_shard_adopts_the_lease_setting_while_its_move_waits():
+    cluster = ShardedEngines(1, replication_factor=1)
+    cluster.join("n2", voter=False)
+    cluster.rest()
+
+    with patch.object(cluster.engines["n1"].replicas[SHARD], "may_move_to", return_value=False):
+        cluster.manage(MoveReplica(SHARD, "n1", "n2"))
+        cluster.admin(SetLease(True))
+        cluster.pass_time(1000)
+
+    assert cluster.raft("n1").configuration.members == {"n1"}
+    assert cluster.raft("n1").configuration.lease_ms > 0

@@ -1,0 +1,92 @@
+"""The scenario "late-founder": one of three initial voters starts late, and then loses its disk.
+
+Until it starts, the other two must switch the entry format, but only when a command needs that. When it returns empty,
+as a joining node, it meets only a voter that has never seen it and lacks committed entries. It must not elect that one.
+"""
+
+from random import Random
+from typing import Final
+
+from msgspec.structs import replace
+
+from aegis_replication._base.ids import NodeId
+from aegis_replication._core.consensus.bootstrap import BOOTSTRAP_WAIT_TIMEOUTS
+from aegis_replication._core.consensus.changes import AddLearner, Remove
+from aegis_replication.errors import InvariantBroken, OutcomeUnknown
+from aegis_replication.log import FORMAT_LOWEST
+from aegis_replication.simulation.cluster import GROUP
+from aegis_replication.simulation.driver import Options
+from aegis_replication.simulation.network import CALM
+from aegis_replication.simulation.operator import Task
+from aegis_replication.simulation.plan import Plan
+from aegis_replication.simulation.replication import RECOVERY_MS, ReplicationRun
+from aegis_replication.simulation.subject import KeyValueSubject
+from aegis_replication.simulation.variants import Variant
+from aegis_replication.simulation.workload import Ask
+from aegis_replication.state_machine.commands import Batch, Priority
+from aegis_replication.state_machine.sessions import IDLE_MS, SESSIONS_MAX
+
+_ON_DEMAND: Final = "a new group switches its format on demand"
+
+
+class LateFounderRun(ReplicationRun):
+    """A ReplicationRun whose usual faults begin after those of the late voter."""
+
+    counted = (*ReplicationRun.counted, "founder_late", "founder_emptied")
+
+    def __init__(self, seed: int, options: Options) -> None:
+        super().__init__(seed, options, KeyValueSubject(), Variant("late-founder", "", "late", 0.0, _short_plan))
+
+    def start(self) -> None:
+        """Inject the faults of the late voter, and then start the clients."""
+        late, lagging, holder = self.cluster.clock.random("founders").sample(self.cluster.nodes, 3)
+        self._switch_format_without(late)
+        self._return_empty(late, lagging, holder)
+        self._add_again(late)
+        super().start()
+
+    def _switch_format_without(self, late: NodeId) -> None:
+        """Keep `late` from starting, and check that the format rises exactly when a command needs it."""
+        cluster = self.cluster
+        cluster.wipe(late)
+        cluster.faults["founder_late"] += 1
+        cluster.put("founded", "by two")
+        cluster.run(500.0)
+        if cluster.hosts[cluster.leader()].replica(GROUP).raft.configuration.format != FORMAT_LOWEST:
+            raise InvariantBroken(_ON_DEMAND, f"no command needed the switch, and {late} may run an older release")
+        try:
+            cluster.ask(Ask(GROUP, Batch((Priority(0, 0, 0),)), ()))  # needs format 3, and changes nothing
+        except OutcomeUnknown:
+            raise InvariantBroken(_ON_DEMAND, f"a command waits for {late}, which has never connected") from None
+
+    def _return_empty(self, late: NodeId, lagging: NodeId, holder: NodeId) -> None:
+        """Commit a write on `late` and `holder`. Then run only `lagging` and an emptied `late` for a while."""
+        cluster = self.cluster
+        cluster.crash(lagging)
+        cluster.start(late)
+        cluster.put("founded", "by three")
+        cluster.run(500.0)
+        cluster.crash(holder)
+        cluster.wipe(late)
+        cluster.faults["founder_emptied"] += 1
+        cluster.hosts[late].is_initial_voter = False
+        cluster.start(lagging)
+        cluster.start(late)
+        cluster.run(2.0 * BOOTSTRAP_WAIT_TIMEOUTS * self.plan.config().election_timeout_max_ms)
+        if vote := cluster.hosts[late].replica(GROUP).raft.voted_for:
+            raise InvariantBroken("an empty joining node doesn't vote", f"{late} has voted for {vote}")
+        cluster.start(holder)
+
+    def _add_again(self, node: NodeId) -> None:
+        """Remove `node`, and add it with its new directory."""
+        cluster, operator = self.cluster, self.cluster.add_operator()
+        changes = Remove(node), AddLearner(node, cluster.hosts[node].peer_info.peer_address, promote=True)
+        operator.do(Task([*changes], lambda *_: None, must=True))
+        cluster.wait_until(lambda: operator.is_idle, f"return of {node}")
+        cluster.recover(within_ms=RECOVERY_MS)
+
+
+def _short_plan(plan: Plan, _: Random) -> Plan:
+    """Return a short plan for three nodes of one release, in which sessions don't expire."""
+    plan = replace(plan, weather=CALM, sessions_max=SESSIONS_MAX, idle_ms=IDLE_MS)
+    return replace(plan, nodes=3, groups=1, clients=2, duration_ms=1_000.0, may_upgrade=False)
