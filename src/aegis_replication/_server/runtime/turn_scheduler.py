@@ -102,6 +102,7 @@ class TurnTimer:
         self._handle: asyncio.TimerHandle | None = None  # None while the timer isn't armed
         self._due_seconds = 0.0  # on the node's clock
         self._due_on_loop = 0.0  # the same time on the event loop's clock
+        self.delay_seconds = 0.0  # from the last arming until that time
 
     def arm(self, due_seconds: float) -> None:
         """Schedule the call for `due_seconds`, unless the timer is armed for an earlier time."""
@@ -113,7 +114,8 @@ class TurnTimer:
         # A time that passed while the node waited for a flush doesn't make the call late: that wasn't the event loop.
         self._due_seconds = max(due_seconds, now)
         self._due_on_loop = self._loop.time() + self._due_seconds - now
-        self._handle = self._loop.call_later(self._due_seconds - now, self._fire)
+        self.delay_seconds = self._due_seconds - now
+        self._handle = self._loop.call_later(self.delay_seconds, self._fire)
 
     def is_stuck(self, now_seconds: float) -> bool:
         """Return whether the call is overdue, although the event loop sees no reason to make it.
