@@ -58,7 +58,9 @@ def check_machine(make: Any, commands: Any) -> None:
 
 def _make_without_storage(make: Any, name: str) -> Any:
     """Return `make()`. Raises AssertionError for a machine with storage, which needs to be told where that is."""
-    if hasattr(machine := make(), "commit"):
+    from aegis_replication.state_machine.base import DurableCommandMachine, contract_of
+
+    if contract_of(machine := make()) is DurableCommandMachine:
         raise AssertionError("the check needs several storages: give a PerReplica, or a function that takes a name")
     return machine
 

@@ -17,6 +17,7 @@ import xxhash
 from aegis_replication._base.ids import SessionId
 from aegis_replication._base.interruptions import raise_unless_repeated
 from aegis_replication._base.renamed import Renamed
+from aegis_replication._base.typed_decoders import prepare_field_names
 from aegis_replication.errors import UNDECODABLE, IncompatibleVersion, InvalidCommand, ProtocolError, WrongIdentity
 from aegis_replication.log import Entry
 from aegis_replication.state_machine.base import (
@@ -226,6 +227,7 @@ class SessionMachine(MachineBase):
         # that they don't know are skipped, and may nest deeply.
         self._decode_at_stack_depth: Callable[[bytes], Any] | None = None
         if not isinstance(inner, MessageMachine):
+            prepare_field_names(body)
             deep: Any = command
             for _ in range(_STACK_DEPTH_MARGIN):
                 deep = tuple[deep]

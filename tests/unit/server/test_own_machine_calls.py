@@ -1,7 +1,10 @@
 """Clients call a program's own machine, and no call that changes nothing stops a node. Time is virtual."""
 
 import asyncio
+import dataclasses
 import threading
+from array import array
+from itertools import count
 
 import msgspec
 import pytest
@@ -10,7 +13,7 @@ import aegis_replication as aegis
 from aegis_replication import LocalCluster
 from aegis_replication.state_machine.base import FAILED, INVALID, Failure
 from aegis_replication.state_machine.commands import Delete, Get, Put
-from aegis_replication.state_machine.own import RESULT_BYTES_MAX
+from aegis_replication.state_machine.own import RESULT_BYTES_MAX, MachineFailed, OwnMachine
 from aegis_replication.state_machine.sessions import SessionMachine
 from tests.support.own_machines import Add, Journal, Lines, journal_with
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
@@ -290,3 +293,72 @@ def test_raft_node_without_a_client_port_returns_results_of_any_size():
             return len(await node.read(Lines()))
 
     assert run(main()) == 8 * 2**20
+
+
+class PanicException(BaseException):
+    """What an extension written in Rust raises."""
+
+
+@pytest.mark.parametrize("error", [PanicException, asyncio.CancelledError])
+def test_panic_in_a_query_or_check_only_fails_the_call(error):
+    async def test(cluster, db):
+        with pytest.raises(aegis.CommandFailed, match=error.__name__):
+            await db.query(Lines())
+        with pytest.raises(aegis.InvalidCommand, match=error.__name__):
+            await db.call(Add(b"a"))
+
+    on_cluster(journal_with(query=raising(error), check=raising(error)), test)
+
+
+@pytest.mark.parametrize("freeze", [raising(PanicException), lambda _: map(raising(PanicException), [1])])
+def test_panic_in_freeze_is_an_ordinary_error_of_the_copy(freeze):
+    pieces = OwnMachine(journal_with(freeze=freeze)()).freeze()
+
+    with pytest.raises(RuntimeError, match="PanicException"):
+        next(pieces)
+
+
+def test_panic_in_a_handler_fails_only_the_machine_of_its_shard():
+    machine = OwnMachine(journal_with(add=raising(PanicException))())
+    machine.contain_failures()
+
+    with pytest.raises(MachineFailed, match="PanicException"):
+        machine.handlers[Add](Add(b"a"))
+
+
+def test_piece_of_floats_is_saved_with_all_its_bytes():
+    floats = array("f", [0.5, 1.5])
+
+    assert [*OwnMachine(journal_with(freeze=lambda _: [memoryview(floats)])()).freeze()] == [floats.tobytes()]
+
+
+@pytest.mark.parametrize("array_like", [True, False])
+@pytest.mark.parametrize("tag", [1, "order"])
+def test_replicas_agree_on_the_results_of_default_factories(tag, array_like):
+    applied, numbers = [], count()
+
+    @dataclasses.dataclass
+    class Item:
+        id: int = dataclasses.field(default_factory=numbers.__next__)
+
+    class OldOrder(msgspec.Struct, array_like=array_like, tag=tag):
+        items: list[dict]
+
+    class Order(msgspec.Struct, array_like=array_like, tag=tag):
+        items: list[Item]
+        note: str = ""
+        id: int = msgspec.field(default_factory=numbers.__next__)
+
+    def make():
+        machine = Journal()
+        machine.handlers = {Order: applied.append}
+        return machine
+
+    async def test(cluster, db):
+        await db.call(OldOrder([{}, {"id": -1}]))
+        await asyncio.sleep(1)
+
+        assert applied == [applied[0]] * 3
+        assert applied[0].items[1].id == -1
+
+    on_cluster(make, test)

@@ -364,3 +364,15 @@ def test_recovery_continues_each_shard_on_its_best_survivor_and_copies_it_again(
             assert [row.copies for row in (await at_rest(db)).shards] == [("n1", "n2")] * 4
 
     run(main())
+
+
+def test_recovery_ranks_a_survivor_without_the_machines_files_last(tmp_path):
+    async def main():
+        async with cluster_of(directory=tmp_path, shards=1, **SHORT_LOG) as cluster:
+            await deposit(db := cluster.client(timeout=60))
+            await at_rest(db)
+
+    run(main())
+    shutil.rmtree(tmp_path / "n1" / "machines" / "2")
+
+    assert plan_recovery([tmp_path / "n1", tmp_path / "n2"]).groups[1].survivors == ("n2", "n1")

@@ -1,8 +1,11 @@
 """Tests of durable machines: each command is applied once, and check_durable_machine detects contract violations."""
 
+import subprocess
+import sys
 from collections.abc import Iterable, Iterator
 from contextlib import closing
 from importlib.util import module_from_spec, spec_from_file_location
+from itertools import count, islice
 from pathlib import Path
 from random import Random
 from types import ModuleType
@@ -360,3 +363,59 @@ class KeepsOldRows(bank.Accounts):
 def test_contract_check_names_a_mistake_with_session_rows(cls, sentence):
     with pytest.raises(AssertionError, match=sentence):
         check_machine(PerReplica(lambda replica: cls(replica.directory / "db")), [bank.Deposit("a", 1)] * 24)
+
+
+# --- unusual machines that keep the contract ---
+
+ADDS = [Add(b"%d" % number) for number in range(30)]
+
+
+def test_restore_may_yield() -> None:
+    def restore(self: Any, pieces: Iterable[bytes]) -> Iterator[None]:
+        yield
+        Journal.restore(self, pieces)
+
+    check_machine(journal_with(restore=restore), ADDS)
+
+
+def test_machine_without_storage_may_have_methods_named_open_and_commit() -> None:
+    check_machine(journal_with(open=Journal.add, commit=Journal.add, sessions=[]), ADDS)
+
+
+def test_copies_may_differ_if_comparable_pieces_are_equal() -> None:
+    numbers = count()
+    machine = journal_with(
+        comparable_pieces=Journal.freeze,
+        freeze=lambda self: [b"%d" % next(numbers), *Journal.freeze(self)],
+        restore=lambda self, pieces: Journal.restore(self, islice(pieces, 1, None)),
+    )
+
+    check_machine(machine, ADDS)
+
+
+def test_close_may_lose_whole_entries_that_were_not_synced() -> None:
+    disks = Disks()
+
+    def make(name: str) -> Any:
+        machine: Any = disks.make(name)
+        machine.close = lambda: disks.disk(name).cut_power("unsynced")
+        return machine
+
+    check_machine(make, INCREMENTS)
+
+
+def test_new_process_reads_non_ascii_fields_of_a_command() -> None:
+    command = commands.encode_command(b"", 0, 0, [1, {"größe": 7}])
+    program = f"""
+import dataclasses, types, msgspec
+from aegis_replication._classes.machine import machine_for
+@dataclasses.dataclass
+class Box:
+    größe: int = 0
+class Store(msgspec.Struct, array_like=True, tag=1):
+    box: Box
+machine = machine_for(types.SimpleNamespace(kind="boxes", handlers={{Store: print}}))
+assert machine.check({command!r}).body == Store(Box(7))
+"""
+
+    subprocess.run([sys.executable, "-"], input=program.encode(), check=True, timeout=60)
