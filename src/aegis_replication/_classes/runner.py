@@ -278,6 +278,15 @@ class ClassRunner:
                 each.restore_order()
         return NO_ROOM, []
 
+    def refusal_for(self, error: Exception) -> Exception:
+        """Return the error that refuses a call whose effect couldn't be computed. Report an unexpected `error`."""
+        if isinstance(error, Unreadable | InvalidArgument):
+            return error
+        problem = f"this node can't compute the changes of a command of {self.kind}"
+        LOG.error("%s", problem, exc_info=error)
+        report_to_program(error, problem)
+        return Unreadable(f"{problem} ({error!r:.1000})")
+
     def _begin(self, draft: Draft) -> None:
         """Make `draft` the state of the next command."""
         set_state(self._object, draft.instance)

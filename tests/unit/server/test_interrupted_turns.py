@@ -112,6 +112,9 @@ def interrupt(path, name, interrupter, monkeypatch):
             try:
                 await write(db)
                 seen["is_acknowledged"] = True
+            except aegis.InvalidCommand:  # the leader was computing the effect, and keeps running
+                assert await read(db) == (0, 0)
+                return
             finally:
                 traced.clear()
             seen["state"] = await read(db)

@@ -106,13 +106,6 @@ class Resident(NamedTuple):
     is_large: bool  # whether decoding it takes so long that its draft is never dropped
 
 
-def _as_refusal(class_name: str, error: Exception) -> Exception:
-    """Return the error that refuses a call whose effect couldn't be computed because of `error`."""
-    if isinstance(error, Unreadable | InvalidArgument):
-        return error
-    return Unreadable(f"this node can't compute the changes of a command of {class_name} ({error!r:.1000})")
-
-
 class Calls:
     """The calls of users' classes on one replica while it leads. `sole` names the group's `state_machine`, if any."""
 
@@ -298,7 +291,7 @@ class Calls:
         try:
             command = cls.decode_command(message.call)
         except Exception as error:
-            raise _as_refusal(name, error) from None
+            raise cls.refusal_for(error) from None
         newest = self._newest.get((name, message.key))
         draft = (newest and newest.draft) or (yield from self._load(cls, message.key, is_deleted=newest is not None))
         state, base, base_clock_ms = draft.encoded, draft.encoded.token, draft.encoded.clock_ms
@@ -331,7 +324,7 @@ class Calls:
             body = encode_command(call.session, call.sequence, call.floor, effect)
         except Exception as error:  # only the draft has changed, so the node can go on without it
             state.token, self._is_current = _NO_STATE, False
-            raise _as_refusal(name, error) from None
+            raise cls.refusal_for(error) from None
         if len(body) > self.part_bytes:
             yield from self._log_in_parts(call, encode_query(Effect(*msgspec.structs.astuple(effect))))
         else:
@@ -370,7 +363,7 @@ class Calls:
         try:
             return (yield from cls.make_draft(stored, index))
         except Exception as error:
-            raise _as_refusal(cls.kind, error) from None
+            raise cls.refusal_for(error) from None
 
     def _log_in_parts(self, call: _Call, effect: bytes) -> Generator[int, None, None]:
         """Log an effect that is larger than an entry, one part at a time. Other commands are logged in between."""

@@ -79,6 +79,9 @@ class InstanceClass(Protocol):
         Raises Unreadable if a command can't be undone. The draft is then unusable.
         """
 
+    def refusal_for(self, error: Exception) -> Exception:
+        """Return the error that refuses a call whose effect couldn't be computed. Report an unexpected `error`."""
+
     def run_query(self, instance: Instance, index: int, call: bytes) -> Any:
         """Return the result of an encoded query on `instance`, or a Failure. Raises Unreadable likewise."""
 
