@@ -63,6 +63,10 @@ class RecordingRunner(ClassRunner):
         self._on_run(command)
         return result, edits
 
+    def refusal_for(self, error: Exception) -> Exception:
+        """Return `error` itself, so that an unexpected one fails the simulation, and not just one call."""
+        return error
+
     def state_of(self, draft: Draft) -> State:
         """Return the state of a draft's decoded object."""
         values = {name: as_bytes(each.encode(draft.instance[name])) for name, each in self._attributes.items()}
