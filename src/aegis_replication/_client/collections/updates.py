@@ -11,6 +11,7 @@ from aegis_replication._base.interruptions import raise_unless_own
 from aegis_replication._base.short_paths import move_to_loop
 from aegis_replication._client.arguments import seconds_until, whole
 from aegis_replication._client.collections.codecs import needs_pydantic
+from aegis_replication._client.collections.field_errors import FieldError
 from aegis_replication._client.collections.fields import (
     Field,
     declared_names,
@@ -21,6 +22,7 @@ from aegis_replication._client.collections.fields import (
 )
 from aegis_replication._client.collections.indexes.layout import IndexSet
 from aegis_replication._client.collections.indexes.writes import ClientWrites
+from aegis_replication._client.collections.round_trip import RoundTrip
 from aegis_replication._client.collections.schema import Schema
 from aegis_replication._client.outcomes import convert_settled
 from aegis_replication.errors import InvalidArgument, InvalidValue, NotAnInteger, OutcomeUnknown
@@ -123,9 +125,12 @@ class Update:
     def _reads_as(self, members: dict[str, msgspec.Raw], data: bytes) -> bool:
         """Return whether readers get the same record from an object with `members` as from `data`."""
         schema, key = self._schema, self.key
-        with suppress(InvalidValue):
+        with suppress(InvalidValue, FieldError):
             record, expected = schema.decode(key, msgspec.json.encode(members)), schema.decode(key, data)
-            return schema.encode(key, record) == schema.encode(key, expected)
+            if (encoded := schema.encode(key, expected)) == schema.encode(key, expected):
+                return schema.encode(key, record) == encoded
+            RoundTrip(schema.kind).check(expected, record)  # the bytes differ each time, as with an encrypted field
+            return True
         return False
 
 

@@ -5,6 +5,7 @@ import json
 from dataclasses import dataclass, field
 from decimal import Decimal
 from functools import partial
+from itertools import count
 from typing import Annotated, Any, NotRequired, TypedDict
 
 import attrs
@@ -411,3 +412,14 @@ def test_update_and_index_accept_a_field_whose_type_is_defined_after_its_model(i
     monkeypatch.setitem(globals(), "Status", str)
 
     assert updated(Order, {"status": "open"}, indexes, set={"status": "paid"}) == {"status": "paid"}
+
+
+def test_update_keeps_undeclared_members_if_a_field_is_encoded_differently_each_time():
+    nonces = count()
+    encrypt = pydantic.PlainSerializer(lambda text: f"{next(nonces)}:{text}")
+
+    class Account(pydantic.BaseModel):
+        secret: Annotated[str, encrypt, pydantic.AfterValidator(lambda text: text.rpartition(":")[2])]
+        views: int = 0
+
+    assert updated(Account, {"secret": "a", "color": "red"}, increment={"views": 1})["color"] == "red"
