@@ -434,7 +434,7 @@ def _initialize_directory(
     root: str,
     identity: Identity,
     segment_bytes: int,
-    fill: Callable[[FileSnapshots], None] = lambda snapshots: None,
+    fill: Callable[[FileSnapshots], None] | None = None,
 ) -> None:
     """Fill a new data directory. The identity is written last, so that a directory with an identity is complete."""
     log, snapshots = f"{root}/{LOG_NAME}", f"{root}/{SNAPSHOTS_NAME}"
@@ -444,10 +444,18 @@ def _initialize_directory(
     if any(not name.startswith(FOREIGN_PREFIXES) for name in files.list(snapshots)) or not segments.remove_unused():
         raise StorageError(
             f"{root} holds a log or snapshots, but no identity file: restore its file '{IDENTITY_NAME}', or use "
-            "another directory"
+            "another directory. If a restore of a backup didn't finish, remove the directory and restore again"
         )
-    create_log(segments)
-    fill(FileSnapshots(files, snapshots, cluster=identity.cluster))
+    if fill is None:
+        create_log(segments)
+    else:
+        # Until a snapshot exists, only this file keeps an unfinished restore from opening as a new, empty database.
+        with opened(files, marker := f"{snapshots}/restoring", "create"):
+            files.sync_directory(snapshots)
+        create_log(segments)
+        fill(FileSnapshots(files, snapshots, cluster=identity.cluster))
+        files.unlink(marker)
+        files.sync_directory(snapshots)
     files.sync_directory(root)
     write_identity(files, root, identity)
     files.sync_directory(parent_of(root))

@@ -73,6 +73,24 @@ async def test_restore_without_room_states_its_need_and_leaves_nothing(tmp_path:
     assert (await aegis.restore(backup, target, cluster="orders-2")).contents.keys == 1
 
 
+@pytest.mark.parametrize("part", ["/log/", "/snapshots/1-", "/identity"])
+async def test_failed_restore_leaves_no_directory_that_opens_empty(tmp_path: Path, part: str) -> None:
+    backup, target, open_file = await backed_up(tmp_path), tmp_path / "restored", RealFiles.open
+
+    def open_or_fail(files, path, mode, **options):
+        if part in path and mode != "read":
+            raise OSError(errno.EIO, "Input/output error")
+        return open_file(files, path, mode, **options)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(RealFiles, "open", open_or_fail)
+        with pytest.raises(StorageError):
+            await aegis.restore(backup, target, cluster="orders-2")
+
+    with pytest.raises(StorageError, match="restore again"):
+        await aegis.open(target, cluster="orders-2").start()
+
+
 async def test_restore_rejects_a_directory_as_backup_file(tmp_path: Path) -> None:
     backup = await backed_up(tmp_path)
 
