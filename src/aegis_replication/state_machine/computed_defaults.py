@@ -9,6 +9,7 @@ import msgspec
 _CONSTANT: Final = (msgspec.NODEFAULT, dataclasses.MISSING, list, dict, set, frozenset, tuple, bytearray)
 _decode_parts = msgspec.msgpack.Decoder(list[msgspec.Raw] | dict[Any, msgspec.Raw]).decode
 _struct_fields = lru_cache(maxsize=1024)(msgspec.structs.fields)
+_type_info: Any = lru_cache(maxsize=1024)(msgspec.inspect.type_info)
 
 
 @lru_cache(maxsize=1024)
@@ -38,6 +39,8 @@ def with_computed_defaults(sent: msgspec.Raw, value: Any) -> Any:
         fields = {each.encode_name: each for each in _struct_fields(type(value))}
     elif dataclasses.is_dataclass(value):
         fields = {each.name: each for each in dataclasses.fields(value)}
+    elif hasattr(value, "__attrs_attrs__"):
+        fields = {each.name: each for each in _type_info(type(value)).fields}
     elif not isinstance(value, list | tuple | dict):
         return sent
     try:

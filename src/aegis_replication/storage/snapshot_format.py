@@ -54,6 +54,11 @@ def pack_head(group: GroupId, meta: SnapshotMeta, cluster: str, version: int = F
     return seal(HEAD.pack(MAGIC, version, 0, group, len(packed)) + packed)
 
 
+def as_bytes(piece: bytes) -> bytes:
+    """Return a machine's piece as bytes, because the `len` of another buffer may count larger items."""
+    return piece if type(piece) is bytes else memoryview(piece).tobytes()
+
+
 class Framing:
     """Makes the heads of a snapshot's pieces and its trailer, for a file that begins with `head`."""
 

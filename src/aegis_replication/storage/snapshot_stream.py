@@ -4,7 +4,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 
 from aegis_replication.errors import LimitExceeded, StorageError
-from aegis_replication.storage.snapshot_format import PIECE_BYTES_MAX, Framing
+from aegis_replication.storage.snapshot_format import PIECE_BYTES_MAX, Framing, as_bytes
 
 
 class SnapshotStream:
@@ -72,7 +72,7 @@ class SnapshotStream:
 
 def _nonempty(pieces: Iterable[bytes]) -> Iterator[bytes]:
     """Yield the pieces that a file would hold. Raises LimitExceeded for one that is too large."""
-    for piece in filter(None, pieces):
+    for piece in map(as_bytes, filter(None, pieces)):
         if len(piece) > PIECE_BYTES_MAX:
             raise LimitExceeded("a piece of a snapshot", len(piece), PIECE_BYTES_MAX)
         yield piece

@@ -6,7 +6,7 @@ from typing import Final
 
 from aegis_replication.errors import DiskFailed, LimitExceeded
 from aegis_replication.storage.files import Files, is_full
-from aegis_replication.storage.snapshot_format import PIECE_BYTES_MAX, Framing
+from aegis_replication.storage.snapshot_format import PIECE_BYTES_MAX, Framing, as_bytes
 
 _SYNC_EVERY_BYTES: Final = 8 * 1024 * 1024  # so that the last flush is short
 
@@ -95,6 +95,7 @@ class FileSnapshotWriter:
         """
         if not piece:
             return
+        piece = as_bytes(piece)
         if len(piece) > PIECE_BYTES_MAX:
             raise LimitExceeded("a piece of a snapshot", len(piece), PIECE_BYTES_MAX)
         with writing_snapshot(self._file.path):

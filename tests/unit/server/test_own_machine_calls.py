@@ -6,6 +6,7 @@ import threading
 from array import array
 from itertools import count
 
+import attrs
 import msgspec
 import pytest
 
@@ -341,11 +342,17 @@ def test_replicas_agree_on_the_results_of_default_factories(tag, array_like):
     class Item:
         id: int = dataclasses.field(default_factory=numbers.__next__)
 
+    @attrs.define
+    class Buyer:
+        id: int = attrs.field(factory=numbers.__next__)
+
     class OldOrder(msgspec.Struct, array_like=array_like, tag=tag):
         items: list[dict]
+        buyer: dict
 
     class Order(msgspec.Struct, array_like=array_like, tag=tag):
         items: list[Item]
+        buyer: Buyer
         note: str = ""
         id: int = msgspec.field(default_factory=numbers.__next__)
 
@@ -355,7 +362,7 @@ def test_replicas_agree_on_the_results_of_default_factories(tag, array_like):
         return machine
 
     async def test(cluster, db):
-        await db.call(OldOrder([{}, {"id": -1}]))
+        await db.call(OldOrder([{}, {"id": -1}], {}))
         await asyncio.sleep(1)
 
         assert applied == [applied[0]] * 3

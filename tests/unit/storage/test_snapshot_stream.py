@@ -1,5 +1,6 @@
 """A stream of a frozen state gives the bytes of a snapshot's file, and keeps few of them."""
 
+from array import array
 from pathlib import Path
 
 import pytest
@@ -38,6 +39,18 @@ def test_stream_has_the_bytes_of_the_file(tmp_path, size):
     data = b"".join(read(stream, offset, size) for offset in range(0, stream.size, size))
 
     assert data == Path(snapshots.path_of(1, META.id)).read_bytes()
+
+
+def test_view_of_floats_is_written_and_streamed_as_its_bytes(tmp_path):
+    snapshots, view = FileSnapshots(RealFiles(), str(tmp_path), cluster="tests"), memoryview(array("d", [1.0, 2.0]))
+    writer = snapshots.create(1, META)
+    writer.write(view)
+    writer.finish()
+    stream = SnapshotStream(pack_head(1, META, "tests"), [view], [view])
+    list(stream.measure())
+
+    assert [*snapshots.pieces(1, META.id)] == [view.tobytes()]
+    assert read(stream, 0, stream.size) == Path(snapshots.path_of(1, META.id)).read_bytes()
 
 
 def test_stream_keeps_only_the_piece_of_the_oldest_wanted_byte_and_later_ones():
