@@ -2,6 +2,7 @@
 
 import os
 import sys
+import unittest
 
 import django
 import pytest
@@ -193,3 +194,13 @@ def test_other_runners_warn_once_of_real_data_unless_it_is_allowed(argv, is_allo
         assert client() is client_for(tmp_path)
 
     assert caplog.text.count("use the real data") == (0 if is_allowed else 1)
+
+
+@pytest.mark.usefixtures("outside_pytest")
+def test_unittest_case_warns_of_real_data_under_any_command(tmp_path, caplog):
+    _settings._warn_of_real_data.cache_clear()
+
+    with override_settings(AEGIS_LOCATION=tmp_path):
+        unittest.FunctionTestCase(client).debug()
+
+    assert "use the real data" in caplog.text
