@@ -181,7 +181,7 @@ with sync.open(sys.argv[1], shared=True, timeout=60, machines=[till.Till]) as db
     assert not SharedFiles(str(data))._is_starting()  # a launcher would keep the lock
 
 
-def test_node_runs_its_classes_only_while_a_process_holds_them(data, tmp_path, monkeypatch):
+def test_script_calls_a_class_before_and_after_its_last_holder_closes(data, tmp_path, monkeypatch):
     (tmp_path / "held_till.py").write_text(TILL)
     monkeypatch.syspath_prepend(tmp_path)
     till = importlib.import_module("held_till").Till
@@ -195,8 +195,7 @@ def test_node_runs_its_classes_only_while_a_process_holds_them(data, tmp_path, m
         assert (holder.machine(till).add(2), plain.machine(till).add(3), node_of(data)) == (2, 5, node)
 
         holder.close()
-        with pytest.raises(aegis.InvalidCommand):
-            until("the node withholds the class", lambda: not plain.machine(till).add(1))
+        assert plain.machine(till).add(1) == 6
 
 
 def test_start_raises_the_error_that_the_node_reports(data):
