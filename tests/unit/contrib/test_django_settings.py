@@ -197,10 +197,11 @@ def test_other_runners_warn_once_of_real_data_unless_it_is_allowed(argv, is_allo
 
 
 @pytest.mark.usefixtures("outside_pytest")
-def test_unittest_case_warns_of_real_data_under_any_command(tmp_path, caplog):
+def test_script_that_imports_unittest_warns_of_real_data(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(sys.modules["__main__"], "unittest", unittest, raising=False)
     _settings._warn_of_real_data.cache_clear()
 
     with override_settings(AEGIS_LOCATION=tmp_path):
-        unittest.FunctionTestCase(client).debug()
+        client()
 
     assert "use the real data" in caplog.text

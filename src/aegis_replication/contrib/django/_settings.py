@@ -6,9 +6,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from functools import cache
-from inspect import currentframe
 from pathlib import Path
-from traceback import walk_stack
 from typing import Final
 
 from django.conf import settings
@@ -113,10 +111,8 @@ def _redirect_tests(wanted: Location) -> Location:
 def _notice_other_runners(wanted: Location) -> Location:
     """Return `wanted`, with a warning if unittest or testserver gets the real data, which may be a scratch copy."""
     is_command = sys.argv[1:2] == ["testserver"] or "".join(sys.argv[:1]).endswith(" -m unittest")
-    is_in_case = "unittest" in sys.modules and any(  # as under `unittest.main()`
-        frame.f_globals.get("__name__") == "unittest.case" for frame, _ in walk_stack(currentframe())
-    )
-    if (is_command or is_in_case) and wanted.place != MEMORY and not is_testing():
+    is_test_script = hasattr(sys.modules.get("__main__"), "unittest")  # as one that calls `unittest.main()`
+    if (is_command or is_test_script) and wanted.place != MEMORY and not is_testing():
         with suppress(ImproperlyConfigured):
             if (
                 location().has_place_of(wanted)
