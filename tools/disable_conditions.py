@@ -32,7 +32,16 @@ import pytest
 ROOT = Path(__file__).resolve().parents[1]
 WORK = ROOT / "build/conditions"
 COPY = WORK / "tree"
-PACKAGES = ("_classes", "_client", "_keys", "_server", "state_machine")
+PACKAGES = [
+    f"{name}/**/*.py"
+    for name in ("_classes", "_client", "_core", "_keys", "_server", "log", "state_machine", "storage")
+]
+_LOG_MODULES = ("wal", "wal_opening", "segments", "records", "recovery", "recycling", "live", "flush")
+PROTOCOLS = [
+    *(f"_core/{name}/*.py" for name in ("consensus", "transactions", "sharding")),
+    "state_machine/*sessions.py",
+    *(f"storage/{name}.py" for name in _LOG_MODULES),
+]
 
 # Appended to a condition, `ENABLED[number]` costs no call after its first use in a test.
 SWITCH = """
@@ -106,12 +115,12 @@ def rows(path: Path) -> list[list[str]]:
     return [line.split("\t") for line in path.read_text().splitlines()]
 
 
-def record(tests: list[str]) -> None:
+def record(patterns: list[str], tests: list[str]) -> None:
     """Copy and instrument HEAD, and record the conditions that are true in each of `tests`, or else in all tests."""
     shutil.rmtree(COPY if tests else WORK, ignore_errors=True)
     subprocess.run(["git", "clone", "--quiet", ROOT, COPY], check=True)
     source = COPY / "src/aegis_replication"
-    found = [each for name in PACKAGES for path in sorted((source / name).rglob("*.py")) for each in instrument(path)]
+    found = [each for pattern in patterns for path in sorted(source.glob(pattern)) for each in instrument(path)]
     (WORK / "conditions").write_text("".join(f"{number}\t{place}\t{text}\n" for number, place, text in found))
     (source / "_switch.py").write_text(SWITCH)
     (COPY / "conftest.py").write_text(HOOKS)
@@ -206,12 +215,13 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("step", choices=("record", "sample", "check", "unreached"))
     parser.add_argument("names", nargs="*", help="the test files to record again, or the conditions to check")
+    parser.add_argument("--protocols", action="store_true", help="record only the conditions of the protocols")
     parser.add_argument("--seed", type=int, default=7)
     parser.add_argument("--count", type=int, default=100)
     parser.add_argument("--seconds", type=float, default=30, help="of tests for one condition, at most")
     asked = parser.parse_args()
     if asked.step == "record":
-        record(asked.names)
+        record(PROTOCOLS if asked.protocols else PACKAGES, asked.names)
     elif not (WORK / "reached").exists():
         parser.error("nothing is recorded yet: run the step `record` first")
     elif asked.step == "unreached":
