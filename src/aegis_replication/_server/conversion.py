@@ -123,7 +123,7 @@ def first_snapshots(home: Replica, sharded_peer: PeerInfo | None) -> list[SaveSn
     raft, last = home.raft, home.raft.configurations.oldest
     if home.loading:
         return []
-    is_intact = not (home.halted or home.snapshot_flow.is_state_lost or raft.log.is_damaged)
+    is_intact = home.commands.status.is_usable and not raft.log.is_damaged
     if is_intact and last.sharding and last.sharded_at and home.applied >= last.sharded_at.index:
         freeze = partial(as_first_shard, home.machine)
         pieces = freeze() if home.store is None else home.store.checkpoint(freeze, FIRST_SHARD)

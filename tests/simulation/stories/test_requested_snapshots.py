@@ -44,7 +44,7 @@ def test_requested_snapshots_lose_no_write(store: str, seed: int) -> None:
 
     def request_during_transfer() -> bool:
         for host, replica in replicas_of(cluster):
-            states = {"sending": replica.sending.transfers, "restoring": replica.snapshot_flow.restoring}
+            states = {"sending": replica.sending.transfers, "restoring": replica.commands.status.restoring}
             if state := next((name for name, is_so in states.items() if is_so and name not in seen), None):
                 seen.add(state)
                 request_snapshot(host, replica, replica.raft.log.committed)

@@ -177,7 +177,7 @@ class Calls:
             message = CallInstance(self.sole, SOLE_KEY, encoded)
         call = _Call(session, sequence, floor, message, len(body), caller)
         if not self._waiting:
-            if self._leader.commands.unfinished_entry is None and self._step(call, replies):
+            if self._leader.commands.status.is_between_entries and self._step(call, replies):
                 return
         elif (
             len(self._waiting) >= self._limits.waiting_commands
@@ -191,7 +191,7 @@ class Calls:
     def advance(self, replies: list[Reply]) -> None:
         """Forget the effects that have been applied, and run waiting calls."""
         self.is_ready = False
-        if self._leader.commands.unfinished_entry is None:
+        if self._leader.commands.status.is_between_entries:
             self._forget_finished()
             self._run_waiting(replies)
 

@@ -106,7 +106,7 @@ class Claims:
         replica, claim = self._replica, command.body
         if grace := self._outages.grace(claim.visibility_ms):
             # Until then, the state may lack claims that an earlier leader has granted.
-            if replica.commands.unfinished_entry is not None or not self._outages.is_up:
+            if not replica.commands.status.is_between_entries or not self._outages.is_up:
                 replies.append(reply_with(caller, wire.REFUSED, "the group is recovering from an outage: send again"))
                 return
             stamp_ms = replica.commands.stamp_ms(replica.now_ms, replica.wall_ms)
@@ -129,7 +129,7 @@ class Claims:
     def take_ready(self, replies: list[Reply]) -> list[Waiter]:
         """Log the claims for which there are jobs, and answer those that have timed out. Return no waiters."""
         replica, self.due_ms = self._replica, inf
-        if replica.commands.unfinished_entry is None:
+        if replica.commands.status.is_between_entries:
             if replica.now_ms >= self._wake_ms:
                 queues = self.waiters.values()
                 self._changed |= {each: None for each in queues if each.wake_ms <= replica.now_ms}

@@ -17,7 +17,6 @@ from aegis_replication._core.protocol.replies import Caller, Reply
 from aegis_replication._core.replica.calls import Calls, Leader
 from aegis_replication._core.replica.effects import Effects
 from aegis_replication._core.replica.legacy import calls as legacy
-from aegis_replication._core.replica.snapshot_flow import SnapshotFlow
 from aegis_replication._core.replica.spec import ReplicaLimits
 from aegis_replication._keys.instances.messages import InstanceCommand
 from aegis_replication._keys.machine import key_value_of
@@ -30,8 +29,6 @@ _RECONNECT_MS: Final = 5_000.0
 
 class Owner(Leader, legacy.Owner, Protocol):
     """The part of a Replica that its ClassServices use."""
-
-    snapshot_flow: SnapshotFlow
 
 
 class ClassServices:
@@ -153,7 +150,7 @@ class ClassServices:
     def _compare_machines(self) -> None:
         """Decline leadership while most members replicate a different state machine than this node."""
         replica, mistake = self._replica, self.programs.explain_own_wrong_machine()
-        can_apply = not replica.commands.halted and replica.snapshot_flow.restoring is None
+        can_apply = not replica.commands.status.halted and replica.commands.status.restoring is None
         if mistake and not self._has_machine_mismatch:
             replica.raft.halt(mistake, since="replicates another state machine than most members")
         elif self._has_machine_mismatch and not mistake and can_apply:

@@ -129,7 +129,7 @@ class KeyServices:
         if ticker.pending:
             ticker.discard_replies(effects.replies)
         # Nothing is due in the middle of an entry. If a store stalls there, a past deadline would make the node spin.
-        if self._replica.commands.unfinished_entry is None:
+        if self._replica.commands.status.is_between_entries:
             ticker.advance()
             reads.is_held = ticker.is_catching_up
             if watches.awaiting_tracking and (queries := watches.take_tracked()):
@@ -143,7 +143,7 @@ class KeyServices:
         """Move the replies to woken polls to the front, and include the polls that were just parked in `due_ms`."""
         if count := self._overtaken:  # the next holder of a lock may be waiting for one of these events
             replies[:], self._overtaken = replies[count:] + replies[:count], 0
-        if self.watches.polls.parked and self._replica.commands.unfinished_entry is None:
+        if self.watches.polls.parked and self._replica.commands.status.is_between_entries:
             self.due_ms = min(self.due_ms, self.watches.polls.deadline_ms)
 
     def fail_pending(self, replies: list[Reply]) -> Sequence[Caller]:

@@ -37,20 +37,14 @@ class SnapshotFlow:
         sending: SnapshotSending,
         *,
         restore_pieces: int,
-        restoring: SnapshotLoad | None,
     ) -> None:
-        """`restoring` is the snapshot that the node is still loading from its disk when it starts, if any."""
-        self._raft, self._machine, self._commands = raft, machine, commands
+        self._raft, self._machine, self._commands, self._status = raft, machine, commands, commands.status
         self.snapshots, self.sending = snapshots, sending
         snapshots.receivers = sending.receivers
         # Who waits for the state to be frozen, in order. None is an older backup client.
         self._awaiting_freeze: dict[NodeId | None, None] = {}
         # Pieces of a snapshot that the machine takes in per turn.
         self._restore_pieces = restore_pieces
-        # The snapshot that is taking the machine's place, step by step; None while there is none.
-        self.restoring = restoring
-        # Whether the machine's state is unusable: from damage until a leader's snapshot is loaded completely.
-        self.is_state_lost = raft.repair.lacks_state
         # No snapshot is taken of an earlier state than that after this entry.
         self.least_index = 0
         # Is called with the last applied entry when a snapshot of that state begins.
@@ -82,10 +76,9 @@ class SnapshotFlow:
         """
         commands = self._commands
         is_reached = not commands.unapplied or (
-            commands.unfinished_entry is None and self.snapshots.is_planned_at(commands.applied)
+            self._status.is_between_entries and self.snapshots.is_planned_at(commands.applied)
         )
-        is_whole = self.restoring is None and not self._raft.repair.lacks_state and not commands.halted
-        return is_reached and is_whole and commands.applied >= self.least_index
+        return is_reached and self._status.is_usable and commands.applied >= self.least_index
 
     def save_full_snapshot(self, effects: Effects) -> None:
         """Save a snapshot's file for a follower or a backup, under the conditions of `save`."""
@@ -116,7 +109,7 @@ class SnapshotFlow:
     @property
     def _is_blocked(self) -> bool:
         """Whether the machine can neither apply entries nor be saved until something else changes."""
-        return bool(self._commands.halted) or self.snapshots.is_stalled or self.is_state_lost
+        return bool(self._status.halted) or self.snapshots.is_stalled or self._status.is_state_lost
 
     @property
     def is_saving_or_requested(self) -> bool:
@@ -272,12 +265,12 @@ class SnapshotFlow:
         self._raft.wait_for_state()
         self.snapshots.on_installed(meta, event.size_bytes)
         installed = SnapshotInstalled(self._raft.group, meta.term, meta.index, event.size_bytes, event.source)
-        self.restoring = SnapshotLoad(self._machine, event.pieces, meta, event.size_bytes, installed)
+        self._status.begin_load(SnapshotLoad(self._machine, event.pieces, meta, event.size_bytes, installed))
         self.restore(effects)
 
     def restore(self, effects: Effects) -> None:
         """Load the next few pieces of the current snapshot into the machine."""
-        restoring = self.restoring
+        restoring = self._status.restoring
         assert restoring is not None, "nothing is being restored"
         try:
             if not restoring.advance(self._restore_pieces):
@@ -290,14 +283,12 @@ class SnapshotFlow:
         except (IncompatibleVersion, MachineFailed) as error:
             if restoring.is_initial_load and isinstance(error, IncompatibleVersion):
                 raise
-            self.restoring = None
+            self._status.abandon_load()
             self._commands.halt(error)
             return
-        else:
-            self._commands.resume_after(restoring.index)
-            self.is_state_lost = False
-            self._raft.resume_candidacy()
-        self.restoring = None
+        self._commands.applied = restoring.index
+        self._status.finish_load()
+        self._raft.resume_candidacy()
         if restoring.installed is not None:
             effects.events.append(restoring.installed)
         if restoring.cleanup is not None:
@@ -305,8 +296,7 @@ class SnapshotFlow:
 
     def discard_damaged_state(self, damage: CorruptRecord) -> None:
         """Wait for a leader's snapshot to replace the damaged state. Raises `damage` if no node can send one."""
-        self.restoring = self._commands.unfinished_entry = None
-        self.is_state_lost = True
+        self._status.lose_state()
         self._commands.unapplied.clear()
         self.snapshots.newest = None
         self._raft.on_state_damaged(damage.what)

@@ -24,7 +24,7 @@ class StallDetector:
     """
 
     def __init__(self, raft: Raft, commands: Commands, flow: SnapshotFlow) -> None:
-        self._raft, self._commands, self._flow = raft, commands, flow
+        self._raft, self._commands, self._flow, self._status = raft, commands, flow, commands.status
         self._target: LogIndex = 0  # the highest index that is known to be committed
         self._position = (commands.applied, 0)  # the applied index, and the steps of a snapshot's load
         # Of snapshot transfers since the position changed: the last offset, the one to exceed, and the restarts.
@@ -36,11 +36,11 @@ class StallDetector:
     def describe(self, full: str) -> str:
         """Return why the replica is stalled; "" if it isn't. `full` is why the disk takes no writes, or ""."""
         self._observe()
-        if self._commands.halted:
-            return self._commands.halted
+        if self._status.halted:
+            return self._status.halted
         if not self._should_advance:
             return ""
-        has_own_work = self._commands.unapplied or self._flow.restoring is not None  # which may need no space
+        has_own_work = self._commands.unapplied or self._status.restoring is not None  # which may need no space
         cause = self._error or ("" if has_own_work else full)
         if not cause and self._waited_ms < PATIENCE_TIMEOUTS * self._raft.config.election_timeout_max_ms:
             return ""
@@ -80,12 +80,14 @@ class StallDetector:
     @property
     def _lacks_entries(self) -> bool:
         """Whether the machine doesn't show all entries that are known to be committed."""
-        return self._commands.applied < self._target or self._flow.is_state_lost or self._flow.restoring is not None
+        return self._commands.applied < self._target or self._status.is_state_lost or self._status.restoring is not None
 
     @property
     def _should_advance(self) -> bool:
         """Whether the replica lacks entries and has a source for them. A missing leader is a problem of its own."""
-        has_source = self._raft.leader is not None or bool(self._commands.unapplied) or self._flow.restoring is not None
+        has_source = (
+            self._raft.leader is not None or bool(self._commands.unapplied) or self._status.restoring is not None
+        )
         return self._lacks_entries and has_source
 
     def _observe(self) -> None:
@@ -93,8 +95,9 @@ class StallDetector:
         role, commands, flow = self._raft.current_role, self._commands, self._flow
         told = role.told_commit if isinstance(role, Follower) else 0
         self._target = max(self._target, self._raft.log.committed, told)
-        position, received = (commands.applied, flow.restoring.steps if flow.restoring else 0), flow.received_bytes
-        is_within_entry = commands.unfinished_entry is not None and not flow.snapshots.is_stalled
+        load = self._status.restoring
+        position, received = (commands.applied, load.steps if load else 0), flow.received_bytes
+        is_within_entry = not self._status.is_between_entries and not flow.snapshots.is_stalled
         if position != self._position or is_within_entry or not self._lacks_entries:
             self._position, self._furthest_bytes, self._restarts = position, received, 0
             self.on_progress()

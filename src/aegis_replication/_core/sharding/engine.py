@@ -258,7 +258,7 @@ class ShardedEngine(ReplicationEngine):
         if placement.split is not None:
             replica.prepare_for_split()
         parent = self.replicas.get(placement.parent)
-        if isinstance(parent, ShardReplica) and not parent.snapshot_flow.is_state_lost:
+        if isinstance(parent, ShardReplica) and not parent.commands.status.is_state_lost:
             replica.inherit(parent, effects)
 
     def _format_limit(self) -> int:

@@ -55,7 +55,9 @@ class Merger(Splitter):
         if partner is None or not _is_ready(partner) or (other := catalog.placements.get(partner.group)) is None:
             return False
         if other.merge and other.merge.into == replica.group:
-            is_frozen = merging_state_of(partner.machine).merges.is_frozen and not partner.commands.unfinished_entry
+            is_frozen = (
+                merging_state_of(partner.machine).merges.is_frozen and partner.commands.status.is_between_entries
+            )
             return is_frozen and self._receive(own.shard, other.shard, partner)
         # Calls wait from the freeze on, so the receiver must be able to take over at once.
         is_aligned = own.is_settled and other.is_settled and own.settled_voters == other.settled_voters
@@ -120,10 +122,8 @@ class Merger(Splitter):
 
 
 def _is_ready(replica: Replica) -> bool:
-    """Return whether a replica has a whole state, in a group that can log the commands of a merge."""
-    flow = replica.snapshot_flow
-    is_whole = flow.restoring is None and not flow.is_state_lost
-    return is_whole and replica.raft.configuration.format >= FORMAT_SHARDING
+    """Return whether a replica has a usable state, in a group that can log the commands of a merge."""
+    return replica.commands.status.is_usable and replica.raft.configuration.format >= FORMAT_SHARDING
 
 
 def _is_stuck(replica: Replica, *, with_records: bool = False) -> bool:

@@ -167,9 +167,9 @@ class ShardReplica(PlacedReplica):
             self.is_new, voters = False, (*self._placement.shard.voters, self.node)
             self.raft.campaign_soon(voters.index(self.node) * self.raft.config.heartbeat_interval_ms)
         commands = self.commands
-        if self.preparation.request is not None and commands.unfinished_entry is None:
+        if self.preparation.request is not None and commands.status.is_between_entries:
             has_more = self.preparation.advance(self._saved.catalog, effects) or has_more
-        if self._splitter is None or commands.applied < commands.held_until or commands.unfinished_entry is not None:
+        if self._splitter is None or commands.applied < commands.held_until or not commands.status.is_between_entries:
             return has_more
         if self._splitter.advance(catalog := self._saved.catalog):
             return True

@@ -102,7 +102,7 @@ class Readiness:
             return False
         # A rolling restart must wait for the shards that the node already had, or it would stop their only majority.
         is_returning = replica.group in self._groups_at_start and replica.raft.configuration.is_voter(engine.node)
-        restoring = replica.snapshot_flow.restoring
+        restoring = replica.commands.status.restoring
         is_loading = restoring is not None and restoring.is_initial_load
         return is_loading or (is_returning and replica.stalls.is_behind) or not self._lag(replica)
 

@@ -56,7 +56,7 @@ def _forget_failure(fail: Any, machine: OwnMachine, error: Exception) -> NoRetur
 @bugs.around(Replica, "on_request", also=around(OwnMachine, "_fail", _forget_failure))
 def halted_replica_serves(on_request: Any, replica: Replica, event: Requested, effects: Effects) -> None:
     """A replica whose handler has raised answers reads from its half-changed state."""
-    with replaced(replica.commands, "halted", ""):
+    with replaced(replica.commands.status, "halted", ""):
         on_request(replica, event, effects)
 
 

@@ -321,8 +321,9 @@ def log_cut_during_transfer(first_needed: Any, snapshots: Snapshots, index: LogI
 def applied_before_restored(on_chunk_stored: Any, flow: SnapshotFlow, event: ChunkStored, effects: Effects) -> None:
     """A replica takes a snapshot for its state before the machine has become it."""
     on_chunk_stored(flow, event, effects)
-    if flow.restoring is not None:
-        flow._commands.applied, flow.restoring = flow.restoring.index, None
+    if (load := flow._status.restoring) is not None:
+        flow._commands.applied = load.index
+        flow._status.abandon_load()
 
 
 bugs.add(

@@ -385,7 +385,7 @@ def test_no_deadline_is_overdue_while_an_entry_is_partly_applied(leased):
     leased.poll(leased.leader, start=b"x", end=b"y", wait_ms=100)
     replica = leased.replica(leased.leader)
     assert replica.key_services.watches.polls.parked
-    replica.commands.unfinished_entry = iter(())
+    replica.commands.status.pause_entry(iter(()))
 
     leased.pass_time(200)
 

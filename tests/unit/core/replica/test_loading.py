@@ -8,37 +8,21 @@ import pytest
 
 from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication._core.consensus.configuration import make_configuration
-from aegis_replication._core.consensus.messages import AppendEntries, RequestVote, VoteReply
+from aegis_replication._core.consensus.messages import RequestVote, VoteReply
 from aegis_replication._core.engine.engine import ReplicationEngine
 from aegis_replication._core.protocol import wire
-from aegis_replication._core.replica.events import ChunkStored, PeerConnected, Persisted, Received, Requested, Ticked
+from aegis_replication._core.replica.events import PeerConnected, Persisted, Received, Requested, Ticked
 from aegis_replication._core.replica.spec import GroupSpec, ReplicaLimits
-from aegis_replication._keys import machine as key_value
 from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication.errors import CorruptRecord
-from aegis_replication.log import NOTHING, Entry, EntryId, HardState, Kind, RecoveredGroup, SnapshotMeta, make_entry
-from aegis_replication.state_machine.base import Machine
+from aegis_replication.log import Entry, HardState, RecoveredGroup, SnapshotMeta
 from aegis_replication.state_machine.commands import (
-    NO_SESSION,
-    Batch,
     Get,
-    Put,
-    encode_command,
     encode_query,
-    join_commands,
 )
 from aegis_replication.state_machine.durable_sessions import DurableSessionMachine
 from aegis_replication.state_machine.sessions import SessionMachine
-
-AT = EntryId(1, 100)
-
-
-def pieces_of_a_large_state(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
-    monkeypatch.setattr(key_value, "PIECE_BYTES", 100)
-    source = KeyValueMachine()
-    for number in range(100):
-        source.handlers[Put](Put(b"%03d" % number, b"value"))
-    return list(SessionMachine(source).freeze())
+from tests.support.followers import AT, LONG, bring, following, pieces_of_a_large_state
 
 
 def starting(pieces: Iterator[bytes] | list[bytes], *voters: str) -> ReplicationEngine:
@@ -126,33 +110,6 @@ def test_corrupt_snapshot_on_single_node_fails_startup(monkeypatch: pytest.Monke
 
 # --- a leader's snapshot ---
 
-VOTERS = ("n1", "n2", "n3")
-
-
-def following(machine: Machine, *commands: object) -> ReplicationEngine:
-    """Return a follower of n2 that holds these commands, all committed."""
-    first = make_entry(1, 1, 1, Kind.CONFIGURATION, make_configuration(VOTERS).encode(), stamp=1)
-    entries: list[Entry] = []
-    for index, command in enumerate(commands, start=2):
-        payload = join_commands([encode_command(NO_SESSION, 0, 0, command)])
-        entries.append(make_entry(1, 1, index, Kind.COMMANDS, payload, count=1, stamp=index))
-    spec = GroupSpec(
-        RaftConfig(node_id="n1", peers=list(VOTERS)),
-        machine,
-        RecoveredGroup(HardState(1), NOTHING, [first, *entries]),
-        limits=ReplicaLimits(restore_pieces=1, apply_commands=100),
-    )
-    engine = ReplicationEngine(node="n1", groups={1: spec}, random=Random(1), now_ms=0.0)
-    engine.handle(PeerConnected("n2"))
-    engine.handle(Received("n2", 1, AppendEntries(1, EntryId(1, 1 + len(entries)), 1 + len(entries), 0)))
-    return engine
-
-
-def bring(engine: ReplicationEngine, pieces: list[bytes]) -> None:
-    """Deliver the last chunk of the leader's snapshot."""
-    meta = SnapshotMeta(AT.term, AT.index, AT.index, make_configuration(VOTERS).encode(), 1)
-    engine.handle(ChunkStored(1, "n2", AT, 4000, complete=True, meta=meta, pieces=pieces, size_bytes=4000))
-
 
 def test_node_loading_leaders_snapshot_does_not_campaign(monkeypatch: pytest.MonkeyPatch) -> None:
     """As leader it could serve no client, while other nodes could."""
@@ -202,9 +159,6 @@ class OneTransaction(KeyValueMachine):
         pass
 
 
-LONG = Batch(tuple(Put(b"%04d" % number, b"x") for number in range(3000)))
-
-
 def test_snapshot_arriving_during_long_command_finds_no_open_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
     own = OneTransaction()
     engine = following(DurableSessionMachine(own), LONG)
@@ -222,7 +176,7 @@ def test_node_halted_during_long_command_stays_idle_with_pending_read() -> None:
     """The node neither answers from a partly applied state nor retries in a busy loop."""
     engine = following(SessionMachine(KeyValueMachine()), LONG)
     replica = engine.replicas[1]
-    while replica.commands.unfinished_entry is None:
+    while replica.commands.status.is_between_entries:
         engine.take_effects()
     replica.reads.ready.append((replica.applied, [((7, 1), encode_query(Get(b"0000")))]))
 

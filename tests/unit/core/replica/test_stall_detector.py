@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from aegis_replication._core.consensus.follower import Follower
+from aegis_replication._core.replica.machine_status import MachineStatus
 from aegis_replication._core.replica.stalls import StallDetector
 
 
@@ -16,9 +17,9 @@ class Lagging:
         role.told_commit, role.state = 9, SimpleNamespace(is_congested=lambda peer: self.is_congested)
         config, log = SimpleNamespace(election_timeout_max_ms=100), SimpleNamespace(committed=5)
         self.raft = SimpleNamespace(current_role=role, leader="n1", config=config, log=log)
-        self.commands = SimpleNamespace(applied=5, halted="", unapplied=(), unfinished_entry=None)
+        self.commands = SimpleNamespace(applied=5, unapplied=(), status=MachineStatus())
         snapshots = SimpleNamespace(is_stalled=False)
-        self.flow = SimpleNamespace(restoring=None, received_bytes=0, is_state_lost=False, snapshots=snapshots)
+        self.flow = SimpleNamespace(received_bytes=0, snapshots=snapshots)
         self.detector = StallDetector(self.raft, self.commands, self.flow)
 
     def after(self, seconds):
@@ -55,7 +56,7 @@ def test_current_replica_is_not_stalled_even_after_an_error(replica):
 
 
 def test_halted_replica_is_stalled_at_once(replica):
-    replica.commands.halted = "an unknown command"
+    replica.commands.status.halt("an unknown command")
 
     assert replica.after(0) == "an unknown command"
 
@@ -73,13 +74,13 @@ def test_error_lasts_until_the_transfer_gets_beyond_it(replica):
 
 def test_loading_a_snapshot_is_progress(replica):
     for steps in range(1, 10):
-        replica.flow.restoring = SimpleNamespace(steps=steps)
+        replica.commands.status.begin_load(SimpleNamespace(steps=steps, is_initial_load=False))
         assert not replica.after(1)
     assert replica.after(3)
 
 
 def test_long_entry_is_progress_while_the_store_takes_writes(replica):
-    replica.commands.unfinished_entry = iter(())
+    replica.commands.status.pause_entry(iter(()))
     assert not replica.after(100)
     replica.flow.snapshots.is_stalled = True
     assert replica.after(4)

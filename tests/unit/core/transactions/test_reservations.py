@@ -288,7 +288,7 @@ async def test_reservation_reply_omits_values_of_partly_applied_entry(cluster, d
 
     def advance_and_peek(replica, effects):
         advance(replica, effects)
-        if replica is leader and replica.commands.unfinished_entry is not None:
+        if replica is leader and not replica.commands.status.is_between_entries:
             peeked.append(replica.peek(GetMany((first,))))
 
     with pytest.MonkeyPatch.context() as patch:
