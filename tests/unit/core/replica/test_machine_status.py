@@ -49,11 +49,12 @@ def replica(engine):
 
 
 @pytest.mark.parametrize("status", ["idle", "within an entry", "loading"])
-def test_confirmed_read_is_answered_between_entries_even_during_a_load(engine, replica, status):
+def test_confirmed_read_is_answered_between_entries_even_during_a_load(replica, status):
     replica.reads.ready.append((2, [((1, 1), encode_query(Get(b"key")))]))
     replica.reads.count += 1
+    replica.collect(effects := Effects())
 
-    assert any(b"old" in packet for _, packet in engine.take_effects().replies) == (status != "within an entry")
+    assert any(b"old" in packet for _, packet in effects.replies) == (status != "within an entry")
 
 
 def test_local_read_needs_a_usable_state_between_entries(replica, status):
