@@ -70,7 +70,6 @@ from aegis_replication.state_machine.commands import (
     encode_query,
     encoded_text,
 )
-from aegis_replication.state_machine.own import own_machine_of
 from aegis_replication.transport.base import PeerTransport
 from aegis_replication.transport.client_connection import ClientConnection
 from aegis_replication.transport.kinds import TransportKind
@@ -196,7 +195,7 @@ class RaftNode:
 
     async def _connect(self, node: Node) -> None:
         """Observe and connect to a node that has just started."""
-        if len(node.client_ports) == 1 and (own := node.replica().class_services.own_machine):
+        if len(node.client_ports) == 1 and (own := node.replica().commands.parts.own):
             own.result_bytes_max = sys.maxsize  # no result leaves the process
         node.observe(lambda change: self._wake_waiters())
         self._wake_waiters()
@@ -329,7 +328,7 @@ class RaftNode:
     async def _call(self, kind: int, asked: Any, seconds: float) -> bytes:
         """Send this node one command or query, and return the body of its OK reply."""
         what = describe(asked)
-        if self._is_running and own_machine_of(self.node.replica().machine) is not None:
+        if self._is_running and self.node.replica().commands.parts.own is not None:
             asked = own_call(asked)
         try:
             body = encode_command(NO_SESSION, 0, 0, asked) if kind == wire.COMMAND else encode_query(asked)

@@ -7,31 +7,25 @@ from typing import Any, Final
 
 import msgspec
 
+from aegis_replication._base.lazy import lazy_names
 from aegis_replication._classes.api import REPLICATION_ATTRIBUTE, StateMachine, set_state
-from aegis_replication._classes.runner import READ_ONLY, ClassRunner, instantiate
+from aegis_replication._classes.runner import READ_ONLY, ClassRunner
 from aegis_replication._keys.instances.encoded import CALLS_TOKEN, EncodedInstance
 from aegis_replication._keys.instances.messages import CALL_AFTER_SWITCH, SOLE_KEY, SoleCall, SoleEffect, SoleEffectPart
 from aegis_replication._keys.instances.snapshots import named_parts, restore_values
 from aegis_replication._keys.instances.state import Instances
 from aegis_replication._keys.instances.table import ResidencyLimits
-from aegis_replication._keys.machine import KeyValueMachine, key_value_of
 from aegis_replication._keys.store.memory import MemoryStore
 from aegis_replication.errors import IncompatibleVersion, InvalidArgument, InvalidCommand, ProtocolError, WrongIdentity
 from aegis_replication.log import FORMAT_EFFECTS, FORMAT_LOWEST, Entry
 from aegis_replication.state_machine.base import (
     STAMP_LOGICAL_BITS,
-    CommandMachine,
-    DurableCommandMachine,
     Machine,
     MachineBase,
     Steps,
-    contract_of,
     finish,
     with_defaults,
 )
-from aegis_replication.state_machine.durable_sessions import DurableSessionMachine
-from aegis_replication.state_machine.own import OwnMachine
-from aegis_replication.state_machine.sessions import SessionMachine
 from aegis_replication.state_machine.store import OrderedStore
 
 FORMAT_OF_CALLS: Final = 1
@@ -175,35 +169,5 @@ def user_machine_of(machine: Machine) -> UserMachine | None:
     return inner
 
 
-def machine_for(machine: Any = None) -> Machine:
-    """Return the Machine that a node replicates, made of what its user gave.
-
-    None makes a key-value store. A StateMachine (or its class), another CommandMachine, or a DurableCommandMachine is
-    wrapped with sessions. A whole Machine is returned as it is. Raises InvalidArgument for anything else.
-    """
-    if isinstance(machine, type) and issubclass(machine, StateMachine):
-        machine = instantiate(machine)
-    if machine is None:
-        return SessionMachine(KeyValueMachine())
-    if isinstance(machine, StateMachine):
-        return SessionMachine(UserMachine(machine))
-    contract = contract_of(machine)
-    if contract is DurableCommandMachine:
-        return DurableSessionMachine(_guarded(machine))
-    if contract is CommandMachine:
-        return SessionMachine(_guarded(machine))
-    if isinstance(machine, SessionMachine):  # the program has added the sessions itself
-        machine.inner = _guarded(machine.inner)
-    if contract is Machine:
-        whole: Machine = machine
-        return whole
-    raise InvalidArgument(
-        f"{machine!r} is not a state machine: derive from StateMachine, give an object with `handlers`, or omit it for "
-        "a key-value store"
-    )
-
-
-def _guarded(machine: Any) -> Any:
-    """Return `machine` within an OwnMachine, unless it is one of this package's machines or wraps one."""
-    is_ours = isinstance(machine, OwnMachine) or key_value_of(machine) is not None or user_machine_of(machine)
-    return machine if is_ours else OwnMachine(machine)
+# Earlier releases have `machine_for` here.
+__getattr__, __dir__ = lazy_names(__name__, {"machine_for": "_core.replica.machine_parts"})

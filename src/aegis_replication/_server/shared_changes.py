@@ -1,7 +1,6 @@
 """The node's side of repeated reads: it counts the changes of its keys in a table that its clients map."""
 
 from aegis_replication._base.change_table import ChangeTable
-from aegis_replication._keys.machine import key_value_of
 from aegis_replication._keys.store.memory import MemoryStore
 from aegis_replication._server.node import Node
 
@@ -19,7 +18,7 @@ class SharedChanges:
         """Create the table unless it exists, and return whether there is one. Raises OSError, as on a full disk."""
         if self._table is None and not self._has_ended:
             home = self._node.engine.home
-            machine = key_value_of(home.machine)
+            machine = home.commands.parts.keys
             store = machine.store if machine is not None and isinstance(machine.store, MemoryStore) else home.store
             if store is not None:
                 self._table = ChangeTable(self._path)

@@ -248,9 +248,15 @@ class Client:
     def _encode_command(self, waiting: Pending) -> bytes:
         session, sequence = waiting.session, waiting.sequence
         if session is None:
-            return commands.encode_command(commands.NO_SESSION, 0, 0, waiting.asked.body)
+            return commands.encode_command(commands.NO_SESSION, 0, 0, self._command_body(waiting))
         alike = [each.sequence for each in self.pending.values() if each.session is session and each.sequence]
-        return commands.encode_command(session.name, sequence, min(alike) if sequence else 0, waiting.asked.body)
+        return commands.encode_command(
+            session.name, sequence, min(alike) if sequence else 0, self._command_body(waiting)
+        )
+
+    def _command_body(self, waiting: Pending) -> Any:
+        """Return a command as it is sent."""
+        return waiting.asked.body
 
     def _retry_on_timeout(self, number: int, turn: int) -> None:
         waiting = self.pending.get(number)

@@ -45,8 +45,6 @@ class DurableSessionMachine(SessionMachine):
 
     def __init__(self, own: DurableCommandMachine, *, sessions_max: int = SESSIONS_MAX, idle_ms: int = IDLE_MS) -> None:
         super().__init__(cast(CommandMachine, own), sessions_max=sessions_max, idle_ms=idle_ms)
-        # The same machine as `inner`, by its own type.
-        self.own = own
         # The sessions that the machine stores a row of.
         self._stored_sessions: set[SessionId] = set()
         # Whether `close` and `open` do nothing, while a node that has applied no entry restarts with this machine.
@@ -54,6 +52,11 @@ class DurableSessionMachine(SessionMachine):
         self._is_open = False
         # The remaining steps of the machine's `restore_at`. Until they end, its state may be half replaced.
         self._restoring: Generator[Any, None, Any] | None = None
+
+    @property
+    def own(self) -> DurableCommandMachine:
+        """The same machine as `inner`, by its own type."""
+        return cast(DurableCommandMachine, self.inner)
 
     def open(self) -> EntryId:
         """Load the state and its sessions from the disk, and return the last entry in it."""

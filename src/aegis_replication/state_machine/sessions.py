@@ -38,7 +38,7 @@ from aegis_replication.state_machine.base import (
 from aegis_replication.state_machine.base import STAMP_LOGICAL_BITS as STAMP_LOGICAL_BITS
 from aegis_replication.state_machine.commands import SESSION_BYTES, BatchResult, join_commands
 from aegis_replication.state_machine.misdirected import misdirected
-from aegis_replication.state_machine.own import own_machine_of
+from aegis_replication.state_machine.own import OwnMachine
 
 FORMAT_VERSION: Final = 1
 _FORMAT_OF_CHECKPOINTS: Final = 2  # a head alone, whose sessions and state are in the machine's own storage
@@ -126,16 +126,9 @@ def insert_after_sessions(pieces: Iterator[bytes], inserted: bytes) -> Iterator[
     return chain([head], islice(pieces, _HEAD_DECODER.decode(head).pieces), [inserted], pieces)
 
 
-def sessions_of(machine: object) -> "SessionMachine":
-    """Return the SessionMachine that `machine` is or wraps."""
-    while not isinstance(machine, SessionMachine):
-        machine = machine.inner  # type: ignore[attr-defined]
-    return machine
-
-
-def has_result(machine: object, command: SessionCommand[Any]) -> bool:
-    """Return whether the SessionMachine that `machine` is or wraps remembers a result of `command`."""
-    session = sessions_of(machine)._sessions.get(command.session)
+def has_result(sessions: "SessionMachine | None", command: SessionCommand[Any]) -> bool:
+    """Return whether `sessions` remembers a result of `command`."""
+    session = None if sessions is None else sessions._sessions.get(command.session)
     return session is not None and command.sequence in session.results
 
 
@@ -271,8 +264,9 @@ class SessionMachine(MachineBase):
             body = _PARTS_DECODER.decode(command)[3]
         except UNDECODABLE:
             return ""
-        if own := own_machine_of(self):
-            return own.explain_unknown(body)
+        inner: object = self.inner
+        if isinstance(inner, OwnMachine):
+            return inner.explain_unknown(body)
         return misdirected(body, self.inner.handlers, self.inner.kind)
 
     def would_run(self, name: SessionId, sequence: int, floor: int) -> bool:

@@ -7,7 +7,7 @@ Reading order:
 
 1. `events`, `effects`, `spec`: the input, the output, and what a replica starts from.
 2. `replica`: the dispatch of requests, and the order of the steps in `collect`.
-   `machine_status`: what the state may be used for.
+   `machine_parts`, `machine_status`: what the machine consists of, and what its state may be used for.
 3. `intake`, `commands`: the write path, from backpressure through batching and applying to the reply.
 4. `reads`: the read path, from confirmation to the answer.
 5. `snapshot_flow`, `snapshots`, `checkpoints`, `own_checkpoints`, `snapshot_sending`, `restoring`: saving, sending and

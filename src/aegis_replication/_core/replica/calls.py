@@ -41,7 +41,6 @@ from aegis_replication.errors import InvalidArgument, InvalidCommand
 from aegis_replication.log import FORMAT_EFFECTS
 from aegis_replication.state_machine.base import Failure, Machine, SessionCommand
 from aegis_replication.state_machine.commands import encode_command, encode_query
-from aegis_replication.state_machine.sessions import sessions_of
 
 _CALLS_PER_TURN: Final = 8  # of those that have waited. Others run as they arrive, within the time of a turn.
 _EFFECTS_PER_ENTRY: Final = 32  # see `Calls.is_entry_due`; an entry may hold more
@@ -113,7 +112,9 @@ class Calls:
         self, leader: Leader, instances: Instances, limits: ReplicaLimits, log_call: LogCall, sole: str
     ) -> None:
         self._leader, self.instances, self._limits, self.sole = leader, instances, limits, sole
-        self._intake, self._sessions = leader.commands.intake, sessions_of(leader.machine)
+        sessions = leader.commands.parts.sessions
+        assert sessions is not None, f"the machine of group {leader.group} has no sessions"
+        self._intake, self._sessions = leader.commands.intake, sessions
         self._log_call = log_call
         self._effect_type = SoleEffect if sole else Effect
         self.part_bytes = limits.frame_bytes  # a larger effect is logged in parts of this size

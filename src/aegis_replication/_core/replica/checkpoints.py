@@ -4,18 +4,18 @@ Checkpoints, which hold no rows, let the log be truncated. Followers and backups
 """
 
 from collections.abc import Callable, Iterator
-from typing import Any, Final
+from typing import Final
 
 from aegis_replication._base.ids import GroupId, LogIndex
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.replica.effects import Effects, SaveSnapshot
 from aegis_replication._core.replica.events import SnapshotSaved
+from aegis_replication._core.replica.machine_parts import MachineParts
 from aegis_replication._core.replica.snapshots import Snapshots
-from aegis_replication._keys.machine import key_value_of
 from aegis_replication._keys.store.persistent import PersistentStore
 from aegis_replication.errors import CorruptRecord
 from aegis_replication.log import RecoveredGroup, SnapshotMeta
-from aegis_replication.state_machine.base import DurableMachine, Machine
+from aegis_replication.state_machine.base import Machine
 
 _CHECKPOINTS_PER_SNAPSHOT: Final = 2
 """How many checkpoints are taken per `snapshot_log_bytes`.
@@ -24,16 +24,11 @@ More checkpoints shorten the replay after a crash, but flush smaller files, whic
 """
 
 
-def store_owner(machine: Machine) -> Any:
-    """Return the machine within `machine` that keeps its rows in an OrderedStore; None if there is none."""
-    return None if isinstance(machine, DurableMachine) else key_value_of(machine)
-
-
 def install_store(
     machine: Machine, group: GroupId, open_store: Callable[[GroupId], PersistentStore] | None
 ) -> PersistentStore | None:
     """Give an empty machine a store from `open_store`, and return that. Returns None if it stays in memory."""
-    if open_store is None or (owner := store_owner(machine)) is None:
+    if open_store is None or (owner := MachineParts.of(machine).store_owner) is None:
         return None
     store = owner.store = open_store(group)
     owner.make_tables = store.tracked_tables
@@ -98,10 +93,10 @@ class Checkpoints(Snapshots):
         # Sessions and history can make a checkpoint large.
         return is_long and log_bytes >= min(snapshot_bytes, config.snapshot_log_bytes)
 
-    def save(self, machine: Machine, applied: LogIndex, effects: Effects) -> None:
+    def save(self, parts: MachineParts, applied: LogIndex, effects: Effects) -> None:
         """Ask the host to write a checkpoint of the state after entry `applied`."""
         meta = self._take_meta(applied)
-        if (pieces := self._store.checkpoint(machine.freeze)) is not None:
+        if (pieces := self._store.checkpoint(parts.machine.freeze)) is not None:
             effects.snapshot_requests.append(SaveSnapshot(self._group, meta, pieces, kind="checkpoint"))
             self.saving = meta
             self.applied_commands = self.applied_bytes = 0

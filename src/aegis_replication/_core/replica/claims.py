@@ -63,7 +63,7 @@ class Claims:
     """The WaitQueue for Claim commands. It observes the machine's writes only while it follows a queue."""
 
     def __init__(self, replica: ReplicaView, machine: KeyValueMachine, outages: Outages) -> None:
-        self._replica, self._machine = replica, machine
+        self._replica, self._machine, self._sessions = replica, machine, replica.commands.parts.sessions
         self._outages = outages
         self.waiters: dict[bytes, _Queue] = {}  # by prefix
         self._prefix_lengths: set[int] = set()
@@ -81,7 +81,7 @@ class Claims:
         if name in queue.claims and (earlier := self._remove(queue, name)[0]) != caller:
             replies.append(reply_with(earlier, wire.DROPPED, "the claim was sent again"))
         is_unusual = len(body) > _HELD_BYTES_MAX or (queue.start, queue.end) != (claim.start, claim.end)
-        if not claim.count or has_result(replica.machine, command):
+        if not claim.count or has_result(self._sessions, command):
             replica.admit(body, caller, replies)
         elif is_unusual:
             self._log_unusual(command, body, caller, replies)
@@ -188,7 +188,7 @@ class Claims:
     def _review(self, queue: _Queue, stamp_ms: int, replies: list[Reply]) -> None:
         """Log the claims that don't wait or have a result already, and answer those that have timed out."""
         for name, (caller, command, deadline_ms) in list(queue.claims.items()):
-            if not command.body.wait_ms or has_result(self._replica.machine, command):
+            if not command.body.wait_ms or has_result(self._sessions, command):
                 self._log(queue, name, (), replies)
             elif deadline_ms <= self._replica.now_ms:
                 self._remove(queue, name)

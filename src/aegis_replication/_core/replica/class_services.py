@@ -8,7 +8,6 @@ from math import inf
 from typing import Any, Final, Protocol
 
 from aegis_replication._base.ids import LogIndex, NodeId
-from aegis_replication._classes.machine import user_machine_of
 from aegis_replication._classes.member_programs import MemberPrograms
 from aegis_replication._core.consensus.configuration import Configuration
 from aegis_replication._core.consensus.messages import Blocked
@@ -17,12 +16,11 @@ from aegis_replication._core.protocol.replies import Caller, Reply
 from aegis_replication._core.replica.calls import Calls, Leader
 from aegis_replication._core.replica.effects import Effects
 from aegis_replication._core.replica.legacy import calls as legacy
+from aegis_replication._core.replica.machine_parts import MachineParts
 from aegis_replication._core.replica.spec import ReplicaLimits
 from aegis_replication._keys.instances.messages import InstanceCommand
-from aegis_replication._keys.machine import key_value_of
 from aegis_replication.log import FORMAT_EFFECTS
 from aegis_replication.state_machine.base import SessionCommand
-from aegis_replication.state_machine.own import own_machine_of
 
 _RECONNECT_MS: Final = 5_000.0
 
@@ -34,10 +32,10 @@ class Owner(Leader, legacy.Owner, Protocol):
 class ClassServices:
     """The features of classes in one replica. The replica calls it for new commands, for members, and after entries."""
 
-    def __init__(self, replica: Owner, limits: ReplicaLimits) -> None:
+    def __init__(self, replica: Owner, parts: MachineParts, limits: ReplicaLimits) -> None:
         self._replica = replica
         self.programs = MemberPrograms(replica.machine)
-        self.own_machine = own_machine_of(replica.machine)  # None unless the handlers are a program's own
+        self._parts = parts
         # Whether most members replicate another machine, so that this replica doesn't lead.
         self._has_machine_mismatch = False
         # For how long, and until when, commands have last blocked this node; and the members to report that to.
@@ -48,21 +46,18 @@ class ClassServices:
         # The last entry that may hold a call, from the switch to effects until it is applied; else 0.
         self._last_call: LogIndex = 0
         self.calls: Calls | None = None  # None if the machine can't hold users' classes
-        if (key_value := key_value_of(replica.machine)) is not None:
-            self.calls = Calls(replica, key_value.instances, limits, self._log_call, "")
-        elif (sole := user_machine_of(replica.machine)) is not None:
+        if parts.keys is not None:
+            self.calls = Calls(replica, parts.keys.instances, limits, self._log_call, "")
+        elif (sole := parts.sole_class) is not None:
             self.calls = Calls(replica, sole.instances, limits, self._log_call, sole.kind)
             replica.raft.switch_format_early()  # the first format would log calls, which needn't be deterministic
 
     # --- calls ---
 
     def admit(self, command: SessionCommand[Any], body: bytes, caller: Caller, replies: list[Reply]) -> None:
-        """Run or queue a client's command in a group without keys. Raises InvalidCommand."""
-        if self.calls is not None and command.body is not None:
-            self.programs.require_same_machine()
-            self.add_call(command, body, caller, replies)
-        else:
-            self._replica.admit(self.programs.complete(body), caller, replies)
+        """Run or queue a call of the group's sole class. Raises InvalidCommand."""
+        self.programs.require_same_machine()
+        self.add_call(command, body, caller, replies)
 
     def add_call(self, command: SessionCommand[Any], body: bytes, caller: Caller, replies: list[Reply]) -> None:
         """Run a call or a deletion of an instance, or queue it behind others. Raises InvalidCommand."""
@@ -97,7 +92,7 @@ class ClassServices:
         if now_ms <= began_ms:
             return
         self._turn_ms = now_ms
-        queried = self.own_machine if calls is None else calls.instances
+        queried = self._parts.own if calls is None else calls.instances
         if calls is not None and calls.ran_ms is not None and now_ms > calls.ran_ms:
             self._note_duration(now_ms - calls.ran_ms)
             calls.ran_ms = None
@@ -143,7 +138,7 @@ class ClassServices:
         self._compare_machines()
         if configuration.format >= FORMAT_EFFECTS and self.calls is not None and self.calls.instances.classes:
             self.is_active, self._last_call = True, legacy.find_last_call(replica)
-        elif configuration.format >= FORMAT_EFFECTS and self.own_machine is not None:  # all members know Blocked
+        elif configuration.format >= FORMAT_EFFECTS and self._parts.own is not None:  # all members know Blocked
             self.is_active = True
         self._turn_ms = replica.now_ms
 

@@ -10,16 +10,15 @@ from aegis_replication._core.replica.claims import Claims
 from aegis_replication._core.replica.class_services import ClassServices
 from aegis_replication._core.replica.commands import format_refusal
 from aegis_replication._core.replica.effects import Effects
+from aegis_replication._core.replica.machine_parts import MachineParts
 from aegis_replication._core.replica.outages import Outages
 from aegis_replication._core.replica.reads import Reads
 from aegis_replication._core.replica.services import Service
 from aegis_replication._core.replica.ticking import ReplicaView, Ticker
 from aegis_replication._core.replica.watches import Watches
 from aegis_replication._core.transactions.lock_waits import LockWaits, Waiter, decode_command
-from aegis_replication._core.transactions.participant import Participant
 from aegis_replication._core.transactions.reservations import Reservations
 from aegis_replication._keys.instances.messages import CallInstance, DeleteInstance
-from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication._keys.queues import Claim
 from aegis_replication.log import FORMAT_LOWEST
 from aegis_replication.state_machine.base import SessionCommand
@@ -59,9 +58,11 @@ class Owner(ReplicaView, Protocol):
 class KeyServices:
     """The features of keys in one replica. The replica calls it for new commands, after entries, and after reads."""
 
-    def __init__(self, replica: Owner, machine: KeyValueMachine, classes: ClassServices) -> None:
+    def __init__(self, replica: Owner, parts: MachineParts, classes: ClassServices) -> None:
+        machine = parts.keys
+        assert machine is not None, f"group {replica.group} holds no keys"
         self._replica, self.machine, self._classes = replica, machine, classes
-        self.waits = LockWaits(machine.intents) if isinstance(machine, Participant) else None  # only shards have locks
+        self.waits = None if parts.participant is None else LockWaits(parts.participant.intents)
         self.ticker = Ticker(replica, machine)
         self.watches = Watches(replica, machine, self.ticker)
         self.reservations = Reservations(replica)

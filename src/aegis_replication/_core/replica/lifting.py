@@ -15,9 +15,8 @@ from msgspec.structs import replace
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.replica.commands import Commands
 from aegis_replication._core.replica.effects import Effects, RoleChanged
-from aegis_replication._keys.machine import key_value_of
+from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication.log import Kind
-from aegis_replication.state_machine.base import Machine
 from aegis_replication.state_machine.commands import NO_SESSION, Lift, encode_command
 from aegis_replication.state_machine.limits import REVISION_HIGHEST
 
@@ -26,12 +25,12 @@ _INFLATED_REVISION: Final = 2**53
 
 
 def lift_revision(
-    raft: Raft, machine: Machine, commands: Commands, now_ms: float, wall_ms: int, effects: Effects
+    raft: Raft, key_value: KeyValueMachine | None, commands: Commands, now_ms: float, wall_ms: int, effects: Effects
 ) -> bool:
     """Append the lift that the configuration asks for, if this replica can do so now. Returns whether it did."""
     if not raft.may_reconfigure or commands.pauses or commands.applied < raft.log.last_index:
         return False
-    if (key_value := key_value_of(machine)) is not None:
+    if key_value is not None:
         revision, lifted = key_value.revision, wall_ms * 1_000
         if revision > _INFLATED_REVISION:
             lifted = min(revision + lifted, REVISION_HIGHEST - _INFLATED_REVISION)

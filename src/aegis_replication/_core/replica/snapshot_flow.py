@@ -13,12 +13,12 @@ from aegis_replication._core.consensus.replication import STALL_TIMEOUTS
 from aegis_replication._core.replica.commands import Commands
 from aegis_replication._core.replica.effects import Effects, FreeMemory, ServeFrozen, StoreChunk
 from aegis_replication._core.replica.events import ChunkRead, ChunkStored, SnapshotSaved
+from aegis_replication._core.replica.machine_parts import MachineParts
 from aegis_replication._core.replica.restoring import SnapshotLoad
 from aegis_replication._core.replica.snapshot_sending import SnapshotSending
 from aegis_replication._core.replica.snapshots import Snapshots
 from aegis_replication.errors import CorruptRecord, IncompatibleVersion
 from aegis_replication.events import SnapshotInstalled, SnapshotMade
-from aegis_replication.state_machine.base import Machine
 from aegis_replication.state_machine.own import MachineFailed
 
 TRANSFER_KEPT_MS: Final = 60_000.0
@@ -31,14 +31,14 @@ class SnapshotFlow:
     def __init__(
         self,
         raft: Raft,
-        machine: Machine,
+        parts: MachineParts,
         commands: Commands,
         snapshots: Snapshots,
         sending: SnapshotSending,
         *,
         restore_pieces: int,
     ) -> None:
-        self._raft, self._machine, self._commands, self._status = raft, machine, commands, commands.status
+        self._raft, self._parts, self._commands, self._status = raft, parts, commands, commands.status
         self.snapshots, self.sending = snapshots, sending
         snapshots.receivers = sending.receivers
         # Who waits for the state to be frozen, in order. None is an older backup client.
@@ -63,7 +63,7 @@ class SnapshotFlow:
         if self.snapshots.can_save and self._can_freeze:
             self.on_begun(self._commands.applied)
             try:
-                self.snapshots.save(self._machine, self._commands.applied, effects)
+                self.snapshots.save(self._parts, self._commands.applied, effects)
             except MachineFailed as error:
                 self._commands.halt(error)
 
@@ -185,7 +185,7 @@ class SnapshotFlow:
         """Give each reader that waits a frozen state of its own, if the state can be read now."""
         if not self._can_freeze:
             return
-        meta, machine = self.snapshots.meta_at(self._commands.applied), self._machine
+        meta, machine = self.snapshots.meta_at(self._commands.applied), self._parts.machine
         targets, self._awaiting_freeze = self._awaiting_freeze, {}
         for target in [each for each in targets if each is None or self._needs_snapshot(each)]:
             request = ServeFrozen(self._raft.group, target, meta, machine.freeze(), machine.freeze())
@@ -265,7 +265,7 @@ class SnapshotFlow:
         self._raft.wait_for_state()
         self.snapshots.on_installed(meta, event.size_bytes)
         installed = SnapshotInstalled(self._raft.group, meta.term, meta.index, event.size_bytes, event.source)
-        self._status.begin_load(SnapshotLoad(self._machine, event.pieces, meta, event.size_bytes, installed))
+        self._status.begin_load(SnapshotLoad(self._parts, event.pieces, meta, event.size_bytes, installed))
         self.restore(effects)
 
     def restore(self, effects: Effects) -> None:

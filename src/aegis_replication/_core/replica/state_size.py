@@ -2,26 +2,20 @@
 
 from typing import Final
 
-from aegis_replication._keys.machine import key_value_of
+from aegis_replication._core.replica.machine_parts import MachineParts
 from aegis_replication._keys.store.memory import MemoryStore
 from aegis_replication._keys.store.persistent import PersistentStore
-from aegis_replication.state_machine.base import Machine
-from aegis_replication.state_machine.sessions import SessionMachine
 
 _ROW_OVERHEAD_BYTES: Final = 8  # of a row's encoding in a snapshot
 
 
-def data_bytes(machine: Machine, store: PersistentStore | None) -> int:
-    """Return the size of the keys, instances, history and results in `machine`, whose disk store is `store`.
+def data_bytes(parts: MachineParts, store: PersistentStore | None) -> int:
+    """Return the size of the keys, instances, history and results in a machine whose disk store is `store`.
 
     The state of a program's own machine is opaque, and counts as 0.
     """
-    size_bytes = 0
-    inner: object = machine
-    while inner is not None:
-        size_bytes += inner.result_bytes if isinstance(inner, SessionMachine) else 0
-        inner = getattr(inner, "inner", None)
-    if (key_value := key_value_of(machine)) is None:
+    size_bytes = 0 if parts.sessions is None else parts.sessions.result_bytes
+    if (key_value := parts.keys) is None:
         return size_bytes
     tables = key_value.instances.tables.values()
     for rows in (key_value.store, *(table.rows for table in tables)):

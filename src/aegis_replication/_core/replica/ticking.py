@@ -11,11 +11,10 @@ from aegis_replication._core.replica.commands import Commands, format_refusal
 from aegis_replication._core.replica.downtime import Downtime, Reading
 from aegis_replication._core.replica.intake import Intake
 from aegis_replication._core.replica.stamps import LEAP_MS, SLEW_RATE
-from aegis_replication._core.transactions.participant import Participant
 from aegis_replication._core.transactions.reservations import Leader
 from aegis_replication._keys.coordination.state import TrackedState
 from aegis_replication._keys.machine import KeyValueMachine, make_history_id
-from aegis_replication.state_machine.base import Failure, Machine
+from aegis_replication.state_machine.base import Failure
 from aegis_replication.state_machine.commands import NO_SESSION, encode_command
 from aegis_replication.state_machine.coordination import (
     HISTORY_BYTES,
@@ -40,7 +39,6 @@ class ReplicaView(Leader, Protocol):
 
     node: NodeId
     group: GroupId
-    machine: Machine
     commands: Commands
     intake: Intake
     full: str
@@ -98,7 +96,7 @@ class Ticker:
         """Queue a Track on the leader unless one is pending. Return a Failure if that isn't possible."""
         replica = self._replica
         history_id = make_history_id(replica.raft.origin, replica.node, replica.group, replica.wall_ms)
-        bytes_max = SHARD_HISTORY_BYTES if isinstance(self._machine, Participant) else HISTORY_BYTES
+        bytes_max = HISTORY_BYTES if self._replica.commands.parts.participant is None else SHARD_HISTORY_BYTES
         track = Track(history_id, bytes_max=bytes_max)
         if refusal := format_refusal(replica.raft, track):
             return refusal

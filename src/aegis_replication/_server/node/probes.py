@@ -17,7 +17,6 @@ from aegis_replication._core.sharding.engine import ShardedEngine
 from aegis_replication._core.sharding.own_replica import OwnReplica
 from aegis_replication._core.transactions.commands import format_id, primary_of
 from aegis_replication._core.transactions.lock_waits import LockWaits
-from aegis_replication._keys.machine import key_value_of
 from aegis_replication._server.node.notifications import DECOMMISSIONED_TEXT, is_decommissioned
 
 Checks: TypeAlias = dict[str, str]
@@ -157,7 +156,7 @@ def _has_halted_alone(replica: Replica) -> bool:
 def replica_status(replica: Replica) -> GroupStatus:
     """Return the status of one replica."""
     raft, waits = replica.raft, replica.key_services.waits if replica.key_services else None
-    keys = key_value_of(replica.machine)
+    keys = replica.commands.parts.keys
     return GroupStatus(
         machine=replica.class_services.programs.kind,
         role=raft.role,

@@ -18,8 +18,8 @@ from aegis_replication._core.consensus.configuration import Configuration
 from aegis_replication._core.consensus.peer_info import SINGLE_GROUP, PeerInfo
 from aegis_replication._core.consensus.recovery import is_unused
 from aegis_replication._core.engine.engine import ReplicationEngine
-from aegis_replication._core.replica.checkpoints import store_owner
 from aegis_replication._core.replica.downtime import Downtime
+from aegis_replication._core.replica.machine_parts import MachineParts
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.replica.spec import GroupSpec
 from aegis_replication._core.sharding.catalog_machine import catalog_machine, shard_machine
@@ -32,7 +32,6 @@ from aegis_replication.errors import ConfigError
 from aegis_replication.log import NOTHING, HardState, RecoveredGroup
 from aegis_replication.shard.catalog import Sharding
 from aegis_replication.state_machine.base import Machine
-from aegis_replication.state_machine.own import own_machine_of
 from aegis_replication.storage._disk_store.node_state import DiskState
 from aegis_replication.storage._disk_store.opening import require_engine
 from aegis_replication.storage.base import Identity, Storage, StoreKind
@@ -80,7 +79,7 @@ def check_store(store: str, machines: Iterable[Machine], *, has_directory: bool)
         return
     if not has_directory:
         raise ConfigError("store = 'disk' needs a data directory: give a path, or omit store")
-    if any(store_owner(machine) is None for machine in machines):
+    if any(MachineParts.of(machine).store_owner is None for machine in machines):
         raise ConfigError("store = 'disk' supports only the key-value store, not another state machine: omit store")
     require_engine()
 
@@ -134,7 +133,8 @@ def make_engine(
 
 def shard_commands(machine: Machine) -> bytes:
     """Describe the commands of a shard that has the classes of `machine`, or is that own machine, for handshakes."""
-    return describe_commands(machine if own_machine_of(machine) else with_classes(shard_machine(), classes_of(machine)))
+    is_own = MachineParts.of(machine).own is not None
+    return describe_commands(machine if is_own else with_classes(shard_machine(), classes_of(machine)))
 
 
 def sharded_options(options: NodeOptions, machine: Machine) -> NodeOptions:

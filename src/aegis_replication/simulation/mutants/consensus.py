@@ -264,7 +264,7 @@ def _restore_stale_snapshot(on_chunk_stored: Any, flow: SnapshotFlow, event: Chu
     commands, newest = flow._commands, flow.snapshots.newest  # older snapshot files are already deleted
     is_there = newest is None or event.meta is None or newest.index < event.meta.index
     if event.complete and event.meta is not None and event.meta.index < commands.applied and is_there:
-        for _ in load_snapshot(flow._machine, event.pieces, event.meta):
+        for _ in load_snapshot(flow._parts, event.pieces, event.meta):
             pass
         commands.applied = event.meta.index
     on_chunk_stored(flow, event, effects)

@@ -7,11 +7,12 @@ from aegis_replication._base.ids import LogIndex, NodeId, SessionId
 from aegis_replication._core.replica import replica
 from aegis_replication._core.replica.comparison import Comparison, StateComparison
 from aegis_replication._core.replica.effects import Effects
+from aegis_replication._core.replica.machine_parts import MachineParts
 from aegis_replication._core.replica.own_checkpoints import OwnCheckpoints
 from aegis_replication._core.replica.restoring import MachineStart, restore_machine
 from aegis_replication.log import NOTHING, Entry, EntryId, RecoveredGroup
 from aegis_replication.simulation.mutants.mutant import MutantGroup
-from aegis_replication.state_machine.base import REFUSED, DurableMachine, Failure, Steps
+from aegis_replication.state_machine.base import REFUSED, Failure, Steps
 from aegis_replication.state_machine.durable_sessions import DurableSessionMachine
 from aegis_replication.state_machine.sessions import SessionMachine
 
@@ -54,11 +55,11 @@ def sessions_not_in_snapshot(machine: SessionMachine) -> Iterator[bytes]:
 
 @bugs.instead(replica, "restore_machine")
 def own_position_ignored(
-    machine: Any, group: int, recovered: RecoveredGroup, pieces: Any, size_bytes: int
+    parts: MachineParts, group: int, recovered: RecoveredGroup, pieces: Any, size_bytes: int
 ) -> MachineStart:
     """After a restart a machine on a disk of its own gets everything since the snapshot, whatever it has already."""
-    start = restore_machine(machine, group, recovered, pieces, size_bytes)
-    if isinstance(machine, DurableMachine):
+    start = restore_machine(parts, group, recovered, pieces, size_bytes)
+    if parts.durable is not None:
         return MachineStart(recovered.snapshot.id if recovered.snapshot is not None else NOTHING)
     return start
 

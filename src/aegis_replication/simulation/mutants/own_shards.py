@@ -72,3 +72,10 @@ bugs.add(
     "a leader promotes a learner that holds the log, but has no usable state",
     instead(Progress, "on_unready", lambda progress, until_ms: None),
 )
+
+
+bugs.add(
+    "envelope_kept",
+    "a leader leaves a command for an own machine in its client's envelope",
+    instead(OwnMachine, "unwrap", lambda machine, command: command),
+)

@@ -9,6 +9,7 @@ from aegis_replication._core.consensus.replica_state import ReplicaState
 from aegis_replication._core.replica import replica
 from aegis_replication._core.replica.effects import Effects
 from aegis_replication._core.replica.events import ChunkStored
+from aegis_replication._core.replica.machine_parts import MachineParts
 from aegis_replication._core.replica.restoring import MachineStart
 from aegis_replication._core.replica.snapshot_flow import SnapshotFlow
 from aegis_replication._core.replica.snapshot_sending import SnapshotSending, _Transfer
@@ -18,7 +19,6 @@ from aegis_replication.errors import CorruptRecord, DiskFull
 from aegis_replication.log import NOTHING, Entry, EntryId, RecoveredGroup, ReplicatedLog, SnapshotMeta
 from aegis_replication.log.damage import Stage
 from aegis_replication.simulation.mutants.mutant import MutantGroup, around, instead
-from aegis_replication.state_machine.base import Machine
 from aegis_replication.storage import records as record_format
 from aegis_replication.storage import recovery, wal_opening
 from aegis_replication.storage.files import Files
@@ -216,11 +216,11 @@ def damaged_snapshot_believed(reader: SnapshotReader) -> Iterator[bytes]:
 
 @bugs.around(replica, "restore_machine")
 def damaged_state_used(
-    stand: Any, machine: Machine, group: GroupId, recovered: RecoveredGroup, pieces: Any, size_bytes: int
+    stand: Any, parts: MachineParts, group: GroupId, recovered: RecoveredGroup, pieces: Any, size_bytes: int
 ) -> Any:
     """A node whose snapshot is damaged goes on with what could be read of it."""
     try:
-        return stand(machine, group, recovered, pieces, size_bytes)
+        return stand(parts, group, recovered, pieces, size_bytes)
     except CorruptRecord:
         return MachineStart(recovered.snapshot.id if recovered.snapshot is not None else NOTHING)
 

@@ -2,6 +2,7 @@
 
 import pytest
 
+from aegis_replication._core.replica.machine_parts import MachineParts
 from aegis_replication._core.replica.restoring import SnapshotLoad
 from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication.log import SnapshotMeta
@@ -19,7 +20,7 @@ def test_replaced_keys_are_freed_incrementally_unless_snapshot_is_open(has_open_
     store = follower.inner.store
     store.put_all((b"%d" % number, (b"", 1)) for number in range(KEYS))
     old_keys, snapshot = store._keys, store.snapshot(1000) if has_open_snapshot else ()
-    restoring = SnapshotLoad(follower, leader.freeze(), SnapshotMeta(1, 1, 1, b"", 1), 0)
+    restoring = SnapshotLoad(MachineParts.of(follower), leader.freeze(), SnapshotMeta(1, 1, 1, b"", 1), 0)
 
     assert restoring.advance(100)
     left = [len(old_keys) for _ in restoring.cleanup]

@@ -5,6 +5,7 @@ from random import Random
 
 import pytest
 
+from aegis_replication._core.replica.machine_parts import MachineParts
 from aegis_replication._core.replica.restoring import restore_machine
 from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication.errors import StorageError
@@ -59,8 +60,14 @@ def test_in_memory_machine_starts_from_snapshot_or_empty() -> None:
     meta, pieces = snapshot_at(4)
     machine = SessionMachine(KeyValueMachine())
 
-    assert restore_machine(SessionMachine(KeyValueMachine()), 1, log_of(*ENTRIES), None) == (NOTHING, None)
-    assert restore_machine(machine, 1, log_of(*ENTRIES[4:], base=meta.id, snapshot=meta), pieces) == (meta.id, None)
+    assert restore_machine(MachineParts.of(SessionMachine(KeyValueMachine())), 1, log_of(*ENTRIES), None) == (
+        NOTHING,
+        None,
+    )
+    assert restore_machine(MachineParts.of(machine), 1, log_of(*ENTRIES[4:], base=meta.id, snapshot=meta), pieces) == (
+        meta.id,
+        None,
+    )
     assert value(machine) == b"4"
 
 
@@ -68,7 +75,7 @@ def test_durable_machine_starts_from_its_own_storage() -> None:
     meta, pieces = snapshot_at(4)
     machine = on_disk(disk_at(*ENTRIES[:7]))
 
-    held, _ = restore_machine(machine, 1, log_of(*ENTRIES[4:], base=meta.id, snapshot=meta), pieces)
+    held, _ = restore_machine(MachineParts.of(machine), 1, log_of(*ENTRIES[4:], base=meta.id, snapshot=meta), pieces)
 
     assert held == EntryId(1, 7)
     assert value(machine) == b"7"
@@ -79,7 +86,9 @@ def test_durable_machine_behind_snapshot_is_durably_restored_from_it(held: int) 
     meta, pieces = snapshot_at(4)
     disk = disk_at(*ENTRIES[:held])
 
-    assert restore_machine(on_disk(disk), 1, log_of(*ENTRIES[4:], base=meta.id, snapshot=meta), pieces) == (
+    assert restore_machine(
+        MachineParts.of(on_disk(disk)), 1, log_of(*ENTRIES[4:], base=meta.id, snapshot=meta), pieces
+    ) == (
         meta.id,
         None,
     )
@@ -97,7 +106,10 @@ def test_durable_machine_starts_after_crash_between_restore_and_log_reset() -> N
     machine.open()
     machine.restore_at(pieces, meta.id)
 
-    assert restore_machine(on_disk(disk), 1, log_of(*ENTRIES[:3], snapshot=meta), pieces) == (meta.id, None)
+    assert restore_machine(MachineParts.of(on_disk(disk)), 1, log_of(*ENTRIES[:3], snapshot=meta), pieces) == (
+        meta.id,
+        None,
+    )
 
 
 @pytest.mark.parametrize(
@@ -114,6 +126,6 @@ def test_restore_rejects_state_from_another_log(log: RecoveredGroup, text: str) 
     disk = disk_at(*ENTRIES[:7])
 
     with pytest.raises(StorageError, match=rf"group 1: the state machine's own storage {text}.*Nothing was changed"):
-        restore_machine(on_disk(disk), 1, log, None)
+        restore_machine(MachineParts.of(on_disk(disk)), 1, log, None)
 
     assert on_disk(disk).open() == EntryId(1, 7)
