@@ -49,6 +49,7 @@ class MachineParts(msgspec.Struct, frozen=True):  # no gc=False, because a machi
         layers = [*_layers(machine)]
 
         def find(kind: type[_Part]) -> _Part | None:
+            """Return the outermost layer of a kind."""
             return next((layer for layer in layers if isinstance(layer, kind)), None)
 
         return cls(

@@ -3,6 +3,8 @@
 from contextlib import suppress
 from typing import Any, NoReturn
 
+import msgspec
+
 from aegis_replication._base.ids import GroupId
 from aegis_replication._core.consensus.progress import Progress
 from aegis_replication._core.replica.effects import Effects
@@ -11,6 +13,7 @@ from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding.engine import ShardedEngine
 from aegis_replication.shard.catalog import Placement
 from aegis_replication.simulation.mutants.mutant import MutantGroup, around, instead, replaced
+from aegis_replication.state_machine.commands import NO_SESSION, encode_command
 from aegis_replication.state_machine.own import MachineFailed, OwnMachine
 
 bugs = MutantGroup(scenario="own-shards")
@@ -74,8 +77,8 @@ bugs.add(
 )
 
 
-bugs.add(
-    "envelope_kept",
-    "a leader leaves a command for an own machine in its client's envelope",
-    instead(OwnMachine, "unwrap", lambda machine, command: command),
-)
+@bugs.around(OwnMachine, "unwrap")
+def session_lost_with_envelope(unwrap: Any, machine: OwnMachine, command: bytes) -> bytes:
+    """A command loses its session when it is taken out of its envelope, so a retry is applied again."""
+    logged = unwrap(machine, command)
+    return command if logged == command else encode_command(NO_SESSION, 0, 0, msgspec.msgpack.decode(logged)[-1])
