@@ -165,7 +165,7 @@ async def traced_deletion(directory: str, kind: str, keys: int, value_bytes: int
         elif kind == "transaction":
             await db.transact(lambda tx: tx.delete_range(prefix="jobs/"))
         elif kind == "etcd-txn":  # as the gateway sends it
-            await db._write(Txn((Remove(ALWAYS, b"jobs/", b"jobs0"),)), None, None)
+            await db._dispatcher.write(Txn((Remove(ALWAYS, b"jobs/", b"jobs0"),)), None, None)
         if left := await db.count(prefix="jobs/"):
             raise RuntimeError(f"{left:,} keys are left")
         return tracemalloc.get_traced_memory()[1]

@@ -138,7 +138,7 @@ class DistributedTransaction:
         if owner == DATA_GROUP:
             raise InvalidArgument(f"shard {shard!r} doesn't exist: this cluster keeps all keys in shard {DATA_GROUP}")
         shards = await self._db.shard_map()
-        heir = self._db._routes.heir(shard) or shard
+        heir = self._db._dispatcher.routes.heir(shard) or shard
         if shards is None or not (heir == owner or shards.may_descend_from(owner, heir)):
             raise InvalidArgument(f"key {key[:60]!r} is in shard {owner}, not {shard!r}: call db.shard_of(key)")
 

@@ -165,7 +165,7 @@ def test_refusal_raises_its_usual_error_and_keeps_the_channel(db):
 
 def test_write_under_an_expired_session_opens_a_new_one(db):
     warm_up(db)
-    writer = db._inner._unsharded.direct_writer
+    writer = db._inner._dispatcher.unsharded.direct_writer
     expired = writer.session
     expired.id = expired.id[::-1]  # the node knows no such session
 

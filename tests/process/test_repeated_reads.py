@@ -15,7 +15,7 @@ import aegis_replication as aegis
 from aegis_replication import sync
 from aegis_replication._base.change_table import VALID, map_table
 from aegis_replication._base.shared_files import SharedFiles
-from aegis_replication._client.sharing.client import READS_PER_CHECK, SharedClient
+from aegis_replication._client.sharing.client import READS_PER_CHECK, SharedDispatcher
 from aegis_replication.cluster import Cluster
 from aegis_replication.errors import AegisError, InvalidArgument, Unauthenticated, Unusable
 from tests.support import disk_extra
@@ -122,18 +122,18 @@ async def test_task_that_only_repeats_reads_lets_other_tasks_run(data):
         assert other.done()
 
 
-@pytest.mark.parametrize("method", ["_read", "_get_many"])
+@pytest.mark.parametrize("method", ["read", "get_many"])
 def test_write_between_a_reply_and_its_keeping_is_seen(db, monkeypatch, method):
-    ask = getattr(SharedClient, method)
+    ask = getattr(SharedDispatcher, method)
 
     async def ask_then_write(self, *arguments):
         found = await ask(self, *arguments)
-        await self.put("b", "new")
+        await db._inner.put("b", "new")
         return found
 
     with monkeypatch.context() as patch:
-        patch.setattr(SharedClient, method, ask_then_write)
-        db.get("b") if method == "_read" else db.get_many(["b"])
+        patch.setattr(SharedDispatcher, method, ask_then_write)
+        db.get("b") if method == "read" else db.get_many(["b"])
 
     assert db.get("b").value == b"new"
 

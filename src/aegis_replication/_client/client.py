@@ -1,11 +1,8 @@
 """`connect` and `Client`. Every call finds the leader, retries safely, and has a timeout."""
 
-import asyncio
 import sys
-import warnings
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
-from contextlib import suppress
-from functools import cached_property, partial
+from functools import cached_property
 from random import Random
 from typing import TYPE_CHECKING, Any, Self, TypeAlias, overload  # noqa: TID251  # objects are imported at first use
 
@@ -13,7 +10,7 @@ import msgspec
 
 import aegis_replication
 from aegis_replication._base.arguments import several
-from aegis_replication._base.forks import call_after_fork, keep_inherited, notice_fork
+from aegis_replication._base.forks import call_after_fork, keep_inherited
 from aegis_replication._base.ids import DATA_GROUP, GroupId, NodeId
 from aegis_replication._base.options import ObjectLevel, ReadLevel, ReadReplica, WriteLevel
 from aegis_replication._base.short_paths import move_to_loop
@@ -36,10 +33,10 @@ from aegis_replication._client.arguments import (
 )
 from aegis_replication._client.batch import WriteBatch
 from aegis_replication._client.classes.instances import InstancesClient
-from aegis_replication._client.closing import finish_claims, finish_sweeps
 from aegis_replication._client.collections.generics import K, T
 from aegis_replication._client.coordination.calls import CoordinationClient
 from aegis_replication._client.counters import with_ttls, write_counters
+from aegis_replication._client.dispatcher import Dispatcher
 from aegis_replication._client.guards import Guards, LeaseLike, Ttl, ttl_ms_of
 from aegis_replication._client.objects.signatures import Kind
 from aegis_replication._client.rpc.calls import describe
@@ -75,7 +72,7 @@ from aegis_replication._core.protocol.management import (
     encode_management,
 )
 from aegis_replication._core.transactions.commands import parse_id
-from aegis_replication.errors import ConfigError, InvalidArgument
+from aegis_replication.errors import InvalidArgument
 from aegis_replication.shard.map import ShardMap
 from aegis_replication.state_machine.commands import (
     Batch,
@@ -106,7 +103,7 @@ from aegis_replication.transport.client_connection import (
     connect_tcp,
     connect_through,
 )
-from aegis_replication.transport.kinds import TransportKind, check_kind, kind_of
+from aegis_replication.transport.kinds import TransportKind, kind_of
 from aegis_replication.transport.tls import Credentials, Tls, load_credentials
 
 if TYPE_CHECKING:
@@ -147,7 +144,7 @@ def connect(
     endpoints = parse_endpoints(addresses)
     dialer = TcpDialer(cluster, load_credentials(tls), kind=kind_of(addresses))
     client = Client(dialer, endpoints, timeout=timeout, login=Login(token, tls, insecure=insecure))
-    client._closes_when_collected = True
+    client._dispatcher.closes_when_collected = True
     return client
 
 
@@ -219,7 +216,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
     * `Unauthenticated`, `PermissionDenied`: the client has no valid credentials, or its user lacks a role.
     """
 
-    _closes_when_collected = False  # set by `connect`; other clients are closed with their node or cluster
+    _dispatcher_class = Dispatcher
 
     def __init__(
         self,
@@ -231,29 +228,21 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         random: Random | None = None,
         on_close: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
-        super().__init__(dialer, endpoints, timeout, login or Login(), random or Random())
-        self._on_close = on_close
-        call_after_fork(self, Client._on_forked)
+        super().__init__(
+            self._dispatcher_class(dialer, endpoints, timeout, login or Login(), random or Random(), on_close)
+        )
+        if isinstance(dialer, TcpDialer):  # any other leads to a node in this process, which a child can't use
+            self._dispatcher.follow_forks(dialer.kind)
+            call_after_fork(self, Client._on_forked)
 
     def _on_forked(self) -> None:
-        """Give a forked child its own connections and sessions, unless the client's node runs in the parent."""
-        dialer = self._connector.dialer
-        if not isinstance(dialer, TcpDialer):
-            return
-        inherited = self._exchange
-        keep_inherited(vars(self).copy())
-        self._random = Random()
-        self._assemble(inherited.addresses)
+        """Give a forked child its own leases and CRDT sessions. The dispatcher has already replaced its parts."""
+        keep_inherited(self._renewals)
+        self._assemble()
         call_after_fork(self, Client._on_forked)  # a registration lasts for one fork, and this child may fork again
-        if inherited.is_closed:
-            self._exchange.close()
-        self._exchange.consistency_level = inherited.consistency_level
         if "_object_calls" in vars(self):  # existing handles refer to it
+            keep_inherited(self._object_calls)
             self._object_calls.attach(self._exchange)
-        try:
-            check_kind(dialer.kind, "transport")
-        except ConfigError as error:  # gRPC doesn't survive a fork
-            self._exchange.refuse(partial(ConfigError, str(error)))
 
     # --- one key ---
 
@@ -309,7 +298,9 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
           this many seconds ago.
         """
         name = text_key(key)
-        item: Item | None = await self._read(Get(name), read_options(consistency, replica, max_staleness), timeout)
+        item: Item | None = await self._dispatcher.read(
+            Get(name), read_options(consistency, replica, max_staleness), timeout
+        )
         return None if item is None else KeyValue(name, item.value, item.version)
 
     async def get_many(
@@ -328,7 +319,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         """
         names = [text_key(key) for key in several("keys", keys)]
         options = read_options(consistency, replica, max_staleness)
-        return await self._get_many(names, options, timeout) if names else []
+        return await self._dispatcher.get_many(names, options, timeout) if names else []
 
     async def delete(self, key: Text, *, consistency: WriteLevel | None = None, timeout: float | None = None) -> int:
         """Remove `key`, and return the version that it had; 0 if it was absent."""
@@ -409,13 +400,13 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
     ) -> Any:
         """Execute a command whose increments at the positions in `ttls_ms` give a new key that ttl."""
         name, deadline = describe(command), self._deadline(timeout)
-        result = await self._write_if_supported(with_ttls(command, ttls_ms), consistency, timeout, name=name)
+        result = await self._dispatcher.write_if_supported(with_ttls(command, ttls_ms), consistency, timeout, name=name)
         if result is not None:
             return result
         await move_to_loop()
         return await write_counters(
             lambda batch, seconds: self._write(batch, consistency, seconds, name=name),
-            lambda keys, seconds: self._get_many(keys, READ_OPTIONS[QUORUM], seconds, name=name),
+            lambda keys, seconds: self._dispatcher.get_many(keys, READ_OPTIONS[QUORUM], seconds, name=name),
             command,
             ttls_ms,
             seconds_until(deadline),
@@ -451,7 +442,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         """
         query = range_query(key_range(prefix, start, end), limit, reverse, cursor)
         options = read_options(consistency, replica, max_staleness)
-        page: Page = await self._read(query, options, timeout)
+        page: Page = await self._dispatcher.read(query, options, timeout)
         return page
 
     async def scan(
@@ -482,8 +473,8 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         """
         query = scan_query(key_range(prefix, start, end), reverse, page_size, max_items, limit)
         options = read_options(consistency, replica, max_staleness)
-        router, _ = await self._route(query, timeout)
-        async for item in at_most(max_items, scan_range(router, query, options, self._seconds(timeout))):
+        router, _ = await self._dispatcher.route(query, timeout)
+        async for item in at_most(max_items, scan_range(router, query, options, self._dispatcher.seconds(timeout))):
             yield item
 
     async def count(
@@ -499,7 +490,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
     ) -> int:
         """Return the number of keys in a range, given as in `list`. The other options are those of `get`."""
         options = read_options(consistency, replica, max_staleness)
-        total: int = await self._read(Count(*key_range(prefix, start, end)), options, timeout)
+        total: int = await self._dispatcher.read(Count(*key_range(prefix, start, end)), options, timeout)
         return total
 
     async def delete_range(
@@ -541,7 +532,13 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         that this client has declared with indexes, the view also serves its lookups.
         """
         span = key_range(prefix, start, end)
-        return Snapshot(self._on_layout, self._write, span, self._seconds(timeout), indexes=self._indexed.beside(span))
+        return Snapshot(
+            self._dispatcher.on_layout,
+            self._write,
+            span,
+            self._dispatcher.seconds(timeout),
+            indexes=self._dispatcher.indexed.beside(span),
+        )
 
     # --- typed values ---
 
@@ -641,13 +638,15 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         from aegis_replication._client.queues.settings import QueueSettings
 
         keys = QueueKeys(root, name)
-        return Queue(QueueSettings(self, keys, visibility, attempts, backoff), Schema(keys.prefix, kind, codec))
+        return Queue(
+            QueueSettings(self._dispatcher, keys, visibility, attempts, backoff), Schema(keys.prefix, kind, codec)
+        )
 
     async def queues(self, *, root: Text = ROOT, timeout: float | None = None) -> Names:
         """Return the sorted names of the queues in `root` that have jobs or dead letters."""
         from aegis_replication._client.queues.queue import queue_names
 
-        return await queue_names(self, root, self._deadline(timeout))
+        return await queue_names(self._dispatcher, root, self._deadline(timeout))
 
     # --- batches and transactions ---
 
@@ -697,13 +696,16 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         """
         seconds = None if timeout is None else seconds_of(timeout)
         return Transaction(
-            self._get_many,
+            self._dispatcher.get_many,
             self._write,
             timeout=seconds,
             random=self._random,
             log_keys=self._log_keys,
             keyspace=ClusterKeyspace(
-                self._on_layout, self._ask_leaders, self._offers_unconfirmed, lambda: self._exchange.loop
+                self._dispatcher.on_layout,
+                self._dispatcher.ask_leaders,
+                self._dispatcher.offers_unconfirmed,
+                lambda: self._exchange.loop,
             ),
         )
 
@@ -754,7 +756,9 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
 
     def _log_keys(self, timeout: float | None = None) -> LogKeys:
         """Return this client's access to the decision log of external resources."""
-        return LogKeys(self._read, self._write, self._connector.identity, self._seconds(timeout))
+        return LogKeys(
+            self._dispatcher.read, self._write, self._dispatcher.connector.identity, self._dispatcher.seconds(timeout)
+        )
 
     # --- objects ---
 
@@ -805,7 +809,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         """
         from aegis_replication._client.objects.transfers import export_objects
 
-        return await export_objects(self._object_calls, consistency, node, self._seconds(timeout))
+        return await export_objects(self._object_calls, consistency, node, self._dispatcher.seconds(timeout))
 
     async def import_crdts(
         self,
@@ -822,7 +826,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         """
         from aegis_replication._client.objects.transfers import import_objects
 
-        return await import_objects(self._object_calls, export, consistency, node, self._seconds(timeout))
+        return await import_objects(self._object_calls, export, consistency, node, self._dispatcher.seconds(timeout))
 
     async def _hand_over_objects(self, node: NodeId, deadline: float) -> None:
         """If `node` is a member that answers and has objects, wait until another one has all its changes."""
@@ -851,14 +855,14 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
 
         Any node answers, from its copy of the catalog, which may be slightly stale. No leader is needed.
         """
-        await self._routes.fetch("shard map", self._seconds(timeout))
-        return self._routes.map
+        await self._dispatcher.routes.fetch("shard map", self._dispatcher.seconds(timeout))
+        return self._dispatcher.routes.map
 
     async def shard_of(self, key: Text, *, timeout: float | None = None) -> GroupId:
         """Return the id of the shard that holds `key` by this client's last map; 1 if the cluster isn't sharded."""
         name = text_key(key)
-        router, _ = await self._route("shard map", timeout)
-        return DATA_GROUP if self._routes.map is None else router.layout.id_of(name)
+        router, _ = await self._dispatcher.route("shard map", timeout)
+        return DATA_GROUP if self._dispatcher.routes.map is None else router.layout.id_of(name)
 
     async def manage(self, request: ManagementRequest | EnableShards, *, timeout: float | None = None) -> ShardOverview:
         """Send the catalog's leader a request, such as `cluster.MoveReplica`, and return the shards and nodes.
@@ -875,10 +879,10 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
             raise InvalidArgument(f"{request!r} is not a request about shards: {error}") from None
         deadline = self._deadline(timeout)
         if isinstance(request, EnableShards):
-            return await enable_shards(self, request, deadline)
+            return await enable_shards(self._dispatcher, request, deadline)
         if isinstance(request, SetNodeState) and request.state == "leaving" and not request.is_dry_run:
             await self._hand_over_objects(request.node, deadline)
-        return decode_overview(await self._request(wire.MANAGE, request, body, deadline))
+        return decode_overview(await self._dispatcher.request(wire.MANAGE, request, body, deadline))
 
     async def unsettled_transactions(
         self, only: str | None = None, *, timeout: float | None = None
@@ -888,7 +892,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         Each shard reports its oldest 1,000 of each kind. The result also lists the shards that timed out.
         """
         transaction = None if only is None else parse_id(only)
-        router, seconds = await self._route("list transactions", timeout)
+        router, seconds = await self._dispatcher.route("list transactions", timeout)
         return await router.unsettled(transaction, seconds)
 
     async def resolve_transaction(self, id: str, *, timeout: float | None = None) -> bool | None:
@@ -897,7 +901,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         Returns whether it committed, or None if it was already resolved. Its primary shard must have a leader.
         """
         transaction = parse_id(id)
-        router, seconds = await self._route("resolve transaction", timeout)
+        router, seconds = await self._dispatcher.route("resolve transaction", timeout)
         return await router.resolve(transaction, seconds)
 
     # --- the cluster ---
@@ -911,7 +915,9 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         If a node doesn't reply within `timeout`, its status has an `error` and nothing is raised. The default is 1
         second plus network latency, after up to 4 seconds for the client's first connection.
         """
-        seconds = max(self._seconds(None), ASK_SECONDS) if timeout is None else self._seconds(timeout)
+        seconds = (
+            max(self._dispatcher.seconds(None), ASK_SECONDS) if timeout is None else self._dispatcher.seconds(timeout)
+        )
         return await ask_statuses(self._exchange, seconds, is_adaptive=timeout is None)
 
     async def close(self) -> None:
@@ -920,45 +926,10 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         In-flight writes raise OutcomeUnknown; other pending calls raise Unusable or DeadlineExceeded, and later calls
         Unusable. Any event loop may close the client, and a cancelled `close` still closes it.
         """
-        notice_fork()
-        exchange = self._exchange
-        try:
-            if exchange.has_loop and exchange.loop is asyncio.get_running_loop():
-                await self._close_on_own_loop()
-            elif exchange.has_loop and exchange.loop.is_running():
-                closing = asyncio.run_coroutine_threadsafe(self._close_on_own_loop(), exchange.loop)
-                await asyncio.shield(asyncio.wrap_future(closing))
-            else:
-                exchange.close()
-        finally:
-            if self._on_close is not None:
-                on_close, self._on_close = self._on_close, None
-                await on_close()
-
-    async def _close_on_own_loop(self) -> None:
-        """Release the locks of the last transactions, close everything, and wait for the background tasks to end."""
-        try:
-            await finish_claims(self)
-            await finish_sweeps(self)
-            if self._key_router is not None:
-                await self._key_router.close()
-        finally:
-            self._exchange.close()
-        await self._exchange.wait_closed()
+        await self._dispatcher.close()
 
     def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
-        """Schedule the closing of a client that is collected while open. This never waits, on any thread."""
-        if not self._closes_when_collected or is_finalizing():
-            return
-        exchange = self._exchange
-        if exchange.is_closed or not exchange.has_loop:
-            return
-        is_connected = bool(exchange.all_links())
-        with suppress(RuntimeError):  # the loop has ended, and its sockets are collected with this client
-            exchange.loop.call_soon_threadsafe(lambda: asyncio.create_task(self.close()))
-        if is_connected:
-            message = f"unclosed client of {', '.join(exchange.endpoints)}: call close(), or use a with block"
-            warnings.warn(message, ResourceWarning, stacklevel=2, source=self)
+        """Do nothing: the dispatcher closes when its last user is collected. Subclasses may call this method."""
 
     async def __aenter__(self) -> Self:
         return self

@@ -7,18 +7,19 @@ import asyncio
 from typing import Final
 from weakref import WeakKeyDictionary, WeakSet
 
-from aegis_replication._client.base import ClientBase
+from aegis_replication._client.queue_state import Finishing, QueueState
+from aegis_replication._client.rpc.exchange import Exchange
 
 RELEASE_SECONDS: Final = 1.0  # how long a stopping worker waits for its job's return, and a client for its claims
 CLOSE_SECONDS: Final = 1.0  # how long a closing client keeps sweeping
 
 
-async def finish_claims(client: ClientBase) -> None:
-    """Before `client` closes, withdraw its claims, and wait up to its timeout for the writes that end its jobs."""
-    client._held_jobs.begin_closing()
-    if claimers := [*client._claimers.values()]:
-        await asyncio.wait([client._exchange.spawn(each.finish()) for each in claimers], timeout=RELEASE_SECONDS)
-    await client._held_jobs.wait()
+async def finish_claims(queues: QueueState[object, Finishing], exchange: Exchange) -> None:
+    """Before a client closes, withdraw its claims, and wait up to its timeout for the writes that end its jobs."""
+    queues.held_jobs.begin_closing()
+    if claimers := [*queues.claimers.values()]:
+        await asyncio.wait([exchange.spawn(each.finish()) for each in claimers], timeout=RELEASE_SECONDS)
+    await queues.held_jobs.wait()
 
 
 class Sweeps:
@@ -33,7 +34,7 @@ class Sweeps:
 SWEEPS: Final = WeakKeyDictionary[object, Sweeps]()  # by the client's Exchange; a forked child has a new one
 
 
-async def finish_sweeps(client: ClientBase) -> None:
-    """Before `client` closes, wait briefly for its removals of stale entries. Repairs aren't waited for."""
-    if (sweeps := SWEEPS.get(client._exchange)) and (running := [each for each in sweeps.tasks if not each.done()]):
+async def finish_sweeps(exchange: Exchange) -> None:
+    """Before a client closes, wait briefly for its removals of stale entries. Repairs aren't waited for."""
+    if (sweeps := SWEEPS.get(exchange)) and (running := [each for each in sweeps.tasks if not each.done()]):
         await asyncio.wait(running, timeout=CLOSE_SECONDS)

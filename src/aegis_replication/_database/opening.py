@@ -200,7 +200,7 @@ class Database(Client):
         super().__init__(LocalDialer(member.local_ports, dialer), endpoints, login=login, timeout=timeout)
         self._lifecycle_lock = LifecycleLock()
         self._exchange.refuse(partial(_not_started_error, self._lifecycle_lock))
-        self._member, self._replicas.preferred = member, member.id
+        self._member, self._dispatcher.replicas.preferred = member, member.id
         self._member.on_failed = self._on_node_failed
         self._thread = LoopThread(f"aegis-{member.id}") if own_thread else None
         self._loop: asyncio.AbstractEventLoop | None = None  # on which the database was started; None: not yet
@@ -304,13 +304,13 @@ class Database(Client):
 
         def refuse(ended: asyncio.Future[NodeFailed | None]) -> None:
             """End the wait if the node fails while it replays its log."""
-            client._exchange.refuse(_closed_error)
+            client._dispatcher.exchange.refuse(_closed_error)
 
         self._node_ended.add_done_callback(refuse)
         try:
             with contextlib.suppress(AegisError):  # the caller's first request reports a node that can't serve
                 async with client:
-                    await wait_expired(await client._topology("open"))
+                    await wait_expired(await client._dispatcher.topology("open"))
         except BaseException:
             await run_shielded(self._stop_node())
             raise
@@ -420,7 +420,7 @@ class _SharedDatabase(SharedClient, Database):
         """Start the node before a blocking call, unless the database is closed."""
         notice_fork()
         if not self._exchange.is_closed:
-            await self._route("open", None)
+            await self._dispatcher.route("open", None)
 
     async def close(self) -> None:
         """Close the client, and stop the node if this was its last one."""

@@ -68,19 +68,21 @@ class Backend:
             if await self.client.shard_map() is None:
                 await self.header(is_serializable=True)
         finally:
-            if self.client._connector.identity.is_sharded:
+            if self.client._dispatcher.connector.identity.is_sharded:
                 raise ConfigError(_SHARDED)
 
     async def user(self) -> str:
         """Return the name of the client's user, or "" if the cluster has no users."""
         client = self.client
-        reply = await client._request(wire.LOGIN, "log in", client._login.token.encode(), client._deadline(None))
+        reply = await client._dispatcher.request(
+            wire.LOGIN, "log in", client._dispatcher.login.token.encode(), client._dispatcher.deadline(None)
+        )
         name = msgspec.msgpack.decode(reply, type=str)
         return "" if name == "(anybody)" else name
 
     async def write(self, command: Any) -> Any:
         """Apply a command exactly once, and return its result."""
-        return await self._unless_sharded(self.client._unsharded.write(command, None, self.client.timeout))
+        return await self._unless_sharded(self.client._dispatcher.unsharded.write(command, None, self.client.timeout))
 
     async def write_and_settle(self, command: Any) -> Any:
         """Like `write`, but if the outcome is unknown, wait until the cluster reveals it."""
@@ -95,7 +97,7 @@ class Backend:
 
     async def read(self, query: Message, *, is_serializable: bool = False) -> Any:
         """Return the result of a linearizable query. A serializable query falls back to any replica."""
-        read, seconds = self.client._unsharded.read, self.client.timeout
+        read, seconds = self.client._dispatcher.unsharded.read, self.client.timeout
         if not is_serializable:
             return await self._unless_sharded(read(query, READ_OPTIONS[QUORUM], seconds))
         with suppress(Unavailable, DeadlineExceeded):
@@ -105,7 +107,9 @@ class Backend:
     async def poll(self, query: Changes) -> ChangePage:
         """Return the next changes from a replica that is in contact with the leader."""
         client = self.client
-        reply = await self._unless_sharded(client._polls.poll(client._unsharded, query, client.timeout))
+        reply = await self._unless_sharded(
+            client._dispatcher.polls.poll(client._dispatcher.unsharded, query, client.timeout)
+        )
         page: ChangePage = Changes.decode_result(reply)
         self._term = max(self._term, page.header.term)
         return page
@@ -115,7 +119,7 @@ class Backend:
         try:
             return await request
         except (ShardSplit, InvalidCommand):  # a shard doesn't know Txn
-            if not self.client._connector.identity.is_sharded:
+            if not self.client._dispatcher.connector.identity.is_sharded:
                 raise
             raise ConfigError(_SHARDED) from None
 
@@ -155,7 +159,7 @@ class Backend:
     def stamp(self, response: Proto, header: Header, revision: int | None = None) -> Proto:
         """Fill in the header of a response, and return the response. `revision` overrides that of `header`."""
         stamped = response.header
-        stamped.cluster_id, stamped.member_id = self.client._connector.identity.cluster_id, self._member_id
+        stamped.cluster_id, stamped.member_id = self.client._dispatcher.connector.identity.cluster_id, self._member_id
         stamped.revision = header.revision if revision is None else revision
         stamped.raft_term = self._term = max(self._term, header.term)
         return response

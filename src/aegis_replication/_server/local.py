@@ -4,6 +4,8 @@ All of them are imported through this module, because threads that enter the ser
 deadlock on import locks.
 """
 
+from typing import Any
+
 from aegis_replication._base.ids import NodeId
 from aegis_replication._classes.class_lists import Classes
 from aegis_replication._database.opening import Database as Database
@@ -24,8 +26,15 @@ from aegis_replication.config.sharding import ShardCount as ShardCount
 from aegis_replication.storage.base import StoreKind as StoreKind
 
 
-class EmbeddedDatabase(LocalReads, Database):
+class EmbeddedDatabase(Database):
     """A Database that reads from its node's state directly, where it can."""
+
+    _dispatcher_class = LocalReads
+    _dispatcher: LocalReads
+
+    def __init__(self, member: EmbeddedNode, **options: Any) -> None:
+        super().__init__(member, **options)
+        self._dispatcher.attach(member, self._thread)
 
 
 def checked_node_id(arguments: Arguments, raft: RaftOptions, classes: Classes, state_machine: MachineLike) -> NodeId:

@@ -22,7 +22,7 @@ from aegis_replication._base.loop_thread import LoopThread
 from aegis_replication._base.short_paths import move_to_loop, running_loop
 from aegis_replication._classes.journal import ReadOnly
 from aegis_replication._client.arguments import seconds_of
-from aegis_replication._client.classes.instances import InstancesClient
+from aegis_replication._client.dispatcher import Dispatcher
 from aegis_replication._client.rpc.groups import key_values
 from aegis_replication._client.rpc.levels import READ_OPTIONS, ReadOptions
 from aegis_replication._client.sharding.shards import KeyQuery
@@ -51,8 +51,8 @@ _TORN_STATE_ERRORS: Final = (AttributeError, IndexError, KeyError, TypeError)
 _TORN_QUERY_ERRORS: Final = (*_TORN_STATE_ERRORS, AssertionError, RuntimeError, ValueError, ZeroDivisionError)
 
 
-class LocalReads(InstancesClient):
-    """The part of Database that tries a local read before it sends a query."""
+class LocalReads(Dispatcher):
+    """The dispatcher of an embedded database, which tries a local read before it sends a query."""
 
     _member: EmbeddedNode
     _thread: LoopThread | None  # the node's own, if it has one
@@ -61,53 +61,57 @@ class LocalReads(InstancesClient):
     _busy_until = 0.0
     _pause_at = 0.0
 
-    def _read(self, query: KeyQuery, options: ReadOptions | None, timeout: float | None) -> Coroutine[Any, Any, Any]:
+    def attach(self, member: EmbeddedNode, thread: LoopThread | None) -> None:
+        """Set the node to read from, before the first call."""
+        self._member, self._thread = member, thread
+
+    def read(self, query: KeyQuery, options: ReadOptions | None, timeout: float | None) -> Coroutine[Any, Any, Any]:
         """Run a query, locally if possible."""
-        if options is None and self._needs_round and self._exchange.calls:  # under load, even the check costs 10 %
-            return InstancesClient._read(self, query, options, timeout)
-        if type(query) in (Get, QueryInstance) and self._may_be_local(options):
+        if options is None and self._needs_round and self.exchange.calls:  # under load, even the check costs 10 %
+            return Dispatcher.read(self, query, options, timeout)
+        if type(query) in (Get, QueryInstance) and self.may_be_local(options):
             return self._read_key(query, options, timeout)
-        return super()._read(query, options, timeout)
+        return super().read(query, options, timeout)
 
     async def _read_key(self, query: Any, options: ReadOptions | None, timeout: float | None) -> Any:
         """Run a query on one key, locally if possible."""
-        body = await self._read_locally(query, [query.key], options, timeout)
-        return await super()._read(query, options, timeout) if body is None else query.decode_result(body)
+        body = await self.read_locally(query, [query.key], options, timeout)
+        return await super().read(query, options, timeout) if body is None else query.decode_result(body)
 
-    async def _get_many(
+    async def get_many(
         self, names: list[bytes], options: ReadOptions | None, timeout: float | None, *, name: str = "get many"
     ) -> list[KeyValue | None]:
         """Return the items of the keys `names`, locally if one reply holds them all."""
-        if names and self._may_be_local(options):
-            body = await self._read_locally(GetMany(tuple(names)), names, options, timeout)
+        if names and self.may_be_local(options):
+            body = await self.read_locally(GetMany(tuple(names)), names, options, timeout)
             if body is not None and len(items := GetMany.decode_result(body)) == len(names):
                 return key_values(names, items)
-        return await super()._get_many(names, options, timeout, name=name)
+        return await super().get_many(names, options, timeout, name=name)
 
-    async def _query_machine(self, options: ReadOptions | None, query: Any, seconds: float) -> bytes:
+    async def query_machine(self, options: ReadOptions | None, query: Any, seconds: float) -> bytes:
         """Run a query of the cluster's `state_machine`, locally if possible. It needs the right to read all keys."""
-        body = await self._read_locally(query, [b""], options, seconds) if self._may_be_local(options) else None
-        return body or await super()._query_machine(options, query, seconds)
+        body = await self.read_locally(query, [b""], options, seconds) if self.may_be_local(options) else None
+        return body or await super().query_machine(options, query, seconds)
 
-    def _may_be_local(self, options: ReadOptions | None) -> bool:
+    def may_be_local(self, options: ReadOptions | None) -> bool:
         """Return False if the read certainly needs other nodes. Reads that do must lose no time here."""
-        if not self._exchange.has_loop:  # the first call checks that the database has started
+        if not self.exchange.has_loop:  # the first call checks that the database has started
             return False
-        if (options := options or READ_OPTIONS.get(self._exchange.consistency_level)) is None:
+        if (options := options or READ_OPTIONS.get(self.exchange.consistency_level)) is None:
             return False
         configuration = self._member.node.engine.home.raft.configurations.current
         needs_no_round = options.staleness_ms or configuration.lease_ms or len(configuration.voters) == 1
         self._needs_round = not needs_no_round
         return bool(needs_no_round) and not options.waits_for_all_voters
 
-    async def _read_locally(
+    async def read_locally(
         self, query: Any, keys: list[bytes], options: ReadOptions | None, timeout: float | None
     ) -> bytes | None:
         """Return the reply body of a query on `keys`, or None. Pauses now and then, so that the node keeps running."""
         notice_fork()
         if timeout is not None:
             seconds_of(timeout)  # validates it
-        staleness_ms = (options or READ_OPTIONS[self._exchange.consistency_level]).staleness_ms
+        staleness_ms = (options or READ_OPTIONS[self.exchange.consistency_level]).staleness_ms
         if (loop := running_loop()) is None:
             body = None if threads_are_greenlets() else self._try_read(query, keys, staleness_ms, None)
             if body:
@@ -142,7 +146,7 @@ class LocalReads(InstancesClient):
         """
         node, encoded = self._member.node, encode_query(query)
         turn = node.last_turn
-        if turn is None or len(encoded) > _QUERY_BYTES_MAX or not self._exchange.is_usable_on(loop):
+        if turn is None or len(encoded) > _QUERY_BYTES_MAX or not self.exchange.is_usable_on(loop):
             return None
         is_on_node_loop = loop is not None and self._thread is None
         try:
@@ -181,7 +185,7 @@ class LocalReads(InstancesClient):
 
     def _replica_of(self, node: Node, keys: list[bytes]) -> tuple[Replica | None, int]:
         """Return the node's replica that holds all `keys`, if any, and its generation in the client's map."""
-        if (shards := self._routes.map) is None:
+        if (shards := self.routes.map) is None:
             return None if node.engine.is_sharded else node.engine.home, 0
         shard = shards.shard_for_key(keys[0])
         is_spread = len(keys) > 1 and any(shards.shard_for_key(key) is not shard for key in keys)
@@ -189,7 +193,7 @@ class LocalReads(InstancesClient):
 
     def _may_read(self, node: Node, keys: list[bytes]) -> bool:
         """Return whether the client's user has the right to read `keys`."""
-        token = self._login.token.encode()
+        token = self.login.token.encode()
         rights = node.guard.identify(IN_PROGRAM, token and digest_of(token))
         return rights is not None and all(map(rights.read.has, keys))
 

@@ -11,7 +11,7 @@ from typing import BinaryIO, Final, Literal
 import msgspec
 
 from aegis_replication._base.system.terminal import is_terminal
-from aegis_replication._client.admin.backup import BACKUP_SECONDS
+from aegis_replication._client.admin.backup import BACKUP_SECONDS, report_backup
 from aegis_replication._client.admin.backup_copy import BackupCopy
 from aegis_replication._client.admin.file_work import in_thread
 from aegis_replication._client.client import Client
@@ -85,15 +85,17 @@ def backup(
         """Write and deliver the backup, and only then report it to the nodes. Return its head, size and path."""
         on_progress = progress_callback(shown, "backing up, bytes")
         if spool is None:
-            head = await BackupCopy(db).save(str(draft), force or bool(keep), on_progress, within)
+            head = await BackupCopy(db._dispatcher).save(str(draft), force or bool(keep), on_progress, within)
         else:
-            head = await BackupCopy(db).write(BackupWriter(_SPOOL_NAME, spool.fileno()), on_progress, within)
+            head = await BackupCopy(db._dispatcher).write(
+                BackupWriter(_SPOOL_NAME, spool.fileno()), on_progress, within
+            )
         shown.update(size_bytes := os.stat(draft if spool is None else spool.fileno()).st_size)
         shown.end()
         if spool is not None:
             await _send(spool)
         path = await in_thread(rotate, draft, head, keep) if keep else file
-        await db._report_backup()
+        await report_backup(db._dispatcher)
         return head, size_bytes, path
 
     with ExitStack() as stack:

@@ -57,7 +57,7 @@ def keep(id: LeaseId, /, *, target: Target = TARGET) -> None:
     number = parse_lease_id(id)
 
     async def renew(db: Client) -> None:
-        topology = await db._topology("renew lease")
+        topology = await db._dispatcher.topology("renew lease")
         now = asyncio.get_running_loop().time
         retry_until = now()
         while True:
@@ -82,7 +82,7 @@ def revoke(id: LeaseId, /, *, target: Target = TARGET) -> None:
     number = parse_lease_id(id)
 
     async def end(db: Client) -> bool:
-        return await lease_requests.revoke_everywhere(await db._topology("revoke lease"), number)
+        return await lease_requests.revoke_everywhere(await db._dispatcher.topology("revoke lease"), number)
 
     if not target.call(end):
         raise NotFound(f"there is no lease {id}: see `aegis lease list`")
@@ -169,7 +169,7 @@ def _in_shards(target: Target, work: Callable[[Topology, Shard], Awaitable[Resul
     """Connect, and return the result of `work` for each shard."""
 
     async def main(db: Client) -> dict[Shard, Result]:
-        topology = await db._topology("the request")
+        topology = await db._dispatcher.topology("the request")
         return await topology.each(lambda shard: work(topology, shard))
 
     return target.call(main)

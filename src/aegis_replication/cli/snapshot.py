@@ -74,7 +74,7 @@ def take(*, within: float = 600.0, target: Target = TARGET) -> None:
             for status, group, _ in behind:
                 if group not in lagging:  # a lagging replica still needs the log
                     index = wanted[group].to_bytes(8, "little")
-                    await db._exchange.ask_node(
+                    await db._dispatcher.exchange.ask_node(
                         status.address, wire.SNAPSHOT, group, index, "snapshot", target.request_seconds
                     )
             await asyncio.sleep(0.2)

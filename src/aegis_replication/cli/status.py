@@ -67,7 +67,7 @@ def status(*, target: Target = TARGET, format: Format = FORMAT) -> int:
 
 async def _while_connected(db: Client, work: Callable[[], int]) -> int:
     """Return the result of the blocking `work`, while `db` keeps its node running."""
-    await db._route("status", None)
+    await db._dispatcher.route("status", None)
     return work()
 
 

@@ -296,7 +296,7 @@ async def _export(sink: BinaryIO, prefix: str, target: Target, shown: Progress, 
 
     async with target.connect() as database:
         shown.begin("exporting", await database.count(prefix=chosen))
-        topology = await database._topology("export")
+        topology = await database._dispatcher.topology("export")
         async for item, expires_ms in scan_unleased(topology, chosen, database.scan(prefix=chosen), left_out):
             expiry = {"expires_ms": expires_ms} if expires_ms else {}
             lines += (

@@ -225,7 +225,7 @@ class Cluster(ClusterShards):
     async def _transfer_away(self, node: NodeId, timeout: float | None) -> NodeId:
         """Transfer leadership until a node other than `node` leads, and return that node."""
         failure = ChangeRefused(f"{node} was elected again: check the logs of the other voters")
-        deadline = self.client._deadline(timeout)
+        deadline = self.client._dispatcher.deadline(timeout)
         for _ in range(TRANSFER_ATTEMPTS):
             try:
                 leader = await self.transfer(timeout=seconds_until(deadline))

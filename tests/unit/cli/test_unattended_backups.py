@@ -19,6 +19,7 @@ import pytest
 
 from aegis_replication import sync
 from aegis_replication._client.admin import backup_copy as client_backup
+from aegis_replication._client.admin.backup import report_backup
 from aegis_replication._core.protocol import wire
 from aegis_replication._server.local import LocalCluster
 from aegis_replication._server.node.metrics import node_metrics
@@ -382,7 +383,7 @@ def test_only_an_admin_can_back_up_and_report_a_backup(aegis, served, monkeypatc
 
     monkeypatch.setenv("AEGIS_TOKEN", writer)
     assert aegis(*ROTATE, "1").code == exit_codes.NOT_ALLOWED
-    Target(endpoints=os.environ["AEGIS_ENDPOINTS"]).call(lambda db: db._report_backup())
+    Target(endpoints=os.environ["AEGIS_ENDPOINTS"]).call(lambda db: report_backup(db._dispatcher))
     assert (numbers(), reported()) == ([], 0)
 
     monkeypatch.setenv("AEGIS_TOKEN", admin)

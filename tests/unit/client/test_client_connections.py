@@ -30,7 +30,7 @@ async def test_client_connected_before_bootstrap_refuses_a_new_cluster(transport
         async with aegis.open(node_id="n1", listen=listen, **options):
             await db.status(timeout=60)
             async with aegis.open(node_id="n2", listen=hidden, advertise=listen, **options):  # no second handshake
-                while not db._connector.identity.cluster_id:
+                while not db._dispatcher.connector.identity.cluster_id:
                     await db.status(timeout=60)
         while (await db.status())[0].node:
             pass

@@ -198,7 +198,7 @@ def test_increment_times_out_if_its_key_is_repeatedly_created_and_deleted():
 @story
 async def test_failed_condition_is_not_reported_as_committed_while_a_voter_lags(cluster, db):
     await db.put(cluster.a, "1")
-    db._key_router.layout.groups[2].wait_applied = pytest.fail
+    db._dispatcher.key_router.layout.groups[2].wait_applied = pytest.fail
 
     assert not await db.batch().require(cluster.a, expect="2").commit(consistency="all")
     assert not await db.cas(cluster.a, "3", expect="2", consistency="all")

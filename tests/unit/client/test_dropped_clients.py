@@ -16,6 +16,7 @@ from tests.support.leaks import nothing_left
 HANDLES = [
     (lambda db: db.batch().put("a", "1").put("b", "2"), lambda batch: batch.commit()),
     (lambda db: db.transaction(), lambda tx: tx.get("a")),
+    (lambda db: db.queue("jobs", int), lambda queue: queue.put(1)),
     (lambda db: db.crdt("visits", "PNCounter"), lambda counter: counter.increment()),
     (lambda db: db.scan(), lambda items: anext(items) if hasattr(items, "aclose") else next(items)),
 ]
@@ -52,8 +53,8 @@ async def test_finalizer_spares_an_embedded_database_and_any_client_at_exit() ->
     async with aegis.open(listen="127.0.0.1:0") as node, aegis.connect(node.node.client_ports[1].address) as db:
         await db.increment("count")
 
-        node.__del__()
-        db.__del__(is_finalizing=lambda: True)
+        node._dispatcher.__del__()
+        db._dispatcher.__del__(is_finalizing=lambda: True)
 
         assert [await db.increment("count"), await node.increment("count")] == [2, 3]
 

@@ -213,7 +213,7 @@ async def test_member_reads_locally_only_what_needs_no_other_node(
 async def test_busy_member_stops_checking_for_local_reads_that_need_other_nodes(three: list[aegis.Database]) -> None:
     leader = three[0]
 
-    with mock.patch.object(leader, "_may_be_local", wraps=leader._may_be_local) as check:
+    with mock.patch.object(leader._dispatcher, "may_be_local", wraps=leader._dispatcher.may_be_local) as check:
         assert all(await asyncio.gather(*(leader.get("k") for _ in range(10))))
 
     assert check.call_count == 1
@@ -309,7 +309,7 @@ async def test_gets_find_their_keys_while_shards_are_enabled_split_and_merged(re
             await cluster.merge(shard.id)
 
         changing = asyncio.create_task(change_shards())
-        async with aegis.Client(db._connector.dialer, ["n1"], timeout=60) as other:
+        async with aegis.Client(db._dispatcher.connector.dialer, ["n1"], timeout=60) as other:
             while not changing.done():
                 total = await other.increment("z")
                 assert [(await db.get("z")).value for _ in range(2)] == [b"%d" % total] * 2
@@ -342,7 +342,7 @@ async def test_local_reads_obey_roles_and_tokens(tmp_path: Path, requests: list[
         for read in (db.get("secret"), db.get_many(["k", "secret"])):
             with pytest.raises(aegis.PermissionDenied):
                 await read
-        async with aegis.Client(db._connector.dialer, ["n1"], timeout=60) as admin:
+        async with aegis.Client(db._dispatcher.connector.dialer, ["n1"], timeout=60) as admin:
             await admin.remove_user("ada")
         with pytest.raises(aegis.Unauthenticated):
             await db.get("k")

@@ -8,6 +8,7 @@ from typing import Final
 from aegis_replication._base.arguments import encoding_text
 from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP
 from aegis_replication._client.base import ClientBase
+from aegis_replication._client.dispatcher import Dispatcher
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.backup_head import BackupHead
 from aegis_replication._core.protocol.backup_head import OnBackup as OnBackup
@@ -55,15 +56,16 @@ class BackupClient(ClientBase):
         with encoding_text("path"):
             os.fsencode(path)
         deadline = self._deadline(timeout)
-        head = await BackupCopy(self).save(os.fspath(path), overwrite, on_progress, timeout)
+        head = await BackupCopy(self._dispatcher).save(os.fspath(path), overwrite, on_progress, timeout)
         with suppress(DeadlineExceeded):
             async with until(deadline):
-                await self._report_backup()
+                await report_backup(self._dispatcher)
         return head
 
-    async def _report_backup(self) -> None:
-        """Tell the nodes that a backup has succeeded, for their metrics. Absent nodes and older ones are ignored."""
-        group = CATALOG_GROUP if self._exchange.links.is_sharded else DATA_GROUP
-        request = (wire.BACKUP, group, wire.BACKUP_DONE, "report a backup")
-        asked = [self._exchange.ask_node(address, *request) for address in self._routes.all_addresses()]
-        await asyncio.gather(*asked, return_exceptions=True)
+
+async def report_backup(dispatcher: Dispatcher) -> None:
+    """Tell the nodes that a backup has succeeded, for their metrics. Absent nodes and older ones are ignored."""
+    group = CATALOG_GROUP if dispatcher.exchange.links.is_sharded else DATA_GROUP
+    request = (wire.BACKUP, group, wire.BACKUP_DONE, "report a backup")
+    asked = [dispatcher.exchange.ask_node(address, *request) for address in dispatcher.routes.all_addresses()]
+    await asyncio.gather(*asked, return_exceptions=True)

@@ -16,7 +16,7 @@ from aegis_replication._client.admin.frozen_copy import RETRY_SECONDS, TRANSIENT
 from aegis_replication._client.admin.legacy import copy_snapshot
 from aegis_replication._client.admin.object_backup import ObjectBackup, fetch_objects
 from aegis_replication._client.admin.shard_backup import ShardBackup
-from aegis_replication._client.base import ClientBase
+from aegis_replication._client.dispatcher import Dispatcher
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.backup_head import BackupHead, OnBackup
 from aegis_replication.errors import CommandFailed, DeadlineExceeded, DiskFull, InvalidCommand, StorageError
@@ -30,10 +30,10 @@ _decode_parts = decoder_of(tuple[Part], "malformed reply to a backup request")
 
 
 class BackupCopy:
-    """One backup of the cluster that `client` is connected to."""
+    """One backup of the cluster that `dispatcher` is connected to."""
 
-    def __init__(self, client: ClientBase) -> None:
-        self._client, self._timeout = client, client.timeout
+    def __init__(self, dispatcher: Dispatcher) -> None:
+        self._dispatcher, self._timeout = dispatcher, dispatcher.timeout
 
     async def save(self, path: str, overwrite: bool, on_progress: OnBackup | None, timeout: float) -> BackupHead:
         """Write a backup, and name it `path` once it is verified."""
@@ -45,22 +45,22 @@ class BackupCopy:
 
     async def write(self, file: BackupWriter, on_progress: OnBackup | None, timeout: float) -> BackupHead:
         """Write a backup to `file`, and verify it."""
-        seconds = self._client._seconds(timeout)
+        seconds = self._dispatcher.seconds(timeout)
         deadline = asyncio.get_running_loop().time() + seconds
-        left = await self._client._routes.fetch(_WHAT, min(self._timeout, seconds))
-        if self._client._routes.map is None:
+        left = await self._dispatcher.routes.fetch(_WHAT, min(self._timeout, seconds))
+        if self._dispatcher.routes.map is None:
             try:
-                await self._client._home.members(left, _WHAT)  # fails early if there is no leader
+                await self._dispatcher.home.members(left, _WHAT)  # fails early if there is no leader
                 return await self._back_up_group(file, deadline, on_progress)
             except InvalidCommand:
-                if not self._client._exchange.links.is_sharded:  # else the cluster has gained shards meanwhile
+                if not self._dispatcher.exchange.links.is_sharded:  # else the cluster has gained shards meanwhile
                     raise
         return await self._back_up_shards(file, deadline, on_progress)
 
     async def _back_up_group(self, file: BackupWriter, deadline: float, on_progress: OnBackup | None) -> BackupHead:
         """Write the only group of a cluster without shards to `file`."""
         async with until(deadline):
-            objects, was_damaged = await fetch_objects(self._client._exchange, self._timeout), False
+            objects, was_damaged = await fetch_objects(self._dispatcher.exchange, self._timeout), False
         while True:
             try:
                 head = await self._copy_state(objects, file, deadline, on_progress)
@@ -85,9 +85,9 @@ class BackupCopy:
     async def _back_up_shards(self, file: BackupWriter, deadline: float, on_progress: OnBackup | None) -> BackupHead:
         """Write the catalog and all shards to `file`."""
         async with until(deadline):
-            objects = await fetch_objects(self._client._exchange, self._timeout)
+            objects = await fetch_objects(self._dispatcher.exchange, self._timeout)
             return await ShardBackup(
-                self._client._exchange, self._client._routes, file, self._timeout, on_progress
+                self._dispatcher.exchange, self._dispatcher.routes, file, self._timeout, on_progress
             ).take(objects)
 
     async def _copy_state(
@@ -97,8 +97,8 @@ class BackupCopy:
 
         Raises InvalidCommand if the leader doesn't know the request, or has shards.
         """
-        exchange = self._client._exchange
-        if self._client._home.router.leader_lacks(wire.RESERVES_KEYS):
+        exchange = self._dispatcher.exchange
+        if self._dispatcher.home.router.leader_lacks(wire.RESERVES_KEYS):
             raise InvalidCommand("the oldest builds of 0.1.0 close the connection at a request of this kind")
         attempt = FrozenCopy(exchange, file, self._timeout, on_progress)
         request = msgspec.msgpack.encode(Freeze(attempt.number))
@@ -123,8 +123,8 @@ class BackupCopy:
         left = deadline - asyncio.get_running_loop().time()
         if left <= 0:
             raise DeadlineExceeded(_TIMED_OUT)
-        call = self._client._home.router.new_call(kind, _WHAT, body, left)
-        self._client._home.router.send(call)
+        call = self._dispatcher.home.router.new_call(kind, _WHAT, body, left)
+        self._dispatcher.home.router.send(call)
         try:
             reply = await call.future
         except CommandFailed as error:  # the leader avoids the status DISK_FULL, which would be retried for an hour

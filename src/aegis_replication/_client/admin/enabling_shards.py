@@ -4,10 +4,11 @@ import asyncio
 from collections.abc import Iterator
 from typing import Final
 
-from aegis_replication._client.admin.members import MembersClient
 from aegis_replication._client.arguments import seconds_until
+from aegis_replication._client.dispatcher import Dispatcher
 from aegis_replication._client.rpc.timeouts import RETRY_SECONDS
 from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.admin import encode_admin
 from aegis_replication._core.protocol.management import (
     Describe,
     EnableShards,
@@ -30,12 +31,12 @@ _CONSEQUENCES: Final = (
 )
 
 
-async def enable_shards(client: MembersClient, request: EnableShards, deadline: float) -> ShardOverview:
+async def enable_shards(dispatcher: Dispatcher, request: EnableShards, deadline: float) -> ShardOverview:
     """Send the request, and return the catalog's first overview.
 
     A dry run on a cluster without shards returns an overview of revision 0, with the consequences as `notes`.
     """
-    plan = decode_plan(await client._administer(request, deadline))
+    plan = decode_plan(await dispatcher.request(wire.ADMIN, request, encode_admin(request), deadline))
     if (present := describe_layout(plan.sharding)) != describe_layout(request.sharding):
         raise ChangeRefused(
             f"this cluster is already sharded, and began with {present}: see `aegis shard map`, and add shards with "
@@ -46,7 +47,7 @@ async def enable_shards(client: MembersClient, request: EnableShards, deadline: 
     query = Describe()
     while True:
         try:
-            return decode_overview(await client._request(wire.MANAGE, query, encode_management(query), deadline))
+            return decode_overview(await dispatcher.request(wire.MANAGE, query, encode_management(query), deadline))
         except (InvalidCommand, Retryable, DeadlineExceeded) as error:  # InvalidCommand: the node hasn't converted yet
             if seconds_until(deadline) <= RETRY_SECONDS:
                 raise DeadlineExceeded(

@@ -5,7 +5,6 @@ from collections.abc import Callable
 from typing import TypeAlias
 
 from aegis_replication._base.ids import NodeId, parse_node_id
-from aegis_replication._client.arguments import seconds_until
 from aegis_replication._client.base import ClientBase
 from aegis_replication._client.rpc.timeouts import RETRY_SECONDS
 from aegis_replication._core.consensus.cluster_settings import (
@@ -38,7 +37,6 @@ from aegis_replication._core.protocol.admin import (
 )
 from aegis_replication.errors import (
     AegisError,
-    ChangePending,
     ChangeRefused,
     DeadlineExceeded,
     InvalidArgument,
@@ -238,20 +236,7 @@ class MembersClient(ClientBase):
 
     async def _administer(self, request: AdminRequest, deadline: float) -> bytes:
         """Send the leader a request about members, and return the body of its answer."""
-        return await self._request(wire.ADMIN, request, encode_admin(request), deadline)
-
-    async def _request(self, kind: int, request: object, body: bytes, deadline: float) -> bytes:
-        """Send the leader a request and return the reply body. Retries while another change is pending."""
-        loop = asyncio.get_running_loop()
-        while True:
-            call = self._home.router.new_call(kind, request, body, seconds_until(deadline))
-            self._home.router.send(call)
-            try:
-                return await call.future
-            except ChangePending:
-                if loop.time() + RETRY_SECONDS >= deadline:
-                    raise
-            await asyncio.sleep(RETRY_SECONDS)
+        return await self._dispatcher.request(wire.ADMIN, request, encode_admin(request), deadline)
 
     async def _members_after(self, done: str, deadline: float) -> MemberList:
         """Return the members after the change `done`. Raises no Retryable error, which would mean "no effect"."""

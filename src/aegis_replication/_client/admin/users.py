@@ -57,9 +57,9 @@ class UsersClient(MembersClient):
         digests = () if token is False else (rules.digest_of(rules.token_bytes(secret)),)
         change = rules.AddUser(name, rules.Account(() if role is None else (Role(role, text_key(prefix)),), digests))
         rules.check_change(change)
-        former, users = self._login.token, await self._ask_access(None, deadline)
+        former, users = self._dispatcher.login.token, await self._ask_access(None, deadline)
         # Of concurrent calls, only the first one that adds an admin may switch the token.
-        is_first = not users and rules.CLUSTER_ADMIN in change.account.roles and self._login.token == former
+        is_first = not users and rules.CLUSTER_ADMIN in change.account.roles and self._dispatcher.login.token == former
         try:
             if is_first:
                 self._log_in(secret)  # now, or the change could not be sent again after a lost answer
@@ -98,7 +98,7 @@ class UsersClient(MembersClient):
 
     def _log_in(self, token: str) -> None:
         """Authenticate with `token` on all current and future connections."""
-        self._login.change(token, self._exchange.all_links())
+        self._dispatcher.login.change(token, self._exchange.all_links())
 
     async def _ask_access(self, change: rules.AccessChange | None, deadline: float) -> tuple[User, ...]:
         """Send `change`, if any, to the leader, and return the users."""
@@ -107,7 +107,9 @@ class UsersClient(MembersClient):
             rules.check_change(change)
             what = rules.describe_change(change)
         body = msgspec.msgpack.encode(rules.AccessRequest(change, 1 + secrets.randbits(62)))
-        reply = msgspec.msgpack.decode(await self._request(wire.ACCESS, what, body, deadline), type=rules.AccessReply)
+        reply = msgspec.msgpack.decode(
+            await self._dispatcher.request(wire.ACCESS, what, body, deadline), type=rules.AccessReply
+        )
         if reply.lagging:
             log.warning("%s: committed, but not yet applied on %s: see `aegis status`", what, ", ".join(reply.lagging))
         return reply.users

@@ -94,9 +94,13 @@ class InstancesClient(ClientBase):
         """Iterate over the keys of the instances of `cls`, in bytewise order. The options are those of `scan`."""
         name, keys = class_name_of(cls), Range(*key_range(prefix, start, end), page_limit(limit))
         options = read_options(consistency, replica, max_staleness)
-        router, _ = await self._route(ListInstances(name), timeout)
+        router, _ = await self._dispatcher.route(ListInstances(name), timeout)
         items = scan_range(
-            router, keys, options, self._seconds(timeout), lambda at: ListInstances(name, at.start, at.end, at.limit)
+            router,
+            keys,
+            options,
+            self._dispatcher.seconds(timeout),
+            lambda at: ListInstances(name, at.start, at.end, at.limit),
         )
         async for item in items:
             yield item.key
@@ -145,8 +149,8 @@ class InstancesClient(ClientBase):
             return await self._run(None, COMMAND_KIND, method, *args, timeout=timeout, **kwargs)
         request, group, seconds = await self._route_own(method, args, timeout, **kwargs)
         # The level "all" waits by means of a query on keys.
-        if running_loop() is None and self._direct.admit():
-            body = await self._direct.write(group, request, QUORUM, seconds, type(method).__name__)
+        if running_loop() is None and self._dispatcher.direct.admit():
+            body = await self._dispatcher.direct.write(group, request, QUORUM, seconds, type(method).__name__)
         else:
             await move_to_loop()
             body = await group.write(request, QUORUM, seconds, type(method).__name__)
@@ -215,10 +219,10 @@ class InstancesClient(ClientBase):
     ) -> tuple[OwnCall, Group, float]:
         """Return the request for a call of an own machine, the group that it goes to, and the seconds that are left."""
         request, name = own_call(asked, *args, **kwargs), type(asked).__name__
-        router, seconds = await self._route(name, timeout)
-        target = own_shard(self._routes.map, name, key, shard)
+        router, seconds = await self._dispatcher.route(name, timeout)
+        target = own_shard(self._dispatcher.routes.map, name, key, shard)
         if target is None:
-            return request, self._unsharded, seconds
+            return request, self._dispatcher.unsharded, seconds
         if (group := router.groups.get(target)) is None:
             await move_to_loop()  # only the loop may create groups
             group = router.layout.groups[target]
@@ -248,13 +252,13 @@ class InstancesClient(ClientBase):
         asked = found.message_for(args, arguments)
         deadline = self._deadline(timeout)
         links = self._exchange.links
-        if self._key_router is None:
-            await self._route(asked, timeout)
+        if self._dispatcher.key_router is None:
+            await self._dispatcher.route(asked, timeout)
         if not links.has_instances:
             try:
                 if kind == QUERY_KIND:
                     return await self._send_call(
-                        found, asked, args, arguments, deadline, partial(self._query_machine, options)
+                        found, asked, args, arguments, deadline, partial(self._dispatcher.query_machine, options)
                     )
                 await move_to_loop()
                 with unknown_if_interrupted(found.name):
@@ -271,13 +275,7 @@ class InstancesClient(ClientBase):
     def _call_machine(self, name: str, command: Any, seconds: float) -> Awaitable[bytes]:
         """Send a command of the cluster's `state_machine`, and return the future of the reply body."""
         request = SoleCall(encoded) if names_arguments(encoded := encode_query(command)) else command
-        return self._unsharded.writer.write(request, seconds, name).future
-
-    async def _query_machine(self, options: ReadOptions | None, query: Any, seconds: float) -> bytes:
-        """Run a query of the cluster's `state_machine`, and return the reply body."""
-        await move_to_loop()
-        body: bytes = await self._unsharded.read(query, options, seconds, is_raw=True)
-        return body
+        return self._dispatcher.unsharded.writer.write(request, seconds, name).future
 
     def _call_instance(
         self, name: str, key: bytes, method: Any, /, *args: Any, timeout: float | None, **kwargs: Any
@@ -306,7 +304,7 @@ class InstancesClient(ClientBase):
             args,
             kwargs,
             self._deadline(timeout),
-            lambda each, left: self._read(QueryInstance(name, key, encode_query(each)), options, left),
+            lambda each, left: self._dispatcher.read(QueryInstance(name, key, encode_query(each)), options, left),
         )
 
     async def _send_call(
@@ -323,8 +321,8 @@ class InstancesClient(ClientBase):
         If a node with an older class refuses fields that have their defaults, the call is sent again without them.
         """
         if method.has_post_init:
-            if self._key_router is None:  # which connects, so that the nodes' formats are known
-                await self._route(asked, seconds_until(deadline))
+            if self._dispatcher.key_router is None:  # which connects, so that the nodes' formats are known
+                await self._dispatcher.route(asked, seconds_until(deadline))
             if not self._nodes_keep_fields():
                 method.require_stable(encode_query(asked))
         links, is_shortened = self._exchange.links, False

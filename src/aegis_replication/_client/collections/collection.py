@@ -59,7 +59,7 @@ class Collection(Keyed[T, K]):
         self._finder = Finder(client, indexes)
         if indexes.declared:
             self._finder.guard_argument_names(self)
-            indexes.client._indexed.add(indexes)
+            indexes.client.dispatcher.indexed.add(indexes)
 
     def __repr__(self) -> str:
         return f"<Collection {self._schema!r}>"

@@ -2,7 +2,7 @@
 
 import msgspec
 
-from aegis_replication._client.collections.indexes.sources import IndexClient
+from aegis_replication._client.dispatcher import Dispatcher
 from aegis_replication._client.guards import LeaseLike, Ttl
 from aegis_replication._client.transactions.attempt import Attempt
 from aegis_replication.log import FORMAT_EFFECTS
@@ -18,29 +18,29 @@ class Expiry(msgspec.Struct, frozen=True):
     is_kept: bool = False  # whether the node keeps the key's deadline, and `ttl` only says how much time is left
 
 
-async def read_expiry(client: IndexClient, key: bytes, timeout: float | None) -> tuple[KeyValue | None, Expiry]:
+async def read_expiry(dispatcher: Dispatcher, key: bytes, timeout: float | None) -> tuple[KeyValue | None, Expiry]:
     """Return the item at `key` with its expiry, and let the client learn whether the nodes can keep that.
 
     Before entry format 9 they can't. A write then sets the time that was left, which postpones the expiry a little.
     """
-    span, deadline = (key, key + b"\0"), client._deadline(timeout)
-    topology = await client._topology("a write with keep_ttl", timeout)
+    span, deadline = (key, key + b"\0"), dispatcher.deadline(timeout)
+    topology = await dispatcher.topology("a write with keep_ttl", timeout)
     topology.deadline = deadline
     for found in (await topology.each(lambda shard: topology.ask(shard, Select(*span)), span)).values():
-        client._takes_rewrites |= (is_kept := found.entry_format >= FORMAT_EFFECTS)
+        dispatcher.takes_rewrites |= (is_kept := found.entry_format >= FORMAT_EFFECTS)
         for _, item in found.items:
             left_ms = max(item.expires_ms - found.header.now_ms, 1) if item.expires_ms else 0
             return KeyValue(key, item.value, item.version), _expiry(item.lease, left_ms, is_kept)
     return None, Expiry()
 
 
-async def kept_expiry(client: IndexClient, attempt: Attempt, key: bytes, if_absent: Expiry) -> Expiry:
+async def kept_expiry(dispatcher: Dispatcher, attempt: Attempt, key: bytes, if_absent: Expiry) -> Expiry:
     """Return the expiry of `key` as `attempt` sees it. Its commit validates that, since a new one has a new version."""
     attempt.require_open()
     stored = Expiry()
     if key not in attempt.written or isinstance(attempt.forms.get(key), Increment):
         attempt.require_capacity(key not in attempt.read)
-        found, stored = await read_expiry(client, key, attempt.time_left())
+        found, stored = await read_expiry(dispatcher, key, attempt.time_left())
         attempt.require_open()
         attempt.read.setdefault(key, found)
     if attempt.visible(key) is None:

@@ -143,11 +143,11 @@ class ClientUpdates:
     async def update(self, update: Update, *, consistency: str | None = None, timeout: float | None = None) -> int:
         """Return the record's new version, or 0 if it is absent. It may begin off the event loop."""
         client = self._client
-        deadline = client._deadline(timeout)
+        deadline = client.dispatcher.deadline(timeout)
         if not (self._indexes.declared or update.needs_record):
-            command = update.command(client._exchange.links.value_bytes())
+            command = update.command(client.dispatcher.exchange.links.value_bytes())
             try:
-                swap = await client._write_if_supported(command, consistency, timeout, name="")
+                swap = await client.dispatcher.write_if_supported(command, consistency, timeout, name="")
             except OutcomeUnknown as error:
                 convert_settled(error, lambda swap: swap.version if _is_final(swap) else None)
                 raise

@@ -15,8 +15,8 @@ from aegis_replication._client.coordination.lock import Lock
 from aegis_replication._client.coordination.mirror import Mirror
 from aegis_replication._client.coordination.renewal import Renewals
 from aegis_replication._client.coordination.watch import Watch
+from aegis_replication._client.dispatcher import Dispatcher
 from aegis_replication._client.guards import Ttl, ttl_ms_of
-from aegis_replication._client.rpc.address_book import AddressBook
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS
 from aegis_replication._core.coordination.client.cursors import decode_cursor
 from aegis_replication._core.coordination.client.recipes import Recipe
@@ -31,9 +31,12 @@ ROOT: Final = "locks"
 class CoordinationClient(ClientBase):
     """The part of Client that watches keys, lets them expire, and holds locks."""
 
-    def _assemble(self, addresses: AddressBook) -> None:
-        """Also create the lease renewals and the record of contended locks, which belong to one process."""
-        super()._assemble(addresses)
+    def __init__(self, dispatcher: Dispatcher) -> None:
+        super().__init__(dispatcher)
+        self._assemble()
+
+    def _assemble(self) -> None:
+        """Create the lease renewals and the record of contended locks, which belong to one process."""
         self._renewals = Renewals()
         self._contended_locks = deque[bytes](maxlen=64)
 
@@ -163,7 +166,7 @@ class CoordinationClient(ClientBase):
         key = recipe.holder_key(0)
         return Election(
             lambda value, own, timeout: self._lock(recipe, name, value, ttl if own is None else own, timeout),
-            partial(self._read, Get(key), READ_OPTIONS[QUORUM]),
+            partial(self._dispatcher.read, Get(key), READ_OPTIONS[QUORUM]),
             partial(self.watch, key, initial=True),
         )
 

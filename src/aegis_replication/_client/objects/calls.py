@@ -86,7 +86,7 @@ class ObjectCalls:
     """The CRDT calls of one client. Each goes to `node`, by default the node that served the previous call."""
 
     def __init__(self, exchange: Exchange, client: object = None) -> None:
-        self._client = client  # handles keep their client alive, since it is closed when it is collected
+        self._client = client  # handles keep their client alive, since it calls `attach` after a fork
         self.last_node: NodeId = ""  # that served the call which returned last
         self._address = ""  # of the node in use; "": the first that the client was given
         self._addresses: dict[NodeId, str] = {}  # as the nodes advertise them

@@ -63,7 +63,7 @@ class JobClaim:
     @property
     def _is_held(self) -> bool:
         """Whether the claim is being extended, or hasn't run out yet."""
-        if self._is_ended or self._is_lost or self._queue.client._exchange.is_closed:
+        if self._is_ended or self._is_lost or self._queue.dispatcher.exchange.is_closed:
             return False
         began_at = max(self._received_at, self._renewed_at)  # a claim that has waited began long after its request
         return self._timer is not None or loop_time() < began_at + self._visibility_ms / 1000
@@ -99,7 +99,7 @@ class JobClaim:
     def _start_extending(self, earliest: float = 0.0) -> None:
         """Extend the claim in the background from now on, but not before the loop's time `earliest`."""
         self._stop_extending()
-        exchange = self._queue.client._exchange
+        exchange = self._queue.dispatcher.exchange
         due = max(self._renewed_at + AGE_IN_BLOCK * self._period_seconds, earliest)
         self._timer = exchange.loop.call_at(due, lambda: exchange.spawn(self._extend_again()), context=Context())
 
@@ -111,10 +111,10 @@ class JobClaim:
 
     async def _extend_again(self) -> None:
         """Extend the claim, and schedule the next extension unless the block or the claim has ended."""
-        timer, client = self._timer, self._queue.client
+        timer, dispatcher = self._timer, self._queue.dispatcher
         earliest = deadline_in(min(self._period_seconds / 10, RETRY_SECONDS))  # a request may fail at once
         try:
-            now_ms, read_at = await self._read_clock(deadline := client._deadline(None))
+            now_ms, read_at = await self._read_clock(deadline := dispatcher.deadline(None))
             if timer is not None and self._timer is timer:
                 await self._extend_from(now_ms, read_at, deadline)
         except AegisError as error:
@@ -122,14 +122,14 @@ class JobClaim:
                 if not self._is_ended and self._timer is timer:
                     log.warning("the block of %s continues without a claim: %s", self._label, error)
                 return
-        if timer is not None and self._timer is timer and not client._exchange.is_closed:
+        if timer is not None and self._timer is timer and not dispatcher.exchange.is_closed:
             self._start_extending(earliest)
 
     async def _extend(self, deadline: float) -> None:
         """Make the claim last for its visibility from now on. Raises ClaimLost."""
         reading = await self._read_clock(deadline)
         # In a task of its own, because a cancelled caller would miss the new receipt, and couldn't return the job.
-        extension = self._queue.client._exchange.spawn(self._extend_from(*reading, deadline))
+        extension = self._queue.dispatcher.exchange.spawn(self._extend_from(*reading, deadline))
         extension.add_done_callback(ignore_error)
         await asyncio.wait([extension])
         if extension.cancelled():
@@ -169,7 +169,7 @@ class JobClaim:
         self._last_value = value
         while not self._is_ended:
             swap = CompareAndSet(self._key, value, None, self._receipt())
-            if done := await self._queue.client._write(swap, QUORUM, seconds_until(deadline), name=self._label):
+            if done := await self._queue.dispatcher.write(swap, QUORUM, seconds_until(deadline), name=self._label):
                 self._version = done.version
                 return
             if self._redelivery is None:
@@ -210,7 +210,7 @@ class JobClaim:
             if error.settler is not None:
                 raise
             # The session can't tell any more, as after a long outage. No other worker writes the same value.
-            item = await self._queue.client._read(Get(self._key), READ_OPTIONS[QUORUM], seconds_until(deadline))
+            item = await self._queue.dispatcher.read(Get(self._key), READ_OPTIONS[QUORUM], seconds_until(deadline))
             if item is not None and item.value == self._last_value:
                 self._version = item.version
 
@@ -235,7 +235,7 @@ class JobCommit:
     async def __call__(
         self, write: Write, command: Batch, /, consistency: str | None, timeout: float | None, *, name: str
     ) -> BatchResult:
-        deadline, held = self.jobs[0]._queue.client._deadline(timeout), list[JobClaim]()
+        deadline, held = self.jobs[0]._queue.dispatcher.deadline(timeout), list[JobClaim]()
         try:
             for job in sorted(self.jobs, key=attrgetter("_key")) if self.jobs[1:] else self.jobs:
                 await job._acquire(deadline)

@@ -14,8 +14,8 @@ from msgspec.structs import replace
 
 from aegis_replication._base.asyncio_tools import ignore_error
 from aegis_replication._client.arguments import deadline_in
-from aegis_replication._client.base import ClientBase
 from aegis_replication._client.closing import RELEASE_SECONDS as RELEASE_SECONDS
+from aegis_replication._client.dispatcher import Dispatcher
 from aegis_replication._client.queues.layout import QueueKeys, parse, span_of
 from aegis_replication._client.rpc.calls import LOOK_MS, Call, ShardSplit
 from aegis_replication._client.rpc.router import Router
@@ -60,8 +60,8 @@ class Claimer:
     adds an entry to the log unless it finds a job. Only the withdrawal of a waiting Claim does.
     """
 
-    def __init__(self, client: ClientBase, keys: QueueKeys, visibility_ms: int) -> None:
-        self._client, self._keys, self._visibility_ms = client, keys, visibility_ms
+    def __init__(self, dispatcher: Dispatcher, keys: QueueKeys, visibility_ms: int) -> None:
+        self._dispatcher, self._keys, self._visibility_ms = dispatcher, keys, visibility_ms
         self._callers: dict[asyncio.Future[Delivery], float] = {}  # with their deadlines
         self._next_round: asyncio.Future[AegisError | None] | None = None  # ends with the outage that it met, if any
         self._server: asyncio.Task[None] | None = None
@@ -75,8 +75,8 @@ class Claimer:
 
     async def get(self, seconds: float | None) -> Delivery | None:
         """Return a claimed job, or None after `seconds`. With 0, try once, and raise the error of an outage."""
-        loop = self._client._exchange.check_usable()
-        if self._client._held_jobs.is_closing:
+        loop = self._dispatcher.exchange.check_usable()
+        if self._dispatcher.queues.held_jobs.is_closing:
             raise ClientClosed(_CLOSED)
         if self._offered:
             return self._offered.popleft()
@@ -131,14 +131,14 @@ class Claimer:
     def release_later(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run `work`, which returns a job, before the next round and before the client closes."""
         self._releases.add(task := self._spawn(work))
-        self._client._held_jobs.add_write(task, self._client.timeout)
+        self._dispatcher.queues.held_jobs.add_write(task, self._dispatcher.timeout)
         task.add_done_callback(self._releases.discard)
         task.add_done_callback(ignore_error)  # the claim lapses
         return task
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run `work` until the client closes, outside the transactions and leases of the current caller."""
-        task = Context().run(self._client._exchange.spawn, work)
+        task = Context().run(self._dispatcher.exchange.spawn, work)
         task.add_done_callback(lambda task: self._fail(ClientClosed(_CLOSED)) if task.cancelled() else None)
         return task
 
@@ -188,14 +188,14 @@ class Claimer:
             log.warning("%s: the cluster answers again, %.0f s after the last warning", self._keys.label, seconds)
         elif error is not None and self._outage_began_at is None and self._seconds_left() > 0:
             self._outage_began_at = deadline_in(0)
-            advice = "; no node has answered yet, so check the address" if self._client._key_router is None else ""
+            advice = "; no node has answered yet, so check the address" if self._dispatcher.key_router is None else ""
             log.warning("%s: waiting for the cluster%s: %s", self._keys.label, advice, error)
 
     async def _round(self) -> None:
         """Claim the available jobs for the callers, in key order, and begin to wait if there are too few."""
         if self._releases:
             await asyncio.wait(self._releases)
-        topology = await self._client._topology(self._keys.label)
+        topology = await self._dispatcher.topology(self._keys.label)
         shards = deque(topology.shards(span_of(self._keys.jobs)))
         try:
             while shards and self._callers:
@@ -276,7 +276,7 @@ class Claimer:
         At its end, `asyncio.run` cancels all tasks at once. The claim would otherwise take the job that a cancelled
         worker returns.
         """
-        if self._client._exchange.is_closed:
+        if self._dispatcher.exchange.is_closed:
             return
         if call.future.cancelled():
             call.future = asyncio.get_running_loop().create_future()
@@ -301,19 +301,19 @@ class Claimer:
     def deliver(self, deliveries: Iterable[Delivery]) -> None:
         """Give each job to the next caller, or release it if there is none. A running job gets its own new claim."""
         for delivery in deliveries:
-            if (running := self._client._held_jobs.by_key.get(delivery.job.key)) and not running._is_lost:
+            if (running := self._dispatcher.queues.held_jobs.by_key.get(delivery.job.key)) and not running._is_lost:
                 running._redelivery = delivery
             elif caller := next((each for each in self._callers if not each.done()), None):
                 del self._callers[caller]
                 caller.set_result(delivery)
-            elif not self._client._exchange.is_closed:
+            elif not self._dispatcher.exchange.is_closed:
                 self.release_later(self._release(delivery.job))
 
     async def _release(self, job: KeyValue) -> None:
         """Undo the claim of `job`, including its attempt. If that fails, the claim lapses."""
         attempt, body = parse(job)
         undo = CompareAndSet(job.key, body.stored(attempt - 1), None, job.version)
-        await self._client._write(undo, "quorum", None)
+        await self._dispatcher.write(undo, "quorum", None)
 
     def _fail(self, error: Exception) -> None:
         """Raise `error` in all callers."""

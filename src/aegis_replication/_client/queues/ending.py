@@ -53,19 +53,19 @@ class JobEnding(JobClaim):
     @property
     def _patience_seconds(self) -> float:
         """The time for one try to write an outcome."""
-        return max(self._visibility_ms / 1000, self._queue.client.timeout)
+        return max(self._visibility_ms / 1000, self._queue.dispatcher.timeout)
 
     def _hand_over(self, outcome: Outcome) -> asyncio.Task[None]:
         """Return a task of the client that writes `outcome`. It runs outside the caller's transactions and leases."""
-        client = self._queue.client
-        self._outcome, client._held_jobs.by_key[self._key] = outcome, self
-        self._ending = Context().run(client._exchange.spawn, self._write_outcome())
-        client._held_jobs.add_write(self._ending, client.timeout)
+        dispatcher = self._queue.dispatcher
+        self._outcome, dispatcher.queues.held_jobs.by_key[self._key] = outcome, self
+        self._ending = Context().run(dispatcher.exchange.spawn, self._write_outcome())
+        dispatcher.queues.held_jobs.add_write(self._ending, dispatcher.timeout)
         return self._ending
 
     async def _write_outcome(self) -> None:
         """Repeat the write of `_outcome` until the cluster answers, or the client closes."""
-        exchange, is_logged = self._queue.client._exchange, False
+        exchange, is_logged = self._queue.dispatcher.exchange, False
         unsettled: OutcomeUnknown | None = None
         try:
             while self._outcome is not None and not self._is_ended:
@@ -96,7 +96,7 @@ class JobEnding(JobClaim):
 
     def _let_go(self) -> None:
         """Let the client hand out the job again, unless a block, its transaction or its outcome still holds it."""
-        held = self._queue.client._held_jobs.by_key
+        held = self._queue.dispatcher.queues.held_jobs.by_key
         if not (self._is_in_block or self._timer or self._outcome) and held.get(self._key) is self:
             del held[self._key]
             if (unused := self._redelivery) is not None:
@@ -114,7 +114,7 @@ class JobEnding(JobClaim):
         """Undo the attempt, because the client closes during the block. The block may run on, so the claim stays."""
         if not self._is_ended:
             self._stop_extending()
-            await self._hide(self._queue.client._deadline(None))
+            await self._hide(self._queue.dispatcher.deadline(None))
             log.warning("%s returns when its claim lapses: the client has closed during its block", self._label)
 
     async def _hide(self, deadline: float) -> None:
@@ -167,7 +167,7 @@ class JobEnding(JobClaim):
 
     async def _end(self, writes: Writes, deadline: float, level: str | None = None) -> None:
         """Delete the job's key together with `writes`. An error text that makes the value too large is left out."""
-        commit = partial(JobCommit(self), self._queue.client._write)
+        commit = partial(JobCommit(self), self._queue.dispatcher.write)
         try:
             try:
                 await commit(Batch(tuple(writes)), level, seconds_until(deadline), name=self._label)

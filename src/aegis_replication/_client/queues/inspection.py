@@ -7,9 +7,9 @@ from typing import Final, Generic, Literal, TypeAlias, get_args
 
 from msgspec.structs import replace
 
-from aegis_replication._client.base import ClientBase
 from aegis_replication._client.collections.codecs import T
 from aegis_replication._client.collections.schema import Schema
+from aegis_replication._client.dispatcher import Dispatcher
 from aegis_replication._client.queues.layout import QueueKeys, parse, span_of
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS
 from aegis_replication._client.sharding.key_router import scan_range
@@ -95,21 +95,21 @@ class JobPage(Generic[T]):
 class QueueReader(Generic[T]):
     """Reads one queue for one call. Each request may take `timeout` seconds."""
 
-    def __init__(self, client: ClientBase, keys: QueueKeys, schema: Schema[T, str], timeout: float | None) -> None:
-        self._client = client
+    def __init__(self, dispatcher: Dispatcher, keys: QueueKeys, schema: Schema[T, str], timeout: float | None) -> None:
+        self._dispatcher = dispatcher
         self._keys = keys
         self._schema = schema
         self._timeout = timeout
 
     async def now_ms(self) -> int:
         """Return the cluster's time. QueueClock reads it with a claim, which would need the `write` role."""
-        topology = await self._client._topology(self._keys.label, self._timeout)
+        topology = await self._dispatcher.topology(self._keys.label, self._timeout)
         reports = await topology.each(lambda shard: topology.ask(shard, TrackingStats()), span_of(self._keys.jobs))
         return max(int(each.header.now_ms) for each in reports.values())
 
     async def scan(self, span: Span) -> AsyncIterator[KeyValue]:
         """Iterate over a range of the queue's keys."""
-        router, seconds = await self._client._route(self._keys.label, self._timeout)
+        router, seconds = await self._dispatcher.route(self._keys.label, self._timeout)
         async for found in scan_range(router, Range(*span, PAGE_JOBS), READ_OPTIONS[QUORUM], seconds):
             yield found
 
@@ -145,8 +145,8 @@ class QueueReader(Generic[T]):
     async def _count(self, span: Span, is_unbounded: bool) -> tuple[int, bool]:
         """Return the number of keys in `span`, and whether that is all of them."""
         if is_unbounded:  # the disk store reads each key for this
-            return await self._client._read(Count(*span), READ_OPTIONS[QUORUM], self._timeout), True
-        topology = await self._client._topology(self._keys.label, self._timeout)
+            return await self._dispatcher.read(Count(*span), READ_OPTIONS[QUORUM], self._timeout), True
+        topology = await self._dispatcher.topology(self._keys.label, self._timeout)
 
         async def count_in(shard: Shard) -> tuple[int, bool]:
             """Count in one shard. For a Summarize, a node of an earlier release reads 10,000 values of any size."""
@@ -173,7 +173,7 @@ class QueueReader(Generic[T]):
             query = replace(query, limit=max(limit, PAGE_JOBS))  # most of the keys may be in another state
             query = resumed(query, first_delayed) if state == "delayed" else replace(query, end=first_delayed)
         while True:
-            page: Page = await self._client._read(query, READ_OPTIONS[QUORUM], self._timeout)
+            page: Page = await self._dispatcher.read(query, READ_OPTIONS[QUORUM], self._timeout)
             now_ms = await self.now_ms()  # after the read, so that a job that was just put doesn't seem delayed
             matches = [each for each in page.items if state in (None, self._state(each, now_ms))]
             if matches or page.cursor is None:

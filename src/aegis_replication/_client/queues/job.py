@@ -86,31 +86,31 @@ class Job(JobEnding, Generic[T]):
 
     async def ack(self, *, timeout: float | None = None) -> None:
         """Remove the job from the queue. Raises ClaimLost if another worker has taken it over."""
-        await self._end(self._removal(), self._queue.client._deadline(timeout))
+        await self._end(self._removal(), self._queue.dispatcher.deadline(timeout))
 
     async def retry(self, *, delay: Ttl | None = None, timeout: float | None = None) -> None:
         """Queue the job again after `delay` seconds, by default the backoff. Raises ClaimLost as `ack` does.
 
         After its last attempt, the job becomes a dead letter instead.
         """
-        deadline = self._queue.client._deadline(timeout)
+        deadline = self._queue.dispatcher.deadline(timeout)
         await self._end(await self._retrial(None, delay, deadline), deadline)
 
     async def postpone(self, delay: Ttl, *, timeout: float | None = None) -> None:
         """Queue the job again after `delay` seconds, without using this attempt. Raises ClaimLost as `ack` does."""
-        deadline = self._queue.client._deadline(timeout)
+        deadline = self._queue.dispatcher.deadline(timeout)
         await self._end(await self._postponement(delay, deadline), deadline)
 
     async def bury(self, error: str | BaseException, *, timeout: float | None = None) -> None:
         """Make the job a dead letter with `error`, whatever attempts are left. Raises ClaimLost as `ack` does."""
-        await self._end(self._burial(error, self.attempt), self._queue.client._deadline(timeout))
+        await self._end(self._burial(error, self.attempt), self._queue.dispatcher.deadline(timeout))
 
     async def extend(self, visibility: Ttl | None = None, *, timeout: float | None = None) -> None:
         """Make the claim last `visibility` seconds from now. Raises ClaimLost as `ack` does.
 
         The default is the queue's visibility, or the one last given for this job. A block extends the claim by itself.
         """
-        deadline, previous_ms = self._queue.client._deadline(timeout), self._visibility_ms
+        deadline, previous_ms = self._queue.dispatcher.deadline(timeout), self._visibility_ms
         if visibility is not None:
             self._visibility_ms = ttl_ms_of(visibility, VISIBILITY_MS_MIN, "visibility")
         try:
@@ -135,8 +135,10 @@ class Job(JobEnding, Generic[T]):
 
     def _release_later(self) -> None:
         """Have the client make the job available again, without using its attempt."""
-        if not (client := self._queue.client)._exchange.is_closed:
-            self._delivery.claimer.release_later(self._rewrite(self._body, self.attempt - 1, 0, client._deadline(None)))
+        if not (dispatcher := self._queue.dispatcher).exchange.is_closed:
+            self._delivery.claimer.release_later(
+                self._rewrite(self._body, self.attempt - 1, 0, dispatcher.deadline(None))
+            )
 
     def _offer(self) -> None:
         """Give this hidden job to the client's next `get`, which extends its claim and so counts the attempt."""
@@ -188,7 +190,7 @@ class Job(JobEnding, Generic[T]):
         if self._outcome is not None:
             raise ClaimLost(f"the last block of {self._label} has already ended it; nothing was written")
         notice_fork()
-        if not (exchange := self._queue.client._exchange).has_loop:  # this is the first call of a forked child
+        if not (exchange := self._queue.dispatcher.exchange).has_loop:  # this is the first call of a forked child
             exchange.check_usable()
         self._is_in_block = True
         try:
@@ -214,7 +216,9 @@ class Job(JobEnding, Generic[T]):
         note_progress(owner)
         _BLOCKS.setdefault(owner, []).append(self)
         self._hold()
-        if self._queue.client._held_jobs.is_closing and not exchange.is_closed:  # it began after `get` had returned
+        if (
+            self._queue.dispatcher.queues.held_jobs.is_closing and not exchange.is_closed
+        ):  # it began after `get` had returned
             self._on_client_closing()
         return self
 
@@ -223,7 +227,7 @@ class Job(JobEnding, Generic[T]):
         if self._is_ended or self._is_lost:
             raise self._lose()
         try:
-            await self._extend(self._queue.client._deadline(None))
+            await self._extend(self._queue.dispatcher.deadline(None))
         except OUTAGE as error:
             raise ClaimLost(
                 f"{self._label} may have lapsed, and its claim couldn't be extended ({error}): skip it, and it will be "
@@ -285,7 +289,7 @@ class Job(JobEnding, Generic[T]):
 
     def _hold(self) -> None:
         """Extend the claim from now on, and keep the client from handing out the job again."""
-        self._queue.client._held_jobs.by_key[self._key] = self
+        self._queue.dispatcher.queues.held_jobs.by_key[self._key] = self
         self._start_extending()
 
     def _transactions(self) -> list[Attempt]:
@@ -351,7 +355,7 @@ class Job(JobEnding, Generic[T]):
 
     async def _stop(self, error: BaseException) -> None:
         """Return the job without using its attempt, because `error` stops the worker."""
-        if self._is_ended or self._queue.client._exchange.is_closed:
+        if self._is_ended or self._queue.dispatcher.exchange.is_closed:
             return
         task = asyncio.current_task()
         if self._body.returns >= RETURNS_UNQUESTIONED and task is not None and task.cancelling() > self._cancellations:
@@ -361,7 +365,7 @@ class Job(JobEnding, Generic[T]):
 
     async def _return_unless_uncancelled(self, task: "asyncio.Task[Any]", deadline: float) -> Writes:
         """Fail the attempt if the cancellation of `task` is withdrawn, as by a timeout. Otherwise return the job."""
-        held, last_poll = self._queue.client._held_jobs, deadline_in(RELEASE_SECONDS)
+        held, last_poll = self._queue.dispatcher.queues.held_jobs, deadline_in(RELEASE_SECONDS)
         while task.cancelling() > self._cancellations:
             if task.done() or held.is_closing or last_poll <= deadline_in(0):
                 self._outcome = self._logged_return("CancelledError")

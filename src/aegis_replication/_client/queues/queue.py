@@ -9,9 +9,9 @@ from msgspec.structs import replace
 from aegis_replication._base.arguments import as_real_number
 from aegis_replication._base.loop_thread import page_items
 from aegis_replication._client.arguments import Text, deadline_in, seconds_until
-from aegis_replication._client.base import ClientBase
 from aegis_replication._client.collections.codecs import T
 from aegis_replication._client.collections.schema import Schema
+from aegis_replication._client.dispatcher import Dispatcher
 from aegis_replication._client.guards import Ttl, ttl_ms_of
 from aegis_replication._client.outcomes import convert_settled, settled_as
 from aegis_replication._client.queues.claim import AGE_AT_GET, JobCommit
@@ -67,7 +67,12 @@ class Queue(Generic[T]):
     """
 
     def __init__(self, settings: QueueSettings, schema: Schema[T, str]) -> None:
-        self._settings, self._schema, self._client, self._keys = settings, schema, settings.client, settings.keys
+        self._settings, self._schema, self._dispatcher, self._keys = (
+            settings,
+            schema,
+            settings.dispatcher,
+            settings.keys,
+        )
 
     async def put(self, value: T, *, delay: Ttl = 0, id: str | None = None, timeout: float | None = None) -> str | None:
         """Add a job that is due after `delay` seconds, and return its id.
@@ -75,11 +80,11 @@ class Queue(Generic[T]):
         If a job that was put with this `id` is waiting or claimed, nothing is added and the result is None. If the
         queue must be searched to find that out, `timeout` applies to each further request.
         """
-        deadline = self._client._deadline(timeout)
+        deadline = self._dispatcher.deadline(timeout)
         name, put = await self._new_job(self._body(value, id), delay, deadline)
         try:
             if id is None:
-                await self._client._write(put, None, seconds_until(deadline), name=f"put to {self._keys.label}")
+                await self._dispatcher.write(put, None, seconds_until(deadline), name=f"put to {self._keys.label}")
                 return name
             return name if await self._put_unique(id, put, (), deadline, timeout) else None
         except OutcomeUnknown as error:
@@ -122,10 +127,10 @@ class Queue(Generic[T]):
 
         def limit() -> float:
             """Return the deadline of a write."""
-            return self._client._deadline(deadline and max(seconds_until(deadline), REQUEST_SECONDS_MIN))
+            return self._dispatcher.deadline(deadline and max(seconds_until(deadline), REQUEST_SECONDS_MIN))
 
         attempts, body = self._settings.attempts, job._body
-        if job._key in self._client._held_jobs.by_key:  # its block runs on, although it has lost its claim
+        if job._key in self._dispatcher.queues.held_jobs.by_key:  # its block runs on, although it has lost its claim
             await job._hide(limit())
             return False
         is_repeated = job.attempt > attempts and body.lacks_start_of(attempts)  # see suspects.py
@@ -165,7 +170,7 @@ class Queue(Generic[T]):
         try:
             job = await self._get(owner, None)
         except Unavailable as error:
-            if isinstance(error, ClientClosed) or self._client._exchange.is_closed:
+            if isinstance(error, ClientClosed) or self._dispatcher.exchange.is_closed:
                 raise StopAsyncIteration from None
             raise
         assert job is not None, "get() without a timeout has returned no job"
@@ -174,7 +179,7 @@ class Queue(Generic[T]):
     def within(self, transaction: Transaction) -> "QueueTransaction[T]":
         """Return this queue as part of `transaction`, so that its writes commit with the transaction or not at all."""
         given: object = transaction
-        if not isinstance(given, Transaction) or attempt_of(given).requests.write != self._client._write:
+        if not isinstance(given, Transaction) or attempt_of(given).requests.write != self._dispatcher.write:
             raise InvalidArgument(f"within() got {transaction!r:.80}: give a transaction of the queue's client")
         return QueueTransaction(self, transaction)
 
@@ -243,7 +248,7 @@ class Queue(Generic[T]):
             id_key = [Delete(search.id_key)] if parse(found)[1].is_unique else []
             removal = Batch((CompareAndSet(found.key, None, None, found.version), *id_key))
             with settled_as(bool):
-                if await self._client._write(removal, None, timeout, name=f"cancel in {self._keys.label}"):
+                if await self._dispatcher.write(removal, None, timeout, name=f"cancel in {self._keys.label}"):
                     return True
             found = await search.read(found.key) or await search.queued()  # it was claimed, extended, moved or ended
         return False
@@ -261,15 +266,15 @@ class Queue(Generic[T]):
         total = 0
         try:
             while True:
-                removed = int(await self._client._write(first_jobs, None, timeout, name=name))
+                removed = int(await self._dispatcher.write(first_jobs, None, timeout, name=name))
                 total += removed
                 if removed < KEYS_PER_REPLY_MAX:
                     break
             while True:
-                ids: Page = await self._client._read(Range(start, end, KEYS_PER_REPLY_MAX), None, timeout)
+                ids: Page = await self._dispatcher.read(Range(start, end, KEYS_PER_REPLY_MAX), None, timeout)
                 # The few jobs that were put meanwhile go too: one that outlived its id's key could get a duplicate.
                 batch = Batch((DeleteRange(*jobs), DeleteRange(start, ids.cursor or end)))
-                total += int((await self._client._write(batch, None, timeout, name=name)).results[0])
+                total += int((await self._dispatcher.write(batch, None, timeout, name=name)).results[0])
                 if ids.cursor is None:
                     return total
                 start = ids.cursor
@@ -300,7 +305,7 @@ class Queue(Generic[T]):
         """Remove the dead letters with `id`, or all, and return their number. `timeout` applies to each request."""
         total, command = 0, DeleteRange(*span_of(self._keys.dead(id)), KEYS_PER_REPLY_MAX)
         with settled_as(lambda removed: total + removed):
-            while removed := await self._client._write(command, None, timeout, name=f"purge {self._keys.label}"):
+            while removed := await self._dispatcher.write(command, None, timeout, name=f"purge {self._keys.label}"):
                 total += removed
         return total
 
@@ -324,16 +329,18 @@ class Queue(Generic[T]):
         while version is not None:
             taking = CompareAndSet(self._keys.unique(id), self._keys.hint(put.key), None, version)
             batch = Batch((*others, taking, put))
-            result = await self._client._write(batch, None, seconds_until(deadline), name=f"put to {self._keys.label}")
+            result = await self._dispatcher.write(
+                batch, None, seconds_until(deadline), name=f"put to {self._keys.label}"
+            )
             if result or result.failed < len(others):
                 return bool(result)
             version = await self._search(id, timeout).free_version()
-            deadline = self._client._deadline(timeout)
+            deadline = self._dispatcher.deadline(timeout)
         return False
 
     async def _revive(self, letters: list[KeyValue], timeout: float | None) -> int:
         """Queue dead letters again, each with a write of its own, and return how many were queued."""
-        deadline = self._client._deadline(timeout)
+        deadline = self._dispatcher.deadline(timeout)
 
         async def revive(letter: KeyValue, body: Body, put: Put) -> bool:
             """Replace one dead letter with the job `put`, and return whether that was done."""
@@ -350,11 +357,11 @@ class Queue(Generic[T]):
 
     def _reader(self, timeout: float | None) -> QueueReader[T]:
         """Return the reader for one call."""
-        return QueueReader(self._client, self._keys, self._schema, timeout)
+        return QueueReader(self._dispatcher, self._keys, self._schema, timeout)
 
     def _search(self, id: str, timeout: float | None) -> JobSearch:
         """Return the search of one call for the job with `id`."""
-        return JobSearch(self._client, self._keys, id, timeout)
+        return JobSearch(self._dispatcher, self._keys, id, timeout)
 
 
 class QueueTransaction(Generic[T]):
@@ -413,7 +420,7 @@ class QueueTransaction(Generic[T]):
 
     def _deadline(self) -> float:
         """Return the deadline of the transaction's next request."""
-        return self._queue._client._deadline(attempt_of(self._transaction).time_left())
+        return self._queue._dispatcher.deadline(attempt_of(self._transaction).time_left())
 
     def _checked(self, job: object) -> Job[Any]:
         """Return `job`. Raises InvalidArgument unless it is from this queue."""
@@ -436,10 +443,10 @@ class QueueTransaction(Generic[T]):
             attempt.write(each.key, each.value if isinstance(each, Put) else None)
 
 
-async def queue_names(client: ClientBase, root: Text, deadline: float) -> list[str]:
+async def queue_names(dispatcher: Dispatcher, root: Text, deadline: float) -> list[str]:
     """Return the result of `Client.queues`, with one read for each queue."""
     names, (start, end) = list[str](), span_of(prefix := names_prefix(root))
-    while items := (await client._read(Range(start, end, 1), None, seconds_until(deadline))).items:
+    while items := (await dispatcher.read(Range(start, end, 1), None, seconds_until(deadline))).items:
         name, separator, _ = items[0].key.removeprefix(prefix).partition(b"}/")
         names += [name.decode(errors="replace")] if name and separator else []
         start = prefix + name + (b"}0" if separator else b"\0")

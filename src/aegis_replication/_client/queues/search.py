@@ -8,7 +8,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from aegis_replication._client.base import ClientBase
+from aegis_replication._client.dispatcher import Dispatcher
 from aegis_replication._client.queues.inspection import PAGE_JOBS
 from aegis_replication._client.queues.layout import HINT_BYTES, QueueKeys, first_due_ms, parse, span_of
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS
@@ -32,8 +32,8 @@ the end of a page. To escape the second pass too, the job must do so again, with
 class JobSearch:
     """Finds the job with `id`. Each request may take `timeout` seconds. Raises InvalidArgument for an invalid id."""
 
-    def __init__(self, client: ClientBase, keys: QueueKeys, id: str, timeout: float | None) -> None:
-        self._client = client
+    def __init__(self, dispatcher: Dispatcher, keys: QueueKeys, id: str, timeout: float | None) -> None:
+        self._dispatcher = dispatcher
         self._keys = keys
         self._id = id
         self._timeout = timeout
@@ -41,7 +41,7 @@ class JobSearch:
 
     async def read(self, key: bytes) -> KeyValue | None:
         """Return the current item of `key`, or None."""
-        item = await self._client._read(Get(key), READ_OPTIONS[QUORUM], self._timeout)
+        item = await self._dispatcher.read(Get(key), READ_OPTIONS[QUORUM], self._timeout)
         return None if item is None else KeyValue(key, item.value, item.version)
 
     async def queued(self) -> KeyValue | None:
@@ -85,9 +85,11 @@ class JobSearch:
             return job
         # A job that is missed here would get a duplicate, so further passes aren't enough. The snapshot is the last
         # resort because it turns on the change history. CheckRange would never succeed while workers run.
-        client = self._client
+        dispatcher = self._dispatcher
         try:
-            async with Snapshot(client._on_layout, client._write, span, client._seconds(self._timeout)) as view:
+            async with Snapshot(
+                dispatcher.on_layout, dispatcher.write, span, dispatcher.seconds(self._timeout)
+            ) as view:
                 async for found in view.scan(page_size=PAGE_JOBS):
                     if self._matches(found):
                         return found
@@ -111,7 +113,7 @@ class JobSearch:
             else:
                 with suppress(AegisError):  # without the new hint, the next search is only slower
                     repair = CompareAndSet(self.id_key, self._keys.hint(job.key), None, held.version)
-                    await self._client._write(repair, QUORUM, self._timeout, name=self._keys.label)
+                    await self._dispatcher.write(repair, QUORUM, self._timeout, name=self._keys.label)
                 return None
         return 0
 
@@ -128,7 +130,7 @@ class JobSearch:
         requests = 0
         while True:
             read = partial(read_page, query, self._keys.label)
-            page, replies = await self._client._on_layout(read, self._timeout, self._keys.label)
+            page, replies = await self._dispatcher.on_layout(read, self._timeout, self._keys.label)
             requests += len(replies)
             job = next(filter(self._matches, page.items), None)
             if job or page.cursor is None:
@@ -138,7 +140,7 @@ class JobSearch:
     async def _dead_letter(self) -> KeyValue | None:
         """Return the dead letter with the id that was due last, or None."""
         query = ReverseRange(*span_of(self._keys.dead(self._id)), 1)
-        page: Page = await self._client._read(query, READ_OPTIONS[QUORUM], self._timeout)
+        page: Page = await self._dispatcher.read(query, READ_OPTIONS[QUORUM], self._timeout)
         return next(iter(page), None)
 
     def _matches(self, found: KeyValue) -> bool:

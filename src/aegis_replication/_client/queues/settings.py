@@ -6,9 +6,10 @@ from math import inf
 from typing import Final
 
 from aegis_replication._client.arguments import seconds_until, whole
-from aegis_replication._client.base import ClientBase
 from aegis_replication._client.closing import finish_claims as finish_claims
+from aegis_replication._client.dispatcher import Dispatcher
 from aegis_replication._client.guards import Ttl, ttl_ms_of
+from aegis_replication._client.queue_state import QueueState
 from aegis_replication._client.queues.claimer import Claimer
 from aegis_replication._client.queues.layout import QueueKeys
 from aegis_replication.errors import InvalidArgument, OutcomeUnknown, Unavailable
@@ -23,9 +24,9 @@ VISIBILITY_MS_MIN: Final = 100
 class QueueClock:
     """The clock of a queue's leader, continued by the event loop's. It lags by at most one request and 10 ms."""
 
-    def __init__(self, client: ClientBase, keys: QueueKeys) -> None:
-        self._client, self._keys = client, keys
-        self._producer, self._sequence = client._random.randbytes(8), count()
+    def __init__(self, dispatcher: Dispatcher, keys: QueueKeys) -> None:
+        self._dispatcher, self._keys = dispatcher, keys
+        self._producer, self._sequence = dispatcher.random.randbytes(8), count()
         self._reading = asyncio.Lock()
         self._asked_at = -inf  # the loop's time at which the last reading was requested
         self._offset_ms = 0.0  # the cluster's time minus the loop's
@@ -38,7 +39,7 @@ class QueueClock:
 
     async def now_ms(self, deadline: float, max_age: float = REFRESH_SECONDS) -> int:
         """Return the cluster's time from a reading of at most `max_age` seconds before the call. It never decreases."""
-        now = self._client._exchange.check_usable().time
+        now = self._dispatcher.exchange.check_usable().time
         oldest, jobs, label = now() - max_age, self._keys.jobs, self._keys.label
         if self._asked_at <= oldest or self._reading.locked():  # a caller must not overtake those that wait
             try:
@@ -46,7 +47,7 @@ class QueueClock:
                     if self._asked_at <= oldest:
                         asked_at = now()
                         claim = Claim(jobs, jobs, jobs + b"\0", 0, 0)
-                        read = await self._client._write(claim, "quorum", seconds_until(deadline), name=label)
+                        read = await self._dispatcher.write(claim, "quorum", seconds_until(deadline), name=label)
                         self._asked_at, self._offset_ms = asked_at, read.now_ms - now() * _MS_PER_LOOP_SECOND
             except (TimeoutError, OutcomeUnknown):
                 raise Unavailable(f"{label}: no reply in time; nothing was written: try again") from None
@@ -62,8 +63,8 @@ class QueueClock:
 class QueueSettings:
     """The validated arguments of `Client.queue`."""
 
-    def __init__(self, client: ClientBase, keys: QueueKeys, visibility: Ttl, attempts: int, backoff: Ttl) -> None:
-        self.client, self.keys, self.attempts = client, keys, whole("attempts", attempts)
+    def __init__(self, dispatcher: Dispatcher, keys: QueueKeys, visibility: Ttl, attempts: int, backoff: Ttl) -> None:
+        self.dispatcher, self.keys, self.attempts = dispatcher, keys, whole("attempts", attempts)
         self.visibility_ms = ttl_ms_of(visibility, VISIBILITY_MS_MIN, "visibility")
         self.backoff_ms = ttl_ms_of(backoff, 0, "backoff")
         if self.attempts < 1:
@@ -72,8 +73,8 @@ class QueueSettings:
     @property
     def clock(self) -> QueueClock:
         """The client's clock for this queue. Clocks that other queues no longer need are dropped."""
-        clocks: dict[bytes, QueueClock] = self.client._queue_clocks
-        clock = clocks.pop(self.keys.prefix, None) or QueueClock(self.client, self.keys)
+        clocks = self._shared.clocks
+        clock = clocks.pop(self.keys.prefix, None) or QueueClock(self.dispatcher, self.keys)
         while clocks and (len(clocks) >= CLOCKS_MAX or next(iter(clocks.values())).is_outdated):
             del clocks[next(iter(clocks))]
         clocks[self.keys.prefix] = clock
@@ -82,7 +83,12 @@ class QueueSettings:
     @property
     def claimer(self) -> Claimer:
         """The client's claimer for this queue and visibility."""
-        claimers, key = self.client._claimers, (self.keys.prefix, self.visibility_ms)
+        claimers, key = self._shared.claimers, (self.keys.prefix, self.visibility_ms)
         if (claimer := claimers.get(key)) is None:
-            claimer = claimers[key] = Claimer(self.client, self.keys, self.visibility_ms)
+            claimer = claimers[key] = Claimer(self.dispatcher, self.keys, self.visibility_ms)
         return claimer
+
+    @property
+    def _shared(self) -> QueueState[QueueClock, Claimer]:
+        """What the client's queues share in this process."""
+        return self.dispatcher.queues

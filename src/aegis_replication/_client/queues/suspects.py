@@ -41,7 +41,7 @@ class Suspects:
         if self._has_rival(job, owner):
             return False
         (self._in_last_attempt if _is_last(job) else self._in_earlier_attempt).add(job)
-        job._queue.client._held_jobs.hidden.pop(job._key, None)
+        job._queue.dispatcher.queues.held_jobs.hidden.pop(job._key, None)
         job._on_over = self._offer_next
         self._offer_next()  # earlier attempts run side by side
         return True
@@ -49,14 +49,14 @@ class Suspects:
     def add_waiting(self, job: Job[Any]) -> None:
         """Offer the hidden `job` to its client when its turn comes, unless its visibility has passed by then."""
         self._waiting[id(job)] = job
-        job._queue.client._held_jobs.hidden[job._key] = job
+        job._queue.dispatcher.queues.held_jobs.hidden[job._key] = job
         asyncio.get_running_loop().call_later(job._visibility_ms / 1000, lambda: self._waiting.pop(id(job), None))
         self._offer_next()  # its rival may have ended while it was being hidden
 
     def _offer_next(self) -> None:
         """Offer the first waiting job that may run now."""
         for job in self._waiting.values():
-            if not (job._queue.client._held_jobs.is_closing or self._has_rival(job, self)):
+            if not (job._queue.dispatcher.queues.held_jobs.is_closing or self._has_rival(job, self)):
                 del self._waiting[id(job)]
                 job._offer()
                 return

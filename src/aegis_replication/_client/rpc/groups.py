@@ -105,7 +105,8 @@ class Group:
         call = call or self.writer.write(command, seconds, name)
         try:
             result = type(command).decode_result(await call.future)
-            if self.is_level_all(consistency) and (result or type(result) not in _CONDITIONAL):
+            level = consistency or self._exchange.consistency_level  # `is_level_all` would cost each write a call
+            if level == ALL and (result or type(result) not in _CONDITIONAL):
                 await self.wait_applied(call.what, call.deadline)
         except asyncio.CancelledError as cancellation:
             call.explain(cancellation)

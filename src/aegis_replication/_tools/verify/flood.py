@@ -27,7 +27,7 @@ _POLL_SECONDS: Final = 0.1
 
 async def limit_history(database: Client) -> None:
     """Limit the history of changes, which with its snapshots would exceed MEMORY_GROWTH_BYTES_MAX in a flood."""
-    topology = await database._topology("the limit of the history")
+    topology = await database._dispatcher.topology("the limit of the history")
     await topology.each(lambda shard: topology.write(shard, LimitHistory(bytes_max=_HISTORY_BYTES)))
 
 

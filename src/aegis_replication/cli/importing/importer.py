@@ -98,7 +98,9 @@ class Importer:
     async def start(self, database: Client) -> None:
         """Read what the import must know of the cluster, and warn if a backup is from another one."""
         self._database, self._keys = database, await CurrentKeys.of(database)
-        if self._backup is not None and (mismatch := self._backup.mismatch(database._exchange.links.identity)):
+        if self._backup is not None and (
+            mismatch := self._backup.mismatch(database._dispatcher.exchange.links.identity)
+        ):
             self._tell(f"aegis: warning: {mismatch}")
         if self._backup is None and not self.options.prefix:
             with suppress(PermissionDenied):

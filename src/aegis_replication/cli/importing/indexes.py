@@ -110,7 +110,7 @@ class IndexImport:
         """Replace the `current` record, under the conditions from `rivals`. Return False if any has failed."""
         key, ttl, plan = line.key, ttl_of(line), _Plan()
         indexes = self.search.of(key)
-        lifetime = lifetime_of_entries(self._database, ttl, None)
+        lifetime = lifetime_of_entries(self._database._dispatcher, ttl, None)
         writes, checks = [Guards().put(key, line.value, ttl, None)], []
         for index in indexes:
             if self._is_registered[index] and has_rivals:
@@ -232,7 +232,7 @@ class IndexImport:
                 removals.append(Batch((Delete(entry.key),), conditions))
         for at in range(0, len(removals), _REMOVALS_MAX):
             batches = removals[at : at + _REMOVALS_MAX]
-            await asyncio.gather(*[self._database._write(each, None, None) for each in batches])
+            await asyncio.gather(*[self._database._dispatcher.write(each, None, None) for each in batches])
 
     def _load(self, items: Iterable[tuple[bytes, bytes]]) -> None:
         """Keep the entries among the backup's `items`, for each index that was complete."""
@@ -295,7 +295,7 @@ class IndexImport:
         if self._is_dry:
             return 0
         try:
-            done = await self._database._write(batch, None, None)
+            done = await self._database._dispatcher.write(batch, None, None)
         except Conflict:  # the cluster has gained shards, so entries may no longer expire
             return None
         return done.results[0] if done else None

@@ -33,7 +33,7 @@ class CurrentKeys:
     @classmethod
     async def of(cls, database: Client) -> "CurrentKeys":
         """Return the reader for the cluster of `database`."""
-        topology = await database._topology("import")
+        topology = await database._dispatcher.topology("import")
         return cls(database, topology, await is_tracking(topology))
 
     async def note_expiry(self) -> None:

@@ -85,7 +85,9 @@ class QueueImport:
         if id_key:  # the condition fails if a producer has used the id meanwhile
             writes.append(self._id_write(id_key, line.key))
             conditions.append(Condition(id_key, None, self._id_versions.setdefault(id_key, 0)))
-        return self._is_dry or bool(await self._database._write(Batch((*writes,), (*conditions,)), None, None))
+        return self._is_dry or bool(
+            await self._database._dispatcher.write(Batch((*writes,), (*conditions,)), None, None)
+        )
 
     async def _restore_id(self, id_key: bytes, job_key: bytes) -> None:
         """Write the missing id key of a queued job, unless the job has moved or ended."""
@@ -94,7 +96,7 @@ class QueueImport:
             if held or job is None:
                 return
             conditions = Condition(job_key, None, job.version), Condition(id_key, None, 0)
-            await self._database._write(Batch((self._id_write(id_key, job_key),), conditions), None, None)
+            await self._database._dispatcher.write(Batch((self._id_write(id_key, job_key),), conditions), None, None)
 
     def _id_write(self, id_key: bytes, job_key: bytes) -> Put:
         """Return the write that makes an id's key point to its job."""

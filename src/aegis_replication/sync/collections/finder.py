@@ -150,7 +150,7 @@ class Finder:
         self, lookup: Callable[..., Any], query: Query, timeout: float | None, began: float, *arguments: object
     ) -> tuple[Any, str | None]:
         """Return what `lookup` finds with normalized values, or else None and perhaps a warning about a time zone."""
-        deadline = began + self._indexes.client._seconds(timeout)
+        deadline = began + self._indexes.client.dispatcher.seconds(timeout)
         if (other := normalized_query(query)) and (found := lookup(other, *arguments, seconds_until(deadline))):
             return found, None
         check = mistakes.ZoneCheck(self._indexes.client, other or query)

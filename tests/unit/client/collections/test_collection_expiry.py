@@ -121,8 +121,8 @@ async def test_writes_keep_the_deadline_exactly(db: aegis.Client, sessions: Any,
 async def test_a_put_that_keeps_the_ttl_is_one_request(db: aegis.Client, monkeypatch: Any) -> None:
     counters = db.collection("c/", int)
     await counters.put("ada", 0, ttl=HOUR, keep_ttl=True)
-    for name in ("_read", "_get_many", "_topology"):
-        monkeypatch.setattr(db, name, None)
+    for name in ("read", "get_many", "topology"):
+        monkeypatch.setattr(db._dispatcher, name, None)
 
     assert await counters.put("ada", 1, keep_ttl=True)
 

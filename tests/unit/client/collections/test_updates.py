@@ -293,8 +293,10 @@ def test_increments_with_a_ttl_act_alike_and_take_one_write_in_the_new_format(fo
     async def work(db, _):
         await db.batch().put("permanent", "5").put("text", "a").put("timed", "5", ttl=1_000).commit()
         sent: list[Any] = []
-        write = db._write
-        monkeypatch.setattr(db, "_write", lambda *args, **options: sent.append(args[0]) or write(*args, **options))
+        write = db._dispatcher.write
+        monkeypatch.setattr(
+            db._dispatcher, "write", lambda *args, **options: sent.append(args[0]) or write(*args, **options)
+        )
 
         assert await db.increment("new", 2, ttl=100) == 2
         assert len(sent) == (1 if format_highest == FORMAT_HIGHEST else 2)

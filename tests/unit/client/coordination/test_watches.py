@@ -121,7 +121,9 @@ async def test_watch_checks_with_the_leader_if_a_follower_reports_compacted(clus
         await asyncio.sleep(1)
         topology = await db._topology("leader")
         group = topology.group(topology.shards()[0])
-        db._polls._polls_of(group).leader = next(node for node in NODES if node != group.router.leader_address)
+        db._dispatcher.polls._polls_of(group).leader = next(
+            node for node in NODES if node != group.router.leader_address
+        )
 
         with patch.object(Trimmed, "has_lost", side_effect=[True, False]) as has_lost:
             assert ((await anext(changes)).value, has_lost.call_count) == (b"1", 2)
@@ -141,7 +143,7 @@ async def test_client_finds_the_new_leader_after_a_follower_reports_compacted(
         await cluster.kill(killed := await leader_of(db))
         leader = await leader_of(db)
         await asyncio.sleep(1)
-        idle._polls._polls_of(group).leader = next(node for node in NODES if node not in (killed, leader))
+        idle._dispatcher.polls._polls_of(group).leader = next(node for node in NODES if node not in (killed, leader))
 
         with patch.object(Trimmed, "has_lost", side_effect=[True, False]):
             assert (await asyncio.wait_for(anext(changes), 0.1)).value == b"1"
@@ -258,7 +260,7 @@ async def test_cancelled_watch_and_mirror_stop_polling(cluster: LocalCluster, db
 
     with patch.object(Replicas, "read") as ask:
         await asyncio.sleep(12)
-    assert (ask.call_count, db._polls._pending, sum(db._polls._open.values())) == (0, {}, 0)
+    assert (ask.call_count, db._dispatcher.polls._pending, sum(db._dispatcher.polls._open.values())) == (0, {}, 0)
 
 
 @pytest.mark.long

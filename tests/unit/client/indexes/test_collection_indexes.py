@@ -291,7 +291,7 @@ async def test_a_batch_refuses_to_write_to_an_indexed_collection(db: aegis.Clien
 
 @one_group
 async def test_settle_gives_the_result_of_the_call(db: Any, users: Users, monkeypatch: pytest.MonkeyPatch) -> None:
-    write = db._write
+    write = db._dispatcher.write
 
     async def lose_reply(*arguments: Any, **options: Any) -> Any:
         async def settle(timeout: float | None) -> Settled:
@@ -306,7 +306,7 @@ async def test_settle_gives_the_result_of_the_call(db: Any, users: Users, monkey
             await call
         return (await raised.value.settle()).result
 
-    monkeypatch.setattr(db, "_write", lose_reply)
+    monkeypatch.setattr(db._dispatcher, "write", lose_reply)
 
     for email in ("a@x", "b@x"):
         assert await settled(users.put("ada", User(email))) == (version := (await db.get("users/ada")).version)
@@ -556,8 +556,8 @@ async def test_calls_need_a_fixed_number_of_requests(users: Users, size: int, mo
     await fill(users, size)
     await asyncio.gather(users.find(email=""), users.find(city=""))
     sent: list[Any] = []
-    monkeypatch.setattr(users._indexes.client, "_may_be_local", lambda _: False)  # a local read is no request
-    group: Group = users._indexes.client._unsharded
+    monkeypatch.setattr(users._indexes.client.dispatcher, "may_be_local", lambda _: False)  # a local read is no request
+    group: Group = users._indexes.client.dispatcher.unsharded
     for method in ("write", "read"):
         monkeypatch.setattr(group, method, record(getattr(group, method)))
 
@@ -573,7 +573,7 @@ async def test_calls_need_a_fixed_number_of_requests(users: Users, size: int, mo
 @pytest.mark.long
 @shards
 async def test_a_write_checks_the_status_in_a_shard_that_it_uses_anyway(db: Any, users: Users) -> None:
-    indexes, shard_of = users._indexes, db._key_router.layout.id_of
+    indexes, shard_of = users._indexes, db._dispatcher.key_router.layout.id_of
 
     for key in map(users.key, "abcdefghijklmnop"):
         assert shard_of(statuses.status_key_beside(indexes, indexes.declared[0], [key])) == shard_of(key)

@@ -319,7 +319,7 @@ async def test_a_client_remembers_a_limited_number_of_indexes(db: Any, monkeypat
         assert await records.find_one(value=NOON) is None
 
     assert len(mistakes._EMPTY_RESULTS[db]) <= 2
-    assert len(db._indexed._statuses) <= 2
+    assert len(db._dispatcher.indexed._statuses) <= 2
 
 
 @variants.quick("find_one-reverse-False")

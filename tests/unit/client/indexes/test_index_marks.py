@@ -43,7 +43,7 @@ async def states(db: aegis.Client, users: Any) -> set[bytes]:
 
 
 async def marks(db: aegis.Client, name: str = "unique email:str") -> Any:
-    return await Registry(db, b"users/", name.encode()).read()
+    return await Registry(db._dispatcher, b"users/", name.encode()).read()
 
 
 async def in_transaction(db: aegis.Client, value: str) -> None:

@@ -187,11 +187,11 @@ def test_a_count_stays_on_the_short_path_after_one_concurrent_write(monkeypatch)
 @pytest.mark.long
 def test_a_missing_unique_entry_is_read_with_the_status_of_its_own_shard():
     async def check(db, users):
-        with patch.object(db, "_get_many", wraps=db._get_many) as reads:
+        with patch.object(db._dispatcher, "get_many", wraps=db._dispatcher.get_many) as reads:
             for number in range(10):
                 assert await users.find_one(email=f"nobody{number}") is None
 
-        shard_of = db._key_router.layout.id_of
+        shard_of = db._dispatcher.key_router.layout.id_of
         assert {len({*map(shard_of, each.args[0])}) for each in reads.call_args_list} == {1}
 
     with_users(check, shards=3)

@@ -77,7 +77,7 @@ def fill_disk(db: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     async def refuse(*arguments: Any, **options: Any) -> None:
         raise aegis.DiskFull("the disk is full")
 
-    monkeypatch.setattr(db, "_write", refuse)
+    monkeypatch.setattr(db._dispatcher, "write", refuse)
 
 
 def before_read(monkeypatch: pytest.MonkeyPatch, number: int, change: Callable[[], Awaitable[Any]]) -> None:

@@ -85,7 +85,7 @@ async def test_close_repeats_an_acknowledgement_that_was_cancelled_with_all_task
     await db.queue("q", int).put(1)
     worker = asyncio.create_task(work(deployed.queue("q", int), lambda job: cluster.kill("n1")))
     await asyncio.sleep(1)
-    for task in worker, *deployed._held_jobs._writes:
+    for task in worker, *deployed._dispatcher.queues.held_jobs._writes:
         await stop(task)
     await cluster.start("n1")
 
@@ -119,7 +119,7 @@ async def test_block_takes_over_the_claim_with_which_its_client_gets_the_job_aga
 
 @story()
 async def test_acknowledgement_that_a_new_claim_of_its_client_overtakes_is_repeated(cluster, db):
-    queue, write, delays = db.queue("q", int, visibility=1), db._write, iter([1.5])
+    queue, write, delays = db.queue("q", int, visibility=1), db._dispatcher.write, iter([1.5])
     await queue.put(1)
 
     async def write_late(*arguments, **options):
@@ -128,7 +128,7 @@ async def test_acknowledgement_that_a_new_claim_of_its_client_overtakes_is_repea
 
     async with await queue.get():
         idle = asyncio.create_task(queue.get(timeout=10))
-        db._write = write_late
+        db._dispatcher.write = write_late
 
     assert (await idle, await db.count()) == (None, 0)
 

@@ -168,7 +168,7 @@ async def test_extend_raises_unavailable_if_the_client_closes(cluster, db):
     queue = db.queue("q", int)
     await queue.put(1)
     job = await queue.get()
-    with patch.object(db, "_write", lambda *_, **__: asyncio.Event().wait()):
+    with patch.object(db._dispatcher, "write", lambda *_, **__: asyncio.Event().wait()):
         extension = asyncio.create_task(job.extend())
         await asyncio.sleep(1)
 
@@ -203,7 +203,7 @@ async def test_job_that_get_cannot_extend_after_a_stall_keeps_its_attempt(cluste
 
 @story()
 async def test_get_ends_at_its_timeout_among_undecodable_jobs(cluster, db):
-    queue, write = db.queue("q", int, attempts=1), db._write
+    queue, write = db.queue("q", int, attempts=1), db._dispatcher.write
     for text in "abcdef":
         await db.queue("q", str).put(text)
 
@@ -211,7 +211,7 @@ async def test_get_ends_at_its_timeout_among_undecodable_jobs(cluster, db):
         await asyncio.sleep(0.4)
         return await write(*arguments, **options)
 
-    with patch.object(db, "_write", write_slowly):
+    with patch.object(db._dispatcher, "write", write_slowly):
         assert await queue.get(timeout=1) is None
 
     assert len(await letters(queue)) == 3

@@ -378,7 +378,7 @@ async def test_waiting_claim_does_not_fill_the_window_of_other_writes(cluster, d
     waiting = asyncio.create_task(db.queue("q", int).get())
     await asyncio.sleep(1)
 
-    window = db._unsharded.writer.session._window
+    window = db._dispatcher.unsharded.writer.session._window
     await asyncio.gather(*[db.put("k", "v", timeout=3) for _ in range(window + 10)])
     await db.queue("q", int).put(1)
 
@@ -524,7 +524,7 @@ async def test_client_keeps_the_state_of_a_limited_number_of_queues(cluster, db)
         for name in "abca":
             await db.queue(name, str).put(name)
 
-        assert (await drain(db.queue("a", str)), len(db._queue_clocks)) == (["a", "a"], 2)
+        assert (await drain(db.queue("a", str)), len(db._dispatcher.queues.clocks)) == (["a", "a"], 2)
 
 
 @pytest.mark.long
@@ -538,7 +538,7 @@ async def test_client_forgets_idle_queues(cluster, db):
     await db.queue("d", str).put("d")
     gc.collect()
 
-    assert (len(db._queue_clocks), len(db._claimers)) == (1, 0)
+    assert (len(db._dispatcher.queues.clocks), len(db._dispatcher.queues.claimers)) == (1, 0)
 
 
 @story()

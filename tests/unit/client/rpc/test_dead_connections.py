@@ -108,7 +108,7 @@ def test_long_poll_replaces_silently_dropped_connections_as_fast_as_other_calls(
     async def story() -> None:
         db = (cluster := FakeCluster()).client()
         await db.put("k", "v")
-        polls, group = Polls(db._exchange, Random(seed)), db._unsharded
+        polls, group = Polls(db._exchange, Random(seed)), db._dispatcher.unsharded
         cluster.before = lambda connection, request: (wire.OK, "page")
         for address in cluster.nodes:
             await polls._read(group, Changes(b"", b"", 1), 0.0, 1.0, address)

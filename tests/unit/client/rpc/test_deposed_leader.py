@@ -58,7 +58,7 @@ TRAFFIC: dict[str, Work] = {
     "transactions": lambda db, number: db.transact(lambda tx: tx.increment(f"{{k}}/{number}")),
     "contended transactions": lambda db, number: db.transact(lambda tx: tx.increment("{k}/hot")),
     "transactions across shards": lambda db, number: db.transact(lambda tx: tx.get_many([*"abcdefk"])),
-    "unconfirmed reads": lambda db, number: db._read(Get(b"k"), UNCONFIRMED, 1.0),
+    "unconfirmed reads": lambda db, number: db._dispatcher.read(Get(b"k"), UNCONFIRMED, 1.0),
     "stale reads": lambda db, number: db.get("k", consistency="one"),
     "members": lambda db, number: db.members(),
     "status": lambda db, number: db.status(),
@@ -132,7 +132,7 @@ def test_client_asks_no_other_node_while_unconfirmed_reads_alternate_with_writes
         cluster.asked.clear()
 
         for _ in range(10):
-            await db._read(Get(b"k"), UNCONFIRMED, 1.0)
+            await db._dispatcher.read(Get(b"k"), UNCONFIRMED, 1.0)
             await db.put("k", "1")
             await asyncio.sleep(2 * UNPROVEN_SECONDS)
 

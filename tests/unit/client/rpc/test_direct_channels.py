@@ -37,7 +37,7 @@ class ChannelCluster(FakeCluster):
 
 
 async def put(db, value=b""):
-    await db._direct.write(db._unsharded, Put(b"k", value), None, 10, "")
+    await db._dispatcher.direct.write(db._dispatcher.unsharded, Put(b"k", value), None, 10, "")
 
 
 @asynccontextmanager

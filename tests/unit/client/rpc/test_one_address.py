@@ -85,7 +85,9 @@ async def tunnel_status(address: str, body: bytes, tls: Any = None) -> int:
     """Return the status with which the node at `address` answers a request for a tunnel."""
     async with aegis.connect(address, tls=tls) as db:
         replies: asyncio.Queue[list[bytes]] = asyncio.Queue()
-        connection = await db._connector.dialer.dial(address, timeout=60, on_replies=replies.put_nowait, on_lost=len)
+        connection = await db._dispatcher.connector.dialer.dial(
+            address, timeout=60, on_replies=replies.put_nowait, on_lost=len
+        )
         connection.send(wire.encode_request(wire.TUNNEL, 0, 1, body))
         status = wire.decode_reply((await replies.get())[0])[1]
         connection.close()

@@ -261,7 +261,7 @@ def test_poll_beyond_the_capacity_of_all_connections_raises_overloaded(monkeypat
         cluster = FakeCluster("a")
         cluster.before = lambda connection, request: (wire.OK, None)
         async with client_of(cluster) as db:
-            calls = [db._polls.poll(db._unsharded, Changes(b"a", b"b", 1), 1) for _ in range(5)]
+            calls = [db._dispatcher.polls.poll(db._dispatcher.unsharded, Changes(b"a", b"b", 1), 1) for _ in range(5)]
 
             results = await asyncio.gather(*calls, return_exceptions=True)
 
@@ -285,7 +285,7 @@ def test_settings_notice_on_a_poll_connection_changes_the_default_level() -> Non
             return wire.OK, None
 
         cluster.before = notify
-        await db._polls.poll(db._unsharded, Changes(b"", None, 1), 1.0)
+        await db._dispatcher.polls.poll(db._dispatcher.unsharded, Changes(b"", None, 1), 1.0)
 
         assert db._exchange.consistency_level == "all"
 

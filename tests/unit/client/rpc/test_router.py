@@ -395,14 +395,14 @@ def test_unsolicited_reply_does_not_change_the_leader_timeout() -> None:
         cluster = FakeCluster("a")
         db = cluster.client()
         await db.put("k", "v")
-        leader_timeout = db._unsharded.router.leader_timeout.seconds
+        leader_timeout = db._dispatcher.unsharded.router.leader_timeout.seconds
         await asyncio.sleep(30.0)
 
         connection = cluster.nodes["a"].connections[0]
         connection.answer(Request(wire.PING, 0, 0, b""), (wire.OK, None))
         await asyncio.sleep(0.1)
 
-        assert db._unsharded.router.leader_timeout.seconds == leader_timeout
+        assert db._dispatcher.unsharded.router.leader_timeout.seconds == leader_timeout
         assert await db.put("k", "v") == 2
 
     run(story())

@@ -167,7 +167,7 @@ async def test_first_call_of_an_idle_client_sees_the_shards(lab: Lab, db: Client
     assert await idle[5].delete_range(prefix="key/") == len(KEYS)
     assert all(await asyncio.gather(*(token_of(idle[6].lock(key, timeout=5)) for key in KEYS[:6])))
     assert not (await idle[7].unsettled_transactions()).silent_shards
-    assert idle[7]._routes.map is not None
+    assert idle[7]._dispatcher.routes.map is not None
 
 
 @pytest.mark.long
@@ -253,7 +253,7 @@ async def test_client_avoids_a_node_that_has_not_enabled_shards(lab: Lab, db: Cl
 async def test_change_does_not_extend_the_timeout_of_a_call(lab: Lab, db: Client) -> None:
     await lab.fill()
     await lab.enable()
-    db._routes._adopt = lambda routes, address: None
+    db._dispatcher.routes._adopt = lambda routes, address: None
     now = asyncio.get_running_loop().time
     began = now()
 

@@ -160,7 +160,7 @@ async def test_search_follows_a_hint_to_a_leader_that_the_routes_omit(cluster: F
     cluster.holders[2] += ("d",)
     cluster.groups[2].lead("d")
 
-    with patch.object(db._routes, "refresh"):
+    with patch.object(db._dispatcher.routes, "refresh"):
         assert await db.put(cluster.key_in(2), "v") == 1
 
 
@@ -180,18 +180,18 @@ async def test_client_remembers_the_replicas_of_a_limited_number_of_shards(clust
     with patch("aegis_replication._client.rpc.replicas.SHARDS_MAX", 2):
         assert await db.count(replica="any") == 0
 
-    assert len(db._replicas._chosen) <= 5
+    assert len(db._dispatcher.replicas._chosen) <= 5
 
 
 @story
 async def test_direct_call_needs_a_single_key_and_a_current_layout(cluster: FakeShards, db: Client) -> None:
     await db.get(key := cluster.key_in(2))
-    router = db._key_router
+    router = db._dispatcher.key_router
     assert router.known_group(Get(key)) is router.groups[2]
     assert router.known_group(DeleteRange(b"a", b"z")) is None
 
     cluster.move(2, "bcd")
-    await db._routes.fetch("routes", 1)
+    await db._dispatcher.routes.fetch("routes", 1)
 
     assert router.known_group(Get(key)) is None
 

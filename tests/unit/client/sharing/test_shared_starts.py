@@ -12,6 +12,7 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication._base.shared_files import ORDER_VARIABLE, Answer, SharedFiles
+from aegis_replication._client.dispatcher import Dispatcher
 from aegis_replication._client.sharing import dialer, succession
 from aegis_replication._client.sharing.dialer import SharedDialer
 from aegis_replication._client.sharing.wishes import ClassPlace, Code, Wishes
@@ -142,7 +143,7 @@ async def test_process_of_the_node_may_not_use_its_own_directory(nodes, tmp_path
 
 @pytest.mark.parametrize("last", ["no answer in time", "the node has ended"])
 async def test_call_that_times_out_names_the_failed_start_once(nodes, tmp_path, monkeypatch, last):
-    monkeypatch.setattr(aegis.Client, "_route", AsyncMock(side_effect=Unavailable(last)))
+    monkeypatch.setattr(Dispatcher, "route", AsyncMock(side_effect=Unavailable(last)))
     db, nodes.error = aegis.open(tmp_path, shared=True), Unavailable("the node has ended")
 
     with pytest.raises(Unavailable, match=last) as raised:

@@ -162,7 +162,7 @@ async def test_outcome_is_unknown_once_the_heir_is_forgotten(cluster, db):
     merge(cluster, cluster.right, cluster.left)
 
     await db.shard_map()
-    db._routes._heirs, db._routes.refresh = {}, lambda age: None
+    db._dispatcher.routes._heirs, db._dispatcher.routes.refresh = {}, lambda age: None
     reconnect(db)
 
     [error] = await calls
@@ -239,7 +239,7 @@ async def test_commit_that_never_reached_its_merged_primary_is_repeated(cluster,
 
     [result] = await calls
     assert result.results == (1, 1)
-    assert not (await db._key_router.unsettled(None, 5.0)).transactions
+    assert not (await db._dispatcher.key_router.unsettled(None, 5.0)).transactions
 
 
 @pytest.mark.long

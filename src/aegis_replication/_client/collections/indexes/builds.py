@@ -24,7 +24,7 @@ class Build:
 
     def __init__(self, client: IndexClient, index: StoredIndex, step_records: int) -> None:
         self._client, self._index, self._step_records = client, index, step_records
-        self._registry = Registry(client, index.schema.prefix, index.name.encode())
+        self._registry = Registry(client.dispatcher, index.schema.prefix, index.name.encode())
         self._statuses: list[bytes | None] = []
         self._build_value: bytes | None = None
         self.repair = Repair(client, index, step_records)

@@ -90,7 +90,7 @@ async def confirm_stale(
         return len(stale)
 
     try:
-        return await client.transact(confirm) if suspects else 0
+        return await client.transactions.transact(confirm) if suspects else 0
     except LimitExceeded:
         if not (half := len(suspects) // 2):
             raise
@@ -116,18 +116,20 @@ async def remove_stale(client: IndexClient, index: StoredIndex, suspects: list[b
 
 def remove_stale_later(client: IndexClient, index: StoredIndex, suspects: list[bytes]) -> None:
     """Start `remove_stale` in the background. A closing client waits for it briefly."""
-    if task := _start(client._exchange, (index.base, remove_stale), partial(remove_stale, client, index, suspects)):
+    if task := _start(
+        client.dispatcher.exchange, (index.base, remove_stale), partial(remove_stale, client, index, suspects)
+    ):
         _sweeps_of(client).tasks.add(task)
 
 
 def clean_in_background(client: IndexClient, index: StoredIndex, clean: partial[Coroutine[Any, Any, Any]]) -> None:
     """Start `clean`, unless the client runs it for `index` or was denied it. No result depends on it."""
-    _start(client._exchange, (index.base, clean.func), clean)
+    _start(client.dispatcher.exchange, (index.base, clean.func), clean)
 
 
 async def wait_for_cleanup(indexes: IndexSet, index: StoredIndex, function: object, deadline: float) -> None:
     """Wait until `deadline` for the end of a cleanup of `index` with `function`, if one is running."""
-    started = STARTED.get(indexes.client._exchange, {}).get((index.base, function))
+    started = STARTED.get(indexes.client.dispatcher.exchange, {}).get((index.base, function))
     if started and (task := started()):
         await asyncio.wait([task], timeout=deadline - loop_time())
 
@@ -139,9 +141,9 @@ def sweep_for_write(indexes: IndexSet, size: int) -> None:
     large records, the client first writes twice as many bytes. An absent record costs nothing, so sweeps still keep up.
     """
     client, prefix = indexes.client, indexes.schema.prefix
-    if (sweeps := SWEEPS.get(client._exchange)) and (debt := sweeps.debts.pop(prefix, 0)) > 0:
+    if (sweeps := SWEEPS.get(client.dispatcher.exchange)) and (debt := sweeps.debts.pop(prefix, 0)) > 0:
         sweeps.debts[prefix] = debt - max(size // 2, STEP_BYTES // WRITES_PER_STEP)
-    elif not client._random.randrange(WRITES_PER_STEP):
+    elif not client.dispatcher.random.randrange(WRITES_PER_STEP):
         for index in indexes.declared:
             sweep_later(client, index, 1)
 
@@ -150,18 +152,20 @@ def sweep_later(client: IndexClient, index: StoredIndex, steps: int) -> None:
     """Sweep `steps` more steps of `index` in the background. A closing client waits for them briefly."""
     sweeps = _sweeps_of(client)
     sweeps.due[index.sweep_key] = min(sweeps.due.get(index.sweep_key, 0) + steps, OWN_STEPS_MAX)
-    if task := _start(client._exchange, index.sweep_key, partial(_sweep_while_due, client, index, sweeps)):
+    if task := _start(client.dispatcher.exchange, index.sweep_key, partial(_sweep_while_due, client, index, sweeps)):
         sweeps.tasks.add(task)
 
 
 def _sweeps_of(client: IndexClient) -> Sweeps:
     """Return the sweeps of `client`."""
-    return SWEEPS.setdefault(client._exchange, Sweeps())
+    return SWEEPS.setdefault(client.dispatcher.exchange, Sweeps())
 
 
 async def sweep_for_repair(client: IndexClient, index: StoredIndex, added: int) -> None:
     """Do the share of the sweeping for a repair that has `added` entries, each of which may replace another."""
-    if steps := added // WRITES_PER_STEP + (client._random.randrange(WRITES_PER_STEP) < added % WRITES_PER_STEP):
+    if steps := added // WRITES_PER_STEP + (
+        client.dispatcher.random.randrange(WRITES_PER_STEP) < added % WRITES_PER_STEP
+    ):
         for _ in range(ceil(steps / LEFT_STEPS_MAX) + 1):  # one more, since a sweep stops at the end of the index
             await _sweep(client, index, min(steps, LEFT_STEPS_MAX))
 
@@ -223,9 +227,9 @@ async def _claim_entries(client: IndexClient, index: StoredIndex, steps: int) ->
     if cursor is None and not (left or (position and position.value)):  # the whole index: nothing to share
         return entries
     move = CompareAndSet(index.sweep_key, cursor or b"", None, position.version if position else 0)
-    if not await client._write(move, None, None):
-        await client._write(Increment(left_key, steps), None, None)
+    if not await client.dispatcher.write(move, None, None):
+        await client.dispatcher.write(Increment(left_key, steps), None, None)
         return []
     if left:
-        await client._write(Increment(left_key, -left), None, None)
+        await client.dispatcher.write(Increment(left_key, -left), None, None)
     return entries

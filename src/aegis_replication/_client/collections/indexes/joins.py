@@ -52,13 +52,15 @@ async def read_joined(query: Query, paging: Paging, live: LookupReads) -> Matche
     known = query.stored.known
     if query.is_point and (paging.cursor is not None or live.may_be_local):
         return None
-    if live.client._key_router is None or (known.join_at and loop_time() < known.join_at):
+    if live.client.dispatcher.key_router is None or (known.join_at and loop_time() < known.join_at):
         return None
     await move_to_loop()
-    if not live.client._exchange.links.all_support(JOINS_RECORDS):  # a node logs a user's unknown query as denied
+    if not live.client.dispatcher.exchange.links.all_support(
+        JOINS_RECORDS
+    ):  # a node logs a user's unknown query as denied
         return None
     try:
-        if (layout := layout_of(live.client)) is None:
+        if (layout := layout_of(live.client.dispatcher)) is None:
             return await (_page_in_group(query, paging, live) if paging.limit else _count_in_group(query, live))
         if query.is_point:
             return await _unique_in_shards(query, live)
@@ -95,7 +97,7 @@ def _page_of(index: StoredIndex, rows: list[JoinedRow], cursor: bytes | None) ->
 async def _join(live: LookupReads, entries: Range, checked: int = 0, doubted: tuple[bytes, ...] = ()) -> Joined:
     """Read `entries` with their records and the status."""
     asked = Join(live.status_key, live.indexes.schema.prefix, entries, checked, doubted)
-    joined: Joined = await live.client._unsharded.read(asked, LINEARIZABLE, live.timeout, LOOKUP)
+    joined: Joined = await live.client.dispatcher.unsharded.read(asked, LINEARIZABLE, live.timeout, LOOKUP)
     live.status = joined.status
     return joined
 

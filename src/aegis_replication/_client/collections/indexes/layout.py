@@ -5,8 +5,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 
-from aegis_replication._client.arguments import async_form
-from aegis_replication._client.collections.indexes.sources import BlockingClient, IndexClient
+from aegis_replication._client.collections.indexes.sources import IndexClient
 from aegis_replication._client.collections.indexes.values import NONE, Field, encode_value
 from aegis_replication._client.collections.schema import Schema
 from aegis_replication._client.indexed_ranges import KnownStatus
@@ -56,7 +55,7 @@ class StoredIndex:
         self.base = base = base_of(schema.prefix, self.name.encode())
         self.entries, self.build_key, self.sweep_key = base + b"e", base + b"build", base + b"cursor"
         self.status_keys = status_keys_of(schema.prefix, self.name.encode())
-        self.known: KnownStatus = KnownStatus() if client is None else client._indexed.status_of(base)
+        self.known: KnownStatus = KnownStatus() if client is None else client.dispatcher.indexed.status_of(base)
         # For each recently counted range: the revision of that count, and the entries that didn't match their records.
         self.checked: dict[Span, tuple[int, tuple[bytes, ...]]] = {}
         # A status that seals marked records, and the sorted entries that those lack by this collection's class.
@@ -140,19 +139,20 @@ class IndexSet:
 
     def __init__(
         self,
-        client: IndexClient | BlockingClient | None,
+        client: object,
         schema: Schema[Any, Any],
         kind: object = None,
         declared: object = (),
     ) -> None:
-        self.client: IndexClient = async_form(client)  # None only in a view that was created without its collection
+        self.client = IndexClient(client)  # of None only in a view that was created without its collection
         self.schema, self.root = schema, root_of(schema.prefix)
         given = [*declared] if isinstance(declared, Iterable) else None
         if given is None or not all(isinstance(each, Index) for each in given):
             raise InvalidArgument(f"indexes = {declared!r:.200}: give a list such as [aegis.Index('email')]")
         if given and overlaps_indexes(schema.prefix):
             raise InvalidArgument(f"{schema!r} would contain its own indexes: give it a prefix such as 'users/'")
-        self.declared = [StoredIndex(each, schema, kind, self.client) for each in dict.fromkeys(given)]
+        known_by = None if client is None else self.client
+        self.declared = [StoredIndex(each, schema, kind, known_by) for each in dict.fromkeys(given)]
         self.names = tuple([index.name.encode() for index in self.declared])
         self.chosen: dict[object, StoredIndex] = {}  # by the fields of a query
 

@@ -3,7 +3,7 @@
 from typing import Final, NamedTuple
 
 from aegis_replication._client.collections.indexes.layout import EXPIRING, PERMANENT
-from aegis_replication._client.collections.indexes.sources import IndexClient
+from aegis_replication._client.dispatcher import Dispatcher
 from aegis_replication._client.guards import LeaseLike, Ttl, ttl_ms_of
 from aegis_replication._client.rpc.locators import UNSHARDED
 from aegis_replication.state_machine.commands import CheckRange
@@ -27,12 +27,12 @@ class Lifetime(NamedTuple):
 FOREVER: Final = Lifetime(PERMANENT)
 
 
-def lifetime_of_entries(client: IndexClient, ttl: Ttl | None, lease: LeaseLike | None) -> Lifetime:
+def lifetime_of_entries(dispatcher: Dispatcher, ttl: Ttl | None, lease: LeaseLike | None) -> Lifetime:
     """Return the lifetime for the entries of a record with this expiry.
 
     With shards they are permanent: shards expire keys independently, so an entry could vanish before its record.
     """
-    if (ttl is None and lease is None) or client._routes.map is not None:
+    if (ttl is None and lease is None) or dispatcher.routes.map is not None:
         return FOREVER
     if ttl is None:
         return Lifetime(EXPIRING, lease=lease)

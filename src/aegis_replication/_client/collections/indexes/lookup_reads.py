@@ -22,8 +22,8 @@ class LookupReads(LiveReads):
 
     def __init__(self, indexes: IndexSet, index: StoredIndex, timeout: float | None) -> None:
         self.indexes, self._index, self.client = indexes, index, indexes.client
-        self.deadline = self.client._deadline(timeout)
-        self.status_key = self.client._random.choice(index.status_keys)
+        self.deadline = self.client.dispatcher.deadline(timeout)
+        self.status_key = self.client.dispatcher.random.choice(index.status_keys)
         self.status: bytes | None = None
 
     @property
@@ -34,7 +34,7 @@ class LookupReads(LiveReads):
     @property
     def may_be_local(self) -> bool:
         """Whether an embedded node may answer gets without a request."""
-        return self.client._may_be_local(LINEARIZABLE)
+        return self.client.dispatcher.may_be_local(LINEARIZABLE)
 
     def choose_status_key(self, beside: bytes) -> None:
         """Use a status key in the shard of the key `beside`, if that shard has one."""
@@ -46,25 +46,25 @@ class LookupReads(LiveReads):
 
     async def get_entry(self, key: bytes) -> tuple[KeyValue | None, bool]:
         """Read one entry, and also return whether `status` is of the same moment. That takes a single shard."""
-        if (shards := self.client._routes.map) is not None:
+        if (shards := self.client.dispatcher.routes.map) is not None:
             self.choose_status_key(key)
             if shards.shard_for_key(key) is not shards.shard_for_key(self.status_key):
                 return await self.get(key), False
-        return (await self.get_many([key]))[0], self.client._routes.map is shards
+        return (await self.get_many([key]))[0], self.client.dispatcher.routes.map is shards
 
     async def get_many(self, keys: Sequence[bytes]) -> Found:
         """Read the status key, and `keys`; only the first of them if their values are large."""
         names, seconds = [self.status_key, *keys], self.timeout
         if len(keys) <= FEW_KEYS:
-            status, *found = await self.client._get_many(names, LINEARIZABLE, seconds)
+            status, *found = await self.client.dispatcher.get_many(names, LINEARIZABLE, seconds)
         else:
-            status, *found = await read_first(self.client, names, seconds)
+            status, *found = await read_first(self.client.dispatcher, names, seconds)
         self.status = status.value if status else None
         return found
 
     def spans_shards(self, span: Span) -> bool:
         """Return whether a read of `span` goes to several shards."""
-        layout = layout_of(self.client)
+        layout = layout_of(self.client.dispatcher)
         return layout is not None and len(layout.ids_of_range(*span)) > 1
 
     @asynccontextmanager
@@ -72,7 +72,12 @@ class LookupReads(LiveReads):
         """Open a snapshot of `spans`, whose reads end at the deadline."""
         client, deadline = self.client, self.deadline
         view = Snapshot(
-            client._on_layout, client._write, (b"", None), seconds_until(deadline), parts=spans, deadline=deadline
+            client.dispatcher.on_layout,
+            client.dispatcher.write,
+            (b"", None),
+            seconds_until(deadline),
+            parts=spans,
+            deadline=deadline,
         )
         try:
             async with view:

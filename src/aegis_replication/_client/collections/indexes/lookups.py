@@ -125,7 +125,7 @@ class Lookups:
     async def _read_in_snapshot(self, query: Query, paging: Paging, view: Snapshot) -> Matches:
         """Return the matches in a snapshot."""
         index = query.stored
-        if (status := await view.get(self._client._random.choice(index.status_keys))) is None:
+        if (status := await view.get(self._client.dispatcher.random.choice(index.status_keys))) is None:
             raise index.not_built()
         if not has_seal(status.value):
             repair_in_background(self._indexes, index)
@@ -259,7 +259,7 @@ class Lookups:
             return records.get_many, None
         if isinstance(records, Snapshot):
             return partial(read_first_in, records), None
-        reader = AttemptRecords(attempt_of(records), self._client, index)
+        reader = AttemptRecords(attempt_of(records), self._client.dispatcher, index)
         return reader.read, reader.settle
 
     def _clean(self, index: StoredIndex, stale: list[bytes]) -> None:

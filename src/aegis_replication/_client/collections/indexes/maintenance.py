@@ -162,7 +162,7 @@ class Maintenance:
             base, start, text = root + name + b"\0", root + name + b"\1", name.decode(errors="replace")
             if text not in declared:
                 total, done = await self._reads.count(start=base, end=prefix_end(base)), 0
-                while count := await self._client.transact(partial(_drop_step, base, not done)):
+                while count := await self._client.transactions.transact(partial(_drop_step, base, not done)):
                     if not done:
                         await self._unregister(name, base)
                     yield IndexProgress(text, "entries", done := done + count, max(done, total))
@@ -170,7 +170,7 @@ class Maintenance:
 
     async def _unregister(self, name: bytes, base: bytes) -> None:
         """Remove a dropped index from its shards, unless a new build has begun."""
-        registry = Registry(self._client, self._indexes.schema.prefix, name)
+        registry = Registry(self._client.dispatcher, self._indexes.schema.prefix, name)
         absent = [Condition(base + suffix, None, 0) for suffix in (b"0", b"build")]
         with suppress(InvalidCommand):  # a cluster of an earlier release has registered nothing
             if await registry.read():

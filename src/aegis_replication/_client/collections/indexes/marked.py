@@ -33,7 +33,7 @@ class MarkedRecords:
 
     def __init__(self, index: StoredIndex, reads: LiveReads) -> None:
         self._index, self.reads = index, reads
-        self.registry = Registry(reads.client, index.schema.prefix, index.name.encode())
+        self.registry = Registry(reads.client.dispatcher, index.schema.prefix, index.name.encode())
         self._records: dict[bytes, tuple[bytes, int]] = {}  # the entry and the version of each
         self._sorted: list[tuple[bytes, bytes]] = []  # their entries and keys
 

@@ -15,6 +15,7 @@ from aegis_replication._client.collections.indexes.layout import IndexSet
 from aegis_replication._client.collections.indexes.queries import Interval, Query
 from aegis_replication._client.collections.indexes.sources import IndexClient, LiveReads
 from aegis_replication._client.collections.indexes.values import encode_value
+from aegis_replication._client.dispatcher import Dispatcher
 from aegis_replication.errors import AegisError
 from aegis_replication.state_machine.message import prefix_end
 
@@ -22,7 +23,7 @@ PROBE_SECONDS_MAX: Final = 1.0
 COUNTED_FIELDS_MAX: Final = 1_000
 
 _EMPTY_RESULTS: Final = WeakKeyDictionary[
-    IndexClient, Counter[object]
+    Dispatcher, Counter[object]
 ]()  # by client, then by field and kind of datetime
 
 
@@ -101,7 +102,7 @@ class ZoneCheck:
         That costs a read. A program may poll for empty results, so only the 1st, 2nd, 4th, 8th and so on are checked.
         """
         index, values = self._query.stored, self._query.values
-        counts = _EMPTY_RESULTS.setdefault(self._client, Counter())
+        counts = _EMPTY_RESULTS.setdefault(self._client.dispatcher, Counter())
         if len(counts) >= COUNTED_FIELDS_MAX:
             counts.clear()
         key = index.entries, position, has_zone

@@ -11,8 +11,9 @@ from typing import Final
 from aegis_replication._base.short_paths import move_to_loop
 from aegis_replication._client.arguments import deadline_in
 from aegis_replication._client.collections.indexes.layout import StoredIndex
-from aegis_replication._client.collections.indexes.sources import LINEARIZABLE, IndexClient
+from aegis_replication._client.collections.indexes.sources import LINEARIZABLE
 from aegis_replication._client.collections.indexes.uses import IndexUpkeep
+from aegis_replication._client.dispatcher import Dispatcher
 from aegis_replication._client.rpc.groups import key_values
 from aegis_replication._client.sharding.layouts import Layout
 from aegis_replication._client.sharding.snapshot import Snapshot
@@ -25,14 +26,14 @@ KEPT_BYTES_MAX: Final = 16 * 1024  # a transaction keeps only the version of a l
 LOOKUP: Final = "a lookup"
 
 
-async def read_first(client: IndexClient, keys: list[bytes], seconds: float) -> Found:
+async def read_first(dispatcher: Dispatcher, keys: list[bytes], seconds: float) -> Found:
     """Return the items of the first `keys`, with a linearizable read."""
-    if client._may_be_local(LINEARIZABLE):  # an embedded node needs no request
+    if dispatcher.may_be_local(LINEARIZABLE):  # an embedded node needs no request
         query = GetMany(tuple(keys[:KEYS_PER_REPLY_MAX]))
-        if body := await client._read_locally(query, keys, LINEARIZABLE, seconds):
+        if body := await dispatcher.read_locally(query, keys, LINEARIZABLE, seconds):
             return key_values(keys, GetMany.decode_result(body))
     await move_to_loop()
-    return await client._on_layout(partial(_ask_shards, keys), seconds, LOOKUP)
+    return await dispatcher.on_layout(partial(_ask_shards, keys), seconds, LOOKUP)
 
 
 async def read_first_in(view: Snapshot, keys: list[bytes]) -> Found:
@@ -46,8 +47,8 @@ async def read_first_in(view: Snapshot, keys: list[bytes]) -> Found:
 class AttemptRecords:
     """Reads the records of one lookup in a transaction. Each `read` must be followed at once by `settle`."""
 
-    def __init__(self, attempt: Attempt, client: IndexClient, index: StoredIndex) -> None:
-        self._attempt, self._client, self._index = attempt, client, index
+    def __init__(self, attempt: Attempt, dispatcher: Dispatcher, index: StoredIndex) -> None:
+        self._attempt, self._dispatcher, self._index = attempt, dispatcher, index
         self._stale = IndexUpkeep.of(attempt).stale
         self._fetched: dict[bytes, KeyValue | None] = {}  # by the last read, and not yet known to the attempt
         self._layout: Layout | None = None  # of the last read of many keys
@@ -60,7 +61,7 @@ class AttemptRecords:
             if len(keys) <= FEW_KEYS:
                 found = await attempt.peek(unknown)
             else:
-                found = await self._client._on_layout(partial(self._fetch, unknown), attempt.time_left(), LOOKUP)
+                found = await self._dispatcher.on_layout(partial(self._fetch, unknown), attempt.time_left(), LOOKUP)
             attempt.require_open()
             if len(found) < len(unknown):
                 keys = keys[: keys.index(unknown[len(found)])]

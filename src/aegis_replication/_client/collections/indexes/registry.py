@@ -7,7 +7,7 @@ from zlib import crc32
 
 from aegis_replication._base.ids import GroupId
 from aegis_replication._client.arguments import deadline_in
-from aegis_replication._client.collections.indexes.sources import IndexClient
+from aegis_replication._client.dispatcher import Dispatcher
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS
 from aegis_replication._client.sharding.layouts import Layout, gather_by_shard
 from aegis_replication.errors import Conflict
@@ -97,8 +97,8 @@ class Registry:
     A change returns False if a condition has failed, or if a shard has split or merged meanwhile.
     """
 
-    def __init__(self, client: IndexClient, prefix: bytes, name: bytes) -> None:
-        self._client, self._index = client, (prefix, name)
+    def __init__(self, dispatcher: Dispatcher, prefix: bytes, name: bytes) -> None:
+        self._dispatcher, self._index = dispatcher, (prefix, name)
         self._records: Span = prefix, prefix_end(prefix)
         self._status_keys = status_keys_of(prefix, name)
 
@@ -128,7 +128,7 @@ class Registry:
             found = await layout.read_each(queries, READ_OPTIONS[QUORUM], deadline_in(seconds), _NAME)
             return None if None in found.values() else MarkSet(layout, {shard: found[shard[0]] for shard in shards})
 
-        return await self._client._on_layout(attempt, timeout, _NAME)
+        return await self._dispatcher.on_layout(attempt, timeout, _NAME)
 
     def checks_of(self, marks: MarkSet) -> list[CheckMarks]:
         """Return the operations that fail a commit if a record has been marked since `marks`."""
@@ -169,7 +169,7 @@ class Registry:
     async def write(self, operations: Iterable[Operation], conditions: Iterable[Condition] = ()) -> bool:
         """Send one batch."""
         try:
-            return bool(await self._client._write(Batch((*operations,), (*conditions,)), QUORUM, None, name=_NAME))
+            return bool(await self._dispatcher.write(Batch((*operations,), (*conditions,)), QUORUM, None, name=_NAME))
         except Conflict:
             return False
 
@@ -177,7 +177,7 @@ class Registry:
         self, kind: Callable[..., Operation], operations: Iterable[Operation], conditions: Iterable[Condition]
     ) -> bool:
         """Send one batch with `operations`, and with an operation of `kind` for each shard."""
-        router, _ = await self._client._route(_NAME, None)
+        router, _ = await self._dispatcher.route(_NAME, None)
         guards = [kind(*shard, *self._index) for shard in self._shards(router.layout)]
         return await self.write([*guards, *operations], conditions)
 

@@ -30,7 +30,7 @@ class Repair:
     ) -> None:
         self._client, self._reads, self._index, self._step_records = client, LiveReads(client), index, step_records
         self.is_built, self._is_dry = is_built, is_dry
-        self._registry = Registry(client, index.schema.prefix, index.name.encode())
+        self._registry = Registry(client.dispatcher, index.schema.prefix, index.name.encode())
         self._records = index.records
         self._lacking: dict[bytes, bytes] = {}  # in a dry run, the owner of each missing unique entry
         self.missing = self.kept = 0  # the entries that were missing, and the records that stay marked
@@ -113,7 +113,7 @@ class Repair:
         """Examine and index the records at `keys` in one transaction, or in several if that would be too large."""
         work = partial(self._index_in, keys, are_marked)
         try:
-            found: Findings | None = await self._client.transact(work) if keys else None
+            found: Findings | None = await self._client.transactions.transact(work) if keys else None
         except LimitExceeded:
             if not (half := len(keys) // 2):
                 raise

@@ -175,4 +175,4 @@ class StaleEntries:
 
     def _reads(self) -> LiveReads:
         """Return a source outside the attempt, but within its timeout."""
-        return LiveReads(self._client, self._client._deadline(self._attempt.time_left()))
+        return LiveReads(self._client, self._client.dispatcher.deadline(self._attempt.time_left()))

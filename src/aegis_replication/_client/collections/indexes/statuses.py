@@ -16,14 +16,14 @@ REGISTRATION_WAIT_SECONDS: Final = 1.0
 def status_key_beside(indexes: IndexSet, index: StoredIndex, keys: Iterable[bytes]) -> bytes:
     """Return a status key in the shard of one of `keys` if possible, so that their commit needs no further shard."""
     known = index.known
-    if (layout := layout_of(indexes.client)) is None:
+    if (layout := layout_of(indexes.client.dispatcher)) is None:
         return index.status_keys[0]
     if known.copies[0] is not layout:
         known.copies = layout, {layout.id_of(key): key for key in index.status_keys}
     for key in keys:
         if copy := known.copies[1].get(layout.id_of(key)):
             return copy
-    return indexes.client._random.choice(index.status_keys)
+    return indexes.client.dispatcher.random.choice(index.status_keys)
 
 
 def learn_status(indexes: IndexSet, index: StoredIndex, status: bytes | None) -> None:
@@ -64,7 +64,7 @@ async def await_repairs(indexes: IndexSet, timeout: float | None) -> None:
 
 def _halfway(indexes: IndexSet, timeout: float | None) -> float:
     """Return the time at which half of a call's `timeout` has passed."""
-    return loop_time() + indexes.client._seconds(timeout) / 2
+    return loop_time() + indexes.client.dispatcher.seconds(timeout) / 2
 
 
 def maintained(indexes: IndexSet, key: bytes) -> Indexed | None:

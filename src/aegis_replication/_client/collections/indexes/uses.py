@@ -202,4 +202,4 @@ class IndexUse:
     def _reads(self) -> LiveReads:
         """Return a source outside the attempt, but within its timeout."""
         client = self._indexes.client
-        return LiveReads(client, client._deadline(self._attempt.time_left()))
+        return LiveReads(client, client.dispatcher.deadline(self._attempt.time_left()))

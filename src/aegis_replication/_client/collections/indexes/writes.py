@@ -112,7 +112,7 @@ class TransactionWrites:
             try:
                 is_set = await swap(keep_ttl=True)
             except InvalidCommand:
-                if self._indexes.client._exchange.links.all_have_format(FORMAT_COORDINATION):
+                if self._indexes.client.dispatcher.exchange.links.all_have_format(FORMAT_COORDINATION):
                     raise
                 is_set = await swap()  # no key can expire in this cluster yet
             if is_set:
@@ -155,7 +155,7 @@ class TransactionWrites:
         indexes, attempt = self._indexes, attempt_of(self._tx)
         Guards().expiry(key, expiry.ttl, expiry.lease)  # a bad argument is an error even if it isn't used
         if keep_ttl:
-            expiry = await kept_expiry(indexes.client, attempt, key, expiry)
+            expiry = await kept_expiry(indexes.client.dispatcher, attempt, key, expiry)
         write = _RecordWrite(indexes, attempt, key, new)
         if is_expected(found := await write.read()):
             # The value of a touched record may come from another class, which computes other entries. If in doubt,
@@ -248,7 +248,7 @@ class _RecordWrite:
         indexes, attempt, key, old, new = self._indexes, self._attempt, self._key, self._old, self._new
         for entry, index in self._taken().items():
             self._take(entry, index)
-        lifetime = lifetime_of_entries(indexes.client, expiry.ttl, expiry.lease) if new else FOREVER
+        lifetime = lifetime_of_entries(indexes.client.dispatcher, expiry.ttl, expiry.lease) if new else FOREVER
         checks = [each for each in lifetime.checks(indexes.root) if each not in attempt.ranges.checks]
         attempt.require_capacity(1 + len(old | new) + len(checks))
         attempt.ranges.checks |= dict.fromkeys(checks)
@@ -337,7 +337,7 @@ class ClientWrites:
         """Remove the records of a range in atomic steps, and return their number."""
         if whole("limit", limit) < 0:
             raise InvalidArgument(f"limit = {limit}: give 0 (all) or more")
-        total, deadline = 0, self._client._deadline(timeout)
+        total, deadline = 0, self._client.dispatcher.deadline(timeout)
         step = max(DELETE_STEP_KEYS // (1 + len(self._indexes.declared)), 1)
         while size := min(step, limit - total if limit else step):
             work = partial(TransactionWrites.delete_range, start=start, end=end, limit=size)
@@ -359,11 +359,11 @@ class ClientWrites:
         """Return whether a Rewrite suffices to keep the expiry of `key`. Leave the rest of the timeout in `options`."""
         if self._indexes.declared or options["lease"] is not None:  # a lease is granted only if the key needs it
             return False
-        if not self._client._takes_rewrites:
-            deadline = self._client._deadline(options.get("timeout"))
-            await read_expiry(self._client, key, seconds_until(deadline))
+        if not self._client.dispatcher.takes_rewrites:
+            deadline = self._client.dispatcher.deadline(options.get("timeout"))
+            await read_expiry(self._client.dispatcher, key, seconds_until(deadline))
             options["timeout"] = seconds_until(deadline)
-        return self._client._takes_rewrites
+        return self._client.dispatcher.takes_rewrites
 
     async def _rewrite(
         self,
@@ -379,7 +379,7 @@ class ClientWrites:
     ) -> Swap:
         """Set a record without entries if it is as `expected`, and let the node keep its expiry."""
         command = Rewrite(key, data, *expected, *Guards().expiry(key, ttl, lease))
-        swap: Swap = await self._client._write(command, consistency, timeout)
+        swap: Swap = await self._client.dispatcher.write(command, consistency, timeout)
         return swap
 
     async def _set(
@@ -398,10 +398,10 @@ class ClientWrites:
     ) -> Any:
         """Try one batch that is conditional on the presumed record. If that fails, write in a transaction."""
         client, entries = self._client, _entries_of(self._indexes, key, data)
-        deadline, guards = client._deadline(timeout), Guards()
+        deadline, guards = client.dispatcher.deadline(timeout), Guards()
         record = Delete(key) if data is None else guards.put(key, data, ttl, lease)
-        if client._key_router is None:
-            await client._route(record, timeout)
+        if client.dispatcher.key_router is None:
+            await client.dispatcher.route(record, timeout)
         if entries and (unsure := [index for index in self._indexes.declared if not index.known.state]):
             await self._prepare_statuses(unsure, key, deadline)
         if not keep_ttl:  # otherwise a transaction reads the record's expiry
@@ -409,13 +409,13 @@ class ClientWrites:
             if not (is_insert or (entries and known.inserts >= BLIND_INSERTS_AFTER and is_expected(None))):
                 found = await LiveReads(client, deadline).get(key, UNCONFIRMED)
             is_change = (found or entries) and is_expected(found)  # otherwise no write would validate the read
-            lifetime = lifetime_of_entries(client, ttl, lease)
+            lifetime = lifetime_of_entries(client.dispatcher, ttl, lease)
             if is_change and (batch := self._replacement(found, record, entries, lifetime)):
                 if lease is not None:
                     await guards.prepare(seconds_until(deadline))
                 commit = _Commit(self._indexes, key, partial(result, found), consistency)
                 try:
-                    if await commit(client._write, batch, None, seconds_until(deadline), name=""):
+                    if await commit(client.dispatcher.write, batch, None, seconds_until(deadline), name=""):
                         if ttl is not None or lease is not None:
                             sweep_for_write(self._indexes, len(data or b""))
                         known.inserts = 0 if found else known.inserts + (not is_insert)
@@ -484,7 +484,7 @@ class ClientWrites:
         timeout: float | None = None,
     ) -> Any:
         """Run `work` in a transaction until it commits. Return `result` of its outcome and of the version of `key`."""
-        tx = self._client.transaction(timeout=self._client._seconds(timeout))
+        tx = self._client.transactions.transaction(timeout=self._client.dispatcher.seconds(timeout))
         while True:
             attempt = attempt_of(tx)
             attempt.is_retried = True
