@@ -405,7 +405,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
             return result
         await move_to_loop()
         return await write_counters(
-            lambda batch, seconds: self._write(batch, consistency, seconds, name=name),
+            lambda batch, seconds: self._dispatcher.write(batch, consistency, seconds, name=name),
             lambda keys, seconds: self._dispatcher.get_many(keys, READ_OPTIONS[QUORUM], seconds, name=name),
             command,
             ttls_ms,

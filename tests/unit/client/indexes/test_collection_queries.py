@@ -318,7 +318,7 @@ async def test_a_client_remembers_a_limited_number_of_indexes(db: Any, monkeypat
         records = await filled(db, kind, [Index("value")], prefix=f"{tenant}/")
         assert await records.find_one(value=NOON) is None
 
-    assert len(mistakes._EMPTY_RESULTS[db]) <= 2
+    assert len(mistakes._EMPTY_RESULTS[db._dispatcher]) <= 2
     assert len(db._dispatcher.indexed._statuses) <= 2
 
 

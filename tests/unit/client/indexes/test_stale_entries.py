@@ -250,7 +250,7 @@ async def test_a_build_removes_the_entries_of_records_that_are_gone(db: Any, orp
 async def test_a_closing_client_finishes_the_cleanup_of_its_lookup(db: Any, orphaned: Any) -> None:
     await orphaned.count(city="York")
 
-    await cleanup.finish_sweeps(db)
+    await cleanup.finish_sweeps(db._exchange)
 
     assert not cleanup.STARTED[db._exchange]
 

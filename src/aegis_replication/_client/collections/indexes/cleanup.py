@@ -116,9 +116,8 @@ async def remove_stale(client: IndexClient, index: StoredIndex, suspects: list[b
 
 def remove_stale_later(client: IndexClient, index: StoredIndex, suspects: list[bytes]) -> None:
     """Start `remove_stale` in the background. A closing client waits for it briefly."""
-    if task := _start(
-        client.dispatcher.exchange, (index.base, remove_stale), partial(remove_stale, client, index, suspects)
-    ):
+    remove = partial(remove_stale, client, index, suspects)
+    if task := _start(client.dispatcher.exchange, (index.base, remove_stale), remove):
         _sweeps_of(client).tasks.add(task)
 
 
@@ -163,9 +162,8 @@ def _sweeps_of(client: IndexClient) -> Sweeps:
 
 async def sweep_for_repair(client: IndexClient, index: StoredIndex, added: int) -> None:
     """Do the share of the sweeping for a repair that has `added` entries, each of which may replace another."""
-    if steps := added // WRITES_PER_STEP + (
-        client.dispatcher.random.randrange(WRITES_PER_STEP) < added % WRITES_PER_STEP
-    ):
+    rounds_up = client.dispatcher.random.randrange(WRITES_PER_STEP) < added % WRITES_PER_STEP
+    if steps := added // WRITES_PER_STEP + rounds_up:
         for _ in range(ceil(steps / LEFT_STEPS_MAX) + 1):  # one more, since a sweep stops at the end of the index
             await _sweep(client, index, min(steps, LEFT_STEPS_MAX))
 
