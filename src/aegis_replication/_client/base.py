@@ -20,10 +20,12 @@ class ClientBase:
 
     @timeout.setter
     def timeout(self, seconds: float) -> None:
+        """Change the default timeout, also for existing queues and collections."""
         self._dispatcher.timeout = seconds
 
     @timeout.deleter
-    def timeout(self) -> None:  # `mock.patch.object` deletes an attribute before it restores it
+    def timeout(self) -> None:
+        """Delete the attribute, as `mock.patch.object` does before it restores it."""
         del self._dispatcher.timeout
 
     @property
