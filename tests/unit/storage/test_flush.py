@@ -449,6 +449,27 @@ async def test_node_completes_flush_inline_when_helper_dies(disk: SlowDisk) -> N
 
 
 @aside_only
+async def test_background_flush_with_nothing_to_flush_succeeds(disk: SlowDisk) -> None:
+    disk.stall()
+    disk.helped()
+    disk.storage.mark()
+    ended = asyncio.get_running_loop().create_future()
+
+    disk.flusher.start(ended.set_result)
+
+    assert await ended is None
+
+
+@aside_only
+async def test_node_completes_flush_inline_when_helper_can_open_no_file(disk, monkeypatch):
+    disk.stall()
+    monkeypatch.setattr(disk.helped(), "read_finished_flushes", lambda: [(1, errno.EMFILE)])
+
+    assert await disk.begin_flush() is None
+    assert disk.is_flushed
+
+
+@aside_only
 async def test_disk_error_is_not_lost_when_helper_dies(disk: SlowDisk, monkeypatch: pytest.MonkeyPatch) -> None:
     """The kernel reports an error once per open file, so the node must not reuse the file that the helper had."""
     disk.stall()

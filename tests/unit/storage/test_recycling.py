@@ -258,3 +258,30 @@ def test_no_segment_is_freed_during_background_flush(lab: Lab) -> None:
 
     assert meanwhile == oldest
     assert lab.storage._wal.segment_ids[0] > oldest
+
+
+def test_log_needs_no_further_mark_after_a_segment_is_freed(lab: Lab) -> None:
+    lab.start()
+    lab.write(lab.append(1, 11, size=10_000))
+    lab.write(forgotten(lab, 10))
+    lab.maintain()
+    end = lab.storage._wal.end
+
+    lab.storage.mark()
+
+    assert lab.storage._wal.end == end
+
+
+def test_entries_compacted_during_their_relocation_stay_compacted(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("aegis_replication.storage.recycling._CARRY_FORWARD_STEP_BYTES", 1)
+    lab.start()
+    lab.write(lab.append(1, 21, group=5), lab.append(1, 61, size=10_000))
+    lab.write(forgotten(lab, 60))
+    end = lab.storage._wal.end
+    while lab.storage._wal.end == end:  # until the first entry is relocated
+        assert lab.storage.maintain()
+
+    lab.write(forgotten(lab, 19, group=5))
+    lab.maintain()
+
+    assert lab.restart()[5].entries == [lab.entry(20, group=5)]

@@ -209,3 +209,15 @@ def test_refusal_counts_as_a_lock_whatever_its_text_says(prepared):
     assert refusal.detail.startswith("locked by transaction ")
     assert is_locked(refusal._replace(detail="other words"))
     assert not is_locked(refusal._replace(status=REFUSED))
+
+
+def test_transaction_is_not_prepared_twice(prepared):
+    assert "prepared here already" in prepared.do(Prepare(ONE, Batch((Put(b"other", b""),)))).detail
+
+
+def test_commit_whose_part_fails_returns_the_error_and_commits_nothing():
+    shard = Shard()
+    shard.do(Put(b"written", b"no number"))
+
+    assert shard.do(Commit(ONE, PART, (2,)), 1) == shard.do(PART)
+    assert not shard.decide(ONE)

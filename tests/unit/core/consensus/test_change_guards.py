@@ -1,0 +1,73 @@
+"""Tests of configuration changes that a leader refuses, or that are already in effect."""
+
+import pytest
+
+from aegis_replication._core.consensus.changes import AddLearner, Promote, Remove, Replace, apply_change
+from aegis_replication._core.consensus.configuration import make_configuration
+from aegis_replication._core.consensus.messages import AppendReply
+from aegis_replication._core.consensus.peer_info import CHECKS_ACCESS, PeerInfo
+from aegis_replication.errors import ChangeRefused, LearnerLags, MemberExists, NoPeerPort
+from tests.support.raft_replicas import COMMANDS, replicating, settle, time_out, told
+
+THREE = make_configuration("abc")
+
+
+def leader_with_straggler(straggler, **arguments):
+    """Return a leader with one follower that had caught up, and now replies without storing new entries."""
+    raft = replicating(**arguments)
+    time_out(raft)
+    held = raft.log.last_index
+    raft.propose(COMMANDS, b"")
+    while raft.deadline_ms < 4 * raft.config.election_timeout_max_ms:
+        time_out(raft)
+        for peer, sent in settle(raft):
+            told(raft, peer, AppendReply(raft.term, sent.round, held if peer == straggler else raft.log.last_index))
+    return raft
+
+
+def test_learner_that_has_fallen_behind_again_is_not_promoted():
+    with pytest.raises(LearnerLags, match="x holds 2 of 3"):
+        leader_with_straggler("x", learners="x").propose_change(Promote("x"))
+
+
+def test_voter_is_not_removed_if_writes_would_then_wait_for_a_straggler():
+    with pytest.raises(LearnerLags, match="c is still lagging"):
+        leader_with_straggler("c").propose_change(Remove("b"))
+
+
+def test_voter_is_not_added_again_with_another_data_directory():
+    four = apply_change(apply_change(THREE, AddLearner("x", incarnation=1)), Promote("x"))
+
+    with pytest.raises(MemberExists, match="another data directory"):
+        apply_change(four, AddLearner("x", incarnation=2, promote=True))
+
+
+def test_replacement_of_a_removed_voter_becomes_an_additional_voter():
+    assert apply_change(apply_change(THREE, Replace("c", "x")), Remove("c")).promotions == {"x": ""}
+
+
+def test_repeating_a_finished_replacement_changes_nothing():
+    assert apply_change(THREE, Replace("gone", "c")) == THREE
+
+
+def test_second_replacement_of_one_voter_is_refused():
+    with pytest.raises(MemberExists, match="x is about to replace c"):
+        apply_change(apply_change(THREE, Replace("c", "x")), Replace("c", "y"))
+
+
+def test_leader_without_a_peer_port_refuses_new_members():
+    raft = replicating()
+    raft.refuse_new_members()
+
+    with pytest.raises(NoPeerPort):
+        raft.propose_change(AddLearner("x"))
+
+
+@pytest.mark.parametrize(("connected", "reason"), [("ab", "c isn't connected"), ("abc", "c runs a version")])
+def test_first_user_is_refused_unless_every_member_checks_access(connected, reason):
+    raft = replicating()
+    for node in connected:
+        raft.on_introduction(node, PeerInfo(features=0 if node == "c" else CHECKS_ACCESS))
+
+    with pytest.raises(ChangeRefused, match=reason):
+        raft.change_access(lambda _: b"rules")
