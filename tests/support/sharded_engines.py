@@ -52,6 +52,7 @@ class ShardedEngines:
         self.holds = lambda name, answer: False  # which answers of disks go to `held`
         self.held = []
         self.writes = []  # (node, write)
+        self.changes = []  # what the nodes would log
         self._links = set()
         self._numbers = count(1)
         for name in self.initial_voters:
@@ -224,6 +225,7 @@ class ShardedEngines:
 
     def _carry_out(self, name, effects):
         disk = self.disks[name]
+        self.changes += effects.changes
         for _, packet in effects.replies:
             number, status, body = wire.decode_reply(packet[4:])
             self.replies[number] = status, msgspec.msgpack.decode(body)
