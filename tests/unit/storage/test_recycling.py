@@ -2,7 +2,7 @@
 
 import pytest
 
-from aegis_replication.errors import DiskFailed
+from aegis_replication.errors import CorruptRecord, DiskFailed
 from aegis_replication.log import EntryId, HardState, LogWrite
 from aegis_replication.storage import records
 from aegis_replication.storage.live import LiveRecords
@@ -285,3 +285,20 @@ def test_entries_compacted_during_their_relocation_stay_compacted(lab: Lab, monk
     lab.maintain()
 
     assert lab.restart()[5].entries == [lab.entry(20, group=5)]
+
+
+def test_log_that_lost_an_entry_in_recycling_is_refused(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    rewrite = Recycler._rewrite_entry
+
+    def skip_second(self, handle, oldest, group, of, index):
+        if (group, index) != (5, 2):
+            return rewrite(self, handle, oldest, group, of, index)
+        self._wal.live._subtract_bytes(of.places[1], of.entry_sizes[1])
+        of.places[1] = 0
+        return 0
+
+    monkeypatch.setattr(Recycler, "_rewrite_entry", skip_second)
+    keep_one_group_quiet(lab)
+
+    with pytest.raises(CorruptRecord, match="entry 2 of group 5"):
+        lab.restart()

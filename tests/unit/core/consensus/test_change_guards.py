@@ -6,7 +6,7 @@ from aegis_replication._core.consensus.changes import AddLearner, Promote, Remov
 from aegis_replication._core.consensus.configuration import make_configuration
 from aegis_replication._core.consensus.messages import AppendReply
 from aegis_replication._core.consensus.peer_info import CHECKS_ACCESS, PeerInfo
-from aegis_replication.errors import ChangeRefused, LearnerLags, MemberExists, NoPeerPort
+from aegis_replication.errors import ChangePending, ChangeRefused, LearnerLags, MemberExists, NoPeerPort
 from tests.support.raft_replicas import COMMANDS, replicating, settle, time_out, told
 
 THREE = make_configuration("abc")
@@ -71,3 +71,13 @@ def test_first_user_is_refused_unless_every_member_checks_access(connected, reas
 
     with pytest.raises(ChangeRefused, match=reason):
         raft.change_access(lambda _: b"rules")
+
+
+def test_no_change_begins_between_the_two_steps_of_a_joint_change():
+    raft = replicating()
+    raft.propose_change(Remove("c"), joint=True)
+    settle(raft)
+    raft.step("b", AppendReply(raft.term, 0, raft.log.last_index))
+
+    with pytest.raises(ChangePending, match="only its first step"):
+        raft.propose_change(AddLearner("x"))
