@@ -1,4 +1,4 @@
-"""Tests of the limits on waiting for the locks of transactions."""
+"""Tests of the queue of requests that wait for the locks of transactions."""
 
 from math import inf
 
@@ -10,7 +10,8 @@ from aegis_replication._core.transactions.commands import Prepare, Vote, transac
 from aegis_replication._core.transactions.intents import Intent, Intents
 from aegis_replication._core.transactions.lock_waits import STUCK_MS, LockWaits, decode_command
 from aegis_replication._keys.footprints import locks_of
-from aegis_replication.state_machine.commands import Batch, Get, Put, encode_command, encode_query
+from aegis_replication.log import Kind, make_entry
+from aegis_replication.state_machine.commands import Batch, Get, Put, encode_command, encode_query, join_commands
 
 PART, READ = Batch((Put(b"key", b""),)), encode_query(Get(b"key"))
 FIRST, SECOND = (1, 1), (2, 1)
@@ -51,3 +52,12 @@ def test_prepare_is_refused_when_the_queue_is_full(waits, monkeypatch, limit):
     [(_, packet)] = replies_to_prepare(waits, may_wait=True)
 
     assert b"try again" in packet
+
+
+def test_votes_are_counted_by_verdict(waits):
+    command = encode_command(b"", 0, 0, Prepare(transaction_id(9, b"s" * 16, 2), PART))
+    entry = make_entry(2, 1, 1, Kind.COMMANDS, join_commands([command]), count=1, stamp=1)
+
+    waits.answer(entry, [SECOND], [Vote("changed")], [])
+
+    assert waits.votes == {"changed": 1}
