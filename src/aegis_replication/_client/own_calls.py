@@ -9,6 +9,7 @@ from aegis_replication._base.interruptions import raise_unless_own
 from aegis_replication._client.arguments import Text
 from aegis_replication.errors import UNDECODABLE, InvalidArgument, UnreadableResult
 from aegis_replication.shard.map import ShardMap
+from aegis_replication.state_machine._requests import Command, Query, result_decoder
 from aegis_replication.state_machine.commands import encode_query, text_key
 from aegis_replication.state_machine.message import OwnCall
 
@@ -18,6 +19,7 @@ def own_call(asked: msgspec.Struct, *args: object, **kwargs: object) -> OwnCall:
     name = type(asked).__name__
     if args or kwargs:
         raise InvalidArgument(f"{name} takes no extra arguments: pass them to its constructor")
+    result_decoder(type(asked))  # an unsupported type is refused before the command has any effect
     try:
         return OwnCall(msgspec.Raw(encode_query(asked)))
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
@@ -43,10 +45,12 @@ def own_shard(shards: ShardMap | None, name: str, key: Text | None, shard: int |
 
 
 def own_result(asked: msgspec.Struct, body: bytes | msgspec.Raw, *, is_command: bool) -> Any:
-    """Return the result of `asked`, decoded without a type. Raises UnreadableResult if that is impossible."""
+    """Return the result of `asked`, as the type that it declares, if any. Raises UnreadableResult."""
+    decode = result_decoder(type(asked)).decode
     try:
-        return msgspec.msgpack.decode(body)
+        return decode(body)
     except UNDECODABLE as error:  # such as a dict whose keys are structs
-        raise_unless_own(error, msgspec.msgpack.decode, body)
-        cure = "Let the machine return plain values"
+        raise_unless_own(error, decode, body)
+        is_typed = isinstance(asked, Command | Query)
+        cure = "Let the handler return the declared type" if is_typed else "Let the machine return plain values"
         raise UnreadableResult(type(asked).__name__, str(error), is_applied=is_command, cure=cure) from None

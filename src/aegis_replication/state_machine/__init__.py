@@ -8,7 +8,7 @@ Reading order:
 1. `base`: the contract between a replica and a machine.
 2. `sessions`, `durable_sessions`: the deduplication of retried commands, in memory and in a machine's own storage.
 3. `own`, `conformance`, `misdirected`: the wrapper and the check of a program's own machine, and the errors for a
-   request to the wrong machine.
+   request to the wrong machine. `_threaded`, `_requests`: the sessions and the typed requests of a storage engine.
 4. `message`, `limits`, `job_keys`: what each command and query of keys declares.
 5. `commands`, `coordination`, `txn`, `queue_layout`, `index_commands`, `lookup_queries`: those commands and queries.
 6. `store`, `references`: the contract between the key-value machine and the store that holds its keys.

@@ -40,6 +40,7 @@ from aegis_replication._core.protocol.admin import MemberList
 from aegis_replication._core.protocol.backup_head import BackupHead, OnBackup
 from aegis_replication._core.protocol.management import EnableShards, ManagementRequest, ShardOverview
 from aegis_replication.shard.map import ShardMap
+from aegis_replication.state_machine._requests import Command, Query
 from aegis_replication.state_machine.commands import BatchResult, Condition, KeyValue, Operation, Page, Swap
 from aegis_replication.state_machine.queue_layout import ROOT
 from aegis_replication.sync._twin import GeneratedTwin
@@ -377,6 +378,11 @@ class InstancesClient(GeneratedTwin):
 
     @overload
     def call(
+        self, method: Command[R], *, key: Text | None = None, shard: int | None = None, timeout: float | None = None
+    ) -> R: ...
+
+    @overload
+    def call(
         self, method: msgspec.Struct, *, key: Text | None = None, shard: int | None = None, timeout: float | None = None
     ) -> Any: ...
 
@@ -398,6 +404,19 @@ class InstancesClient(GeneratedTwin):
         `shard_map`. Without shards, `key` has no effect.
         """
         return self._thread.call_short(self._inner.call(method, *args, timeout=timeout, **kwargs))
+
+    @overload
+    def query(
+        self,
+        method: Query[R],
+        *,
+        key: Text | None = None,
+        shard: int | None = None,
+        consistency: ReadLevel | None = None,
+        replica: ReadReplica = LEADER,
+        max_staleness: float | None = None,
+        timeout: float | None = None,
+    ) -> R: ...
 
     @overload
     def query(

@@ -42,6 +42,7 @@ from aegis_replication._keys.instances.messages import (
 )
 from aegis_replication.errors import InvalidCommand
 from aegis_replication.log import FORMAT_TALLIES
+from aegis_replication.state_machine._requests import Command, Query
 from aegis_replication.state_machine.commands import Range, encode_query, text_key
 from aegis_replication.state_machine.message import OwnCall
 
@@ -125,6 +126,11 @@ class InstancesClient(ClientBase):
 
     @overload
     async def call(
+        self, method: Command[R], *, key: Text | None = None, shard: int | None = None, timeout: float | None = None
+    ) -> R: ...
+
+    @overload
+    async def call(
         self, method: msgspec.Struct, *, key: Text | None = None, shard: int | None = None, timeout: float | None = None
     ) -> Any: ...
 
@@ -155,6 +161,19 @@ class InstancesClient(ClientBase):
             await move_to_loop()
             body = await group.write(request, QUORUM, seconds, type(method).__name__)
         return own_result(method, body, is_command=True)
+
+    @overload
+    async def query(
+        self,
+        method: Query[R],
+        *,
+        key: Text | None = None,
+        shard: int | None = None,
+        consistency: ReadLevel | None = None,
+        replica: ReadReplica = LEADER,
+        max_staleness: float | None = None,
+        timeout: float | None = None,
+    ) -> R: ...
 
     @overload
     async def query(

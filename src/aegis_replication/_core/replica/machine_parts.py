@@ -15,6 +15,7 @@ from aegis_replication._core.transactions.participant import Participant
 from aegis_replication._keys.machine import KeyValueMachine
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.log import EntryId
+from aegis_replication.state_machine._threaded import ThreadedMachine
 from aegis_replication.state_machine.base import (
     CommandMachine,
     DurableCommandMachine,
@@ -39,6 +40,7 @@ class MachineParts(msgspec.Struct, frozen=True):  # no gc=False, because a machi
     sole_class: UserMachine | None
     own: OwnMachine | None
     durable: DurableMachine | None  # `machine`, if it keeps its state in its own storage
+    threaded: ThreadedMachine | None  # `sessions`, if only tasks may use the state
     # The optional methods of a durable machine.
     measure_files: Callable[[], int] | None
     restore_at_in_steps: Callable[[Iterable[bytes], EntryId], Iterator[None]] | None
@@ -60,8 +62,15 @@ class MachineParts(msgspec.Struct, frozen=True):  # no gc=False, because a machi
             sole_class=find(UserMachine),
             own=find(OwnMachine),
             durable=machine if isinstance(machine, DurableMachine) else None,
+            threaded=find(ThreadedMachine),
             measure_files=getattr(machine, "measure_files", None),
             restore_at_in_steps=getattr(machine, "restore_at_in_steps", None),
+        )
+
+    def behind(self, stand_in: Any) -> Self:
+        """Return these parts with `stand_in` as the machine that applies, flushes, freezes and restores."""
+        return msgspec.structs.replace(
+            self, machine=stand_in, durable=stand_in, restore_at_in_steps=stand_in.restore_at_in_steps
         )
 
     @property

@@ -8,22 +8,30 @@ class MachineStatus:
     """Whether a machine is within an entry, is loading a snapshot, has lost its state, or has halted.
 
     These conditions overlap: for example, a machine that has halted within an entry may load a snapshot. Only the
-    methods of this class change them. Two attributes summarize them, and cost the hot path no call:
+    methods of this class change them. Four attributes summarize them, and cost the hot path no call:
 
     - `is_between_entries`: no entry is partly applied.
     - `is_usable`: the state is neither loading, lost nor halted.
+    - `shows_whole_entries`: a query that starts now sees no part of an entry.
+    - `is_directly_readable`: so does a call of the machine from the event loop.
 
-    | Use | Between entries | Usable | Why |
+    The last two differ from the first only for a threaded machine. Its queries are tasks, which never see a part of a
+    command, and the event loop never reads its state.
+
+    | Use | Needs | Usable | Why |
     | --- | --- | --- | --- |
-    | Ordinary read | yes | no | Once admitted and confirmed, it may see the old state during a load. |
-    | Local read | yes | yes | It skips the checks of `Replica.on_request`, and can become an ordinary read. |
-    | Snapshot | yes | yes | It replaces the log, so it must be exactly the state after one entry. |
-    | Comparison | yes | yes | The digest of any other state would report a false divergence. |
-    | Merge | yes, to copy | yes | The donor's state on this node becomes a part of the receiver's on all nodes. |
-    | Conversion | implied | yes | The state becomes the first shard. No command follows the group's last entry. |
+    | Ordinary read | whole entries | no | Once admitted and confirmed, it may see the old state during a load. |
+    | Local read | directly readable | yes | It skips the checks of `on_request`, and can become an ordinary read. |
+    | Snapshot | between entries | yes | It replaces the log, so it must be exactly the state after one entry. |
+    | Comparison | directly readable | yes | The digest of any other state would report a false divergence. |
+    | Merge | between entries, to copy | yes | The donor's state here becomes a part of the receiver's on all nodes. |
+    | Conversion | nothing | yes | The state becomes the first shard. No command follows the group's last entry. |
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_threaded: bool = False) -> None:
+        self._is_threaded = is_threaded
+        # Whether the paused entry or the load can't continue until a task of a threaded machine ends.
+        self.awaits_task = False
         # What is left of an entry if a turn ended within it. Until it is finished, the machine shows a part of it.
         self.unfinished_entry: Steps | None = None
         # The snapshot that is taking the state's place, step by step.
@@ -32,7 +40,7 @@ class MachineStatus:
         self.is_state_lost = False
         # Why nothing more is applied, such as a command of a later program; "" while commands are applied.
         self.halted = ""
-        self.is_between_entries = self.is_usable = True
+        self._summarize()
 
     def __repr__(self) -> str:
         return f"MachineStatus({vars(self)})"
@@ -82,7 +90,18 @@ class MachineStatus:
         self.halted = why
         self._summarize()
 
+    def await_task(self) -> None:
+        """Record that the entry or the load waits for a task."""
+        assert self._is_threaded, f"no task can run in {self}"
+        self.awaits_task = True
+
+    def finish_task(self) -> None:
+        """Record that a task has ended, which may be the awaited one."""
+        self.awaits_task = False
+
     def _summarize(self) -> None:
-        """Update `is_between_entries` and `is_usable`."""
+        """Update the attributes that summarize the conditions."""
         self.is_between_entries = self.unfinished_entry is None
+        self.shows_whole_entries = self.is_between_entries or self._is_threaded
+        self.is_directly_readable = self.is_between_entries and not self._is_threaded
         self.is_usable = self.restoring is None and not self.is_state_lost and not self.halted

@@ -1,0 +1,211 @@
+"""Drives a machine that runs in threads. Each use of it becomes a MachineTask, which the host runs.
+
+Only tasks touch that machine and its sessions, except `check` and `join`, which use no state. The writer's tasks run
+in order, so a task sees exactly the entries of the tasks before it.
+"""
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
+from itertools import chain, islice
+from typing import Any, Final, cast
+
+from aegis_replication._base.ids import GroupId
+from aegis_replication._core.replica.effects import Effects, Lane, LatePieces, MachineTask, Purpose
+from aegis_replication._core.replica.events import MachineTaskDone
+from aegis_replication._core.replica.machine_parts import MachineParts
+from aegis_replication._core.replica.machine_status import MachineStatus
+from aegis_replication._core.replica.restoring import MachineStart, SnapshotLoad, require_in_log
+from aegis_replication._core.replica.spec import GroupSpec
+from aegis_replication.errors import CorruptRecord, IncompatibleVersion
+from aegis_replication.log import NOTHING, Entry, EntryId, Kind, SnapshotMeta
+from aegis_replication.state_machine._threaded import ThreadedMachine
+from aegis_replication.state_machine.base import REFUSED, Failure, MachineBase, Steps
+from aegis_replication.state_machine.durable_sessions import DurableSessionMachine
+
+_ENDS_TURN: Final = 2**62  # as the work of a step
+_ENTRIES_PER_TASK: Final = 64
+_NO_SNAPSHOT: Final = SnapshotMeta(0, 0, 0, b"", 0)
+
+
+class MachineTasks(MachineBase):
+    """Stands in for the machine of `spec` wherever a replica applies, freezes or restores."""
+
+    def __init__(self, group: GroupId, spec: GroupSpec, threaded: ThreadedMachine, status: MachineStatus) -> None:
+        self._status = status
+        self._group, self._threaded, self.join = group, threaded, spec.machine.join
+        self._machine = cast(DurableSessionMachine, spec.machine)
+        self._commands_per_task = spec.limits.apply_commands
+        self._unsent: list[MachineTask] = []
+        self._running: dict[MachineTask, Callable[[MachineTaskDone, Effects], None]] = {}  # each with what follows it
+        self._results: deque[Sequence[Any] | Exception] = deque()  # of the next entries with commands
+        # Returns the committed entries up to the next planned snapshot. Commands sets it.
+        self.next_entries: Callable[[], Iterable[Entry]] = tuple
+        self.is_loaded = False
+        # The last entry that the state held when it was loaded. A restart passes over the entries up to it.
+        self.loaded_index = 0
+        self._failure: Exception | None = None  # after which the state may hold a part of a change. Tasks set it
+
+    def _start(
+        self, lane: Lane, purpose: Purpose, run: Callable[[], Any], then: Callable[[MachineTaskDone, Effects], None]
+    ) -> None:
+        """Have the host call `run`, and call `then` in a later turn."""
+        self._unsent.append(task := MachineTask(self._group, self._threaded, lane, purpose, run))
+        self._running[task] = then
+
+    def collect(self, effects: Effects) -> None:
+        """Hand the new tasks to the host. Queries come first, so that they don't wait for one more command."""
+        if self._unsent:
+            effects.snapshot_requests += sorted(self._unsent, key=lambda task: task.lane != "reader")
+            self._unsent = []
+
+    def on_done(self, event: MachineTaskDone, effects: Effects) -> None:
+        """Do what follows a task. Raises the error of a task for which nobody waits."""
+        self._status.finish_task()
+        self._running.pop(event.task)(event, effects)
+
+    def _await(self, purpose: Purpose, work: Callable[..., Any], *arguments: Any) -> Steps:
+        """Start a task of the writer, and take empty steps until it is done. Return its value, or raise its error."""
+        done: list[MachineTaskDone] = []
+        self._start("writer", purpose, partial(self._write, work, *arguments), lambda event, _: done.append(event))
+        while not done:
+            self._status.await_task()
+            yield _ENDS_TURN
+        return done[0].result()
+
+    def _write(self, work: Callable[..., Any], *arguments: Any) -> Any:
+        """In a task: do `work`, unless an earlier task has left the state half changed."""
+        if self._failure is not None:
+            raise self._failure
+        try:
+            return work(*arguments)
+        except (CorruptRecord, IncompatibleVersion):  # a leader's snapshot may cure these
+            raise
+        except Exception as error:
+            self._failure = error
+            raise
+
+    # --- commands and queries ---
+
+    def apply_in_steps(self, entry: Entry) -> Steps:
+        """Return the results of an entry. Its task also applies the entries that wait behind it."""
+        if entry.index <= self.loaded_index:
+            return ()
+        if not self._results:
+            entries, budget = [], self._commands_per_task
+            for each in islice(self.next_entries(), _ENTRIES_PER_TASK):
+                if each.kind == Kind.COMMANDS and budget > 0:
+                    entries.append(each)
+                    budget -= each.count
+            self._results = yield from self._await(Purpose.COMMAND, self._apply, entries)
+        if isinstance(results := self._results.popleft(), Exception):
+            raise results
+        return results
+
+    def _apply(self, entries: list[Entry]) -> deque[Sequence[Any] | Exception]:
+        """In a task: apply entries up to the first that fails."""
+        outcomes: deque[Sequence[Any] | Exception] = deque()
+        try:
+            for entry in entries:
+                if not self._threaded.is_stopping:
+                    outcomes.append(self._write(self._machine.apply, entry))
+        except Exception as error:
+            outcomes.append(error)
+        return outcomes
+
+    def start_query(self, query: bytes, then: Callable[[MachineTaskDone, Effects], None]) -> None:
+        """Run a query on the applied state, or on a later one."""
+        self._start("reader", Purpose.QUERY, partial(self._query, query), then)
+
+    def _query(self, query: bytes) -> Any:
+        """In a task: answer a query."""
+        return self._machine.query(query) if self._failure is None else Failure(REFUSED, "this replica has failed")
+
+    # --- snapshots ---
+
+    @property
+    def is_copying(self) -> bool:
+        """Whether a `freeze` is under way."""
+        return any(task.purpose is Purpose.CHECKPOINT for task in self._running)
+
+    def sync(self, position: EntryId) -> None:
+        """Flush the state. If that fails, so does the `checkpoint` or `freeze` that follows."""
+        self._start(
+            "writer", Purpose.FLUSH, partial(self._write, self._sync, position), lambda event, _: event.result()
+        )
+
+    def _sync(self, position: EntryId) -> None:
+        """In a task: flush the state. Every error is final, because the log must not be shortened."""
+        try:
+            self._machine.sync(position)
+        except Exception as error:
+            self._failure = error
+            raise
+
+    def checkpoint(self) -> Iterator[bytes]:
+        """Return the pieces of a snapshot that only refers to the flushed state."""
+        pieces, run = LatePieces(), partial(self._write, self._machine.checkpoint)
+        self._start("writer", Purpose.FLUSH, run, lambda event, _: pieces.set(event.value, event.error))
+        return pieces
+
+    def freeze(self) -> Iterator[bytes]:
+        """Return the pieces of the applied state. The writer fixes it, and the copier finishes the copy."""
+        assert not self._results, "the machine is ahead of the applied entry"
+        pieces = LatePieces()
+
+        def finish(frozen: MachineTaskDone, _: Effects) -> None:
+            """Start the copier's part."""
+            value, error, run = frozen.value, frozen.error, self._threaded.finish_copies
+            self._start("copier", Purpose.CHECKPOINT, run, lambda copied, _: pieces.set(value, error or copied.error))
+
+        self._start("writer", Purpose.CHECKPOINT, partial(self._write, self._machine.freeze), finish)
+        return pieces
+
+    def start(self, parts: MachineParts, spec: GroupSpec) -> MachineStart:
+        """Begin to do as `restore_machine`. Raft starts at the snapshot, since the state's position isn't known yet."""
+        meta = spec.recovered.snapshot or _NO_SNAPSHOT
+
+        def open_at_least_snapshot(pieces: Iterable[bytes]) -> EntryId:
+            """In a task: open the machine, and load the snapshot if that is newer."""
+            if (own := self._machine.open()).index < meta.index:
+                return self._restore(meta.id, pieces)
+            if own not in (NOTHING, meta.id):
+                require_in_log(own, self._group, spec.recovered)
+            return own
+
+        load = partial(self._load, Purpose.START, open_at_least_snapshot)
+        restoring = SnapshotLoad(parts, spec.snapshot_pieces or (), meta, spec.snapshot_bytes, load=load)
+        restoring.advance(1)
+        return MachineStart(meta.id, restoring)
+
+    def restore_at_in_steps(self, pieces: Iterable[bytes], position: EntryId) -> Iterator[None]:
+        """Replace the state by a leader's snapshot."""
+        return self._load(Purpose.LOAD, partial(self._restore, position), pieces)
+
+    def _load(
+        self, purpose: Purpose, work: Callable[[Iterable[bytes]], EntryId], pieces: Iterable[bytes]
+    ) -> Iterator[None]:
+        """Run `work` while no other task does, because it closes the machine."""
+        self.is_loaded, pieces = False, _opened(iter(pieces))
+        while self._running:
+            self._status.await_task()
+            yield
+        position = yield from cast(Any, self._await(purpose, work, pieces))
+        self.is_loaded, self.loaded_index, self._results = True, position.index, deque()
+
+    def _restore(self, position: EntryId, pieces: Iterable[bytes]) -> EntryId:
+        """In a task: load a snapshot."""
+        for _ in self._machine.restore_at_in_steps(pieces, position):
+            if self._threaded.is_stopping:
+                break
+        return position
+
+
+def _opened(pieces: Iterator[bytes]) -> Iterator[bytes]:
+    """Open a snapshot's file now, before a newer one can replace it. Damage is raised when the pieces are read."""
+    opened = LatePieces()
+    try:
+        opened.set(chain([*islice(pieces, 1)], pieces), None)
+    except CorruptRecord as error:
+        opened.set(pieces, error)
+    return opened

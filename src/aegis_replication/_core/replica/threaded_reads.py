@@ -1,0 +1,60 @@
+"""The reads of a machine that runs in threads."""
+
+from functools import partial
+from math import inf
+
+from aegis_replication._core.consensus.raft import Raft
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.replies import Caller, Reply, reply_invalid, reply_result, reply_with
+from aegis_replication._core.replica.effects import Effects
+from aegis_replication._core.replica.events import MachineTaskDone
+from aegis_replication._core.replica.machine_tasks import MachineTasks
+from aegis_replication._core.replica.reads import Query, Reads
+from aegis_replication._core.replica.spec import GroupSpec
+from aegis_replication.errors import InvalidArgument, Overloaded
+
+
+class ThreadedReads(Reads):
+    """Starts a task for each confirmed read whose entry is applied. It counts against the limits until the task ends.
+
+    The task may see later entries too. Those are committed, so every read that begins after its reply waits for them.
+    """
+
+    def __init__(self, raft: Raft, spec: GroupSpec, tasks: MachineTasks) -> None:
+        super().__init__(raft, spec.machine, spec.limits, None)
+        self._tasks = tasks
+        self._started: dict[Caller, Query] = {}
+
+    def _serve(
+        self, queries: list[Query], effects: Effects, replies: list[Reply], left_bytes: int, until_ms: float = inf
+    ) -> tuple[int, int]:
+        """Start all `queries`, and remove them from the list, like parked ones."""
+        for query in queries:
+            if self._tasks.is_loaded:
+                self._started[query[0]] = query
+                self._tasks.start_query(query[1], partial(self._on_done, query, until_ms))
+            else:
+                self._release([query])
+                effects.replies.append(reply_with(query[0], wire.REFUSED, "this node is loading its state: try again"))
+        queries.clear()
+        return 0, left_bytes
+
+    def _on_done(self, query: Query, until_ms: float, event: MachineTaskDone, effects: Effects) -> None:
+        """Answer a read. Its lease must have held when the host took the task, however long that has lasted."""
+        self._release([query])
+        if self._started.get(caller := query[0]) is not query:
+            return
+        del self._started[caller]
+        if isinstance(event.error, Overloaded):
+            effects.replies.append(reply_with(caller, wire.OVERLOADED, str(event.error)))
+        elif isinstance(event.error, InvalidArgument):
+            effects.replies.append(reply_invalid(caller, event.error))
+        elif event.taken_ms < until_ms:
+            effects.replies.append(reply_result(caller, event.result()))
+        else:
+            self.confirm_by_round([query])
+
+    def drop_all(self) -> list[Caller]:
+        """Remove all reads, and return their callers. The answers of running tasks are discarded."""
+        started, self._started = self._started, {}
+        return [*super().drop_all(), *started]

@@ -1,0 +1,45 @@
+"""The metadata that a TransactionalEngine stores for its node: the last applied entry, and the sessions."""
+
+from typing import Final
+
+import msgspec
+
+from aegis_replication.errors import StorageError
+from aegis_replication.log import EntryId
+from aegis_replication.state_machine.base import SessionRows
+from aegis_replication.storage_engine import TransactionalEngine
+
+_POSITION: Final = b"position"  # the name of a session is longer
+
+
+def save(engine: TransactionalEngine, position: EntryId, rows: SessionRows) -> None:
+    """Store the position and the changed sessions within the current transaction."""
+    engine.save_metadata({**rows, _POSITION: msgspec.msgpack.encode((position.term, position.index))})
+
+
+def load(engine: TransactionalEngine) -> tuple[EntryId, dict[bytes, bytes]]:
+    """Return the stored position and sessions. Raises StorageError if there is no position."""
+    rows = dict(engine.load_metadata())
+    if _POSITION not in rows:
+        raise _not_stored(engine)
+    return EntryId(*msgspec.msgpack.decode(rows.pop(_POSITION), type=tuple[int, int])), rows
+
+
+def save_durably(engine: TransactionalEngine, position: EntryId, rows: SessionRows) -> None:
+    """Store the position and the changed sessions in a new transaction, and flush it. Raises StorageError."""
+    engine.begin()
+    save(engine, position, rows)
+    engine.commit()
+    engine.flush()
+    if load(engine)[0] != position:
+        raise _not_stored(engine)
+
+
+def replace(engine: TransactionalEngine, position: EntryId, rows: SessionRows) -> None:
+    """Replace all metadata durably."""
+    save_durably(engine, position, {**dict.fromkeys(dict(engine.load_metadata())), **rows})
+
+
+def _not_stored(engine: TransactionalEngine) -> StorageError:
+    """Return the error for an engine that loses its metadata."""
+    return StorageError(f"`load_metadata` of the {engine.kind} engine must return what `save_metadata` was given")

@@ -1,0 +1,66 @@
+"""The tasks of machines that run in threads, in virtual time."""
+
+import asyncio
+from collections import defaultdict, deque
+from collections.abc import Callable
+from random import Random
+from typing import Final
+
+from aegis_replication._base.ids import GroupId
+from aegis_replication._core.replica.effects import Lane, MachineTask, Purpose
+from aegis_replication._core.replica.events import MachineTaskDone
+from aegis_replication.errors import InvariantBroken
+from aegis_replication.simulation.event_loop import EventLoop
+
+_SLOW_SHARE: Final = 0.005
+_SLOW_SECONDS_MAX: Final = 1.0  # several election timeouts
+
+
+class SimulatedTasks:
+    """A TaskRunner. Each task takes effect at one moment, with a random delay before it and another after it."""
+
+    def __init__(self, loop: EventLoop, random: Random, answer: Callable[[list[MachineTaskDone]], None]) -> None:
+        self._loop, self._random, self._answer = loop, random, answer
+        self._queues: defaultdict[tuple[GroupId, Lane], deque[tuple[MachineTask, float]]] = defaultdict(deque)
+        self._running: list[MachineTask] = []
+
+    def begin(self, task: MachineTask) -> None:
+        """Queue a task."""
+        self._queues[task.group, task.threads[0]].append((task, self._loop.time() * 1000.0))
+        self._start_next(task.group, *task.threads)
+
+    def _start_next(self, group: GroupId, lane: Lane, count: int) -> None:
+        beside = [each for each in self._running if each.group == group]
+        if self._queues[group, lane] and sum(each.threads[0] == lane for each in beside) < count:
+            task, taken_ms = self._queues[group, lane].popleft()
+            if beside and any(each.purpose is Purpose.LOAD for each in (task, *beside)):
+                raise InvariantBroken(
+                    "a load runs alone", f"group {group} runs {task.purpose.value} beside {beside[0].purpose.value}"
+                )
+            self._running.append(task)
+            self._loop.call_later(self._draw_seconds(task), self._run, task, taken_ms)
+
+    def _draw_seconds(self, task: MachineTask) -> float:
+        usual = 0.05 if task.lane == "copier" else 0.002
+        return self._random.random() * (_SLOW_SECONDS_MAX if self._random.random() < _SLOW_SHARE else usual)
+
+    def _run(self, task: MachineTask, taken_ms: float) -> None:
+        try:
+            event = MachineTaskDone(task.group, task, taken_ms, task.run())
+        except InvariantBroken:
+            raise
+        except Exception as error:
+            event = MachineTaskDone(task.group, task, taken_ms, error=error)
+        self._loop.call_later(self._draw_seconds(task), self._end, event)
+
+    def _end(self, event: MachineTaskDone) -> None:
+        self._running.remove(task := event.task)
+        self._start_next(task.group, *task.threads)
+        self._answer([event])
+
+    async def close(self, group: GroupId | None = None) -> None:
+        """Drop the waiting tasks of `group`, and wait for the running ones."""
+        for key in [key for key in self._queues if key[0] == group]:
+            del self._queues[key]
+        while any(task.group == group for task in self._running):  # noqa: ASYNC110
+            await asyncio.sleep(0.01)

@@ -1,0 +1,130 @@
+"""Replicate any storage engine that can open and copy a directory. This module is experimental.
+
+Declare each request as a `Command` or a `Query`, derive the engine from `StorageEngine` or `TransactionalEngine`, and
+mark its handlers with `handles`. A client needs only the requests.
+"""
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Mapping
+from datetime import datetime
+from pathlib import Path
+from typing import Any, TypeVar
+
+from aegis_replication.config.per_replica import ReplicaInfo
+from aegis_replication.errors import InvalidArgument
+from aegis_replication.state_machine._requests import Command, Query
+
+__all__ = ["Command", "Query", "handles", "StorageEngine", "TransactionalEngine"]
+
+_Method = TypeVar("_Method", bound=Callable[[Any, Any], Any])
+
+
+def handles(kind: type[Command[Any]] | type[Query[Any]]) -> Callable[[_Method], _Method]:
+    """Mark a method of an engine as the handler of a command or query. An override of the method inherits the mark.
+
+        @handles(Resolve)
+        def resolve(self, query: Resolve) -> str | None: ...
+
+    The handler of a command must be deterministic. To refuse the command, it raises `CommandFailed` before it changes
+    anything. Any other exception stops the node, or with shards halts the replica.
+
+    The handler of a query must change nothing. If it raises, only that query fails.
+    """
+    if not _is_request_type(kind):
+        raise InvalidArgument(f"@handles({kind!r:.80}): give a class that derives from Command or Query")
+
+    def mark(method: _Method) -> _Method:
+        """Add `kind` to the requests that `method` handles."""
+        vars(method)["_handled"] = (*getattr(method, "_handled", ()), kind)
+        return method
+
+    return mark
+
+
+def _is_request_type(kind: object) -> bool:
+    """Return whether `kind` is a class of commands or queries."""
+    return isinstance(kind, type) and issubclass(kind, Command | Query)
+
+
+class StorageEngine(ABC):
+    """The base of an engine that keeps its state in a directory, and whose methods may take long.
+
+    Give the class as `state_machine`, or `PerReplica(factory)` if it needs arguments. Acquire files in `open`, because
+    a node also makes instances that it never opens. `__init__` needn't call `super`.
+
+    Each replica has one writer thread, which calls everything but `check`. Without `readers` it also runs the queries,
+    so the engine needs no locks. A slow command delays the later commands and linearizable reads of its own shard.
+
+    The engine needs no crash safety: each start discards its directory, unpacks the last snapshot and replays the log.
+    """
+
+    kind: str
+    """The name of the engine in its snapshots, by which the state of another engine is refused. It is required."""
+
+    readers: int = 0
+    """How many queries may run beside commands. Each must see every finished `commit`, and no part of a command."""
+
+    replica: ReplicaInfo
+    """The replica that this engine holds. The node sets it after `__init__`."""
+
+    now: datetime
+    """The time of the current command, in UTC. It is the same on all replicas, and a command handler's only clock."""
+
+    @abstractmethod
+    def open(self, directory: Path) -> None:
+        """Open `directory`, which is empty or holds the engine's files. This may follow `close`, with another path."""
+
+    @abstractmethod
+    def checkpoint(self, directory: Path) -> Callable[[], object] | None:
+        """Write a copy that `open` can use into the empty `directory`. Commands wait meanwhile.
+
+        To let them continue, only fix a view of the state, and return a function that copies it. Another thread calls
+        that function. The view must show no later command, or that command would be applied twice.
+        """
+
+    @abstractmethod
+    def close(self) -> None:
+        """Close all files without committing anything. No query or copy is running."""
+
+    def check(self, command: Any) -> None:  # noqa: B027
+        """Raise an exception to keep `command` out of the log. This runs on the event loop, and can't use the state."""
+
+    def begin(self) -> None:  # noqa: B027
+        """Begin a transaction for a batch of commands."""
+
+    def commit(self) -> None:  # noqa: B027
+        """Commit the transaction of a batch. It needn't be flushed."""
+
+    def digest(self) -> bytes | None:
+        """Return bytes that are equal for equal states, whatever their files. By default there is no digest."""
+        return None
+
+
+class TransactionalEngine(StorageEngine):
+    """The base of a crash-safe engine, which restarts from its own files without a copy.
+
+    It stores the node's opaque metadata in its own transactions. A crash may undo the last transactions since `flush`,
+    but only whole ones. Only new replicas and backups need a `checkpoint`.
+
+    A `StorageEngine` can become transactional later, but can't change back.
+    """
+
+    @abstractmethod
+    def begin(self) -> None:
+        """Begin a transaction for a batch of commands and the metadata."""
+
+    @abstractmethod
+    def commit(self) -> None:
+        """Commit the transaction atomically. It needn't be flushed."""
+
+    @abstractmethod
+    def save_metadata(self, changes: Mapping[bytes, bytes | None]) -> None:
+        """Store each value under its key, within the current transaction. None deletes the key."""
+
+    @abstractmethod
+    def load_metadata(self) -> Mapping[bytes, bytes] | Iterable[tuple[bytes, bytes]]:
+        """Return all committed metadata, as a mapping or as pairs of key and value."""
+
+    @abstractmethod
+    def flush(self) -> None:
+        """Make all committed transactions durable."""
