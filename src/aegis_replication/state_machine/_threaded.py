@@ -1,10 +1,16 @@
 """The kind of machine that a host runs in threads, outside its event loop."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from typing import Any, Final
 
-from aegis_replication.state_machine.base import DurableCommandMachine
+from aegis_replication.errors import IncompatibleVersion
+from aegis_replication.log import Entry
+from aegis_replication.state_machine.base import DurableCommandMachine, Steps
 from aegis_replication.state_machine.durable_sessions import DurableSessionMachine
-from aegis_replication.state_machine.sessions import IDLE_MS, SESSIONS_MAX
+from aegis_replication.state_machine.sessions import IDLE_MS, SESSIONS_MAX, SessionMachine
+
+_BATCH_MS: Final = 50.0
+"""After this time a batch takes no further entry, so that reads, flushes and the applied index don't wait for long."""
 
 
 class ThreadedMachine(DurableSessionMachine):
@@ -15,6 +21,7 @@ class ThreadedMachine(DurableSessionMachine):
         own: DurableCommandMachine,
         *,
         readers: int,
+        has_digest: bool = True,
         finish_copies: Callable[[], None] = lambda: None,
         sessions_max: int = SESSIONS_MAX,
         idle_ms: int = IDLE_MS,
@@ -22,4 +29,37 @@ class ThreadedMachine(DurableSessionMachine):
         super().__init__(own, sessions_max=sessions_max, idle_ms=idle_ms)
         self.readers = readers  # how many queries may run beside the writer
         self.finish_copies = finish_copies  # makes the pieces of `freeze` readable, beside the writer
+        self.has_digest = has_digest  # whether `comparable_pieces` works
+        self.clock_ms: Callable[[], float] = lambda: 0.0  # the host sets it, to limit how long a batch lasts
+        self._is_in_batch = False
         self.is_stopping = False  # the host sets it. Long tasks then end early, and are not reported
+
+    def apply_batch(self, entries: Sequence[Entry], apply: Callable[[Entry], Sequence[Any]]) -> list[Sequence[Any]]:
+        """Apply the first entry, and as many more as time allows, in one transaction. Return the results of each.
+
+        `apply` is that of this machine or of its wrapper. `own` sees a `begin` for each entry, and then one `commit`.
+        """
+        until_ms, self._is_in_batch = self.clock_ms() + _BATCH_MS, True
+        try:
+            results = [apply(entries[0])]
+            for entry in entries[1:]:
+                if self.is_stopping or self.clock_ms() >= until_ms or not self.can_decode(entry):
+                    break
+                results.append(apply(entry))
+        finally:
+            self._is_in_batch = False
+        applied = entries[: len(results)]
+        self.own.commit(applied[-1].term, applied[-1].index, self._changed_rows(*(each.stamp for each in applied)))
+        return results
+
+    def apply_in_steps(self, entry: Entry) -> Steps:
+        """Apply an entry, and commit it unless it is a part of a batch."""
+        return SessionMachine.apply_in_steps(self, entry) if self._is_in_batch else super().apply_in_steps(entry)
+
+    def can_decode(self, entry: Entry) -> bool:
+        """Return whether this machine knows all commands of `entry`."""
+        try:
+            self._decode(entry)
+        except IncompatibleVersion:
+            return False
+        return True

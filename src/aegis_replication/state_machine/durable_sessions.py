@@ -89,18 +89,18 @@ class DurableSessionMachine(SessionMachine):
         self.own.commit(entry.term, entry.index, self._changed_rows(entry.stamp))
         return results
 
-    def _changed_rows(self, stamp: int) -> dict[SessionId, bytes | None]:
-        """Return the rows that the entry of this stamp changed; None for sessions that it made the replicas forget.
+    def _changed_rows(self, *stamps: int) -> dict[SessionId, bytes | None]:
+        """Return the rows that the entries of these stamps changed; None for sessions that the replicas forgot.
 
-        The sessions that it used are the last ones in `_sessions`, in the order of use.
+        The sessions that they used are the last ones in `_sessions`, in the order of use.
         """
         used: list[SessionId] = []
         for name in reversed(self._sessions):
-            if self._sessions[name].used != stamp:
+            if self._sessions[name].used not in stamps:
                 break
             used.append(name)
         rows: dict[SessionId, bytes | None] = {
-            name: _encode((stamp, rank, write_session(self._sessions[name])))
+            name: _encode((self._sessions[name].used, rank, write_session(self._sessions[name])))
             for rank, name in enumerate(reversed(used))
         }
         self._stored_sessions.update(used)

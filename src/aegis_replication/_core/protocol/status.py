@@ -95,6 +95,7 @@ class GroupStatus(msgspec.Struct, frozen=True):
     stalled: str = ""  # why the replica is behind and makes no progress
     states_differ: str = ""  # which replicas have diverged
     compared_index: LogIndex = 0
+    not_compared: str | UnsetType = UNSET  # why divergence of a storage engine would go unnoticed; only if it would
     snapshot_index: LogIndex = 0
     log_bytes_in_memory: int = 0
     log_entries_in_memory: int = 0

@@ -22,7 +22,7 @@ from aegis_replication._classes.member_programs import state_format
 from aegis_replication._core.consensus.messages import ComparisonMessage, StateDigest, StateWanted
 from aegis_replication._core.consensus.peer_info import COMPARES_STATES
 from aegis_replication._core.consensus.raft import Raft
-from aegis_replication._core.replica.effects import Effects, RoleChanged
+from aegis_replication._core.replica.effects import Effects, LatePieces, RoleChanged
 from aegis_replication.errors import CorruptRecord
 from aegis_replication.events import StatesAgree, StatesDiffer
 from aegis_replication.state_machine.base import Machine, comparable_pieces
@@ -72,13 +72,20 @@ class StateComparison:
     """One replica's part in state comparisons. It computes digests and, as leader, requests and compares them."""
 
     def __init__(
-        self, raft: Raft, machine: Machine, every_ms: float, pace: DigestRateLimiter, step_cost: int = 1
+        self,
+        raft: Raft,
+        machine: Machine,
+        every_ms: float,
+        pace: DigestRateLimiter,
+        step_cost: int = 1,
+        stand_in: Machine | None = None,
     ) -> None:
         # When the next step of the digest may run; infinite unless the digest waits for a reserved step.
         self._pace, self._step_cost, self.resume_ms = pace, step_cost, inf
         # When the pause after this replica's last digest ends. If it becomes the leader, it starts none before.
         self._rested_ms = -inf
-        self._raft, self._machine, self._every_ms = raft, machine, every_ms
+        # A threaded machine's pieces come from its stand-in.
+        self._raft, self._machine, self._every_ms = raft, machine if stand_in is None else stand_in, every_ms
         self._format = state_format(machine)
         # The last applied entry that `advance` has seen, and when it first saw that.
         self._applied: LogIndex = 0
@@ -108,6 +115,8 @@ class StateComparison:
 
     def has_work(self, applied: LogIndex) -> bool:
         """Whether work is ready for another turn, given that the machine has applied entry `applied`."""
+        if type(self._pieces) is LatePieces and not self._pieces.is_ready:
+            return False
         return self.resume_ms == inf and (self._pieces is not None or 0 < self.requested_index <= applied)
 
     def on_message(self, source: NodeId, message: ComparisonMessage, effects: Effects) -> None:
@@ -180,6 +189,8 @@ class StateComparison:
     def _hash_next_pieces(self, now_ms: float, effects: Effects) -> None:
         """Hash the next pieces of the frozen state, up to one turn's limit. After the last piece, send the digest."""
         assert self._pieces is not None, "no state is being digested"
+        if type(self._pieces) is LatePieces and not self._pieces.is_ready:
+            return
         if self.resume_ms == inf:
             self.resume_ms = self._pace.reserve(now_ms)
         if now_ms < self.resume_ms:

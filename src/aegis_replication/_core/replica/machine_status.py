@@ -23,7 +23,7 @@ class MachineStatus:
     | Ordinary read | whole entries | no | Once admitted and confirmed, it may see the old state during a load. |
     | Local read | directly readable | yes | It skips the checks of `on_request`, and can become an ordinary read. |
     | Snapshot | between entries | yes | It replaces the log, so it must be exactly the state after one entry. |
-    | Comparison | directly readable | yes | The digest of any other state would report a false divergence. |
+    | Comparison | between entries | yes | The digest of any other state would report a false divergence. |
     | Merge | between entries, to copy | yes | The donor's state here becomes a part of the receiver's on all nodes. |
     | Conversion | nothing | yes | The state becomes the first shard. No command follows the group's last entry. |
     """

@@ -10,18 +10,19 @@ from functools import partial
 from itertools import chain, islice
 from typing import Any, Final, cast
 
-from aegis_replication._base.ids import GroupId
+from aegis_replication._base.ids import GroupId, LogIndex
 from aegis_replication._core.replica.effects import Effects, Lane, LatePieces, MachineTask, Purpose
 from aegis_replication._core.replica.events import MachineTaskDone
 from aegis_replication._core.replica.machine_parts import MachineParts
 from aegis_replication._core.replica.machine_status import MachineStatus
 from aegis_replication._core.replica.restoring import MachineStart, SnapshotLoad, require_in_log
 from aegis_replication._core.replica.spec import GroupSpec
-from aegis_replication.errors import CorruptRecord, IncompatibleVersion
+from aegis_replication.errors import CorruptRecord, IncompatibleVersion, StorageError
 from aegis_replication.log import NOTHING, Entry, EntryId, Kind, SnapshotMeta
 from aegis_replication.state_machine._threaded import ThreadedMachine
 from aegis_replication.state_machine.base import REFUSED, Failure, MachineBase, Steps
 from aegis_replication.state_machine.durable_sessions import DurableSessionMachine
+from aegis_replication.state_machine.own import MachineFailed
 
 _ENDS_TURN: Final = 2**62  # as the work of a step
 _ENTRIES_PER_TASK: Final = 64
@@ -38,9 +39,11 @@ class MachineTasks(MachineBase):
         self._commands_per_task = spec.limits.apply_commands
         self._unsent: list[MachineTask] = []
         self._running: dict[MachineTask, Callable[[MachineTaskDone, Effects], None]] = {}  # each with what follows it
-        self._results: deque[Sequence[Any] | Exception] = deque()  # of the next entries with commands
-        # Returns the committed entries up to the next planned snapshot. Commands sets it.
+        self._results: deque[Sequence[Any]] = deque()  # of the next entries with commands
+        # Returns the committed entries that the next batch may hold. Commands sets it.
         self.next_entries: Callable[[], Iterable[Entry]] = tuple
+        # Why this replica isn't compared with the others; "" if it is.
+        self.not_compared = "" if threaded.has_digest else f"the {threaded.inner.kind} engine has no digest method"
         self.is_loaded = False
         # The last entry that the state held when it was loaded. A restart passes over the entries up to it.
         self.loaded_index = 0
@@ -98,20 +101,16 @@ class MachineTasks(MachineBase):
                     entries.append(each)
                     budget -= each.count
             self._results = yield from self._await(Purpose.COMMAND, self._apply, entries)
-        if isinstance(results := self._results.popleft(), Exception):
-            raise results
-        return results
+        return self._results.popleft()
 
-    def _apply(self, entries: list[Entry]) -> deque[Sequence[Any] | Exception]:
-        """In a task: apply entries up to the first that fails."""
-        outcomes: deque[Sequence[Any] | Exception] = deque()
+    def _apply(self, entries: list[Entry]) -> deque[Sequence[Any]]:
+        """In a task: apply and commit a batch. If that fails, none of its entries has a result."""
         try:
-            for entry in entries:
-                if not self._threaded.is_stopping:
-                    outcomes.append(self._write(self._machine.apply, entry))
-        except Exception as error:
-            outcomes.append(error)
-        return outcomes
+            return deque(self._threaded.apply_batch(entries, self._machine.apply))
+        except (CorruptRecord, IncompatibleVersion) as error:
+            if self._threaded.can_decode(entries[0]):  # so the machine has raised it, within the transaction
+                self._failure = error
+            raise
 
     def start_query(self, query: bytes, then: Callable[[MachineTaskDone, Effects], None]) -> None:
         """Run a query on the applied state, or on a later one."""
@@ -120,6 +119,32 @@ class MachineTasks(MachineBase):
     def _query(self, query: bytes) -> Any:
         """In a task: answer a query."""
         return self._machine.query(query) if self._failure is None else Failure(REFUSED, "this replica has failed")
+
+    # --- the comparison of replicas ---
+
+    def can_digest(self, applied: LogIndex) -> bool:
+        """Return whether a digest that starts now is of the state after entry `applied`, and waits for no other."""
+        is_exact = self._status.is_between_entries and not self._results and self.loaded_index <= applied
+        is_digesting = any(task.purpose is Purpose.DIGEST for task in self._running)
+        return self._threaded.has_digest and is_exact and not is_digesting
+
+    def comparable_pieces(self) -> Iterator[bytes]:
+        """Return the digest of the applied state as one late piece. If it fails, the replica keeps working."""
+        pieces = LatePieces()
+
+        def finish(event: MachineTaskDone, _: Effects) -> None:
+            """Provide the digest, or its error."""
+            self.not_compared = "" if event.error is None else f"the digest has failed: {event.error!r:.200}"
+            pieces.set(iter([event.value]), event.error)
+
+        self._start("writer", Purpose.DIGEST, self._digest, finish)
+        return pieces
+
+    def _digest(self) -> bytes:
+        """In a task: return the digest of the state and the sessions."""
+        if self._failure is not None:
+            raise self._failure
+        return self._machine.digest().encode()
 
     # --- snapshots ---
 
@@ -170,7 +195,12 @@ class MachineTasks(MachineBase):
             if (own := self._machine.open()).index < meta.index:
                 return self._restore(meta.id, pieces)
             if own not in (NOTHING, meta.id):
-                require_in_log(own, self._group, spec.recovered)
+                try:
+                    require_in_log(own, self._group, spec.recovered)
+                except StorageError as error:
+                    if parts.own is not None and parts.own.contains_failures:
+                        raise MachineFailed(str(error)) from None
+                    raise
             return own
 
         load = partial(self._load, Purpose.START, open_at_least_snapshot)

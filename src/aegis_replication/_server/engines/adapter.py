@@ -9,6 +9,7 @@ from typing import Final, cast
 from aegis_replication._server.engines import metadata
 from aegis_replication._server.engines.checkpoints import EngineCheckpoints, unpack
 from aegis_replication._server.engines.directories import EngineDirectories
+from aegis_replication._server.engines.faults import guarded
 from aegis_replication._server.engines.handlers import Handlers
 from aegis_replication.config.per_replica import ReplicaInfo
 from aegis_replication.log import NOTHING, Entry, EntryId
@@ -23,8 +24,13 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 def engine_machine(engine: StorageEngine, replica: ReplicaInfo, measure_files: Callable[[], int]) -> ThreadedMachine:
     """Return the unopened machine of a replica. Raises InvalidArgument for an engine that can't work."""
     adapter = EngineAdapter(engine, replica)
-    guarded = cast(DurableCommandMachine, OwnMachine(adapter))
-    machine = ThreadedMachine(guarded, readers=engine.readers, finish_copies=adapter.checkpoints.finish_copies)
+    own = cast(DurableCommandMachine, OwnMachine(adapter))
+    machine = ThreadedMachine(
+        own,
+        readers=engine.readers,
+        has_digest=type(engine).digest is not StorageEngine.digest,
+        finish_copies=guarded(adapter.checkpoints.finish_copies),
+    )
     if isinstance(engine, TransactionalEngine):  # otherwise each snapshot must hold the whole state
         machine.measure_files = measure_files
     return machine
@@ -42,8 +48,9 @@ class EngineAdapter:
         self._directories = EngineDirectories(replica.directory, is_kept=self._transactional is not None)
         self.checkpoints = EngineCheckpoints(engine, self._directories.new_temporary)
         self._sessions: dict[bytes, bytes] = {}
-        self._is_open = False
+        self._is_open = self._is_in_transaction = False
 
+    @guarded
     def open(self) -> tuple[int, int]:
         """Open the kept state, or else an empty one, and return its position."""
         self._directories.clean()
@@ -65,7 +72,7 @@ class EngineAdapter:
     def close(self) -> None:
         """Close the engine, if it is open."""
         if self._is_open:
-            self._is_open = False
+            self._is_open = self._is_in_transaction = False
             self.engine.close()
 
     def sessions(self) -> Iterable[tuple[bytes, bytes]]:
@@ -73,23 +80,37 @@ class EngineAdapter:
         sessions, self._sessions = self._sessions, {}
         return sessions.items()
 
+    @guarded
     def begin(self, entry: Entry) -> None:
-        """Begin the transaction of an entry."""
+        """Begin an entry, and a transaction if it is the first of its batch."""
         self.checkpoints.on_state_changed()
         self.engine.now = _EPOCH + timedelta(milliseconds=entry.stamp >> 16)
-        self.engine.begin()
+        if not self._is_in_transaction:
+            self._is_in_transaction = True
+            self.engine.begin()
 
+    @guarded
     def commit(self, term: int, index: int, rows: SessionRows) -> None:
         """Commit the transaction, with the metadata if the engine stores it."""
         if self._transactional is not None:
             metadata.save(self._transactional, EntryId(term, index), rows)
         self.engine.commit()
+        self._is_in_transaction = False
 
+    @guarded
+    def comparable_pieces(self) -> Iterator[bytes]:
+        """Return the engine's digest as the only piece."""
+        if not isinstance(digest := self.engine.digest(), bytes):
+            raise TypeError(f"{type(self.engine).__name__}.digest must return bytes, not {type(digest).__name__}")
+        return iter([digest])
+
+    @guarded
     def sync(self, term: int, index: int) -> None:
         """Make the state durable at this position. For a plain engine, only a snapshot does that."""
         if self._transactional is not None:
             metadata.save_durably(self._transactional, EntryId(term, index), {})
 
+    @guarded
     def freeze(self) -> Iterator[bytes]:
         """Begin a checkpoint, and return its pieces. They may be read after `checkpoints.finish_copies`."""
         return self.checkpoints.freeze()
@@ -103,6 +124,7 @@ class EngineAdapter:
         finally:
             shutil.rmtree(draft, ignore_errors=True)
 
+    @guarded
     def _install(self, draft: Path, position: EntryId, rows: SessionRows) -> None:
         """Continue with the files in `draft`, which get their metadata before they become the state."""
         self.close()

@@ -8,6 +8,7 @@ from typing import Any, Union
 import msgspec
 
 from aegis_replication._base.typed_decoders import decoder_of, prepare_field_names
+from aegis_replication._server.engines.faults import guarded
 from aegis_replication.errors import CommandFailed, InvalidArgument
 from aegis_replication.state_machine._requests import result_decoder
 from aegis_replication.state_machine.base import FAILED, Failure
@@ -20,7 +21,9 @@ class Handlers:
     def __init__(self, engine: StorageEngine) -> None:
         methods = {kind: getattr(engine, name) for kind, name in _handler_names(type(engine)).items()}
         _check_declarations(engine, methods)
-        self.commands = {kind: partial(_run, method) for kind, method in methods.items() if issubclass(kind, Command)}
+        self.commands = {
+            kind: guarded(partial(_run, method)) for kind, method in methods.items() if issubclass(kind, Command)
+        }
         self._queries = {kind: method for kind, method in methods.items() if kind not in self.commands}
         known = ", ".join(kind.__name__ for kind in self._queries) or "none"
         problem = f"not a query of the {engine.kind} engine, which has {known} (send a command with db.call)"
@@ -29,15 +32,20 @@ class Handlers:
     def query(self, encoded: bytes) -> Any:
         """Return the answer to a query, or a Failure. Raises InvalidArgument if no handler takes it."""
         query = self._decode_query(encoded)
-        return _run(self._queries[type(query)], query)
+        try:
+            return _run(self._queries[type(query)], query)
+        except KeyboardInterrupt as error:  # OwnMachine would take it for a signal's, which no thread receives
+            return Failure(FAILED, (type(error).__name__, str(error)))
 
 
 def _run(method: Callable[[Any], Any], request: Any) -> Any:
     """Return the result of a handler, or its refusal as a Failure."""
     try:
-        return method(request)
+        result = method(request)
     except CommandFailed as refusal:
         return Failure(FAILED, (refusal.kind, refusal.message))
+    # OwnMachine would run a generator as the steps of a command, but reports a generator expression as unsendable.
+    return (each for each in result) if inspect.isgenerator(result) else result
 
 
 def _handler_names(cls: type) -> dict[type, str]:
@@ -68,6 +76,8 @@ def _check_declarations(engine: StorageEngine, methods: dict[type, Any]) -> None
     for method in (*methods.values(), *contract):
         if any(is_lazy(method) for is_lazy in lazy_tests):
             raise InvalidArgument(f"{name}.{method.__name__} is async, but runs in a thread: define it with plain def")
+        if inspect.isgeneratorfunction(method) and method.__name__ != "load_metadata":
+            raise InvalidArgument(f"{name}.{method.__name__} is a generator, so it would never run: remove its yield")
     for kind in methods:
         prepare_field_names(kind)
         result_decoder(kind)

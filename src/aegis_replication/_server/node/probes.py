@@ -181,6 +181,7 @@ def replica_status(replica: Replica) -> GroupStatus:
         stalled=replica.stalled,
         states_differ=replica.comparison.describe(),
         compared_index=replica.comparison.last_compared_index,
+        not_compared=(replica.commands.tasks and replica.commands.tasks.not_compared) or msgspec.UNSET,
         snapshot_index=replica.snapshots.newest.index if replica.snapshots.newest else 0,
         log_bytes_in_memory=raft.log.held_bytes,
         log_entries_in_memory=len(raft.log),

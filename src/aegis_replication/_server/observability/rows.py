@@ -95,6 +95,7 @@ def node_row(node: SurveyedNode, leader_last_index: LogIndex | None = None) -> d
         "repaired_entries": group and group.repaired_entries,
         "interventions": describe_interventions(report),
         "warnings": report.warnings,
+        **({"not_compared": "; ".join(texts)} if (texts := describe_uncompared(report)) else {}),
     }
 
 
@@ -115,6 +116,12 @@ def describe_stalls(report: StatusReport) -> str:
 def describe_divergence(report: StatusReport) -> str:
     """Return which replicas a node knows to have diverged; "" if none have."""
     return "; ".join(_replica_texts(report, lambda group: group.states_differ))
+
+
+def describe_uncompared(report: StatusReport) -> list[str]:
+    """Return a sentence for each reason why replicas of a node aren't compared with the others."""
+    reasons = dict.fromkeys(group.not_compared for group in report.replicas.values() if group.not_compared)
+    return [f"replicas aren't compared, so divergence would go unnoticed: {reason}" for reason in reasons]
 
 
 def describe_interventions(report: StatusReport) -> list[str]:

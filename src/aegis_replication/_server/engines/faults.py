@@ -1,0 +1,26 @@
+"""Turns whatever an engine raises into an ordinary error."""
+
+from collections.abc import Callable
+from typing import ParamSpec, TypeVar
+
+_P = ParamSpec("_P")
+_R = TypeVar("_R")
+
+
+def guarded(function: Callable[_P, _R]) -> Callable[_P, _R]:
+    """Return `function`, but with a RuntimeError in place of each exception that its caller would misread.
+
+    No signal handler runs in an engine's thread, so SystemExit is a fault there like a panic, and must not end the
+    event loop. A StopIteration would pass for the end of a snapshot's pieces.
+    """
+
+    def call(*arguments: _P.args, **keywords: _P.kwargs) -> _R:
+        """Call `function`."""
+        try:
+            return function(*arguments, **keywords)
+        except BaseException as error:
+            if isinstance(error, Exception) and not isinstance(error, StopIteration):
+                raise
+            raise RuntimeError(repr(error)).with_traceback(error.__traceback__) from error
+
+    return call
