@@ -1,54 +1,98 @@
 """The scenarios "engine" and "engine-shards": the usual faults, with machines that run as tasks."""
 
-from typing import cast
+from random import Random
+from typing import Any, NamedTuple, Self, cast
 
+from aegis_replication._core.consensus.config import RaftConfig
+from aegis_replication.log import EntryId
+from aegis_replication.shard.catalog import Sharding
+from aegis_replication.simulation.checkers.transactions import TransactionLedger
+from aegis_replication.simulation.cluster import Cluster
 from aegis_replication.simulation.driver import Options
-from aegis_replication.simulation.own_disk import KeyValueInDataDirectory
+from aegis_replication.simulation.own_disk import KeyValueInDataDirectory, KeyValueOnDisk
 from aegis_replication.simulation.replication import ReplicationRun
 from aegis_replication.simulation.shards.own_machines import OwnShardCluster, OwnShardRun, OwnShardSubject
 from aegis_replication.simulation.subject import KeyValueSubject
 from aegis_replication.state_machine._threaded import ThreadedMachine
-from aegis_replication.state_machine.base import Machine
+from aegis_replication.state_machine.base import DurableCommandMachine, Machine
 from aegis_replication.state_machine.durable_sessions import DurableSessionMachine
 
 
-class _PlainEngine(KeyValueInDataDirectory):
-    """A machine that every start finds empty."""
+class _PlainMachine(ThreadedMachine):
+    """A machine whose files each start discards."""
 
-    def open(self) -> tuple[int, int]:
-        return 0, 0
-
-    def sessions(self) -> list[tuple[bytes, bytes]]:
-        return []
+    def open(self) -> EntryId:
+        cast(KeyValueOnDisk, self.own).disk.clear()
+        return super().open()
 
 
-class _EngineSubject(KeyValueSubject):
-    def __init__(self, *, is_transactional: bool, readers: int) -> None:
-        super().__init__()
-        self._is_transactional, self._readers = is_transactional, readers
+class EngineKind(NamedTuple):
+    """The properties of a storage engine that change how a replica drives it."""
 
-    def make_machine(self, sessions_max: int, idle_ms: int) -> Machine:
-        own = KeyValueInDataDirectory() if self._is_transactional else _PlainEngine()
-        machine = ThreadedMachine(own, readers=self._readers, sessions_max=sessions_max, idle_ms=idle_ms)
-        machine.measure_files = (lambda: 0) if self._is_transactional else None
+    is_transactional: bool
+    readers: int
+
+    @classmethod
+    def of_seed(cls, seed: int) -> Self:
+        """Return the kind of a run. Any four consecutive seeds have all kinds."""
+        return cls(is_transactional=bool(seed & 1), readers=seed & 2)
+
+    def wrap(self, own: DurableCommandMachine, sessions_max: int, idle_ms: int) -> ThreadedMachine:
+        """Return a threaded machine of this kind, whose state is `own`."""
+        machine_type = ThreadedMachine if self.is_transactional else _PlainMachine
+        machine = machine_type(own, readers=self.readers, sessions_max=sessions_max, idle_ms=idle_ms)
+        machine.measure_files = (lambda: 0) if self.is_transactional else None
         return machine
 
 
-def make_engine_run(seed: int, options: Options) -> ReplicationRun:
-    """Return an unsharded run. Seeds take turns in having metadata and readers."""
-    return ReplicationRun(seed, options, _EngineSubject(is_transactional=bool(seed & 1), readers=seed & 2))
+def _draw_options(seed: int, config: RaftConfig, **options: Any) -> dict[str, Any]:
+    """Return the arguments of a cluster, often with a backlog limit that one slow task reaches."""
+    random = Random(f"{seed}/engine")
+    if random.random() < 0.5:
+        config = config.replace(max_unapplied_bytes=1024)
+    return options | {"seed": seed, "config": config}
+
+
+class EngineSubject(KeyValueSubject):
+    """The key-value machine as a storage engine."""
+
+    def __init__(self, kind: EngineKind) -> None:
+        super().__init__()
+        self._kind = kind
+
+    def make_machine(self, sessions_max: int, idle_ms: int) -> Machine:
+        """Return a machine that has no files yet."""
+        return self._kind.wrap(KeyValueInDataDirectory(), sessions_max, idle_ms)
+
+
+class _EngineCluster(Cluster):
+    def __init__(self, nodes: int, **options: Any) -> None:
+        super().__init__(nodes, **_draw_options(**options))
+
+
+class EngineRun(ReplicationRun):
+    """A ReplicationRun whose machines run as tasks."""
+
+    cluster_type = _EngineCluster
+
+    def __init__(self, seed: int, options: Options) -> None:
+        super().__init__(seed, options, EngineSubject(EngineKind.of_seed(seed)))
 
 
 class _EngineShardSubject(OwnShardSubject):
+    def __init__(self, kind: EngineKind) -> None:
+        super().__init__(TransactionLedger())
+        self._kind = kind
+
     def make_machine(self, sessions_max: int, idle_ms: int) -> Machine:
         on_loop = cast(DurableSessionMachine, super().make_machine(sessions_max, idle_ms))
-        machine = ThreadedMachine(on_loop.own, readers=2, sessions_max=sessions_max, idle_ms=idle_ms)
-        machine.measure_files = on_loop.measure_files
-        return machine
+        return self._kind.wrap(on_loop.own, sessions_max, idle_ms)
 
 
 class _EngineShardCluster(OwnShardCluster):
-    _subject_type = _EngineShardSubject
+    def __init__(self, nodes: int, sharding: Sharding, **options: Any) -> None:
+        subject = _EngineShardSubject(EngineKind.of_seed(options["seed"]))
+        super().__init__(nodes, sharding, subject, **_draw_options(**options))
 
 
 class EngineShardRun(OwnShardRun):

@@ -2,7 +2,8 @@
 
 import asyncio
 from collections import defaultdict, deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from random import Random
 from typing import Final
 
@@ -10,22 +11,38 @@ from aegis_replication._base.ids import GroupId
 from aegis_replication._core.replica.effects import Lane, MachineTask, Purpose
 from aegis_replication._core.replica.events import MachineTaskDone
 from aegis_replication.errors import InvariantBroken
+from aegis_replication.simulation.checkers._engines import TaskChecker
 from aegis_replication.simulation.event_loop import EventLoop
 
-_SLOW_SHARE: Final = 0.005
+_HELD_POLL_SECONDS: Final = 0.01
 _SLOW_SECONDS_MAX: Final = 1.0  # several election timeouts
 
 
 class SimulatedTasks:
     """A TaskRunner. Each task takes effect at one moment, with a random delay before it and another after it."""
 
-    def __init__(self, loop: EventLoop, random: Random, answer: Callable[[list[MachineTaskDone]], None]) -> None:
-        self._loop, self._random, self._answer = loop, random, answer
+    slow_share = 0.005  # of the delays
+
+    def __init__(
+        self, loop: EventLoop, random: Random, checker: TaskChecker, answer: Callable[[list[MachineTaskDone]], None]
+    ) -> None:
+        self._loop, self._random, self._checker, self._answer = loop, random, checker, answer
         self._queues: defaultdict[tuple[GroupId, Lane], deque[tuple[MachineTask, float]]] = defaultdict(deque)
         self._running: list[MachineTask] = []
+        self._held: Purpose | None = None
+
+    @contextmanager
+    def held(self, purpose: Purpose) -> Iterator[None]:
+        """Let the tasks of one purpose occupy their threads without any effect, until the block ends."""
+        self._held = purpose
+        try:
+            yield
+        finally:
+            self._held = None
 
     def begin(self, task: MachineTask) -> None:
         """Queue a task."""
+        self._checker.on_queued(task)
         self._queues[task.group, task.threads[0]].append((task, self._loop.time() * 1000.0))
         self._start_next(task.group, *task.threads)
 
@@ -33,24 +50,26 @@ class SimulatedTasks:
         beside = [each for each in self._running if each.group == group]
         if self._queues[group, lane] and sum(each.threads[0] == lane for each in beside) < count:
             task, taken_ms = self._queues[group, lane].popleft()
-            if beside and any(each.purpose is Purpose.LOAD for each in (task, *beside)):
-                raise InvariantBroken(
-                    "a load runs alone", f"group {group} runs {task.purpose.value} beside {beside[0].purpose.value}"
-                )
+            self._checker.on_started(task, beside)
             self._running.append(task)
             self._loop.call_later(self._draw_seconds(task), self._run, task, taken_ms)
 
     def _draw_seconds(self, task: MachineTask) -> float:
         usual = 0.05 if task.lane == "copier" else 0.002
-        return self._random.random() * (_SLOW_SECONDS_MAX if self._random.random() < _SLOW_SHARE else usual)
+        return self._random.random() * (_SLOW_SECONDS_MAX if self._random.random() < self.slow_share else usual)
 
     def _run(self, task: MachineTask, taken_ms: float) -> None:
+        if task.purpose is self._held:
+            self._loop.call_later(_HELD_POLL_SECONDS, self._run, task, taken_ms)
+            return
+        self._checker.before_run(task)
         try:
             event = MachineTaskDone(task.group, task, taken_ms, task.run())
         except InvariantBroken:
             raise
         except Exception as error:
             event = MachineTaskDone(task.group, task, taken_ms, error=error)
+        self._checker.after_run(event)
         self._loop.call_later(self._draw_seconds(task), self._end, event)
 
     def _end(self, event: MachineTaskDone) -> None:

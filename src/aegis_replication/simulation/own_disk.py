@@ -47,6 +47,10 @@ class OwnDisk:
     def sync(self) -> None:
         del self._states[:-1]
 
+    def clear(self) -> None:
+        """Discard the state durably."""
+        self._states = [_State(0, 0, {}, [])]
+
     def detach(self) -> None:
         """Take deleted storage out of the disk's power cuts."""
         self._disk.beside.remove(self._cut_power)

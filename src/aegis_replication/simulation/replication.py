@@ -52,6 +52,7 @@ class ReplicationRun(Run):
     """One seed on an unsharded cluster. Unless `variant` is given, the seed decides whether the run has a variant."""
 
     counted = FAULT_COUNTERS
+    cluster_type: type[Cluster] = Cluster
     is_sole = False  # whether every seed starts with a single node
 
     def __init__(
@@ -86,7 +87,7 @@ class ReplicationRun(Run):
         transfer_plan = snapshot_transfers.TransferPlan() if variant or self.clocks.is_alone else of_transfers
         groups = tuple(range(1, plan.groups + 1))
         compare_every_ms = comparison.choice((40.0, 150.0, 600.0)) if comparison.random() < 0.15 else float("inf")
-        self.cluster = Cluster(
+        self.cluster = self.cluster_type(
             plan.nodes,
             seed=seed,
             config=snapshot_transfers.with_transfer_settings(plan.config(), transfer_plan).replace(

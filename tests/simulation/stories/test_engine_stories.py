@@ -1,12 +1,171 @@
-"""Threaded machines under the simulator's faults."""
+"""Scripted delays and crashes of storage engines, and the mutants that each script detects."""
+
+from contextlib import suppress
+from typing import Any
 
 import pytest
 
-from aegis_replication.simulation import run
+from aegis_replication._core.consensus.config import RaftConfig
+from aegis_replication._core.replica.effects import Purpose
+from aegis_replication._core.replica.replica import Replica
+from aegis_replication.errors import Unavailable
+from aegis_replication.simulation import Cluster
+from aegis_replication.simulation._engines import EngineKind, EngineSubject
+from aegis_replication.simulation._machine_tasks import SimulatedTasks
+
+CONFIG = RaftConfig(election_timeout=(150, 300), heartbeat_interval=50, trailing_entries=0)
+PLAIN, TRANSACTIONAL = EngineKind(is_transactional=False, readers=2), EngineKind(is_transactional=True, readers=2)
+
+both_kinds = pytest.mark.parametrize("kind", [PLAIN, TRANSACTIONAL], ids=["plain", "transactional"])
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("scenario", ["engine", "engine-shards"])
-def test_a_threaded_machine_keeps_the_invariants(scenario):
-    report = run(3, scenario=scenario)
-    assert report.is_good, "\n\n".join(map(str, report.failures))
+@pytest.fixture(autouse=True)
+def no_slow_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(SimulatedTasks, "slow_share", 0.0)
+
+
+def started(kind: EngineKind = TRANSACTIONAL, config: RaftConfig = CONFIG, **options: Any) -> tuple[Cluster, str, str]:
+    """Return a cluster whose counter `n` is 1 on all nodes, its leader, and a follower."""
+    cluster = Cluster(3, config=config, machine=EngineSubject(kind), **options)
+    count(cluster, 1)
+    leader = cluster.leader()
+    return cluster, leader, next(node for node in cluster.nodes if node != leader)
+
+
+def count(cluster: Cluster, times: int) -> None:
+    """Increment `n` in separate entries, and let the followers learn that those are committed."""
+    for _ in range(times):
+        cluster.increment("n")
+    cluster.run(120)
+
+
+def tasks(cluster: Cluster, node: str) -> SimulatedTasks:
+    return cluster.hosts[node].process.tasks
+
+
+def replica(cluster: Cluster, node: str) -> Replica:
+    return cluster.hosts[node].replica(1)
+
+
+def restart(cluster: Cluster, node: str) -> None:
+    cluster.crash(node, losing="unsynced")
+    cluster.start(node)
+
+
+def try_to_read(cluster: Cluster, node: str, within_ms: float) -> None:
+    """Ask `node` for the counter. An answer becomes a part of the history, which must be linearizable."""
+    with suppress(Unavailable):
+        cluster.get("n", at=node, anywhere=True, within_ms=within_ms)
+
+
+def check_counter(cluster: Cluster, node: str, expected: int) -> None:
+    cluster.recover()
+    assert cluster.get("n", at=node, anywhere=True) == b"%d" % expected
+    cluster.check()
+
+
+@both_kinds
+def test_snapshot_of_a_lagging_engine_holds_no_later_entry(kind: EngineKind) -> None:
+    cluster, _, follower = started(kind)
+    snapshots = replica(cluster, follower).snapshots
+    with tasks(cluster, follower).held(Purpose.COMMAND):
+        count(cluster, 3)
+        planned = snapshots.planned = replica(cluster, follower).raft.snapshot_meta()
+        snapshots.make_due()
+        count(cluster, 3)
+
+    cluster.wait_until(lambda: snapshots.newest == planned, "snapshot")
+    restart(cluster, follower)
+
+    check_counter(cluster, follower, 7)
+
+
+def test_query_waits_until_its_read_index_is_applied() -> None:
+    cluster, _, follower = started()
+
+    with tasks(cluster, follower).held(Purpose.COMMAND):
+        count(cluster, 1)
+        try_to_read(cluster, follower, within_ms=100)
+
+    check_counter(cluster, follower, 2)
+
+
+def test_leader_that_stalls_beyond_its_lease_answers_no_query() -> None:
+    cluster, leader, _ = started(lease=True)
+    cluster.hosts[leader].stall_ms = 1_500.0
+    cluster.run(60)
+    cluster.isolate(leader)
+    count(cluster, 1)
+
+    try_to_read(cluster, leader, within_ms=2_000)
+
+    check_counter(cluster, leader, 2)
+
+
+@both_kinds
+def test_received_snapshot_waits_for_a_running_query(kind: EngineKind) -> None:
+    cluster, leader, follower = started(kind)
+
+    with tasks(cluster, follower).held(Purpose.QUERY):
+        try_to_read(cluster, follower, within_ms=50)
+        cluster.isolate(follower)
+        cluster.run(1_000)
+        count(cluster, 3)
+        replica(cluster, leader).snapshots.make_due()
+        cluster.run(300)
+        cluster.heal()
+        status = replica(cluster, follower).commands.status
+        cluster.wait_until(lambda: status.restoring is not None, "received snapshot")
+        cluster.run(100)
+        assert status.restoring is not None
+
+    check_counter(cluster, follower, 4)
+
+
+@pytest.mark.parametrize(
+    ("kind", "purpose"), [(PLAIN, Purpose.CHECKPOINT), (TRANSACTIONAL, Purpose.FLUSH)], ids=["plain", "transactional"]
+)
+def test_power_cut_during_a_flush_or_checkpoint_loses_nothing(kind: EngineKind, purpose: Purpose) -> None:
+    cluster, _, follower = started(kind)
+
+    with tasks(cluster, follower).held(purpose):
+        replica(cluster, follower).snapshots.make_due()
+        count(cluster, 2)
+        restart(cluster, follower)
+
+    check_counter(cluster, follower, 3)
+
+
+@both_kinds
+def test_restarted_engine_holds_each_command_once(kind: EngineKind) -> None:
+    cluster, _, follower = started(kind)
+    count(cluster, 3)
+
+    cluster.crash(follower, losing="nothing")
+
+    check_counter(cluster, follower, 4)
+
+
+def test_restarted_replica_takes_no_snapshot_behind_its_engine() -> None:
+    cluster, _, follower = started()
+    count(cluster, 3)
+    cluster.crash(follower, losing="nothing")
+    cluster.isolate(follower)  # so that it doesn't learn that the last entry is committed
+
+    cluster.start(follower)
+    replica(cluster, follower).snapshots.make_due()
+    cluster.run(400)
+
+    assert replica(cluster, follower).snapshots.newest is None
+    check_counter(cluster, follower, 4)
+
+
+def test_follower_takes_no_entries_beyond_max_unapplied_bytes() -> None:
+    cluster, leader, follower = started(config=CONFIG.replace(max_unapplied_bytes=1024))
+
+    with tasks(cluster, follower).held(Purpose.COMMAND):
+        cluster.put("large", "x" * 2_000)
+        count(cluster, 5)
+        assert replica(cluster, follower).raft.log.last_index < replica(cluster, leader).raft.log.last_index
+
+    check_counter(cluster, follower, 6)

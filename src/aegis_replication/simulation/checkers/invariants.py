@@ -14,6 +14,7 @@ from aegis_replication.events import StatesDiffer
 from aegis_replication.log import NOTHING, HardState, LogWrite, RecoveredGroup, SnapshotMeta
 from aegis_replication.shard.reports import NodeMessage
 from aegis_replication.simulation.checkers import linearizability
+from aegis_replication.simulation.checkers._engines import BacklogChecker
 from aegis_replication.simulation.checkers.agreement import AgreementChecker
 from aegis_replication.simulation.checkers.classes import Query, UserModel
 from aegis_replication.simulation.checkers.durability import DurabilityChecker, DurableModel, check_published_snapshot
@@ -49,6 +50,7 @@ class InvariantChecker:
     ) -> None:
         self.groups: tuple[GroupId, ...] = ()
         self.durability = DurabilityChecker()
+        self._backlogs = BacklogChecker()
         self.agreement: dict[GroupId, AgreementChecker] = {}
         self.members: dict[GroupId, MembersChecker] = {}
         self.machines: dict[GroupId, MachineChecker] = {}
@@ -157,6 +159,8 @@ class InvariantChecker:
             self.members[group].on_turn(host.node, replica)
             self.backpressure[group].on_turn(host.node, replica)
             self.monotonic_reads[group].on_turn(host.node, replica)
+            if replica.commands.tasks is not None:
+                self._backlogs.on_turn(replica)
             if group != CATALOG_GROUP:  # its entries carry no time
                 self.stamps[group].on_turn(host.node, replica)
 

@@ -1,0 +1,74 @@
+"""Mutants of the tasks with which a replica drives a storage engine."""
+
+from collections.abc import Iterator
+from math import inf
+from typing import Any
+
+from aegis_replication._base.ids import LogIndex
+from aegis_replication._core.consensus.replica_state import ReplicaState
+from aegis_replication._core.replica.commands import Commands
+from aegis_replication._core.replica.effects import Effects
+from aegis_replication._core.replica.machine_tasks import MachineTasks
+from aegis_replication._core.replica.reads import Query, Reads
+from aegis_replication._core.replica.snapshot_flow import SnapshotFlow
+from aegis_replication._core.replica.threaded_reads import ThreadedReads
+from aegis_replication.log import Entry
+from aegis_replication.simulation.mutants.mutant import MutantGroup, instead, replaced
+from aegis_replication.state_machine.base import Steps
+
+bugs = MutantGroup(scenario="engine")
+
+
+@bugs.around(Commands, "_next_entries")
+def applied_beyond_planned_snapshot(next_entries: Any, commands: Commands) -> Iterator[Entry]:
+    """A task also applies the entries after a planned snapshot."""
+    with replaced(commands._snapshots, "planned", None):
+        return iter([*next_entries(commands)])
+
+
+@bugs.around(Reads, "serve")
+def query_before_read_index(serve: Any, reads: Reads, applied: LogIndex, effects: Effects) -> None:
+    """An engine's query starts when its read index is committed, although no task has applied it."""
+    serve(reads, reads._raft.log.committed if isinstance(reads, ThreadedReads) else applied, effects)
+
+
+@bugs.around(ThreadedReads, "_on_done")
+def query_after_expired_lease(on_done: Any, reads: ThreadedReads, query: Query, until_ms: float, *rest: Any) -> None:
+    """An engine's query is answered although the read lease had ended when the host took it."""
+    on_done(reads, query, inf, *rest)
+
+
+@bugs.around(MachineTasks, "_load")
+def load_beside_task(load: Any, tasks: MachineTasks, *arguments: Any) -> Iterator[None]:
+    """A snapshot is loaded while a query or a copy still uses the engine."""
+    steps, running, tasks._running = load(tasks, *arguments), tasks._running, {}
+    next(steps)
+    tasks._running |= running
+    yield from steps
+
+
+@bugs.instead(MachineTasks, "checkpoint")
+def log_shortened_before_flush(tasks: MachineTasks) -> Iterator[bytes]:
+    """A transactional engine's position replaces the log while its flush is still running."""
+    return tasks._threaded.checkpoint()
+
+
+@bugs.around(MachineTasks, "apply_in_steps")
+def reapplied_after_restart(apply: Any, tasks: MachineTasks, entry: Entry) -> Steps:
+    """A restarted replica applies the entries that its transactional engine already holds."""
+    tasks.loaded_index = 0
+    return (yield from apply(tasks, entry))
+
+
+@bugs.around(SnapshotFlow, "save")
+def snapshot_behind_restarted_engine(save: Any, flow: SnapshotFlow, effects: Effects) -> None:
+    """A restarted replica takes a snapshot before it has reached the position of its transactional engine."""
+    with replaced(flow, "least_index", 0):
+        save(flow, effects)
+
+
+bugs.add(
+    "follower_backlog_unlimited",
+    "a follower takes entries however far its engine lags",
+    instead(ReplicaState, "limit_backlog", lambda state, applied: None),
+)
