@@ -58,6 +58,11 @@ class DurableSessionMachine(SessionMachine):
         """The same machine as `inner`, by its own type."""
         return cast(DurableCommandMachine, self.inner)
 
+    @own.setter
+    def own(self, machine: DurableCommandMachine) -> None:
+        """Replace the machine."""
+        self.inner = cast(CommandMachine, machine)
+
     def open(self) -> EntryId:
         """Load the state and its sessions from the disk, and return the last entry in it."""
         if self.is_kept_open:
