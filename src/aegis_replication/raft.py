@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from reprlib import repr as shortened
 from types import TracebackType
-from typing import Any, Final, Self
+from typing import Any, Final, Self, TypeVar, overload
 
 import msgspec
 
@@ -16,7 +16,7 @@ from aegis_replication._base.ids import DATA_GROUP, NodeId, Term
 from aegis_replication._classes.api import COMMAND_KIND, QUERY_KIND, call
 from aegis_replication._client.arguments import TIMEOUT_SECONDS, seconds_of
 from aegis_replication._client.classes.proxies import marked_method
-from aegis_replication._client.own_calls import own_call
+from aegis_replication._client.own_calls import own_call, own_result
 from aegis_replication._client.rpc.calls import absent_peers_text, describe, final_error, why_leaderless
 from aegis_replication._client.rpc.local_ports import CLIENT_HELLO
 from aegis_replication._core.consensus.changes import (
@@ -60,7 +60,7 @@ from aegis_replication.errors import (
     Unavailable,
     Unusable,
 )
-from aegis_replication.state_machine import compat
+from aegis_replication.state_machine import _requests, compat
 from aegis_replication.state_machine.commands import (
     NO_SESSION,
     Command,
@@ -101,6 +101,8 @@ __all__ = [
 ]
 
 CALLS_MAX: Final = 100_000
+
+_R = TypeVar("_R")
 
 
 class RaftNode:
@@ -296,23 +298,36 @@ class RaftNode:
 
     # --- commands and queries ---
 
+    @overload
+    async def propose(self, command: _requests.Command[_R], *, timeout: float = TIMEOUT_SECONDS) -> _R: ...
+
+    @overload
+    async def propose(self, command: Any, *args: Any, timeout: float = TIMEOUT_SECONDS, **kwargs: Any) -> Any: ...
+
     async def propose(self, command: Any, *args: Any, timeout: float = TIMEOUT_SECONDS, **kwargs: Any) -> Any:
         """Replicate a command, and return its result once a majority has it on disk and this node has applied it.
 
         `command` is a @command method followed by its arguments, as in `propose(Inventory.reserve, "sku", 3)`, or a
-        command value such as state_machine.commands.Put (or state_machine.compat.Command). Raises NotLeader if this
-        node isn't the leader, CommandFailed if the state machine raised, and OutcomeUnknown after a timeout or a loss
-        of leadership. The proposal is never retried.
+        command value such as state_machine.commands.Put, a storage_engine.Command or a state_machine.compat.Command.
+        Raises NotLeader if this node isn't the leader, CommandFailed if the state machine raised, and OutcomeUnknown
+        after a timeout or a loss of leadership. The proposal is never retried.
         """
         if isinstance(command, compat.Command):
             return await self._propose_compat(command, timeout)
         asked, decode = _prepare_request(command, args, kwargs, COMMAND_KIND)
         return decode(await self._call(wire.COMMAND, asked, seconds_of(timeout)))
 
+    @overload
+    async def read(self, query: _requests.Query[_R], *, timeout: float = TIMEOUT_SECONDS) -> _R: ...
+
+    @overload
+    async def read(self, query: Any, *args: Any, timeout: float = TIMEOUT_SECONDS, **kwargs: Any) -> Any: ...
+
     async def read(self, query: Any, *args: Any, timeout: float = TIMEOUT_SECONDS, **kwargs: Any) -> Any:
         """Run a linearizable query on this node, which must be the leader, and return its result.
 
-        `query` is a @query method with its arguments, or a value such as state_machine.commands.Get.
+        `query` is a @query method with its arguments, a storage_engine.Query, or a value such as
+        state_machine.commands.Get.
         """
         asked, decode = _prepare_request(query, args, kwargs, QUERY_KIND)
         return decode(await self._call(wire.QUERY, asked, seconds_of(timeout)))
@@ -408,7 +423,15 @@ def _prepare_request(
             raise InvalidArgument(f"{describe(asked)} takes no extra arguments: pass them to its constructor")
         if isinstance(asked, Command | Query):
             return _encode_text_fields(asked), lambda body: decode_result(type(asked), body)
+        if isinstance(asked, _requests.Command | _requests.Query):
+            is_command = isinstance(asked, _requests.Command)
+            if is_command != (kind == COMMAND_KIND):
+                raise InvalidArgument(
+                    f"{type(asked).__name__} is not a {kind}: use {'propose' if is_command else 'read'}()"
+                )
+            return asked, lambda body: own_result(asked, body, is_command=is_command)
         return asked, msgspec.msgpack.decode
+    _requests.refuse_request_class(asked)
     if not callable(asked) or isinstance(asked, type):
         example = 'Put("key", "value")' if kind == COMMAND_KIND else 'Get("key")'
         raise InvalidArgument(

@@ -8,7 +8,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Generic, TypeVar
 
 from aegis_replication.config.per_replica import ReplicaInfo
 from aegis_replication.errors import InvalidArgument
@@ -16,10 +16,27 @@ from aegis_replication.state_machine._requests import Command, Query
 
 __all__ = ["Command", "Query", "handles", "StorageEngine", "TransactionalEngine"]
 
-_Method = TypeVar("_Method", bound=Callable[[Any, Any], Any])
+_Request = TypeVar("_Request", bound=Command[Any] | Query[Any])
+_Request_co = TypeVar("_Request_co", covariant=True)
+_Engine = TypeVar("_Engine")
+_Result = TypeVar("_Result")
 
 
-def handles(kind: type[Command[Any]] | type[Query[Any]]) -> Callable[[_Method], _Method]:
+class _Mark(Generic[_Request_co]):
+    """The decorator that `handles` returns. Through its `self`, type checkers find the result of the request."""
+
+    def __init__(self, kind: type[_Request_co]) -> None:
+        self._kind = kind
+
+    def __call__(
+        self: "_Mark[Command[_Result] | Query[_Result]]", method: Callable[[_Engine, _Request_co], _Result]
+    ) -> Callable[[_Engine, Any], _Result]:
+        """Add the request to those that `method` handles."""
+        vars(method)["_handled"] = (*getattr(method, "_handled", ()), self._kind)
+        return method
+
+
+def handles(kind: type[_Request]) -> _Mark[_Request]:
     """Mark a method of an engine as the handler of a command or query. An override of the method inherits the mark.
 
         @handles(Resolve)
@@ -32,18 +49,12 @@ def handles(kind: type[Command[Any]] | type[Query[Any]]) -> Callable[[_Method], 
     """
     if not _is_request_type(kind):
         raise InvalidArgument(f"@handles({kind!r:.80}): give a class that derives from Command or Query")
-
-    def mark(method: _Method) -> _Method:
-        """Add `kind` to the requests that `method` handles."""
-        vars(method)["_handled"] = (*getattr(method, "_handled", ()), kind)
-        return method
-
-    return mark
+    return _Mark(kind)
 
 
 def _is_request_type(kind: object) -> bool:
     """Return whether `kind` is a class of commands or queries."""
-    return isinstance(kind, type) and issubclass(kind, Command | Query)
+    return isinstance(kind, type) and issubclass(kind, Command | Query) and kind not in (Command, Query)
 
 
 class StorageEngine(ABC):

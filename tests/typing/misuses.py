@@ -3,7 +3,8 @@
 import aegis_replication as aegis
 from aegis_replication import sync
 from aegis_replication.crdt import GCounter, LWWMap, ORMap, ORSet, PNCounter, Text
-from tests.typing.subjects import Inventory, Order, TextCodec
+from aegis_replication.storage_engine import StorageEngine, handles
+from tests.typing.subjects import Cancel, Find, Inventory, Order, Place, TextCodec
 
 
 def options() -> None:
@@ -96,3 +97,23 @@ async def machines(db: aegis.Client, blocking: sync.Client) -> None:
     blocking.machine(Inventory).recieve("cup")  # wrong
     blocking.instance(Inventory, "north").receive(1)  # wrong
     len(blocking.machine(Inventory).available("cup"))  # wrong
+
+
+class Orders(StorageEngine):
+    @handles(Place)  # wrong
+    def takes_another_request(self, command: Cancel) -> int:
+        return 1
+
+    @handles(Cancel)  # wrong
+    def returns_another_type(self, command: Cancel) -> int | None:
+        return None
+
+    @handles(Find)  # wrong
+    async def is_async(self, query: Find) -> None:
+        pass
+
+
+async def engines(db: aegis.Client) -> str:
+    handles(Order)  # wrong
+    Find("one")  # wrong
+    return (await db.query(Find(1))).item  # wrong

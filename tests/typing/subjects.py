@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 
 import aegis_replication as aegis
+from aegis_replication.storage_engine import Command, Query
 
 
 @dataclass
@@ -42,3 +43,15 @@ class TextCodec:
 
     def decode(self, data: bytes) -> str:
         return data.decode()
+
+
+class Place(Command[int], tag=1):
+    order: Order
+
+
+class Cancel(Command[int], frozen=True, tag=2):
+    number: int
+
+
+class Find(Query[Order | None], frozen=True, tag=3):
+    number: int

@@ -10,7 +10,8 @@ from typing import Any, NewType, assert_type
 import aegis_replication as aegis
 from aegis_replication import sync
 from aegis_replication.crdt import Bag, GCounter, LWWMap, MinRegister, ORMap, ORSet, PNCounter, Text
-from tests.typing.subjects import Inventory, Order, TextCodec, Warehouse
+from aegis_replication.storage_engine import StorageEngine, handles
+from tests.typing.subjects import Cancel, Find, Inventory, Order, Place, TextCodec, Warehouse
 
 UserId = NewType("UserId", int)
 
@@ -104,3 +105,31 @@ def blocking() -> Mapping[str, Order]:
         assert_type(shop.call(Inventory.receive, "cup"), int)
         assert_type(db.machine(Inventory).available("cup"), int)
         return orders.mirror()
+
+
+class Orders(StorageEngine):
+    kind = "orders"
+
+    @handles(Place)
+    @handles(Cancel)
+    def change(self, command: Place | Cancel) -> int:
+        return self.now.year
+
+    @handles(Find)
+    def find(self, query: Find) -> Order:
+        return Order(self.replica.node)
+
+
+class NoOrders(Orders):
+    def find(self, query: Find) -> Order | None:
+        return None
+
+
+async def engines(db: aegis.Client, blocking: sync.Client, node: aegis.RaftNode, engine: Orders) -> None:
+    assert_type(await db.call(Place(Order("cup")), key="ada"), int)
+    assert_type(await db.query(Find(1), consistency="one"), Order | None)
+    assert_type(blocking.call(Cancel(1)), int)
+    assert_type(blocking.query(Find(1)), Order | None)
+    assert_type(await node.propose(Cancel(1)), int)
+    assert_type(await node.read(Find(1), timeout=1), Order | None)
+    assert_type(engine.change(Cancel(1)), int)

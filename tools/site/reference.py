@@ -19,6 +19,7 @@ SUBMODULES = (
     "config",
     "testing",
     "contrib",
+    "storage_engine",
     "raft",
     "log",
     "transport",

@@ -1,6 +1,6 @@
 """Typed decoding with msgspec: decoders that raise the package's errors, and support for non-ASCII field names."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, TypeAlias, TypeVar
 
 import msgspec
@@ -30,6 +30,13 @@ def prepare_field_names(kind: Any) -> None:
     For dataclasses, attrs classes and TypedDicts, msgspec compares keys with the UTF-8 form that Python caches in each
     name, but doesn't fill that cache. It therefore skips such a field until the same string object has been encoded.
     """
+    for part in parts_of(kind):
+        if isinstance(part, msgspec.inspect.Field):
+            msgspec.msgpack.encode(part.encode_name)
+
+
+def parts_of(kind: Any) -> Iterator[object]:
+    """Yield msgspec's descriptions of the types and fields in `kind`, at any depth."""
     try:
         pending: list[object] = [msgspec.inspect.type_info(kind)]
     except (TypeError, ValueError, NameError, RuntimeError):  # the caller's decoder reports an unsupported type
@@ -37,10 +44,11 @@ def prepare_field_names(kind: Any) -> None:
     seen: set[int] = set()
     for part in pending:
         if isinstance(part, msgspec.inspect.Field):
-            msgspec.msgpack.encode(part.encode_name)
+            yield part
             pending.append(part.type)
         elif isinstance(part, tuple):
             pending.extend(part)
         elif isinstance(part, msgspec.inspect.Type) and id(part) not in seen:
+            yield part
             seen.add(id(part))
             pending.extend(msgspec.structs.astuple(part))

@@ -24,7 +24,10 @@ def check_classes(machines: object, setting: str = "machines") -> Classes:
     by_name: dict[str, type[StateMachine]] = {}
     for cls in machines:
         if not (isinstance(cls, type) and issubclass(cls, StateMachine)):
-            raise ConfigError(f"{setting}: {cls!r} is not a subclass of StateMachine: give the class itself")
+            raise ConfigError(
+                f"{setting}: {cls!r} is not a subclass of StateMachine: give the class itself. "
+                "A StorageEngine belongs in state_machine"
+            )
         if (other := by_name.setdefault(cls.__name__, cls)) is not cls:
             raise ConfigError(
                 f"{setting}: {other.__module__} and {cls.__module__} both have a class {cls.__name__}, and instances "

@@ -115,8 +115,8 @@ def open(
 
     * `machines`: StateMachine classes to replicate in addition to the keys, for `instance` and `machine`; the same on
       all nodes.
-    * `state_machine`: what to replicate instead of keys and values: a StateMachine class, or your own machine as
-      `PerReplica(factory)`. Only the latter can have `shards`: a fixed number, by hash.
+    * `state_machine`: what to replicate instead of keys and values: a StateMachine class, a StorageEngine class, or
+      `PerReplica(factory)`. Only the last two can have `shards`: a fixed number, by hash.
     * `store`: "disk" keeps the keys and values in RocksDB under `path`, so that they may exceed memory; "memory"
       converts back. By default a directory keeps its store, and a new one uses memory.
     * `own_thread=True`: run the node on an event loop in a separate thread. Otherwise, blocking your loop for longer
@@ -157,6 +157,8 @@ def open(
             raise ConfigError("shared=True needs a directory: give one, as in open('data', shared=True)")
         if others := [name for name, value in (("config", config), ("peers", peers), ("joins", joins)) if value]:
             raise not_shared_error(others[0])
+        if isinstance(state_machine, type) and issubclass(state_machine, server.StorageEngine):
+            raise not_shared_error("a storage engine")
         classes = () if machines in ((), []) else server.check_classes(machines)
         wishes = wishes_of(arguments, raft, classes, state_machine)
         given = (node_id, shards, consistency_level, value_bytes, memory_bytes)

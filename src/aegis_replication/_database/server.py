@@ -21,6 +21,10 @@ _FROM_SERVER = (
     "config_from_arguments",
     "embed",
 )
-_HOMES = {**dict.fromkeys(_FROM_SERVER, "_server.local"), "check_classes": "_classes.class_lists"}
+_HOMES = {
+    **dict.fromkeys(_FROM_SERVER, "_server.local"),
+    "check_classes": "_classes.class_lists",
+    "StorageEngine": "storage_engine",
+}
 
 __getattr__, __dir__ = lazy_names(__name__, _HOMES)

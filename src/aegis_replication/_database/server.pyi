@@ -14,3 +14,4 @@ from aegis_replication.config.arguments import config_from_arguments as config_f
 from aegis_replication.config.options import RaftOptions as RaftOptions
 from aegis_replication.config.sharding import ShardCount as ShardCount
 from aegis_replication.storage.base import StoreKind as StoreKind
+from aegis_replication.storage_engine import StorageEngine as StorageEngine

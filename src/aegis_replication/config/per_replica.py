@@ -38,8 +38,9 @@ class PerReplica:
 
         db = aegis.open("data", state_machine=aegis.PerReplica(accounts))
 
-    The factory returns a DurableCommandMachine that isn't open yet, or a CommandMachine. The directory lies in the
-    node's data directory; a node in memory uses a temporary one.
+    The factory returns a new StorageEngine, a DurableCommandMachine that isn't open yet, or a CommandMachine. The
+    directory lies in the node's data directory; a node in memory uses a temporary one. A StorageEngine leaves it to the
+    node, and keeps its files in the one that its `open` gets.
 
     With `shards`, the factory is called for each replica that the node gets. Each start also calls it once with a
     temporary directory, to learn the machine's commands; that machine is never opened.

@@ -133,7 +133,7 @@ class NodeSection(_Section, frozen=True):
     state_machine: Annotated[
         str,
         _meta(
-            "the function that makes your own machine for a replica, as module:factory; empty: keys and values",
+            "your StorageEngine class, or the factory of a replica's machine, as module:Name; empty: keys and values",
             examples=["'bank:accounts'"],
         ),
     ] = ""

@@ -1,14 +1,18 @@
 """The typed commands and queries of a storage engine, which `storage_engine` exports."""
 
+import sys
 from functools import lru_cache
-from typing import Any, Generic, TypeVar, get_args, get_origin
+from types import SimpleNamespace
+from typing import Any, Final, Generic, TypeVar, get_args, get_origin, get_type_hints
 
 import msgspec
 
-from aegis_replication._base.typed_decoders import prepare_field_names
+from aegis_replication._base.typed_decoders import parts_of, prepare_field_names
 from aegis_replication.errors import InvalidArgument
 
 R = TypeVar("R")
+
+_DEFINE_IT: Final = "define or import it at the top level of the module, also at run time"
 
 
 class Command(msgspec.Struct, Generic[R], frozen=True, array_like=True, forbid_unknown_fields=True, tag=True):
@@ -30,15 +34,30 @@ class Query(msgspec.Struct, Generic[R], frozen=True, array_like=True, forbid_unk
     """
 
 
+def refuse_request_class(given: object) -> None:
+    """Raise InvalidArgument if `given` is a class of commands or queries, where a call needs an instance."""
+    if isinstance(given, type) and issubclass(given, Command | Query):
+        raise InvalidArgument(f"{given.__name__} is a class: send an instance, as in {given.__name__}(...)")
+
+
 @lru_cache(maxsize=1024)
 def result_decoder(kind: type) -> msgspec.msgpack.Decoder[Any]:
     """Return the decoder for the results of `kind`, which is untyped unless it declares one. Raises InvalidArgument."""
-    result = _result_type(kind)
-    prepare_field_names(result)
+    return checked_decoder(_result_type(kind), f"the result of {kind.__name__}")
+
+
+def checked_decoder(kind: Any, what: str) -> msgspec.msgpack.Decoder[Any]:
+    """Return a decoder for the type `kind`. Raises InvalidArgument, which names `what`, if msgspec lacks support."""
+    prepare_field_names(kind)
     try:
-        return msgspec.msgpack.Decoder(result)
-    except (TypeError, NameError) as error:
-        raise InvalidArgument(f"{kind.__name__}: declare a result type that msgspec supports: {error}") from None
+        for part in parts_of(kind):
+            if isinstance(part, msgspec.inspect.CustomType) and part.cls is not object:
+                raise TypeError(f"{part.cls!r} can't be sent")
+        return msgspec.msgpack.Decoder(kind)
+    except NameError as error:
+        raise InvalidArgument(f"{what}: {error}: {_DEFINE_IT}") from None
+    except TypeError as error:
+        raise InvalidArgument(f"{what}: {error}: use types that msgspec supports, such as dataclasses") from None
 
 
 def _result_type(kind: type) -> Any:
@@ -47,10 +66,21 @@ def _result_type(kind: type) -> Any:
         return R
     for base in vars(kind).get("__orig_bases__", kind.__bases__):
         if issubclass(origin := get_origin(base) or base, Command | Query):
-            result, given = _result_type(origin), dict(zip(origin.__parameters__, get_args(base)))
+            result, given = _result_type(origin), dict(zip(origin.__parameters__, _arguments_of(base, kind)))
             if isinstance(result, TypeVar):
                 return given.get(result, Any)
             if get_origin(result) and (free := getattr(result, "__parameters__", ())):
                 return result[tuple(given.get(each, Any) for each in free)]
             return result
     return Any
+
+
+def _arguments_of(base: Any, kind: type) -> list[Any]:
+    """Return the type arguments that `kind` gives to `base`, with quoted names resolved. Raises InvalidArgument."""
+    holder = SimpleNamespace(__annotations__={str(place): each for place, each in enumerate(get_args(base))})
+    module = getattr(sys.modules.get(kind.__module__), "__dict__", {})
+    try:
+        # With separate local names, `typing` doesn't reuse what the same text has meant in another module.
+        return [*get_type_hints(holder, module, {kind.__name__: kind}, include_extras=True).values()]
+    except (NameError, AttributeError, TypeError, SyntaxError) as error:
+        raise InvalidArgument(f"the result of {kind.__name__}: {error}: {_DEFINE_IT}") from None

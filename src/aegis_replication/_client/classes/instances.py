@@ -40,7 +40,7 @@ from aegis_replication._keys.instances.messages import (
     QueryInstance,
     SoleCall,
 )
-from aegis_replication.errors import InvalidCommand
+from aegis_replication.errors import InvalidArgument, InvalidCommand
 from aegis_replication.log import FORMAT_TALLIES
 from aegis_replication.state_machine._requests import Command, Query
 from aegis_replication.state_machine.commands import Range, encode_query, text_key
@@ -153,6 +153,8 @@ class InstancesClient(ClientBase):
         """
         if not isinstance(method, msgspec.Struct):
             return await self._run(None, COMMAND_KIND, method, *args, timeout=timeout, **kwargs)
+        if isinstance(method, Query):
+            raise InvalidArgument(f"{type(method).__name__} is not a command: use query()")
         request, group, seconds = await self._route_own(method, args, timeout, **kwargs)
         # The level "all" waits by means of a query on keys.
         if running_loop() is None and self._dispatcher.direct.admit():

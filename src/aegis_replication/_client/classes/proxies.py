@@ -6,6 +6,7 @@ from typing import Any, Generic, TypeVar
 
 from aegis_replication._classes.api import COMMAND_KIND, Method, StateMachine, method_of
 from aegis_replication.errors import InvalidArgument
+from aegis_replication.state_machine._requests import refuse_request_class
 
 Ask = Callable[..., Awaitable[Any]]
 M = TypeVar("M", bound=StateMachine)
@@ -19,7 +20,11 @@ def marked_method(function: Any, *, kind: str) -> Method:
     function = getattr(function, "__func__", function)
     if not callable(function):
         raise InvalidArgument(f"{function!r} is not a method: give one such as Inventory.reserve")
-    method = method_of(function)
+    try:
+        method = method_of(function)
+    except InvalidArgument:
+        refuse_request_class(function)
+        raise
     if method.kind != kind:
         other = "call" if method.kind == COMMAND_KIND else "query"
         raise InvalidArgument(f"{function.__qualname__} is a @{method.kind}: use {other}()")

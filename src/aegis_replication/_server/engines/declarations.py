@@ -1,0 +1,76 @@
+"""Finds the handlers that an engine declares, and refuses an engine that a node can't run."""
+
+import inspect
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from aegis_replication.errors import InvalidArgument
+from aegis_replication.state_machine._requests import checked_decoder, result_decoder
+from aegis_replication.storage_engine import Command, StorageEngine, TransactionalEngine
+
+
+def checked_handlers(engine: StorageEngine) -> dict[type, Callable[[Any], Any]]:
+    """Return the method for each type of request. Raises InvalidArgument for a mistake in the declarations."""
+    name, handlers = type(engine).__name__, _handler_names(type(engine))
+    if not isinstance(getattr(engine, "kind", None), str) or not engine.kind:
+        raise InvalidArgument(f"{name} needs a name for its snapshots: add kind = {name.lower()!r} to the class")
+    if type(engine.readers) is not int or engine.readers < 0:
+        raise InvalidArgument(f"{name}.readers = {engine.readers!r:.80}: give a number of threads, or 0")
+    if not any(issubclass(kind, Command) for kind in handlers):
+        raise InvalidArgument(f"{name} handles no command: mark a method with @handles(YourCommand)")
+    base = TransactionalEngine if isinstance(engine, TransactionalEngine) else StorageEngine
+    contract = dict(inspect.getmembers(base, inspect.isfunction))
+    for kind, method in handlers.items():
+        if method in contract or method in inspect.get_annotations(StorageEngine):
+            raise InvalidArgument(f"{name}.{method} belongs to {base.__name__}: rename the handler of {kind.__name__}")
+        _check_method(engine, method, ["self", "command" if issubclass(kind, Command) else "query"])
+    for method, function in contract.items():
+        _check_method(engine, method, [*inspect.signature(function).parameters])
+    _check_requests(name, handlers)
+    return {kind: getattr(engine, method) for kind, method in handlers.items()}
+
+
+def _handler_names(cls: type) -> dict[type, str]:
+    """Return the name of the method for each type of request. A subclass's handler replaces that of its base."""
+    names: dict[type, str] = {}
+    for base in reversed(cls.__mro__):
+        own: dict[type, str] = {}
+        for name, member in vars(base).items():
+            for kind in inspect.getattr_static(member, "_handled", ()):
+                if own.setdefault(kind, name) != name:
+                    raise InvalidArgument(f"{base.__name__}: {own[kind]} and {name} both handle {kind.__name__}")
+        names |= own
+    return names
+
+
+def _check_method(engine: StorageEngine, name: str, parameters: list[str]) -> None:
+    """Raise InvalidArgument unless the method `name` takes `parameters`, and has done its work when it returns."""
+    method, what = getattr(engine, name), f"{type(engine).__name__}.{name}"
+    if inspect.iscoroutinefunction(method) or inspect.isasyncgenfunction(method):
+        raise InvalidArgument(f"{what} is async, but runs in a thread: define it with plain def")
+    if inspect.isgeneratorfunction(method) and name != "load_metadata":
+        raise InvalidArgument(f"{what} is a generator, so it would never run: remove its yield")
+    try:
+        inspect.signature(method, follow_wrapped=False).bind(*parameters[1:])
+    except TypeError as error:
+        raise InvalidArgument(f"{what}: {error}: define it as def {name}({', '.join(parameters)})") from None
+    except ValueError:  # a native method may have no signature
+        pass
+
+
+def _check_requests(name: str, kinds: Iterable[Any]) -> None:
+    """Raise InvalidArgument unless the requests of the engine `name` can be decoded and told apart."""
+    names_by_tag: dict[int | str, str] = {}
+    for kind in kinds:
+        tag = kind.__struct_config__.tag
+        if tag is None or not kind.__struct_config__.array_like:
+            raise InvalidArgument(f"{kind.__name__} is stored as a tagged array: omit tag=False and array_like=False")
+        for other_tag, other in names_by_tag.items():
+            both = f"{name}: {other} and {kind.__name__}"
+            if tag == other_tag:
+                raise InvalidArgument(f"{both} both have the tag {tag!r}: give each command and query its own")
+            if type(tag) is not type(other_tag):
+                raise InvalidArgument(f"{both} have the tags {other_tag!r} and {tag!r}: number all requests, or none")
+        names_by_tag[tag] = kind.__name__
+        checked_decoder(kind, f"the fields of {kind.__name__}")
+        result_decoder(kind)
