@@ -12,7 +12,6 @@ pytest loads this module automatically once the package is installed.
 import inspect
 import tempfile
 from collections.abc import AsyncIterator, Iterator
-from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -30,33 +29,64 @@ def pytest_configure(config: pytest.Config) -> None:
     )
 
 
-def check_machine(make: Any, commands: Any) -> None:
-    """Check your own machine, with or without storage. Raises an AssertionError that names the broken rule.
+def check_machine(make: Any, commands: Any, queries: Any = ()) -> None:
+    """Check your storage engine or own machine, without a cluster. Raises an AssertionError that names the mistake.
 
-        def test_accounts_keep_the_contract():
-            check_machine(aegis.PerReplica(accounts), commands)
+        def test_links_keep_the_contract():
+            check_machine(Links, commands, queries)
+
+    For a `StorageEngine`, `make` is its class or a `PerReplica`:
+
+    * `commands` has each type of command, and should have each kind of refusal. The list is applied twice in a row,
+      with `now` starting at 2025-01-01 and advancing by a second for each command.
+    * `queries` are how the check sees the state, so together they should read all of it. `InvalidArgument` is raised
+      unless their results change at least twice.
+
+    The check pauses for a second, to expose clocks. It can't find a `flush` that isn't durable, a race between threads,
+    or what differs only between processes or days, such as the order of a set or `datetime.now().date()`.
+
+    A `CommandMachine` or `DurableCommandMachine` takes no `queries`:
 
     * `make` is a `PerReplica`, or a function `make(name)` that returns a new, unopened machine on the storage `name`.
       It is called several times with the same name, and each machine must see the data of its predecessor. For a
       machine without storage, give its class, or a function without arguments.
     * `commands`: 24 or more commands. Each must change the state, and none may be idempotent.
     """
+    from aegis_replication._tools.engine_check.rules import check_engine
     from aegis_replication.config.per_replica import PerReplica, ReplicaInfo
+    from aegis_replication.errors import InvalidArgument
     from aegis_replication.state_machine.conformance import check_machine as check
+    from aegis_replication.storage_engine import StorageEngine
 
-    if not isinstance(make, PerReplica):
-        check(make if inspect.signature(make).parameters else partial(_make_without_storage, make), commands)
-        return
-    with tempfile.TemporaryDirectory() as root:
+    if isinstance(make, StorageEngine):
+        raise InvalidArgument(f"the check needs several engines: give the class {type(make).__name__}, or a PerReplica")
 
-        def make_in_directory(name: str) -> Any:
+    def factory(replica: ReplicaInfo) -> Any:
+        if isinstance(make, PerReplica):
+            return make.factory(replica)
+        if isinstance(make, type) and issubclass(make, StorageEngine):
+            return make()
+        return make(replica.node) if inspect.signature(make).parameters else _make_without_storage(make)
+
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as root:
+
+        def replica_named(name: str) -> ReplicaInfo:
             Path(root, name).mkdir(exist_ok=True)
-            return make.factory(ReplicaInfo(Path(root, name), name))
+            return ReplicaInfo(Path(root, name), name)
 
-        check(make_in_directory, commands)
+        sample = factory(replica_named("sample"))
+        if isinstance(sample, StorageEngine):
+            sample.replica = replica_named("sample")
+            check_engine(sample, factory, Path(root), [*commands], [*queries])
+        elif queries:
+            raise InvalidArgument(f"{type(sample).__name__} isn't a StorageEngine: check it without queries")
+        else:
+            unused = {"sample": sample}  # a second machine might find that storage locked
+            del sample  # so that it is freed before the other machines are made
+            check(lambda name: unused.pop(name) if name in unused else factory(replica_named(name)), commands)
 
 
-def _make_without_storage(make: Any, name: str) -> Any:
+def _make_without_storage(make: Any) -> Any:
     """Return `make()`. Raises AssertionError for a machine with storage, which needs to be told where that is."""
     from aegis_replication.state_machine.base import DurableCommandMachine, contract_of
 

@@ -1,0 +1,134 @@
+"""Calls one engine as its node would, and returns what a client would see."""
+
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from aegis_replication._server.engines.handlers import handler_names
+from aegis_replication.errors import CommandFailed
+from aegis_replication.state_machine._requests import result_decoder
+from aegis_replication.storage_engine import StorageEngine, TransactionalEngine
+
+_FIRST_TIME: Final = datetime(2025, 1, 1, tzinfo=UTC)
+_COPY_DELAY_SECONDS_MAX: Final = 2.0  # an engine may make its commands wait for the copy
+
+
+class Mistake(AssertionError):
+    """An engine breaks its contract."""
+
+
+def require(holds: object, mistake: str) -> None:
+    """Raise Mistake unless the condition holds."""
+    if not holds:
+        raise Mistake(mistake)
+
+
+@contextmanager
+def blaming(mistake: str) -> Iterator[None]:
+    """Report any exception of the block as the evidence for `mistake`."""
+    try:
+        yield
+    except Exception as error:
+        raise Mistake(f"{mistake}: {error if isinstance(error, Mistake) else repr(error)}") from error
+
+
+class Outcome(NamedTuple):
+    """How a request ended: it "returns", "is refused with" or "raises" the value."""
+
+    verb: str
+    value: Any
+
+    def matches(self, other: "Outcome") -> bool:
+        """Return whether both are the same to a client. The text of an exception may name a replica's files."""
+        if self.verb == other.verb == "raises":
+            return type(self.value) is type(other.value)
+        return self == other or repr(self) == repr(other)  # NaN differs from itself
+
+    def __str__(self) -> str:
+        return f"{self.verb} {self.value!r:.200}"
+
+
+class Driver:
+    """One engine, whose writer is the calling thread. `directory` is what it has opened last."""
+
+    def __init__(self, engine: StorageEngine) -> None:
+        self.engine, self.directory = engine, engine.replica.directory
+        self._handlers = {kind: getattr(engine, name) for kind, name in handler_names(type(engine)).items()}
+        self._is_open = False
+
+    def open(self, directory: Path) -> None:
+        """Close the engine, and open it on `directory`."""
+        self.close()
+        self.engine.open(directory)
+        self.directory, self._is_open = directory, True
+
+    def close(self) -> None:
+        """Close the engine, if it is open."""
+        if self._is_open:
+            self._is_open = False
+            self.engine.close()
+
+    def begin(self, position: int, commands: Sequence[Any]) -> list[Outcome]:
+        """Begin a transaction, and run the commands that follow `position` earlier ones. The caller commits."""
+        self.engine.now = _FIRST_TIME + timedelta(seconds=position)
+        self.engine.begin()
+        outcomes = []
+        for number, command in enumerate(commands, position):
+            self.engine.now = _FIRST_TIME + timedelta(seconds=number)
+            outcomes.append(outcome := self._run(command))
+            if outcome.verb == "raises":
+                advice = "which would stop every replica (raise CommandFailed to refuse a command)"
+                raise Mistake(f"{command!r:.200} {outcome}, {advice}") from outcome.value
+        if isinstance(self.engine, TransactionalEngine):
+            self.engine.save_metadata(metadata_at(position + len(commands)))
+        return outcomes
+
+    def ask(self, queries: Sequence[Any]) -> list[Outcome]:
+        """Run queries, in another thread if the engine has readers."""
+        if not self.engine.readers:
+            return [*map(self._run, queries)]
+        with ThreadPoolExecutor(1) as reader:
+            return [*reader.map(self._run, queries)]
+
+    def checkpoint(self, directory: Path, meanwhile: Callable[[], object] = lambda: None) -> None:
+        """Take a checkpoint. Call `meanwhile` after its view is fixed, and before another thread copies it."""
+        copy, may_copy = self.engine.checkpoint(directory), threading.Event()
+        require(copy is None or callable(copy), f"it must return None or a function, not {copy!r:.80}")
+        with ThreadPoolExecutor(1) as copier:
+            copier.submit(may_copy.wait, _COPY_DELAY_SECONDS_MAX)
+            copied = copier.submit(copy or (lambda: None))
+            try:
+                meanwhile()
+            finally:
+                may_copy.set()
+            copied.result()
+        paths = [*directory.rglob("*")]
+        require(paths and not any(map(Path.is_symlink, paths)), "it must write at least one file, and no symbolic link")
+
+    def _run(self, request: Any) -> Outcome:
+        """Run a handler. The request and the result are copied, as the network does."""
+        kind = type(request)
+        try:
+            result = self._handlers[kind](as_received(request))
+        except CommandFailed as refusal:
+            return Outcome("is refused with", (refusal.kind, refusal.message))
+        except Exception as error:
+            return Outcome("raises", error)
+        with blaming(f"the result of {kind.__name__} can't be sent as its declared type"):
+            return Outcome("returns", result_decoder(kind).decode(msgspec.msgpack.encode(result)))
+
+
+def as_received(request: Any) -> Any:
+    """Return a request as a node decodes it."""
+    return msgspec.msgpack.decode(msgspec.msgpack.encode(request), type=type(request))
+
+
+def metadata_at(position: int) -> Mapping[bytes, bytes]:
+    """Return the metadata that a Driver stores after `position` commands."""
+    return {b"position": b"%d" % position}
