@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from aegis_replication._server.engines.handlers import handler_names
+from aegis_replication._server.engines.declarations import checked_handlers
 from aegis_replication.errors import CommandFailed
 from aegis_replication.state_machine._requests import result_decoder
 from aegis_replication.storage_engine import StorageEngine, TransactionalEngine
@@ -59,7 +59,7 @@ class Driver:
 
     def __init__(self, engine: StorageEngine) -> None:
         self.engine, self.directory = engine, engine.replica.directory
-        self._handlers = {kind: getattr(engine, name) for kind, name in handler_names(type(engine)).items()}
+        self._handlers = checked_handlers(engine)
         self._is_open = False
 
     def open(self, directory: Path) -> None:

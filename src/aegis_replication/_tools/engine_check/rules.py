@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, Final
 from unittest.mock import patch
 
-from aegis_replication._server.engines.handlers import Handlers, handler_names
+from aegis_replication._server.engines.declarations import checked_handlers
 from aegis_replication._tools.engine_check.crashes import check_transactions
 from aegis_replication._tools.engine_check.driver import Mistake, as_received, blaming, require
 from aegis_replication._tools.engine_check.history import History
@@ -44,14 +44,13 @@ def check_engine(
     _check_copies(history)
     if isinstance(sample, TransactionalEngine):
         check_transactions(history)
-    if any(digest is not None for digest in history.digests):
+    if type(sample).digest is not StorageEngine.digest:
         _check_digest(history)
 
 
 def _admitted_commands(engine: StorageEngine, commands: Sequence[Any], queries: Sequence[Any]) -> list[Any]:
     """Return the commands that pass `check`. Raises InvalidArgument unless the requests fit the handlers."""
-    Handlers(engine)  # refuses the declarations that a node refuses
-    name, handled = type(engine).__name__, handler_names(type(engine))
+    name, handled = type(engine).__name__, checked_handlers(engine)
     if not queries:
         raise InvalidArgument(f"give queries that read the whole state: check_machine({name}, commands, queries)")
     for base, requests in (Command, commands), (Query, queries):
@@ -70,11 +69,9 @@ def _admitted_commands(engine: StorageEngine, commands: Sequence[Any], queries: 
             reasons[type(command)] = f" that passes `check`, which raised {error!r}"
         else:
             admitted.append(command)
-    for kind, method in handled.items():
+    for kind in handled:
         if issubclass(kind, Command) and kind not in map(type, admitted):
-            raise InvalidArgument(
-                f"{name}.{method} would never run: add a command {kind.__name__}{reasons.get(kind, '')}"
-            )
+            raise InvalidArgument(f"a handler would never run: add a command {kind.__name__}{reasons.get(kind, '')}")
     return admitted
 
 

@@ -286,7 +286,7 @@ def test_clock_of_sql_is_named(monkeypatch):
     ("engine", "commands", "queries", "error"),
     [
         (File, COMMANDS, [], "give queries"),
-        (File, [], QUERIES, "shorten would never run"),
+        (File, [], QUERIES, "never run: add a command Shorten"),
         (changed(File, check=lambda self, command: self.rows), COMMANDS, QUERIES, "`check`, which raised Attribute"),
         (File, COMMANDS[:1], QUERIES, "would prove nothing"),
         (File, COMMANDS, [Resolve("other")], "would prove nothing"),
