@@ -46,10 +46,12 @@ class EngineKind(NamedTuple):
 
 
 def _draw_options(seed: int, config: RaftConfig, **options: Any) -> dict[str, Any]:
-    """Return the arguments of a cluster, often with a backlog limit that one slow task reaches."""
+    """Return the arguments of a cluster, often with comparisons, or a backlog limit that one slow task reaches."""
     random = Random(f"{seed}/engine")
     if random.random() < 0.5:
         config = config.replace(max_unapplied_bytes=1024)
+    if random.random() < 0.5:
+        options["compare_every_ms"] = random.choice((40.0, 150.0))
     return options | {"seed": seed, "config": config}
 
 

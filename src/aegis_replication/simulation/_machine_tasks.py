@@ -15,6 +15,7 @@ from aegis_replication.simulation.checkers._engines import TaskChecker
 from aegis_replication.simulation.event_loop import EventLoop
 
 _HELD_POLL_SECONDS: Final = 0.01
+_LEAPS_PER_SLOW_DELAY: Final = 20
 _SLOW_SECONDS_MAX: Final = 1.0  # several election timeouts
 
 
@@ -29,6 +30,7 @@ class SimulatedTasks:
         self._loop, self._random, self._checker, self._answer = loop, random, checker, answer
         self._queues: defaultdict[tuple[GroupId, Lane], deque[tuple[MachineTask, float]]] = defaultdict(deque)
         self._running: list[MachineTask] = []
+        self._batch_clock_ms = 0.0
         self._held: Purpose | None = None
 
     @contextmanager
@@ -58,11 +60,18 @@ class SimulatedTasks:
         usual = 0.05 if task.lane == "copier" else 0.002
         return self._random.random() * (_SLOW_SECONDS_MAX if self._random.random() < self.slow_share else usual)
 
+    def _read_batch_clock(self) -> float:
+        """Return a time that sometimes leaps, so that batches end early although tasks take no virtual time."""
+        if self._random.random() < _LEAPS_PER_SLOW_DELAY * self.slow_share:
+            self._batch_clock_ms += 1000.0 * _SLOW_SECONDS_MAX
+        return self._batch_clock_ms
+
     def _run(self, task: MachineTask, taken_ms: float) -> None:
         if task.purpose is self._held:
             self._loop.call_later(_HELD_POLL_SECONDS, self._run, task, taken_ms)
             return
         self._checker.before_run(task)
+        task.threaded.clock_ms = self._read_batch_clock
         try:
             event = MachineTaskDone(task.group, task, taken_ms, task.run())
         except InvariantBroken:

@@ -6,7 +6,9 @@ from typing import Any
 import pytest
 
 from aegis_replication._core.consensus.config import RaftConfig
+from aegis_replication._core.consensus.messages import StateWanted
 from aegis_replication._core.replica.effects import Purpose
+from aegis_replication._core.replica.events import Received
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication.errors import Unavailable
 from aegis_replication.simulation import Cluster
@@ -169,3 +171,63 @@ def test_follower_takes_no_entries_beyond_max_unapplied_bytes() -> None:
         assert replica(cluster, follower).raft.log.last_index < replica(cluster, leader).raft.log.last_index
 
     check_counter(cluster, follower, 6)
+
+
+def test_restart_after_a_batch_finds_its_position_and_all_its_sessions() -> None:
+    cluster, leader, follower = started()
+    with tasks(cluster, follower).held(Purpose.COMMAND):
+        count(cluster, 1)
+        cluster.send("k", "of another session", at=leader)
+        cluster.run(50)
+        count(cluster, 3)
+    cluster.run(100)
+
+    cluster.crash(follower, losing="nothing")
+
+    check_counter(cluster, follower, 5)
+
+
+def request_digest(cluster: Cluster, node: str, index: int) -> None:
+    cluster.hosts[node].process.receive(Received(cluster.leader(), 1, StateWanted(index, ())))
+
+
+def test_lagging_engine_is_compared_at_the_requested_entry() -> None:
+    cluster, leader, follower = started()
+
+    with tasks(cluster, follower).held(Purpose.COMMAND):
+        count(cluster, 3)
+        request_digest(cluster, follower, index := replica(cluster, leader).applied)
+        count(cluster, 3)
+    cluster.run(200)
+
+    assert replica(cluster, follower).comparison.last_compared_index == index
+
+
+def test_digest_of_an_entry_within_a_running_batch_is_skipped() -> None:
+    cluster, leader, follower = started()
+    lagging = replica(cluster, follower)
+    before = lagging.applied
+    with tasks(cluster, follower).held(Purpose.COMMAND):
+        count(cluster, 1)
+        count(cluster, 3)
+    cluster.wait_until(lambda: lagging.applied > before, "second batch")
+
+    request_digest(cluster, follower, replica(cluster, leader).applied - 1)
+    cluster.run(200)
+
+    assert (lagging.comparison.requested_index, lagging.comparison.last_compared_index) == (0, 0)
+
+
+def test_restarted_replica_takes_no_digest_behind_its_engine() -> None:
+    cluster, leader, follower = started()
+    count(cluster, 3)
+    cluster.crash(follower, losing="nothing")
+
+    cluster.start(follower)
+    with tasks(cluster, follower).held(Purpose.START):
+        cluster.run(200)
+        request_digest(cluster, follower, replica(cluster, leader).applied - 1)
+    cluster.run(200)
+
+    comparison = replica(cluster, follower).comparison
+    assert (comparison.requested_index, comparison.last_compared_index) == (0, 0)

@@ -11,7 +11,7 @@ from aegis_replication.errors import CorruptRecord, InvariantBroken
 from aegis_replication.simulation.own_disk import own_disk
 
 _LOADS: Final = (Purpose.START, Purpose.LOAD)
-_AT_ONE_ENTRY: Final = (Purpose.FLUSH, Purpose.CHECKPOINT)
+_AT_ONE_ENTRY: Final = (Purpose.FLUSH, Purpose.CHECKPOINT, Purpose.DIGEST)
 
 
 class TaskChecker:
@@ -20,7 +20,7 @@ class TaskChecker:
     def __init__(self, host: Any) -> None:
         self._host = host
         self._was_damaged = host.disk.is_damaged
-        self._meant_for: dict[MachineTask, LogIndex] = {}  # the entry whose state a task is to save
+        self._meant_for: dict[MachineTask, LogIndex] = {}  # the entry whose state a task needs
 
     def _broken(self, invariant: str, task: MachineTask, detail: str) -> InvariantBroken:
         return InvariantBroken(invariant, f"group {task.group} on {self._host.node}: {task.purpose.value} {detail}")
@@ -37,11 +37,13 @@ class TaskChecker:
             raise self._broken("a load runs alone", task, f"runs beside {beside[0].purpose.value}")
 
     def before_run(self, task: MachineTask) -> None:
-        """Check that the machine isn't ahead of the entry whose state the task saves."""
+        """Check that the machine isn't ahead of the entry whose state the task needs."""
         if (meant := self._meant_for.pop(task, None)) is not None:
             found = own_disk(self._host.disk, task.group).state.index
             if found > meant:
-                raise self._broken("a snapshot ends at its entry", task, f"for entry {meant} sees entry {found}")
+                raise self._broken(
+                    "a snapshot or digest ends at its entry", task, f"for entry {meant} sees entry {found}"
+                )
 
     def after_run(self, event: MachineTaskDone) -> None:
         """Check that a start finds the state that has replaced the log."""

@@ -1,6 +1,6 @@
 """Mutants of the tasks with which a replica drives a storage engine."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from math import inf
 from typing import Any
 
@@ -14,7 +14,9 @@ from aegis_replication._core.replica.snapshot_flow import SnapshotFlow
 from aegis_replication._core.replica.threaded_reads import ThreadedReads
 from aegis_replication.log import Entry
 from aegis_replication.simulation.mutants.mutant import MutantGroup, instead, replaced
+from aegis_replication.state_machine._threaded import ThreadedMachine
 from aegis_replication.state_machine.base import Steps
+from aegis_replication.state_machine.durable_sessions import DurableSessionMachine
 
 bugs = MutantGroup(scenario="engine")
 
@@ -72,3 +74,40 @@ bugs.add(
     "a follower takes entries however far its engine lags",
     instead(ReplicaState, "limit_backlog", lambda state, applied: None),
 )
+
+
+@bugs.around(DurableSessionMachine, "_changed_rows")
+def batch_loses_sessions(changed_rows: Any, machine: DurableSessionMachine, *stamps: int) -> Any:
+    """A batch stores only the sessions that its last entry has used."""
+    return changed_rows(machine, stamps[-1])
+
+
+@bugs.around(ThreadedMachine, "apply_batch")
+def batch_stores_first_position(
+    apply_batch: Any, machine: ThreadedMachine, entries: Sequence[Entry], apply: Any
+) -> Any:
+    """A batch is committed with the position of its first entry."""
+    commit, first = machine.own.commit, entries[0]
+    with replaced(machine.own, "commit", lambda term, index, rows: commit(first.term, first.index, rows)):
+        return apply_batch(machine, entries, apply)
+
+
+@bugs.around(MachineTasks, "can_digest")
+def digest_within_batch(can_digest: Any, tasks: MachineTasks, applied: LogIndex) -> Any:
+    """A digest is taken for an entry although its batch has also applied later ones."""
+    with replaced(tasks, "_results", ()):
+        return can_digest(tasks, applied)
+
+
+@bugs.around(MachineTasks, "can_digest")
+def digest_behind_restarted_engine(can_digest: Any, tasks: MachineTasks, applied: LogIndex) -> Any:
+    """A restarted replica takes a digest before it has reached the position of its transactional engine."""
+    with replaced(tasks, "loaded_index", 0):
+        return can_digest(tasks, applied)
+
+
+@bugs.around(Commands, "_next_entries")
+def applied_beyond_requested_digest(next_entries: Any, commands: Commands) -> Iterator[Entry]:
+    """A task also applies the entries after a requested digest, so a lagging replica is never compared."""
+    with replaced(commands._comparison, "requested_index", 0):
+        return iter([*next_entries(commands)])
