@@ -31,7 +31,10 @@ class SlowClass(aegis.StateMachine):
 
 @pytest.mark.parametrize(
     ("machine", "command", "advice"),
-    [(SlowJournal, Add(b"a"), "query or piece"), (SlowClass, SlowClass.add, "in the caller")],
+    [
+        (SlowJournal, Add(b"a"), "query or piece, or do it in a StorageEngine"),
+        (SlowClass, SlowClass.add, "in the caller"),
+    ],
 )
 def test_warnings_name_the_blocking_method_and_advise_no_thread(machine, command, advice, caplog, monkeypatch):
     monkeypatch.setitem(globals(), "watches", [])

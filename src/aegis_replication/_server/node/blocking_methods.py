@@ -17,7 +17,9 @@ _HUNG_SAMPLES: Final = 125
 _LIBRARIES: Final = sys.stdlib_module_names | {"aegis_replication", "msgspec"}
 _ADVICE_BY_CALLER: Final = {
     "aegis_replication._classes.": "Do slow work in the caller and pass its result",
-    "aegis_replication.state_machine.": "Do less work in each command, query or piece",
+    "aegis_replication.state_machine.": (
+        "Do less work in each command, query or piece, or do it in a StorageEngine's handlers, which run in threads"
+    ),
 }
 
 
