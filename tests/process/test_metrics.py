@@ -66,7 +66,13 @@ async def test_cluster_exports_all_documented_metrics_with_correct_values(cluste
 
     listed = set(re.findall(r"^\| `(\w+)` \| (?:gauge|counter|histogram)", PAGE.read_text(), re.MULTILINE))
     served = {name for text in texts.values() for name in re.findall(r"^# TYPE (\w+) ", text, re.MULTILINE)}
-    absent = ("aegis_shard_", "aegis_tls_", "aegis_object", *(() if MemoryLimit().read() else ("aegis_memory_",)))
+    absent = (
+        "aegis_shard_",
+        "aegis_tls_",
+        "aegis_object",
+        "aegis_engine_",
+        *(() if MemoryLimit().read() else ("aegis_memory_",)),
+    )
     assert served == {name for name in listed if not name.startswith(absent)}
     assert {each.name for each in METRICS} < listed
     assert not any("nobody-may-see" in text for text in texts.values())

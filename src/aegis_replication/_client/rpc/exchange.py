@@ -32,6 +32,7 @@ from aegis_replication._client.rpc.calls import (
 from aegis_replication._client.rpc.link import Link
 from aegis_replication._client.rpc.links import Connector, Links
 from aegis_replication._core.consensus.cluster_settings import ClusterSettings
+from aegis_replication._core.consensus.peer_info import IS_THREADED
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.status import StatusReport, decode_status
 from aegis_replication.errors import (
@@ -58,6 +59,12 @@ SILENT_SECONDS: Final = 1.0  # silence with a reply outstanding, after which a k
 LOST_SECONDS: Final = 2.0  # keepalive timeout, after which the connection is dropped
 
 _KEEPALIVE: Final = wire.encode_request(wire.PING, 0, 0, b"")  # no call has the number 0
+
+
+def _is_engine_read(call: Call) -> bool:
+    """Return whether `call` is a read that was sent to a node with a storage engine."""
+    is_read = call.kind in (wire.QUERY, wire.READ)
+    return is_read and call.link is not None and bool(call.link.connection.hello.features & IS_THREADED)
 
 
 class Exchange:
@@ -221,9 +228,13 @@ class Exchange:
                 self.probe(link)
 
     def end(self, call: Call) -> None:
-        """Remove a call from the pending calls, and release its sequence number."""
-        if self.calls.pop(call.number, None) is not None and call.session is not None:
+        """Remove a call from the pending calls, and release its sequence number or its place in an engine's queue."""
+        if self.calls.pop(call.number, None) is None:
+            return
+        if call.session is not None:
             call.session.on_answered(call.sequence)
+        elif call.link is not None and _is_engine_read(call) and self.links.has(call.link):
+            call.link.connection.send(wire.encode_request(wire.ABANDON, 0, 0, call.number.to_bytes(8, "little")))
 
     def fail(self, call: Call, error: Exception) -> None:
         """End a call with an error."""
@@ -469,7 +480,11 @@ class Exchange:
         now = self.loop.time()
         watched = (call for call in self.calls.values() if call.sender is not None or call.number in self._polls)
         links = dict.fromkeys(call.link for call in watched)  # including those of the calls that expire now
-        due = [call for call in self.calls.values() if call.deadline <= now]
+        due = [
+            call
+            for call in self.calls.values()
+            if call.deadline <= now or (_is_engine_read(call) and call.future.done())
+        ]
         for call in due:
             self.fail(call, self._timeout_error(call))
         if due:

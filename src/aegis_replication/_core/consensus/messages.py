@@ -191,6 +191,18 @@ class SnapshotPending(msgspec.Struct, frozen=True, gc=False, array_like=True):
     error: str = ""
 
 
+class AppliedIndex(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """The question of a leader whose storage engine is stuck whether the receiver has applied `index`, or a yes.
+
+    It needs IS_THREADED. It has no term, because safety doesn't depend on it.
+    """
+
+    term: ClassVar[Term] = 0
+
+    index: LogIndex
+    is_answer: bool = False
+
+
 class RoomReport(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """How many more bytes the sending node has room for. It concerns all groups, and needs REPORTS_ROOM."""
 
@@ -214,6 +226,7 @@ Message: TypeAlias = (
     | ComparisonMessage
     | Blocked
     | SnapshotPending
+    | AppliedIndex
 )
 
 

@@ -16,6 +16,7 @@ from aegis_replication._core.consensus.cluster_settings import ClusterSettings
 from aegis_replication._core.consensus.messages import (
     AppendEntries,
     AppendReply,
+    AppliedIndex,
     Blocked,
     EntriesLacked,
     EntriesWanted,
@@ -88,10 +89,11 @@ CONGESTED: Final = 51  # empty: packets on this connection are slow, or are abou
 BLOCKED: Final = 52
 ROOM: Final = 53
 SNAPSHOT_PENDING: Final = 55
+APPLIED_INDEX: Final = 56
 HELLO: Final = 255
 
 REQUEST_NUMBERS: Final = frozenset((*range(16, 32), *range(64, 128))) - {PING}
-"""The packet kinds that are set aside for the rows of REQUESTS. New ones continue at 66."""
+"""The packet kinds that are set aside for the rows of REQUESTS. New ones continue at 67."""
 
 Route: TypeAlias = Literal[
     "node",  # the node itself, without the engine
@@ -157,6 +159,7 @@ SHARD_BACKUP = _add(RequestKind(29, "a backup", "sharding", audited=True))
 RESERVE = _add(RequestKind(31, "a reservation", "group", large=True, feature=_RESERVATIONS_FEATURE))
 SNAPSHOT = _add(RequestKind(64, "a snapshot", "node", feature=Feature(TAKES_SNAPSHOTS, "requested snapshots")))
 TUNNEL = _add(RequestKind(65, "a tunnel", "node", public=True, feature=Feature(OPENS_TUNNELS, "tunnels")))
+ABANDON = _add(RequestKind(66, "the end of a read", "node", public=True))  # only to a node with IS_THREADED
 
 WITH_ACTIVITY: Final = b"activity"
 """The body of a STATUS request that also asks for the status page's samples. Earlier releases ignore any body."""
@@ -382,6 +385,7 @@ _SMALL_MESSAGES: dict[int, type] = {  # encoded as msgpack
     BLOCKED: Blocked,
     ROOM: RoomReport,
     SNAPSHOT_PENDING: SnapshotPending,
+    APPLIED_INDEX: AppliedIndex,
 }
 
 

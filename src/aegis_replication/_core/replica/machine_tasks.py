@@ -112,9 +112,13 @@ class MachineTasks(MachineBase):
                 self._failure = error
             raise
 
-    def start_query(self, query: bytes, then: Callable[[MachineTaskDone, Effects], None]) -> None:
+    def start_query(
+        self, query: bytes, is_wanted: Callable[[float], bool], then: Callable[[MachineTaskDone, Effects], None]
+    ) -> None:
         """Run a query on the applied state, or on a later one."""
-        self._start("reader", Purpose.QUERY, partial(self._query, query), then)
+        task = MachineTask(self._group, self._threaded, "reader", Purpose.QUERY, partial(self._query, query), is_wanted)
+        self._unsent.append(task)
+        self._running[task] = then
 
     def _query(self, query: bytes) -> Any:
         """In a task: answer a query."""

@@ -6,6 +6,7 @@ from aegis_replication._base.ids import LogIndex
 from aegis_replication._core.consensus.follower import Follower
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.replica.commands import Commands
+from aegis_replication._core.replica.handover import Handover
 from aegis_replication._core.replica.snapshot_flow import SnapshotFlow
 
 PATIENCE_TIMEOUTS: Final = 30
@@ -20,11 +21,13 @@ class StallDetector:
     """Decides whether a replica is stalled. It works only when it is asked, so it costs a turn nothing.
 
     A replica is stalled if it is behind, and has either met an error since its last progress, or made no progress for
-    PATIENCE_TIMEOUTS. Progress is applying entries, or receiving or loading more of a snapshot.
+    PATIENCE_TIMEOUTS. Progress is applying entries, or receiving or loading more of a snapshot. Waiting for a
+    storage engine counts as progress until the host finds that engine stuck.
     """
 
     def __init__(self, raft: Raft, commands: Commands, flow: SnapshotFlow) -> None:
         self._raft, self._commands, self._flow, self._status = raft, commands, flow, commands.status
+        self.handover = Handover(raft, commands)
         self._target: LogIndex = 0  # the highest index that is known to be committed
         self._position = (commands.applied, 0)  # the applied index, and the steps of a snapshot's load
         # Of snapshot transfers since the position changed: the last offset, the one to exceed, and the restarts.
@@ -41,7 +44,7 @@ class StallDetector:
         if not self._should_advance:
             return ""
         has_own_work = self._commands.unapplied or self._status.restoring is not None  # which may need no space
-        cause = self._error or ("" if has_own_work else full)
+        cause = self.handover.stuck or self._error or ("" if has_own_work else full)
         if not cause and self._waited_ms < PATIENCE_TIMEOUTS * self._raft.config.election_timeout_max_ms:
             return ""
         cause = cause or full or f"no progress for {self._waited_ms / 1000:.0f} s: see its log and its leader's"
@@ -98,7 +101,7 @@ class StallDetector:
         load = self._status.restoring
         position, received = (commands.applied, load.steps if load else 0), flow.received_bytes
         is_within_entry = not self._status.is_between_entries and not flow.snapshots.is_stalled
-        if position != self._position or is_within_entry or not self._lacks_entries:
+        if position != self._position or is_within_entry or self._status.awaits_task or not self._lacks_entries:
             self._position, self._furthest_bytes, self._restarts = position, received, 0
             self.on_progress()
         elif received > self._furthest_bytes:

@@ -1,5 +1,6 @@
 """The reads of a machine that runs in threads."""
 
+from collections.abc import Sequence
 from functools import partial
 from math import inf
 
@@ -24,6 +25,30 @@ class ThreadedReads(Reads):
         super().__init__(raft, spec.machine, spec.limits, None)
         self._tasks = tasks
         self._started: dict[Caller, Query] = {}
+        self._awaited: set[Caller] = set()  # the callers of pending reads who haven't given up
+
+    def add(self, kind: int, body: bytes, caller: Caller, effects: Effects) -> None:
+        """Do as `Reads.add`, and note that the caller waits."""
+        count = self.count
+        super().add(kind, body, caller, effects)
+        if self.count > count:
+            self._awaited.add(caller)
+
+    def abandon(self, connection: int, number: int | None) -> None:
+        """Keep a read from starting, because its caller has given up. None stands for all reads of the connection."""
+        if number is None:
+            self._awaited -= {caller for caller in self._awaited if caller[0] == connection}
+        else:
+            self._awaited.discard((connection, number))
+
+    def _release(self, queries: Sequence[Query]) -> None:
+        """Stop counting `queries`, and forget their callers."""
+        super()._release(queries)
+        self._awaited.difference_update(caller for caller, _ in queries)
+
+    def _is_wanted(self, caller: Caller, until_ms: float, taken_ms: float) -> bool:
+        """In any thread: return whether a query's result would be sent to a caller who waits for it."""
+        return taken_ms < until_ms and caller in self._awaited
 
     def _serve(
         self, queries: list[Query], effects: Effects, replies: list[Reply], left_bytes: int, until_ms: float = inf
@@ -32,7 +57,8 @@ class ThreadedReads(Reads):
         for query in queries:
             if self._tasks.is_loaded:
                 self._started[query[0]] = query
-                self._tasks.start_query(query[1], partial(self._on_done, query, until_ms))
+                is_wanted = partial(self._is_wanted, query[0], until_ms)
+                self._tasks.start_query(query[1], is_wanted, partial(self._on_done, query, until_ms))
             else:
                 self._release([query])
                 effects.replies.append(reply_with(query[0], wire.REFUSED, "this node is loading its state: try again"))
@@ -41,20 +67,25 @@ class ThreadedReads(Reads):
 
     def _on_done(self, query: Query, until_ms: float, event: MachineTaskDone, effects: Effects) -> None:
         """Answer a read. Its lease must have held when the host took the task, however long that has lasted."""
+        is_awaited = query[0] in self._awaited
         self._release([query])
         if self._started.get(caller := query[0]) is not query:
             return
         del self._started[caller]
-        if isinstance(event.error, Overloaded):
+        if not is_awaited:  # a client port expects a reply to each request
+            effects.replies.append(reply_with(caller, wire.DROPPED, "the caller has given up"))
+        elif event.taken_ms >= until_ms:
+            self._awaited.add(caller)
+            self.confirm_by_round([query])
+        elif isinstance(event.error, Overloaded):
             effects.replies.append(reply_with(caller, wire.OVERLOADED, str(event.error)))
         elif isinstance(event.error, InvalidArgument):
             effects.replies.append(reply_invalid(caller, event.error))
-        elif event.taken_ms < until_ms:
-            effects.replies.append(reply_result(caller, event.result()))
         else:
-            self.confirm_by_round([query])
+            effects.replies.append(reply_result(caller, event.result()))
 
     def drop_all(self) -> list[Caller]:
         """Remove all reads, and return their callers. The answers of running tasks are discarded."""
         started, self._started = self._started, {}
+        self._awaited.clear()
         return [*super().drop_all(), *started]

@@ -64,7 +64,7 @@ class OwnReplica(PlacedReplica):
             self._catch_up_index = 0
         elif not self._catch_up_index and isinstance(role := self.raft.current_role, Follower):
             self._catch_up_index = max(role.told_commit, self.raft.log.committed)
-        if self.halted or not 0 < self._catch_up_index <= self.applied:
+        if self.halted or self.stalls.handover.stuck or not 0 < self._catch_up_index <= self.applied:
             leader = self.raft.leader
             if any(target == leader for target, _, _ in effects.messages[first:]) and leader is not None:
                 effects.messages.insert(first, (leader, self.group, SnapshotPending()))

@@ -5,9 +5,11 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Union
 
+from aegis_replication._base.clock import now_seconds
 from aegis_replication._base.typed_decoders import decoder_of
 from aegis_replication._server.engines.declarations import checked_handlers
 from aegis_replication._server.engines.faults import guarded
+from aegis_replication._server.engines.timing import record_handler
 from aegis_replication.errors import CommandFailed, InvalidArgument
 from aegis_replication.state_machine.base import FAILED, Failure
 from aegis_replication.storage_engine import Command, StorageEngine
@@ -37,9 +39,12 @@ class Handlers:
 
 def _run(method: Callable[[Any], Any], request: Any) -> Any:
     """Return the result of a handler, or its refusal as a Failure."""
+    began_at = now_seconds()
     try:
         result = method(request)
     except CommandFailed as refusal:
         return Failure(FAILED, (refusal.kind, refusal.message))
+    finally:
+        record_handler(began_at)
     # OwnMachine would run a generator as the steps of a command, but reports a generator expression as unsendable.
     return (each for each in result) if inspect.isgenerator(result) else result

@@ -9,6 +9,7 @@ Reading order:
 2. `turn_host`: the I/O of a turn. `_server.runtime` decides when turns run, and does the disk work between them.
 3. `client_ports`, `guard`, `audit`: client connections and access control.
 4. `notifications`, `event_streams`, `probes`, `metrics`, `queue_survey`: what operators and programs can observe.
+5. `slow_tasks`, `abandoned_engines`: methods of a storage engine that are slow, stuck, or outlast a stop.
 
 Invariants:
 

@@ -28,6 +28,7 @@ def node_metrics(node: Node) -> Iterator[MetricSample]:
     if not node.has_started:
         return
     yield from _disk_metrics(node)
+    yield from node._slow_tasks.metrics()
     for resource, room_bytes in node.room.by_resource.items():
         yield MetricSample("aegis_room_bytes", room_bytes, (resource,))
     if memory := node.early_warnings.memory:

@@ -7,6 +7,7 @@ from contextlib import suppress
 from typing import Final
 
 from aegis_replication._core.engine.engine import ReplicationEngine
+from aegis_replication._server.node.slow_tasks import SlowTasks
 from aegis_replication._server.runtime.snapshot_work import SnapshotWork
 from aegis_replication._server.runtime.turn_driver import TurnDriver
 from aegis_replication.errors import DiskFailed
@@ -33,8 +34,14 @@ class OverdueWork:
     """
 
     def __init__(
-        self, storage: Storage, driver: TurnDriver, snapshots: SnapshotWork, on_failed: Callable[[Exception], None]
+        self,
+        storage: Storage,
+        driver: TurnDriver,
+        snapshots: SnapshotWork,
+        on_failed: Callable[[Exception], None],
+        slow_tasks: SlowTasks,
     ) -> None:
+        self._slow_tasks = slow_tasks
         self._storage, self._driver, self._snapshots, self._on_failed = storage, driver, snapshots, on_failed
 
     async def finish(self) -> None:
@@ -53,7 +60,9 @@ class OverdueWork:
 
     @property
     def _can_progress(self) -> bool:
-        """Whether the node and its work on snapshots still run, and its disk has space."""
+        """Whether the node and its work on snapshots still run, its disk has space, and no engine is slow."""
+        if self._slow_tasks.find():
+            return False
         return self._driver.scheduler.is_open and not self._snapshots.has_lost_work and self._storage.room_bytes is None
 
     async def _wait_while(self, is_busy: Callable[[], bool]) -> None:

@@ -75,6 +75,8 @@ METRICS: Final = (
     _gauge("state_compared_index", "index of the last state comparison", "group"),
     _gauge("raft_peer_match_lag_entries", "entries that the peer hasn't acknowledged; leader only", "group", "peer"),
     _gauge("raft_peer_last_contact_seconds", "time since the peer's last message; leader only", "group", "peer"),
+    _histogram("engine_duration", "a storage engine's work, such as a command, query or checkpoint", "group", "work"),
+    _gauge("engine_running_seconds", "age of a storage engine's oldest running work; 0 if it is idle", "group"),
     _gauge("watch_polls", "waiting watch requests", "group"),
     _gauge("history_rows", "changes in the history", "group"),
     _gauge("history_size_bytes", "size of the history", "group"),

@@ -2,28 +2,32 @@
 
 import asyncio
 import logging
-import sys
 import threading
-import traceback
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
+from math import inf
 from queue import SimpleQueue
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
-from aegis_replication._base.clock import now_ms
+from aegis_replication._base.clock import now_ms, now_seconds
+from aegis_replication._base.histogram import LONG_BUCKETS_SECONDS, Histogram
 from aegis_replication._base.ids import GroupId, NodeId
 from aegis_replication._base.thread_pool import run_in_thread
 from aegis_replication._core.replica.effects import Lane, MachineTask, Purpose
 from aegis_replication._core.replica.events import MachineTaskDone
+from aegis_replication._server.engines.timing import TimedThread
+from aegis_replication._server.runtime.gil_gate import GilGate
 from aegis_replication.errors import Overloaded
 from aegis_replication.state_machine._threaded import ThreadedMachine
 
 log = logging.getLogger("aegis.node")
 
-_SLOW_MS: Final = 5_000.0  # after which a task is logged, and again whenever its time has doubled
-_QUEUED_MS_MAX: Final = 5_000.0  # of a query. Its client may have given up; if not, it asks again
-_PACKAGE_PATH: Final = __file__.rpartition("_server")[0]
+STOP_SECONDS: Final = 10.0
+"""How long a node's stop waits for the running methods of its engines, and for `close`."""
+
+_JOIN_SECONDS: Final = 0.1  # of one wait for a thread, which can't be cancelled
+_BUCKETS_SECONDS: Final = (0.0001, 0.001, *LONG_BUCKETS_SECONDS)
 
 
 class TaskRunner(Protocol):
@@ -36,19 +40,46 @@ class TaskRunner(Protocol):
         """Drop the waiting tasks of one group or all, wait for the running ones, and close the machines."""
 
 
+class RunningTask(NamedTuple):
+    """A task that a thread is running."""
+
+    task: MachineTask
+    thread: TimedThread
+    taken_ms: float
+    began_at: float
+
+
 class _Lane:
     """A queue of tasks, each with the time at which it was taken, and the threads that serve it."""
 
     def __init__(self) -> None:
-        self.tasks: SimpleQueue[tuple[MachineTask, float] | None] = SimpleQueue()
-        self.threads: list[threading.Thread] = []
+        self.tasks: SimpleQueue[tuple[MachineTask, float] | None] = SimpleQueue()  # None ends one thread
+        self.threads: list[TimedThread] = []
 
-    def end(self) -> None:
-        """Wait until the threads have ended."""
-        for _ in self.threads:
-            self.tasks.put(None)
-        for thread in self.threads:
-            thread.join()
+
+class _ReplicaThreads:
+    """The lanes of one replica, and how long their work has taken."""
+
+    def __init__(self, group: GroupId, threaded: ThreadedMachine) -> None:
+        self.group, self.threaded = group, threaded
+        self.lanes: dict[Lane, _Lane] = {}
+        self.durations: dict[str, Histogram] = {}
+
+    @property
+    def threads(self) -> list[TimedThread]:
+        """The threads that haven't ended."""
+        return [thread for lane in self.lanes.values() for thread in lane.threads if thread.is_alive()]
+
+    def durations_of(self, work: str) -> Histogram:
+        """Return the histogram for one kind of work."""
+        return self.durations.get(work) or self.durations.setdefault(work, Histogram(_BUCKETS_SECONDS))
+
+    def stop(self) -> None:
+        """Let each thread end after its running task."""
+        self.threaded.is_stopping = True
+        for lane in self.lanes.values():
+            for _ in lane.threads:
+                lane.tasks.put(None)
 
 
 class MachineThreads:
@@ -58,55 +89,91 @@ class MachineThreads:
         self, node: NodeId, loop: asyncio.AbstractEventLoop, answer: Callable[[list[MachineTaskDone]], None]
     ) -> None:
         self._node, self._loop, self._answer = node, loop, answer
-        self._groups: dict[GroupId, tuple[ThreadedMachine, dict[Lane, _Lane]]] = {}
+        self._replicas: dict[GroupId, _ReplicaThreads] = {}
+        self._gate = GilGate()
+        self._running: dict[TimedThread, RunningTask] = {}
         self._done: deque[MachineTaskDone] = deque()
         self._is_waking = False
-        self._busy: dict[int, tuple[MachineTask, float]] = {}  # by thread: its task, and when it began that
-        self._logged_ms: dict[MachineTask, float] = {}  # the age at which each slow task was logged last
-        self._timer: asyncio.TimerHandle | None = None
+
+    @property
+    def running(self) -> list[RunningTask]:
+        """The tasks that are running, oldest first."""
+        return [*self._running.copy().values()]
+
+    @property
+    def threads(self) -> list[TimedThread]:
+        """The threads that haven't ended. After `close`, these are the ones that it has given up on."""
+        return [thread for replica in self._replicas.values() for thread in replica.threads]
+
+    def durations(self) -> dict[GroupId, dict[str, Histogram]]:
+        """Return how long each kind of work has taken in each replica."""
+        return {group: replica.durations.copy() for group, replica in self._replicas.items()}
 
     def begin(self, task: MachineTask) -> None:
         """Queue a task. A lane's threads start with its first one."""
-        if task.group not in self._groups:
-            self._groups[task.group] = task.threaded, {}
-            self._timer = self._timer or self._loop.call_later(1.0, self._log_slow_tasks)
-        lanes, (name, count) = self._groups[task.group][1], task.threads
-        if (lane := lanes.get(name)) is None:
-            lane = lanes[name] = _Lane()
+        if task.threaded.is_stopping:
+            return
+        if (replica := self._replicas.get(task.group)) is None:
+            replica = self._replicas[task.group] = _ReplicaThreads(task.group, task.threaded)
+        name, count = task.threads
+        if (lane := replica.lanes.get(name)) is None:
+            lane = replica.lanes[name] = _Lane()
             for _ in range(count):
-                thread = threading.Thread(target=self._serve, args=(lane, task.group, task.threaded, name), daemon=True)
+                thread = TimedThread(target=self._serve, args=(replica, name), daemon=True)
                 thread.name = f"aegis-{name}-{task.group}"
                 thread.start()
                 lane.threads.append(thread)
         lane.tasks.put((task, now_ms()))
 
-    def _serve(self, lane: _Lane, group: GroupId, threaded: ThreadedMachine, name: Lane) -> None:
-        """Run the tasks of a lane until it ends. The writer then closes the machine, which it has opened."""
-        while (taken := lane.tasks.get()) is not None:
-            if not threaded.is_stopping:
-                self._done.append(self._run(*taken))
-                if not self._is_waking:
-                    self._is_waking = True
-                    with suppress(RuntimeError):  # the loop is closed
-                        self._loop.call_soon_threadsafe(self._deliver)
-            del taken
-        if name == "writer" and (
-            error := self._run(MachineTask(group, threaded, name, Purpose.STOP, threaded.close), 0.0).error
-        ):
-            log.error("node=%s group=%d: its engine has raised in close", self._node, group, exc_info=error)
+    def _serve(self, replica: _ReplicaThreads, name: Lane) -> None:
+        """Run the tasks of a lane until it ends."""
+        while (taken := replica.lanes[name].tasks.get()) is not None:
+            self._done.append(self._run_if_wanted(replica, *taken))
+            del taken  # an idle thread must not keep a task's data
+            if not self._is_waking:
+                self._is_waking = True
+                with suppress(RuntimeError):  # the loop is closed
+                    self._loop.call_soon_threadsafe(self._deliver)
+        if name == "writer":
+            self._close_machine(replica)
 
-    def _run(self, task: MachineTask, taken_ms: float) -> MachineTaskDone:
-        """Run one task in this thread."""
-        thread, began_ms = threading.get_ident(), now_ms()
-        if task.lane == "reader" and began_ms - taken_ms > _QUEUED_MS_MAX:
-            return MachineTaskDone(task.group, task, taken_ms, error=Overloaded("the engine is busy: try again later"))
-        self._busy[thread] = task, began_ms
+    def _close_machine(self, replica: _ReplicaThreads) -> None:
+        """In the writer, which has opened the machine: close it once no other thread uses it."""
+        for thread in replica.threads:
+            if thread is not threading.current_thread():
+                thread.join()
+        task = MachineTask(replica.group, replica.threaded, "writer", Purpose.STOP, replica.threaded.close)
+        if error := self._run(replica, task, now_ms()).error:
+            log.error("node=%s group=%d: its engine has raised in close", self._node, replica.group, exc_info=error)
+
+    def _run_if_wanted(self, replica: _ReplicaThreads, task: MachineTask, taken_ms: float) -> MachineTaskDone:
+        """Wait at the gate, and then run a task unless its result is no longer needed."""
+
+        def is_wanted() -> bool:
+            return not task.threaded.is_stopping and task.is_wanted(taken_ms)
+
+        self._gate.enter(is_wanted)
+        try:
+            if is_wanted():
+                return self._run(replica, task, taken_ms)
+            return MachineTaskDone(task.group, task, taken_ms, error=Overloaded("the call was dropped: try again"))
+        finally:
+            self._gate.leave()
+
+    def _run(self, replica: _ReplicaThreads, task: MachineTask, taken_ms: float) -> MachineTaskDone:
+        """Run one task in this thread, and time it."""
+        thread = threading.current_thread()
+        assert isinstance(thread, TimedThread), f"{thread.name} belongs to no lane"
+        thread.progressed_at = began_at = now_seconds()
+        thread.handler_durations = replica.durations_of("command") if task.purpose is Purpose.COMMAND else None
+        self._running[thread] = RunningTask(task, thread, taken_ms, began_at)
         try:
             return MachineTaskDone(task.group, task, taken_ms, task.run())
         except BaseException as error:
             return MachineTaskDone(task.group, task, taken_ms, error=error)
         finally:
-            del self._busy[thread]
+            del self._running[thread]
+            replica.durations_of(_work_of(task)).observe(now_seconds() - began_at)
 
     def _deliver(self) -> None:
         """Report the tasks that have ended."""
@@ -115,26 +182,24 @@ class MachineThreads:
         if events := [event for event in events if not event.task.threaded.is_stopping]:
             self._answer(events)
 
-    def _log_slow_tasks(self) -> None:
-        """Log each slow task, with the lines of the engine at which it is."""
-        self._timer = self._loop.call_later(1.0, self._log_slow_tasks) if self._groups else None
-        busy = self._busy.copy()
-        self._logged_ms = {task: self._logged_ms.get(task, _SLOW_MS / 2) for task, _ in busy.values()}
-        for thread, (task, began_ms) in busy.items():
-            if (age_ms := now_ms() - began_ms) >= 2 * self._logged_ms[task]:
-                self._logged_ms[task] = age_ms
-                stack = traceback.extract_stack(sys._current_frames().get(thread))
-                own = [each for each in stack if not each.filename.startswith((_PACKAGE_PATH, threading.__file__))]
-                where = " > ".join(f"{each.name} ({each.filename}:{each.lineno})" for each in own[:4] or stack[-1:])
-                text = "node=%s group=%d: %s has been running for %.0f s, in %s"
-                log.warning(text, self._node, task.group, task.purpose.value, age_ms / 1000.0, where)
-
     async def close(self, group: GroupId | None = None) -> None:
-        """Drop the waiting tasks of one group or all, wait for the running ones, and close the machines."""
-        closing = {each: held for each, held in self._groups.items() if group in (None, each)}
-        for threaded, _ in closing.values():
-            threaded.is_stopping = True
-        for each, (_, lanes) in closing.items():
-            for name in sorted(lanes, key=lambda name: name == "writer"):
-                await run_in_thread(lanes[name].end)
-            self._groups.pop(each, None)
+        """Drop the waiting tasks of one group or all, wait for the running ones, and close the machines.
+
+        The wait for all ends after STOP_SECONDS. That for one group has no limit, because its files are deleted next.
+        """
+        deadline = now_seconds() + (STOP_SECONDS if group is None else inf)
+        closing = [replica for replica in self._replicas.values() if group in (None, replica.group)]
+        for replica in closing:
+            replica.stop()
+        for replica in closing:
+            while (threads := replica.threads) and now_seconds() < deadline:
+                await run_in_thread(threads[0].join, _JOIN_SECONDS)
+            if not threads:
+                self._replicas.pop(replica.group, None)
+
+
+def _work_of(task: MachineTask) -> str:
+    """Return the label under which the metrics show a task."""
+    if task.purpose is Purpose.CHECKPOINT and task.lane == "copier":
+        return "copy"
+    return "batch" if task.purpose is Purpose.COMMAND else task.purpose.name.lower()

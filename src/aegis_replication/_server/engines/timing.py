@@ -1,0 +1,21 @@
+"""Times the work of a thread that runs a storage engine. One task may call many handlers."""
+
+import threading
+
+from aegis_replication._base.clock import now_seconds
+from aegis_replication._base.histogram import Histogram
+
+
+class TimedThread(threading.Thread):
+    """A thread whose handlers are timed."""
+
+    progressed_at = 0.0  # when its task began, or a handler last returned
+    handler_durations: Histogram | None = None  # for the handlers of its task
+
+
+def record_handler(began_at: float) -> None:
+    """Record that a handler, which this thread has called at `began_at`, has ended."""
+    thread = threading.current_thread()
+    if isinstance(thread, TimedThread) and thread.handler_durations is not None:
+        thread.progressed_at = now_seconds()
+        thread.handler_durations.observe(thread.progressed_at - began_at)
