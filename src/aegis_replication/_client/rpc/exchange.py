@@ -233,7 +233,12 @@ class Exchange:
             return
         if call.session is not None:
             call.session.on_answered(call.sequence)
-        elif call.link is not None and _is_engine_read(call) and self.links.has(call.link):
+        else:
+            self._abandon(call)
+
+    def _abandon(self, call: Call) -> None:
+        """If `call` is a read that a storage engine may have queued, tell its node not to start it."""
+        if call.link is not None and _is_engine_read(call) and self.links.has(call.link):
             call.link.connection.send(wire.encode_request(wire.ABANDON, 0, 0, call.number.to_bytes(8, "little")))
 
     def fail(self, call: Call, error: Exception) -> None:
@@ -286,6 +291,7 @@ class Exchange:
         """
         recalled = [call for call in self.calls.values() if call.link is link and call.sender is sender]
         for call in recalled:
+            self._abandon(call)
             call.link = None
             if call.is_mutating:
                 call.may_have_applied = True

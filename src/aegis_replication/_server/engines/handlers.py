@@ -5,7 +5,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Union
 
-from aegis_replication._base.clock import now_seconds
+from aegis_replication._base.clock import system_time
 from aegis_replication._base.typed_decoders import decoder_of
 from aegis_replication._server.engines.declarations import checked_handlers
 from aegis_replication._server.engines.faults import guarded
@@ -39,7 +39,7 @@ class Handlers:
 
 def _run(method: Callable[[Any], Any], request: Any) -> Any:
     """Return the result of a handler, or its refusal as a Failure."""
-    began_at = now_seconds()
+    began_at = system_time()
     try:
         result = method(request)
     except CommandFailed as refusal:

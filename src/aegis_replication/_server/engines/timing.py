@@ -2,7 +2,7 @@
 
 import threading
 
-from aegis_replication._base.clock import now_seconds
+from aegis_replication._base.clock import system_time
 from aegis_replication._base.histogram import Histogram
 
 
@@ -17,5 +17,5 @@ def record_handler(began_at: float) -> None:
     """Record that a handler, which this thread has called at `began_at`, has ended."""
     thread = threading.current_thread()
     if isinstance(thread, TimedThread) and thread.handler_durations is not None:
-        thread.progressed_at = now_seconds()
+        thread.progressed_at = system_time()
         thread.handler_durations.observe(thread.progressed_at - began_at)

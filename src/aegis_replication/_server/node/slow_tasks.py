@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from typing import Final
 
 import aegis_replication
-from aegis_replication._base.clock import now_seconds
+from aegis_replication._base.clock import system_time
 from aegis_replication._base.ids import GroupId, NodeId
 from aegis_replication._core.replica.effects import MachineTask, Purpose
 from aegis_replication._server.observability.metrics import MetricSample
@@ -39,7 +39,7 @@ class SlowTasks:
 
     def find(self) -> list[RunningTask]:
         """Return the slow tasks."""
-        return [each for each in self._threads.running if now_seconds() - each.began_at >= SLOW_SECONDS]
+        return [each for each in self._threads.running if system_time() - each.began_at >= SLOW_SECONDS]
 
     def warnings(self) -> list[str]:
         """Return a text for each slow task."""
@@ -50,7 +50,7 @@ class SlowTasks:
         slow = self.find()
         self._logged_seconds = {each.task: self._logged_seconds.get(each.task, 0.0) for each in slow}
         for each in slow:
-            if (seconds := now_seconds() - each.began_at) >= 2 * self._logged_seconds[each.task]:
+            if (seconds := system_time() - each.began_at) >= 2 * self._logged_seconds[each.task]:
                 self._logged_seconds[each.task] = seconds
                 log.warning("node=%s group=%d: %s", self._node, each.task.group, describe(each))
 
@@ -60,7 +60,7 @@ class SlowTasks:
 
     def metrics(self) -> Iterator[MetricSample]:
         """Yield the metrics of each engine."""
-        ages = {each.task.group: now_seconds() - each.began_at for each in reversed(self._threads.running)}
+        ages = {each.task.group: system_time() - each.began_at for each in reversed(self._threads.running)}
         for group, durations in self._threads.durations().items():
             yield MetricSample("aegis_engine_running_seconds", ages.get(group, 0.0), (str(group),))
             for work, histogram in durations.items():
@@ -74,12 +74,12 @@ def _is_stuck(running: RunningTask) -> bool:
     if task.threads[0] != "writer" or (task.purpose is Purpose.QUERY and task.is_wanted(running.taken_ms)):
         return False
     is_brief = task.purpose in (Purpose.COMMAND, Purpose.QUERY, Purpose.FLUSH)
-    return now_seconds() - running.thread.progressed_at >= (STUCK_SECONDS if is_brief else WHOLE_STATE_STUCK_SECONDS)
+    return system_time() - running.thread.progressed_at >= (STUCK_SECONDS if is_brief else WHOLE_STATE_STUCK_SECONDS)
 
 
 def describe(running: RunningTask) -> str:
     """Return what a task does and for how long, with the engine's method and the lines at which it is."""
-    text = f"{running.task.purpose.value} has been running for {now_seconds() - running.began_at:.0f} s"
+    text = f"{running.task.purpose.value} has been running for {system_time() - running.began_at:.0f} s"
     top = sys._current_frames().get(running.thread.ident or 0)
     stack = [(frame.f_code, line) for frame, line in traceback.walk_stack(top)][::-1] if top else []
     own = [each for each in stack if not each[0].co_filename.startswith((_PACKAGE_PATH, threading.__file__))]

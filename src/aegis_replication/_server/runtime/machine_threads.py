@@ -10,7 +10,7 @@ from math import inf
 from queue import SimpleQueue
 from typing import Final, NamedTuple, Protocol
 
-from aegis_replication._base.clock import now_ms, now_seconds
+from aegis_replication._base.clock import now_ms, system_time
 from aegis_replication._base.histogram import LONG_BUCKETS_SECONDS, Histogram
 from aegis_replication._base.ids import GroupId, NodeId
 from aegis_replication._base.thread_pool import run_in_thread
@@ -164,7 +164,7 @@ class MachineThreads:
         """Run one task in this thread, and time it."""
         thread = threading.current_thread()
         assert isinstance(thread, TimedThread), f"{thread.name} belongs to no lane"
-        thread.progressed_at = began_at = now_seconds()
+        thread.progressed_at = began_at = system_time()
         thread.handler_durations = replica.durations_of("command") if task.purpose is Purpose.COMMAND else None
         self._running[thread] = RunningTask(task, thread, taken_ms, began_at)
         try:
@@ -173,7 +173,7 @@ class MachineThreads:
             return MachineTaskDone(task.group, task, taken_ms, error=error)
         finally:
             del self._running[thread]
-            replica.durations_of(_work_of(task)).observe(now_seconds() - began_at)
+            replica.durations_of(_work_of(task)).observe(system_time() - began_at)
 
     def _deliver(self) -> None:
         """Report the tasks that have ended."""
@@ -187,12 +187,12 @@ class MachineThreads:
 
         The wait for all ends after STOP_SECONDS. That for one group has no limit, because its files are deleted next.
         """
-        deadline = now_seconds() + (STOP_SECONDS if group is None else inf)
+        deadline = system_time() + (STOP_SECONDS if group is None else inf)
         closing = [replica for replica in self._replicas.values() if group in (None, replica.group)]
         for replica in closing:
             replica.stop()
         for replica in closing:
-            while (threads := replica.threads) and now_seconds() < deadline:
+            while (threads := replica.threads) and system_time() < deadline:
                 await run_in_thread(threads[0].join, _JOIN_SECONDS)
             if not threads:
                 self._replicas.pop(replica.group, None)

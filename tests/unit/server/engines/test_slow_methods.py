@@ -198,8 +198,10 @@ async def test_six_shards_in_native_calls_do_not_hold_up_a_seventh(controls):
 
 @long
 async def test_slow_queries_of_all_shards_run_once_each(controls):
-    async with running(controls, 3, SqliteTally, shards=6) as (_, db):
+    async with running(controls, 3, SqliteTally, shards=6) as (cluster, db):
         shards = await db.shard_map()
+        # A query follows the leadership, which moves to each shard's first voter after the start.
+        await until(lambda: all(cluster.nodes[each.voters[0]].replica(each.id).raft.is_leader for each in shards))
         calls = [db.query(Count(), shard=each.id, replica=at) for each in shards for at in ("leader", "any")]
         queries = await hold(controls, "query", asyncio.gather(*calls), 12)
 
