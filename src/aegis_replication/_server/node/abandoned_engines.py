@@ -26,6 +26,7 @@ def close_after_engines(node: NodeId, threads: MachineThreads, storage: Storage,
         log.warning(text, node, each.task.group, describe(each))
 
     def close_later() -> None:
+        """Wait for the threads, and then release the storage."""
         for thread in left:
             thread.join()
         try:

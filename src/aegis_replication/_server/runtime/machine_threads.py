@@ -14,9 +14,9 @@ from aegis_replication._base.clock import now_ms, system_time
 from aegis_replication._base.histogram import LONG_BUCKETS_SECONDS, Histogram
 from aegis_replication._base.ids import GroupId, NodeId
 from aegis_replication._base.thread_pool import run_in_thread
+from aegis_replication._base.timed_thread import TimedThread
 from aegis_replication._core.replica.effects import Lane, MachineTask, Purpose
 from aegis_replication._core.replica.events import MachineTaskDone
-from aegis_replication._server.engines.timing import TimedThread
 from aegis_replication._server.runtime.gil_gate import GilGate
 from aegis_replication.errors import Overloaded
 from aegis_replication.state_machine._threaded import ThreadedMachine
@@ -150,6 +150,7 @@ class MachineThreads:
         """Wait at the gate, and then run a task unless its result is no longer needed."""
 
         def is_wanted() -> bool:
+            """Return whether the task should still run."""
             return not task.threaded.is_stopping and task.is_wanted(taken_ms)
 
         self._gate.enter(is_wanted)
