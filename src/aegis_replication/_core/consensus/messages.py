@@ -191,7 +191,7 @@ class SnapshotPending(msgspec.Struct, frozen=True, gc=False, array_like=True):
     error: str = ""
 
 
-class AppliedIndex(msgspec.Struct, frozen=True, gc=False, array_like=True):
+class StateApplied(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """The question of a leader whose storage engine is stuck whether the receiver has applied `index`, or a yes.
 
     It needs IS_THREADED. It has no term, because safety doesn't depend on it.
@@ -226,7 +226,7 @@ Message: TypeAlias = (
     | ComparisonMessage
     | Blocked
     | SnapshotPending
-    | AppliedIndex
+    | StateApplied
 )
 
 

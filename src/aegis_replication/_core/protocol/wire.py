@@ -16,7 +16,6 @@ from aegis_replication._core.consensus.cluster_settings import ClusterSettings
 from aegis_replication._core.consensus.messages import (
     AppendEntries,
     AppendReply,
-    AppliedIndex,
     Blocked,
     EntriesLacked,
     EntriesWanted,
@@ -29,6 +28,7 @@ from aegis_replication._core.consensus.messages import (
     RoomReport,
     SnapshotPending,
     SnapshotReply,
+    StateApplied,
     StateDigest,
     StateWanted,
     TimeoutNow,
@@ -89,7 +89,7 @@ CONGESTED: Final = 51  # empty: packets on this connection are slow, or are abou
 BLOCKED: Final = 52
 ROOM: Final = 53
 SNAPSHOT_PENDING: Final = 55
-APPLIED_INDEX: Final = 56
+STATE_APPLIED: Final = 56
 HELLO: Final = 255
 
 REQUEST_NUMBERS: Final = frozenset((*range(16, 32), *range(64, 128))) - {PING}
@@ -385,7 +385,7 @@ _SMALL_MESSAGES: dict[int, type] = {  # encoded as msgpack
     BLOCKED: Blocked,
     ROOM: RoomReport,
     SNAPSHOT_PENDING: SnapshotPending,
-    APPLIED_INDEX: AppliedIndex,
+    STATE_APPLIED: StateApplied,
 }
 
 

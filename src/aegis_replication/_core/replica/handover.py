@@ -4,7 +4,7 @@ from contextlib import suppress
 from typing import Final
 
 from aegis_replication._base.ids import LogIndex, NodeId
-from aegis_replication._core.consensus.messages import AppliedIndex
+from aegis_replication._core.consensus.messages import StateApplied
 from aegis_replication._core.consensus.peer_info import IS_THREADED
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.replica.commands import Commands
@@ -23,7 +23,7 @@ class Handover:
         self._needed: LogIndex = 0  # what a successor must have applied, which includes all of the stuck batch
         self._reports: dict[NodeId, int] = {}
 
-    def on_sample(self, stuck: str) -> list[tuple[NodeId, AppliedIndex]]:
+    def on_sample(self, stuck: str) -> list[tuple[NodeId, StateApplied]]:
         """Record what the engine is stuck in, or "". Return the questions that the host should send."""
         raft, self.stuck = self._raft, stuck
         if not (stuck and raft.is_leader and self._commands.unapplied):
@@ -32,14 +32,14 @@ class Handover:
             return []
         self._needed = self._needed or raft.log.committed
         able = [node for node, info in raft.peer_infos.items() if node != raft.node and info.features & IS_THREADED]
-        return [(node, AppliedIndex(self._needed)) for node in able if raft.configuration.is_voter(node)]
+        return [(node, StateApplied(self._needed)) for node in able if raft.configuration.is_voter(node)]
 
-    def on_message(self, source: NodeId, message: AppliedIndex, effects: Effects) -> None:
+    def on_message(self, source: NodeId, message: StateApplied, effects: Effects) -> None:
         """Answer a stuck leader if this replica could serve, or hand over to a follower that has answered."""
         raft, applied = self._raft, self._commands.applied
         if not message.is_answer:
             if applied >= message.index and self._commands.status.is_usable and not self.stuck:
-                effects.messages.append((source, raft.group, AppliedIndex(applied, is_answer=True)))
+                effects.messages.append((source, raft.group, StateApplied(applied, is_answer=True)))
         elif raft.is_leader and applied < self._needed <= message.index:
             self._reports[source] = self._reports.get(source, 0) + 1
             if self._reports[source] >= _REPORTS_MIN:
