@@ -73,7 +73,7 @@ def position_before_effects(apply_in_steps: Any, machine: DurableSessionMachine,
 
 @bugs.around(DurableSessionMachine, "_changed_rows")
 def sessions_not_with_state(
-    changed_rows: Any, machine: DurableSessionMachine, stamp: int
+    changed_rows: Any, machine: DurableSessionMachine, *stamps: int
 ) -> dict[SessionId, bytes | None]:
     """A machine on a disk of its own keeps its effects and position, and not the sessions."""
     return {}

@@ -13,32 +13,14 @@ import aegis_replication as aegis
 from aegis_replication._server.engines.adapter import EngineAdapter
 from aegis_replication.storage_engine import Command, handles
 from tests.support.storage_engines import Add, Controls, Count, SqliteTally, Tally
-
-pytestmark = pytest.mark.long  # real threads need the real clock
+from tests.support.tally_clusters import SHORT_LOG, add, all_applied, cluster_of, engine_of, follower_of, until
 
 both = pytest.mark.parametrize("kind", [Tally, SqliteTally])
-SHORT_LOG = {"snapshot_threshold": 5, "trailing_entries": 1}
 
 
 @pytest.fixture
 def controls():
     return Controls()
-
-
-def cluster_of(kind, controls, size=3, **options):
-    machine = aegis.PerReplica(lambda replica: kind(controls))
-    return aegis.LocalCluster(size, state_machine=machine, timeout=30, election_timeout=(600, 1200), **options)
-
-
-async def until(is_reached):
-    async with asyncio.timeout(30):
-        while not is_reached():  # noqa: ASYNC110
-            await asyncio.sleep(0.02)
-
-
-async def add(db, count, size=0, **options):
-    for _ in range(count):
-        await db.call(Add(bytes(size)), **options)
 
 
 class Price(Command[tuple[Decimal, datetime]], tag=3):
@@ -67,29 +49,67 @@ async def test_an_engine_class_serves_typed_results_and_refusals(shards):
 
 @both
 async def test_a_stuck_follower_holds_a_bounded_log_and_catches_up(kind, controls):
-    async with cluster_of(kind, controls, max_unapplied_bytes=2**20, snapshot_log_bytes=2**20, **SHORT_LOG) as cluster:
-        name = min(cluster.nodes.keys() - {await cluster.wait_leader()})
-        controls.held, node = {(name, "add")}, cluster.nodes[name]
-        await add(cluster.client(), 150, 100_000)
-        held_bytes = node.replica().raft.log.held_bytes
+    # The commands are small, because a leader repeats refused entries only after the time that a slow link would need.
+    async with cluster_of(kind, controls, max_unapplied_bytes=1_024, **SHORT_LOG) as cluster:
+        node = cluster.nodes[name := await follower_of(cluster)]
+        controls.held = {(name, "add")}
+        await add(cluster.client(), 20, 300)
+        assert node.replica().raft.log.last_index < 15
         controls.released.set()
-        assert held_bytes < 3 * 2**20
-        await until(lambda: node.replica().applied == cluster.nodes[cluster.leader].replica().applied)
-        assert node.replica().machine.own.engine.count(Count()) == 150
+        await all_applied(cluster)
+        assert engine_of(node).count(Count()) == 20
+
+
+async def test_a_stuck_leader_refuses_commands_beyond_the_limit(controls):
+    async with cluster_of(Tally, controls, 1, max_unapplied_bytes=1_024) as cluster:
+        db, controls.held = cluster.client(), {"add"}
+        first = asyncio.ensure_future(db.call(Add(bytes(2_000))))
+        await until(lambda: controls.calls["add"])
+        second = asyncio.ensure_future(db.call(Add()))
+        await until(lambda: cluster.nodes["n1"].replica().intake.refused)
+        controls.released.set()
+        assert (await first, await second) == (1, 2)
+
+
+async def test_a_reader_runs_beside_a_command_and_sees_the_finished_commits(controls):
+    async with cluster_of(SqliteTally, controls, 1) as cluster:
+        await add(db := cluster.client(), 1)
+        controls.held = {"query"}
+        query = asyncio.ensure_future(db.query(Count()))
+        await until(lambda: controls.calls["query"])
+        await add(db, 1)
+        controls.released.set()
+        assert await query == 2
+
+
+async def test_a_snapshot_that_arrives_during_a_command_waits_for_it(controls):
+    async with cluster_of(SqliteTally, controls, max_unapplied_bytes=1_024, **SHORT_LOG) as cluster:
+        node = cluster.nodes[name := await follower_of(cluster)]
+        controls.held = {(name, "add")}
+        await add(db := cluster.client(), 1)
+        await until(lambda: controls.calls["add"] == 3)
+        closed = controls.calls["close"]
+        while not node.replica().loading:
+            await add(db, 1, 300)
+        assert controls.calls["close"] == closed
+        controls.released.set()
+        await all_applied(cluster)
+        assert engine_of(node).count(Count()) == await db.query(Count())
 
 
 async def test_a_command_that_times_out_takes_effect_once(controls):
-    async with cluster_of(Tally, controls) as cluster:
+    async with cluster_of(Tally, controls, 1) as cluster:
         await add(db := cluster.client(), 1)
         controls.held = {"add"}
         with pytest.raises(aegis.OutcomeUnknown):
-            await db.call(Add(), timeout=1)
+            await db.call(Add(), timeout=0.05)
         with pytest.raises(aegis.DeadlineExceeded):
-            await db.query(Count(), timeout=0.5)
+            await db.query(Count(), timeout=0.05)
         controls.released.set()
         assert await db.query(Count()) == 2
 
 
+@pytest.mark.long
 async def test_abandoned_queries_are_skipped_and_a_lease_may_end_during_one(controls):
     async with cluster_of(Tally, controls) as cluster:
         await (db := cluster.client()).set_lease(True)
@@ -106,7 +126,7 @@ async def test_abandoned_queries_are_skipped_and_a_lease_may_end_during_one(cont
 
 @both
 async def test_commands_go_on_while_a_backup_waits_for_its_copy(kind, controls, tmp_path):
-    async with cluster_of(kind, controls, directory=tmp_path) as cluster:
+    async with cluster_of(kind, controls, 1, directory=tmp_path) as cluster:
         await add(db := cluster.client(), 2)
         controls.held = {"copy"}
         backup = asyncio.ensure_future(db.backup(tmp_path / "backup"))
@@ -130,6 +150,7 @@ async def test_a_failed_checkpoint_keeps_the_log(method, controls, tmp_path):
         assert await db.query(Count()) == 12
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("method", ["add", "flush"])
 @pytest.mark.parametrize("shards", [None, 1])
 async def test_an_exception_stops_the_node_or_halts_the_shard(method, shards, controls):
