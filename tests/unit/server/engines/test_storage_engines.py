@@ -82,15 +82,16 @@ async def test_a_reader_runs_beside_a_command_and_sees_the_finished_commits(cont
         assert await query == 2
 
 
+@pytest.mark.long
 async def test_a_snapshot_that_arrives_during_a_command_waits_for_it(controls):
-    async with cluster_of(SqliteTally, controls, max_unapplied_bytes=1_024, **SHORT_LOG) as cluster:
+    async with cluster_of(SqliteTally, controls, max_unapplied_bytes=1_024, snapshot_log_bytes=2**20, **SHORT_LOG) as cluster:
         node = cluster.nodes[name := await follower_of(cluster)]
         controls.held = {(name, "add")}
         await add(db := cluster.client(), 1)
         await until(lambda: controls.calls["add"] == 3)
         closed = controls.calls["close"]
-        while not node.replica().loading:
-            await add(db, 1, 300)
+        await add(db, 30, 200_000)  # more than the leader keeps for a follower
+        await until(lambda: node.replica().loading)
         assert controls.calls["close"] == closed
         controls.released.set()
         await all_applied(cluster)
