@@ -90,7 +90,7 @@ async def test_a_snapshot_that_arrives_during_a_command_waits_for_it(controls):
         await add(db := cluster.client(), 1)
         await until(lambda: controls.calls["add"] == 3)
         closed = controls.calls["close"]
-        await add(db, 30, 200_000)  # more than the leader keeps for a follower
+        await add(db, 24, 500_000)  # more than the leader keeps for a follower
         await until(lambda: node.replica().loading)
         assert controls.calls["close"] == closed
         controls.released.set()
