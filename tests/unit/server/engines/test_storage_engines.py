@@ -84,7 +84,9 @@ async def test_a_reader_runs_beside_a_command_and_sees_the_finished_commits(cont
 
 @pytest.mark.long
 async def test_a_snapshot_that_arrives_during_a_command_waits_for_it(controls):
-    async with cluster_of(SqliteTally, controls, max_unapplied_bytes=1_024, snapshot_log_bytes=2**20, **SHORT_LOG) as cluster:
+    async with cluster_of(
+        SqliteTally, controls, max_unapplied_bytes=1_024, snapshot_log_bytes=2**20, **SHORT_LOG
+    ) as cluster:
         node = cluster.nodes[name := await follower_of(cluster)]
         controls.held = {(name, "add")}
         await add(db := cluster.client(), 1)
