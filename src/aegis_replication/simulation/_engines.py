@@ -4,6 +4,7 @@ from random import Random
 from typing import Any, NamedTuple, Self, cast
 
 from aegis_replication._core.consensus.config import RaftConfig
+from aegis_replication._core.consensus.peer_info import IS_THREADED
 from aegis_replication.log import EntryId
 from aegis_replication.shard.catalog import Sharding
 from aegis_replication.simulation.checkers.transactions import TransactionLedger
@@ -67,7 +68,13 @@ class EngineSubject(KeyValueSubject):
         return self._kind.wrap(KeyValueInDataDirectory(), sessions_max, idle_ms)
 
 
-class _EngineCluster(Cluster):
+class EngineCluster(Cluster):
+    """A Cluster for an EngineSubject, whose nodes announce that they have a storage engine."""
+
+    _extra_features = IS_THREADED
+
+
+class _DrawnEngineCluster(EngineCluster):
     def __init__(self, nodes: int, **options: Any) -> None:
         super().__init__(nodes, **_draw_options(**options))
 
@@ -75,7 +82,7 @@ class _EngineCluster(Cluster):
 class EngineRun(ReplicationRun):
     """A ReplicationRun whose machines run as tasks."""
 
-    cluster_type = _EngineCluster
+    cluster_type = _DrawnEngineCluster
 
     def __init__(self, seed: int, options: Options) -> None:
         super().__init__(seed, options, EngineSubject(EngineKind.of_seed(seed)))
@@ -92,6 +99,8 @@ class _EngineShardSubject(OwnShardSubject):
 
 
 class _EngineShardCluster(OwnShardCluster):
+    _extra_features = IS_THREADED
+
     def __init__(self, nodes: int, sharding: Sharding, **options: Any) -> None:
         subject = _EngineShardSubject(EngineKind.of_seed(options["seed"]))
         super().__init__(nodes, sharding, subject, **_draw_options(**options))

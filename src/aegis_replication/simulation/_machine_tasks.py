@@ -16,6 +16,7 @@ from aegis_replication.simulation.event_loop import EventLoop
 
 _HELD_POLL_SECONDS: Final = 0.01
 _LEAPS_PER_SLOW_DELAY: Final = 20
+_STUCK_SECONDS: Final = 0.3  # far less than on a node, so that slow tasks cause handovers
 _SLOW_SECONDS_MAX: Final = 1.0  # several election timeouts
 
 
@@ -29,7 +30,7 @@ class SimulatedTasks:
     ) -> None:
         self._loop, self._random, self._checker, self._answer = loop, random, checker, answer
         self._queues: defaultdict[tuple[GroupId, Lane], deque[tuple[MachineTask, float]]] = defaultdict(deque)
-        self._running: list[MachineTask] = []
+        self._running: dict[MachineTask, float] = {}  # each with the time of its start
         self._batch_clock_ms = 0.0
         self._held: Purpose | None = None
 
@@ -42,6 +43,12 @@ class SimulatedTasks:
         finally:
             self._held = None
 
+    def stuck(self) -> dict[GroupId, str]:
+        """Return the groups whose writer is stuck, each with the purpose of its task."""
+        latest = self._loop.time() - _STUCK_SECONDS
+        slow = [task for task, started in self._running.items() if started <= latest]
+        return {task.group: task.purpose.value for task in slow if task.threads[0] == "writer"}
+
     def begin(self, task: MachineTask) -> None:
         """Queue a task."""
         self._checker.on_queued(task)
@@ -53,7 +60,7 @@ class SimulatedTasks:
         if self._queues[group, lane] and sum(each.threads[0] == lane for each in beside) < count:
             task, taken_ms = self._queues[group, lane].popleft()
             self._checker.on_started(task, beside)
-            self._running.append(task)
+            self._running[task] = self._loop.time()
             self._loop.call_later(self._draw_seconds(task), self._run, task, taken_ms)
 
     def _draw_seconds(self, task: MachineTask) -> float:
@@ -82,7 +89,7 @@ class SimulatedTasks:
         self._loop.call_later(self._draw_seconds(task), self._end, event)
 
     def _end(self, event: MachineTaskDone) -> None:
-        self._running.remove(task := event.task)
+        self._running.pop(task := event.task)
         self._start_next(task.group, *task.threads)
         self._answer([event])
 

@@ -66,6 +66,7 @@ class Cluster:
     _host_type: type[Host] = Host
     _client_type: type[Client] = Client
     _directory_format = FORMAT_FIRST
+    _extra_features = 0
 
     ranges = ShardMap("range", [Shard(GROUP)])
     """The shards at the start. A cluster without shards appears as one shard."""
@@ -139,6 +140,7 @@ class Cluster:
             aside=self._flush_in_background,
             clock_error=self._clock_error,
             lease_ms=self._lease_ms,
+            extra_features=self._extra_features,
         )
         disk = SimulatedDisk(self.clock.random(f"disk {name}"), self.faults, self._disk_speed)
         incarnation = self.clock.random(f"incarnation {name}").getrandbits(64)

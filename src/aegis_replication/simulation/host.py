@@ -58,6 +58,7 @@ class HostSettings:
     clock_error: float  # by which share the host's clock may run too fast or too slow
     lease_ms: int  # the lease time in the first configuration of each group
     wall_skew_ms: float = 0.0  # by which the host's wall clock is wrong
+    extra_features: int = 0  # that its handshakes announce because of its machine
 
     def first_configuration(self, config: RaftConfig) -> Configuration:
         """Return the configuration with which an initial voter bootstraps."""
@@ -216,7 +217,7 @@ class Host:
         if self.is_up:
             return self.announced_peer_info
         config = self.settings.config
-        features = wire.FEATURES if config.format_highest >= FORMAT_EFFECTS else 0
+        features = wire.FEATURES | self.settings.extra_features if config.format_highest >= FORMAT_EFFECTS else 0
         return PeerInfo(
             self.incarnation,
             peer_address=f"{self.node}.test:7481",

@@ -1,6 +1,6 @@
 """Scripted delays and crashes of storage engines, and the mutants that each script detects."""
 
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import Any
 
 import pytest
@@ -12,7 +12,7 @@ from aegis_replication._core.replica.events import Received
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication.errors import Unavailable
 from aegis_replication.simulation import Cluster
-from aegis_replication.simulation._engines import EngineKind, EngineSubject
+from aegis_replication.simulation._engines import EngineCluster, EngineKind, EngineSubject
 from aegis_replication.simulation._machine_tasks import SimulatedTasks
 
 CONFIG = RaftConfig(election_timeout=(150, 300), heartbeat_interval=50, trailing_entries=0)
@@ -28,7 +28,7 @@ def no_slow_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def started(kind: EngineKind = TRANSACTIONAL, config: RaftConfig = CONFIG, **options: Any) -> tuple[Cluster, str, str]:
     """Return a cluster whose counter `n` is 1 on all nodes, its leader, and a follower."""
-    cluster = Cluster(3, config=config, machine=EngineSubject(kind), **options)
+    cluster = EngineCluster(3, config=config, machine=EngineSubject(kind), **options)
     count(cluster, 1)
     leader = cluster.leader()
     return cluster, leader, next(node for node in cluster.nodes if node != leader)
@@ -231,3 +231,27 @@ def test_restarted_replica_takes_no_digest_behind_its_engine() -> None:
 
     comparison = replica(cluster, follower).comparison
     assert (comparison.requested_index, comparison.last_compared_index) == (0, 0)
+
+
+def test_stuck_leader_hands_over_to_the_follower_that_has_applied_more() -> None:
+    cluster, leader, follower = started()
+
+    with tasks(cluster, leader).held(Purpose.COMMAND), tasks(cluster, follower).held(Purpose.COMMAND):
+        assert cluster.increment("n") == 2
+        assert cluster.leader() not in (leader, follower)
+
+    check_counter(cluster, leader, 2)
+
+
+def test_command_that_blocks_all_engines_changes_no_leader() -> None:
+    cluster, leader, _ = started()
+    elections = cluster.watch.elections
+
+    with ExitStack() as stack:
+        for node in cluster.nodes:
+            stack.enter_context(tasks(cluster, node).held(Purpose.COMMAND))
+        cluster.send("n", "2", at=leader)
+        cluster.run(800)
+
+    check_counter(cluster, leader, 2)
+    assert cluster.watch.elections == elections

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from aegis_replication._base.ids import LogIndex
+from aegis_replication._core.consensus.messages import AppliedIndex
 from aegis_replication._core.replica.effects import MachineTask, Purpose
 from aegis_replication._core.replica.events import MachineTaskDone
 from aegis_replication._core.replica.replica import Replica
@@ -26,10 +27,11 @@ class TaskChecker:
         return InvariantBroken(invariant, f"group {task.group} on {self._host.node}: {task.purpose.value} {detail}")
 
     def on_queued(self, task: MachineTask) -> None:
-        """Record which entry the replica has applied when it asks for its state."""
+        """Record the entry whose state the replica asks for."""
         replica = self._host.engine.replicas.get(task.group)
         if replica is not None and task.lane == "writer" and task.purpose in _AT_ONE_ENTRY:
-            self._meant_for[task] = replica.applied
+            is_digest = task.purpose is Purpose.DIGEST
+            self._meant_for[task] = replica.comparison.requested_index if is_digest else replica.applied
 
     def on_started(self, task: MachineTask, beside: Sequence[MachineTask]) -> None:
         """Check that nothing uses a machine while it is closed and opened."""
@@ -50,6 +52,13 @@ class TaskChecker:
         is_excused = self._was_damaged or self._host.disk.is_damaged
         if event.task.purpose is Purpose.START and isinstance(event.error, CorruptRecord) and not is_excused:
             raise self._broken("starts after every crash", event.task, f"fails: {event.error}")
+
+
+def check_offer(replica: Replica, message: AppliedIndex) -> None:
+    """Check that a follower which offers to replace a stuck leader has applied what it says."""
+    if message.is_answer and message.index > replica.applied:
+        detail = f"group {replica.group}: {replica.node} reports entry {message.index}, and is at {replica.applied}"
+        raise InvariantBroken("a stuck leader's successor has applied more", detail)
 
 
 class BacklogChecker:

@@ -5,7 +5,7 @@ from typing import Any
 
 from aegis_replication._base.ids import CATALOG_GROUP, GroupId, LogIndex, NodeId
 from aegis_replication._core.consensus import invariants
-from aegis_replication._core.consensus.messages import RoomReport, StateDigest
+from aegis_replication._core.consensus.messages import AppliedIndex, RoomReport, StateDigest
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.wire import Gossip
 from aegis_replication._core.replica.effects import Effects
@@ -14,7 +14,7 @@ from aegis_replication.events import StatesDiffer
 from aegis_replication.log import NOTHING, HardState, LogWrite, RecoveredGroup, SnapshotMeta
 from aegis_replication.shard.reports import NodeMessage
 from aegis_replication.simulation.checkers import linearizability
-from aegis_replication.simulation.checkers._engines import BacklogChecker
+from aegis_replication.simulation.checkers._engines import BacklogChecker, check_offer
 from aegis_replication.simulation.checkers.agreement import AgreementChecker
 from aegis_replication.simulation.checkers.classes import Query, UserModel
 from aegis_replication.simulation.checkers.durability import DurabilityChecker, DurableModel, check_published_snapshot
@@ -115,6 +115,8 @@ class InvariantChecker:
             self.members[group].on_sent(node, target, message, host.replica(group))
             if isinstance(message, StateDigest):
                 host.disk.faults["states_compared"] += bool(message.digest)
+            elif isinstance(message, AppliedIndex):
+                check_offer(host.replica(group), message)
             check_chunk_window(node, target, message, host.replica(group), host.settings.limits.chunk_bytes)
         for write in effects.writes:
             if node in self.foreign and (write.entries or write.snapshot is not None):

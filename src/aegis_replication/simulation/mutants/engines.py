@@ -4,10 +4,12 @@ from collections.abc import Iterator, Sequence
 from math import inf
 from typing import Any
 
-from aegis_replication._base.ids import LogIndex
+from aegis_replication._base.ids import LogIndex, NodeId
+from aegis_replication._core.consensus.messages import AppliedIndex
 from aegis_replication._core.consensus.replica_state import ReplicaState
 from aegis_replication._core.replica.commands import Commands
 from aegis_replication._core.replica.effects import Effects
+from aegis_replication._core.replica.handover import Handover
 from aegis_replication._core.replica.machine_tasks import MachineTasks
 from aegis_replication._core.replica.reads import Query, Reads
 from aegis_replication._core.replica.snapshot_flow import SnapshotFlow
@@ -111,3 +113,21 @@ def applied_beyond_requested_digest(next_entries: Any, commands: Commands) -> It
     """A task also applies the entries after a requested digest, so a lagging replica is never compared."""
     with replaced(commands._comparison, "requested_index", 0):
         return iter([*next_entries(commands)])
+
+
+bugs.add(
+    "stuck_leader_stays",
+    "a leader whose engine is stuck never hands over",
+    instead(Handover, "on_sample", lambda handover, stuck: []),
+)
+
+
+@bugs.around(Handover, "on_message")
+def handover_to_stuck_follower(
+    on_message: Any, handover: Handover, source: NodeId, message: AppliedIndex, effects: Effects
+) -> None:
+    """A follower offers to replace a stuck leader although it has applied no more than that leader."""
+    if message.is_answer:
+        on_message(handover, source, message, effects)
+    else:
+        effects.messages.append((source, handover._raft.group, AppliedIndex(message.index, is_answer=True)))
