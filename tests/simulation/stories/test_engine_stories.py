@@ -95,11 +95,13 @@ def test_query_waits_until_its_read_index_is_applied() -> None:
 def test_leader_that_stalls_beyond_its_lease_answers_no_query() -> None:
     cluster, leader, _ = started(lease=True)
     cluster.hosts[leader].stall_ms = 1_500.0
+    stalled_until_ms = cluster.clock.now_ms + 1_500.0
     cluster.run(60)
     cluster.isolate(leader)
     count(cluster, 1)
 
-    try_to_read(cluster, leader, within_ms=2_000)
+    cluster.run(stalled_until_ms - cluster.clock.now_ms - 50)
+    try_to_read(cluster, leader, within_ms=200)
 
     check_counter(cluster, leader, 2)
 
@@ -245,6 +247,8 @@ def test_stuck_leader_hands_over_to_the_follower_that_has_applied_more() -> None
 
 def test_command_that_blocks_all_engines_changes_no_leader() -> None:
     cluster, leader, _ = started()
+    cluster.send("k", "opens the session", at=leader)
+    cluster.run(120)
     elections = cluster.watch.elections
 
     with ExitStack() as stack:

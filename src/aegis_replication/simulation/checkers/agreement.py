@@ -6,6 +6,7 @@ from zlib import crc32
 from aegis_replication._base.ids import GroupId, LogIndex, NodeId, Term
 from aegis_replication._core.consensus.configuration import Configuration
 from aegis_replication._core.consensus.messages import (
+    AppliedIndex,
     Blocked,
     ComparisonMessage,
     EntryFound,
@@ -71,7 +72,9 @@ class AgreementChecker:
         pre = isinstance(message, RequestVote | VoteReply) and message.pre
         if isinstance(message, EntryFound):
             self.on_entry_found(node, message.entry)
-        elif not pre and not isinstance(message, RepairMessage | ComparisonMessage | Blocked | SnapshotPending):
+        elif not pre and not isinstance(
+            message, RepairMessage | ComparisonMessage | Blocked | SnapshotPending | AppliedIndex
+        ):
             spoken = self.highest_sent_terms.get(node, 0)
             if message.term < spoken:
                 raise self._broken(
