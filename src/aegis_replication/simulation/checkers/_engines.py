@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from aegis_replication._base.ids import LogIndex
-from aegis_replication._core.consensus.messages import AppliedIndex
+from aegis_replication._core.consensus.messages import StateApplied
 from aegis_replication._core.replica.effects import MachineTask, Purpose
 from aegis_replication._core.replica.events import MachineTaskDone
 from aegis_replication._core.replica.replica import Replica
@@ -54,7 +54,7 @@ class TaskChecker:
             raise self._broken("starts after every crash", event.task, f"fails: {event.error}")
 
 
-def check_offer(replica: Replica, message: AppliedIndex) -> None:
+def check_offer(replica: Replica, message: StateApplied) -> None:
     """Check that a follower which offers to replace a stuck leader has applied what it says."""
     if message.is_answer and message.index > replica.applied:
         detail = f"group {replica.group}: {replica.node} reports entry {message.index}, and is at {replica.applied}"

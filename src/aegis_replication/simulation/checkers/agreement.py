@@ -6,7 +6,6 @@ from zlib import crc32
 from aegis_replication._base.ids import GroupId, LogIndex, NodeId, Term
 from aegis_replication._core.consensus.configuration import Configuration
 from aegis_replication._core.consensus.messages import (
-    AppliedIndex,
     Blocked,
     ComparisonMessage,
     EntryFound,
@@ -14,6 +13,7 @@ from aegis_replication._core.consensus.messages import (
     RepairMessage,
     RequestVote,
     SnapshotPending,
+    StateApplied,
     VoteReply,
 )
 from aegis_replication._core.consensus.quorum import is_supported
@@ -73,7 +73,7 @@ class AgreementChecker:
         if isinstance(message, EntryFound):
             self.on_entry_found(node, message.entry)
         elif not pre and not isinstance(
-            message, RepairMessage | ComparisonMessage | Blocked | SnapshotPending | AppliedIndex
+            message, RepairMessage | ComparisonMessage | Blocked | SnapshotPending | StateApplied
         ):
             spoken = self.highest_sent_terms.get(node, 0)
             if message.term < spoken:

@@ -5,7 +5,7 @@ from typing import Any
 
 from aegis_replication._base.ids import CATALOG_GROUP, GroupId, LogIndex, NodeId
 from aegis_replication._core.consensus import invariants
-from aegis_replication._core.consensus.messages import AppliedIndex, RoomReport, StateDigest
+from aegis_replication._core.consensus.messages import RoomReport, StateApplied, StateDigest
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.wire import Gossip
 from aegis_replication._core.replica.effects import Effects
@@ -115,7 +115,7 @@ class InvariantChecker:
             self.members[group].on_sent(node, target, message, host.replica(group))
             if isinstance(message, StateDigest):
                 host.disk.faults["states_compared"] += bool(message.digest)
-            elif isinstance(message, AppliedIndex):
+            elif isinstance(message, StateApplied):
                 check_offer(host.replica(group), message)
             check_chunk_window(node, target, message, host.replica(group), host.settings.limits.chunk_bytes)
         for write in effects.writes:

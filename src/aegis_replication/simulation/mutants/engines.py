@@ -5,7 +5,7 @@ from math import inf
 from typing import Any
 
 from aegis_replication._base.ids import LogIndex, NodeId
-from aegis_replication._core.consensus.messages import AppliedIndex
+from aegis_replication._core.consensus.messages import StateApplied
 from aegis_replication._core.consensus.replica_state import ReplicaState
 from aegis_replication._core.replica.commands import Commands
 from aegis_replication._core.replica.effects import Effects
@@ -124,10 +124,10 @@ bugs.add(
 
 @bugs.around(Handover, "on_message")
 def handover_to_stuck_follower(
-    on_message: Any, handover: Handover, source: NodeId, message: AppliedIndex, effects: Effects
+    on_message: Any, handover: Handover, source: NodeId, message: StateApplied, effects: Effects
 ) -> None:
     """A follower offers to replace a stuck leader although it has applied no more than that leader."""
     if message.is_answer:
         on_message(handover, source, message, effects)
     else:
-        effects.messages.append((source, handover._raft.group, AppliedIndex(message.index, is_answer=True)))
+        effects.messages.append((source, handover._raft.group, StateApplied(message.index, is_answer=True)))
