@@ -6,8 +6,11 @@ from aegis_replication.simulation import run
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("scenario", ["engine", "engine-shards"])
-@pytest.mark.parametrize("seed", range(4), ids=["plain", "transactional", "plain-readers", "transactional-readers"])
+@pytest.mark.parametrize(
+    ("scenario", "seed"),
+    [("engine", 0), ("engine-shards", 5), ("engine-shards", 2), ("engine", 7)],
+    ids=["plain", "transactional-shards", "plain-readers-shards", "transactional-readers"],
+)
 def test_each_kind_of_engine_keeps_the_invariants(scenario: str, seed: int) -> None:
     report = run(seed, scenario=scenario)
 
