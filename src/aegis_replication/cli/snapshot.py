@@ -27,7 +27,7 @@ from aegis_replication.cli.progress import progress, progress_callback
 from aegis_replication.cli.streams import piped_backup
 from aegis_replication.cli.target import TARGET, Target
 from aegis_replication.cli.typed_keys import key_value_row
-from aegis_replication.errors import InvalidArgument, Unavailable
+from aegis_replication.errors import InvalidArgument, Unavailable, WrongIdentity
 from aegis_replication.log import SnapshotMeta
 from aegis_replication.state_machine.sessions import machine_of
 from aegis_replication.storage.backup_file import BackupReader, is_backup, refuse_other_format, refuse_stream
@@ -124,7 +124,10 @@ def dump(path: Path, /, *, format: Format = FORMAT) -> None:
             say(f"aegis: {found.path}: state up to entry {found.meta.index} of term {found.meta.term}")
         if found.group == CATALOG_GROUP:
             raise InvalidArgument(f"{path} is the catalog and holds no keys: give the snapshot of a shard")
-        shard_machine(store=(store := MemoryStore())).restore(pieces)
+        first = next(pieces, b"")
+        if (machine := machine_of(first)[0]) != KeyValueMachine().kind:
+            raise WrongIdentity(f"{path} holds a {machine!r} machine, which has no keys: use `aegis snapshot inspect`")
+        shard_machine(store=(store := MemoryStore())).restore(chain((first,), pieces))
         print_rows(_scan_rows(store, found.meta, format.output), format.output, columns=("key", "version", "value"))
 
 
