@@ -43,7 +43,7 @@ def check_machine(make: Any, commands: Any, queries: Any = ()) -> None:
       unless their results change at least twice.
 
     The check pauses for a second, to expose clocks. It can't find a `flush` that isn't durable, a race between threads,
-    or what differs only between processes or days, such as the order of a set or `datetime.now().date()`.
+    or what differs only between processes or days, such as the order of a set or the current date.
 
     A `CommandMachine` or `DurableCommandMachine` takes no `queries`:
 

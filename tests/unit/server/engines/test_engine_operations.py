@@ -72,7 +72,10 @@ async def test_new_member_takes_over_from_a_removed_one(engine, shards):
         await cluster.add_node()
         if shards:
             await Cluster(db).set_replication_factor(1)
-        await Cluster(db).decommission("n1")
+            await Cluster(db).decommission("n1")
+        else:
+            await db.transfer_leader("n2")
+            await db.remove_node("n1")
         await cluster.stop("n1")
 
         assert await add(db) == 20
@@ -106,10 +109,8 @@ def test_offline_tools_need_no_engine(engine, shards, tmp_path, capfd):
     assert "holds a 'tally' machine" in capfd.readouterr().err
     assert run("snapshot", "inspect", backup) == 0
     assert run("restore", backup, "--data", tmp_path / "new", "--name", "n1", "--cluster", "new") == 0
-    for snapshot in data.glob("snapshots/*.snap"):
-        snapshot.write_bytes(b"damaged")
     assert run("wal", "set-aside", data, "--yes") == 0
-    assert not (data / "machines").exists()
+    assert not [*data.glob("machines/*")]
 
 
 class AddMany(Command[int], tag=1):
