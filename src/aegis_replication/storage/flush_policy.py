@@ -29,7 +29,7 @@ class FlushPolicy:
     def __init__(self, *, stall_ms: float = 150.0, can_change: bool = True) -> None:
         # One inline flush that takes longer than this changes the mode at once.
         self.stall_ms = stall_ms
-        # False if this system can't have a helper.
+        # False if this system can't have a helper, or after `keep_aside`.
         self.can_change = can_change
         # How flushes should be done. `effective_mode` says how they are done now.
         self.mode: FlushMode = "inline"
@@ -75,6 +75,11 @@ class FlushPolicy:
             self._cooldown_flushes = min(2 * self._cooldown_flushes, _COOLDOWN_FLUSHES_MAX)
             return self._change("inline", f"99 in 100 flushes took less than {RETURN_LIMIT_MS:.0f} ms")
         return None
+
+    def keep_aside(self) -> None:
+        """Flush in the background from now on, however fast the disk is, if this system can have a helper."""
+        if self.can_change:
+            self.mode, self.can_change = "aside", False
 
     def _change(self, mode: FlushMode, why: str) -> str:
         """Change the mode, begin a new window, and return the message."""

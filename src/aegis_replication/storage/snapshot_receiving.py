@@ -123,7 +123,7 @@ class FileSnapshotReceiver:
         part = self._partial_snapshots.get(group)
         if part is None or part.index > index:
             return []
-        del self._partial_snapshots[group]
+        self._partial_snapshots.pop(group, None)  # `receive` may do the same in another thread
         return [self._partial_file_path(group, part)]
 
     def can_resume(self, group: GroupId, meta: SnapshotMeta) -> bool:

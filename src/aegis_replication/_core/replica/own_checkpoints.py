@@ -6,13 +6,15 @@ place of the checkpoint while a follower needs one.
 """
 
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, Final
 
 from aegis_replication._base.ids import GroupId
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.replica.events import SnapshotSaved
 from aegis_replication._core.replica.snapshots import Snapshots
 from aegis_replication.log import RecoveredGroup, SnapshotMeta
+
+_SMALL_FILE_BYTES: Final = 1024 * 1024
 
 
 class OwnCheckpoints(Snapshots):
@@ -69,3 +71,19 @@ class OwnCheckpoints(Snapshots):
     def on_freeze_failed(self) -> None:
         """Send files from now on, for which a single call of the machine's `freeze` is enough."""
         self.sends_frozen = False
+
+
+class TransactionalCheckpoints(OwnCheckpoints):
+    """The checkpoints of a TransactionalEngine, which never saves a full snapshot."""
+
+    @property
+    def next_bytes(self) -> int:
+        """An estimate of what the next flush writes. The size of a received snapshot says nothing about that."""
+        return self.unsaved_bytes if self.refused is None else super().next_bytes
+
+    def _is_worthwhile(self, commands: int, log_bytes: int, snapshot_bytes: int) -> bool:
+        """Whether so much log justifies a checkpoint, or one would free the large file of a received snapshot."""
+        return (commands > 0 and snapshot_bytes > _SMALL_FILE_BYTES) or super()._is_worthwhile(commands, log_bytes, 0)
+
+    def on_freeze_failed(self) -> None:
+        """Keep sending frozen states: a file would need the same copy, and twice the room."""

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final, cast
 
 from aegis_replication._server.engines import metadata
-from aegis_replication._server.engines.checkpoints import EngineCheckpoints, unpack
+from aegis_replication._server.engines.checkpoints import EngineCheckpoints
 from aegis_replication._server.engines.directories import EngineDirectories
 from aegis_replication._server.engines.faults import guarded
 from aegis_replication._server.engines.handlers import Handlers
@@ -46,7 +46,7 @@ class EngineAdapter:
         self.handlers, self.query = handlers.commands, handlers.query
         self._transactional = engine if isinstance(engine, TransactionalEngine) else None
         self._directories = EngineDirectories(replica.directory, is_kept=self._transactional is not None)
-        self.checkpoints = EngineCheckpoints(engine, self._directories.new_temporary)
+        self.checkpoints = EngineCheckpoints(engine, self._directories)
         self._sessions: dict[bytes, bytes] = {}
         self._is_open = self._is_in_transaction = False
 
@@ -119,7 +119,7 @@ class EngineAdapter:
         """Unpack a checkpoint, and let it take the place of the engine's directory."""
         draft = self._directories.new_temporary()
         try:
-            yield from unpack(iter(pieces), draft)
+            yield from self.checkpoints.unpack(iter(pieces), draft)
             self._install(draft, EntryId(term, index), rows)
         finally:
             shutil.rmtree(draft, ignore_errors=True)

@@ -1,55 +1,25 @@
-"""Turns the directory of an engine's checkpoint into the pieces of a snapshot, and back."""
+"""Takes an engine's checkpoints and unpacks those of snapshots, if the disk has room for them."""
 
 import os
 import shutil
+import stat
 import threading
+import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
-import msgspec
-
-from aegis_replication.errors import UNDECODABLE, IncompatibleVersion, StorageError
+from aegis_replication._server.engines.directories import EngineDirectories, paths_below
+from aegis_replication._server.engines.packing import list_files, pack, read_listing, unpack
+from aegis_replication.errors import StorageError
+from aegis_replication.state_machine.own import is_fault
 from aegis_replication.storage_engine import StorageEngine
 
-_PIECE_BYTES: Final = 128 * 1024
-_UNFLUSHED_BYTES_MAX: Final = 4 * 1024 * 1024  # flushing more at once would delay the flushes of the log
-
-
-class _Listing(msgspec.Struct, tag="files", forbid_unknown_fields=True):
-    """The first piece of a checkpoint. The contents of the files follow in this order, each in pieces of its own."""
-
-    sizes: dict[str, int | None]  # by relative path; None for a directory
-
-
-class EngineCheckpoints:
-    """Takes the checkpoints of one engine. Readers of the same state share one."""
-
-    def __init__(self, engine: StorageEngine, new_directory: Callable[[], Path]) -> None:
-        self._engine, self._new_directory = engine, new_directory
-        self._current_copy: Callable[[], _Copy | None] = lambda: None  # shared until the state changes
-        self._unfinished: deque[_Copy] = deque()
-
-    def on_state_changed(self) -> None:
-        """Stop sharing the last checkpoint."""
-        self._current_copy = lambda: None
-
-    def freeze(self) -> Iterator[bytes]:
-        """Begin a checkpoint, and return its pieces. They may be read after `finish_copies`."""
-        if (copy := self._current_copy()) is None or copy.error:
-            copy = _Copy(self._new_directory())
-            copy.rest = self._engine.checkpoint(copy.directory)
-            self._unfinished.append(copy)
-            self._current_copy = weakref.ref(copy)
-        return copy.pieces()
-
-    def finish_copies(self) -> None:
-        """Call the functions that `checkpoint` has returned. This runs beside the writer."""
-        while self._unfinished:
-            self._unfinished.popleft().finish()
+_ROOM_POLL_SECONDS: Final = 0.1
+_FILE_CLOCK_TICK_SECONDS: Final = 0.02  # two writes within one tick give a file the same modification time
 
 
 class _Copy:
@@ -57,36 +27,113 @@ class _Copy:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self.rest: Callable[[], Any] | None = None
-        self.error = ""
-        self._listing: _Listing | None = None
-        weakref.finalize(self, _delete_soon, directory, os.getpid()).atexit = False
+        self.files: dict[str, os.stat_result] = {}
+        self.may_be_empty = False
+        self.error: StorageError | None = None
+        self.delete = weakref.finalize(self, _delete_soon, directory, os.getpid())
+        self.delete.atexit = False
 
-    def finish(self) -> None:
-        """Let the engine write the rest, and list the files."""
-        rest, self.rest = self.rest, None
-        try:
-            if rest is not None:
+
+class EngineCheckpoints:
+    """The checkpoints of one engine. Readers of the same state share one."""
+
+    def __init__(self, engine: StorageEngine, directories: EngineDirectories) -> None:
+        self._engine, self._directories = engine, directories
+        self._current_copy: Callable[[], _Copy | None] = lambda: None  # shared until the state changes
+        self._unfinished: deque[tuple[_Copy, Callable[[], object]]] = deque()
+        self._linked_bytes = 0  # of the last checkpoint. Hard links need no room
+        self.failure = ""  # why the last checkpoint has failed
+        self.lack = ""  # of the room for which `unpack` waits
+
+    def on_state_changed(self) -> None:
+        """Stop sharing the last checkpoint."""
+        self._current_copy = lambda: None
+
+    def freeze(self) -> Iterator[bytes]:
+        """Begin a checkpoint. Its pieces may be read after `finish_copies`, and raise StorageError if it has failed."""
+        if (copy := self._current_copy()) is None or copy.error:
+            copy = _Copy(self._directories.new_temporary())
+            self._current_copy = weakref.ref(copy)
+            with self._recording_failure(copy):
+                self._begin(copy)
+        return self._pieces(copy)
+
+    def _begin(self, copy: _Copy) -> None:
+        """Call the engine's `checkpoint`, and note its files before a command can change them."""
+        if lack := self._directories.describe_lack(self._directories.live_bytes() - self._linked_bytes):
+            raise StorageError(lack)
+        copy.may_be_empty = not any(path.is_file() for path in paths_below(self._directories.live))
+        rest: object = self._engine.checkpoint(copy.directory)
+        if callable(rest):
+            self._unfinished.append((copy, rest))
+            copy.files = _hard_links(list_files(copy.directory))
+        elif rest is None:
+            self._complete(copy)
+        else:
+            raise StorageError(f"`checkpoint` returned {rest!r:.80}: return None, or a function that writes the copy")
+        if _hard_links(copy.files):
+            time.sleep(_FILE_CLOCK_TICK_SECONDS)
+
+    def finish_copies(self) -> None:
+        """Call the functions that `checkpoint` has returned. This runs beside the writer."""
+        while self._unfinished:
+            copy, rest = self._unfinished.popleft()
+            with self._recording_failure(copy):
                 rest()
-            paths = {each.relative_to(self.directory).as_posix(): each for each in sorted(self.directory.rglob("*"))}
-            if not paths or any(each.is_symlink() for each in paths.values()):
-                raise StorageError("it must write at least one file, and no symbolic link")
-            self._listing = _Listing({name: None if at.is_dir() else at.stat().st_size for name, at in paths.items()})
-        except Exception as error:
-            self.error = repr(error)
+                self._complete(copy)
 
-    def pieces(self) -> Iterator[bytes]:
-        """Yield the listing, and then the contents of the files."""
-        if self._listing is None:
-            raise StorageError(f"the engine's checkpoint has failed: {self.error}")
-        yield msgspec.msgpack.encode(self._listing)
-        for name, size in self._listing.sizes.items():
-            if size is not None:
-                with (self.directory / name).open("rb", buffering=0) as file:
-                    while piece := file.read(_PIECE_BYTES):
-                        yield piece
-                    if file.tell() != size:
-                        raise StorageError(f"{name} has changed after the engine's checkpoint")
+    def _complete(self, copy: _Copy) -> None:
+        """List the files of a written checkpoint. Raises StorageError if they can't be the engine's state."""
+        copy.files = {name: copy.files.get(name, status) for name, status in list_files(copy.directory).items()}
+        if not (copy.files or copy.may_be_empty):
+            raise StorageError("it is empty, although the engine has files: write the copy into the given directory")
+        self._linked_bytes = sum(status.st_size for status in _hard_links(copy.files).values())
+
+    def _pieces(self, copy: _Copy) -> Iterator[bytes]:
+        """Yield the pieces of a checkpoint, or raise its error."""
+        if copy.error is None:
+            with self._recording_failure(copy):
+                yield from pack(copy.directory, copy.files)
+        if copy.error is not None:
+            raise copy.error
+        self.failure = ""
+
+    @contextmanager
+    def _recording_failure(self, copy: _Copy) -> Iterator[None]:
+        """Keep an error of the block for the readers of `copy` and for the status, and delete the files."""
+        try:
+            yield
+        except BaseException as error:
+            if isinstance(error, GeneratorExit):  # only this reader has given up
+                raise
+            copy.delete()
+            why = str(error) if type(error) is StorageError else f"{type(error).__name__}: {error}"
+            self.failure = f"the engine's checkpoint has failed: {why}"
+            copy.error = StorageError(self.failure)
+            copy.error.__cause__ = error
+            if not is_fault(error):
+                raise
+
+    def unpack(self, pieces: Iterator[bytes], directory: Path) -> Iterator[None]:
+        """Write the files of a snapshot in steps, once there is room for them. Raises StorageError."""
+        listing = read_listing(next(pieces, b""))
+        try:
+            while lack := self._directories.describe_lack(sum(filter(None, listing.sizes.values()))):
+                self.lack = lack
+                yield
+                time.sleep(_ROOM_POLL_SECONDS)
+            self.lack = ""
+            yield from unpack(listing, pieces, directory)
+        except OSError as error:
+            raise StorageError(
+                f"the snapshot can't be unpacked in {directory.parent}: {error}. It is kept: check the disk, and "
+                "restart the node"
+            ) from error
+
+
+def _hard_links(files: dict[str, os.stat_result]) -> dict[str, os.stat_result]:
+    """Return the files that have another name too."""
+    return {name: status for name, status in files.items() if stat.S_ISREG(status.st_mode) and status.st_nlink > 1}
 
 
 def _delete_soon(directory: Path, process: int) -> None:
@@ -94,28 +141,3 @@ def _delete_soon(directory: Path, process: int) -> None:
     if os.getpid() == process:
         with suppress(RuntimeError):
             threading.Thread(target=shutil.rmtree, args=(directory, True), name="aegis-machines", daemon=True).start()
-
-
-def unpack(pieces: Iterator[bytes], directory: Path) -> Iterator[None]:
-    """Write and flush the files of a checkpoint, with one step for each piece."""
-    try:
-        listing = msgspec.msgpack.decode(next(pieces, b""), type=_Listing)
-    except UNDECODABLE:
-        raise IncompatibleVersion("the snapshot isn't of a StorageEngine: run the machine that wrote it") from None
-    for name, size in listing.sizes.items():
-        if not (path := directory / name).resolve().is_relative_to(directory.resolve()):
-            raise StorageError(f"the snapshot names {name!r}, which is outside its directory")
-        if size is None:
-            path.mkdir()
-            continue
-        with path.open("xb") as file:
-            while file.tell() < size and (piece := next(pieces, b"")):
-                file.write(piece)
-                if file.tell() == size or not file.tell() % _UNFLUSHED_BYTES_MAX:
-                    file.flush()
-                    os.fsync(file)
-                yield
-            if file.tell() != size:
-                raise StorageError(f"the snapshot holds {file.tell():,} bytes of {name}, and lists {size:,}")
-    if any(pieces):  # this also lets the reader check the end of the snapshot's file
-        raise StorageError("the snapshot holds more than it lists")

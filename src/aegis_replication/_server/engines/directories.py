@@ -1,8 +1,11 @@
 """The directories of one engine: the one that it works in, and temporary ones that may replace it."""
 
+import math
 import os
 import shutil
+import sys
 import tempfile
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -14,6 +17,9 @@ _KEPT: Final = "engine-state"  # the directory of a transactional engine, which 
 _SCRATCH: Final = "engine-scratch"  # that of a plain engine, which each start replaces
 _TEMPORARY: Final = "engine-temporary-"
 
+_MIB: Final = 1024 * 1024
+_RESERVE_BYTES_MAX: Final = 64 * _MIB  # in which the log and the state can grow during a copy
+
 
 class EngineDirectories:
     """The directories below `root`. The engine works in `live`, which outlasts a restart if `is_kept`."""
@@ -23,27 +29,66 @@ class EngineDirectories:
         self.live = root / (_KEPT if is_kept else _SCRATCH)
 
     def clean(self) -> None:
-        """Delete all but a kept state. Raises StorageError, and deletes nothing, if another machine has files here."""
-        paths = [*self._root.iterdir()]
-        leftovers = [path for path in paths if path.name.startswith((_TEMPORARY, _SCRATCH))]
-        if foreign := sorted({*paths} - {*leftovers, self.live}):
-            owner = "a TransactionalEngine" if foreign[0].name == _KEPT else "another machine"
-            raise StorageError(f"{foreign[0]} belongs to {owner}: start the node with that one")
-        for path in leftovers:
-            shutil.rmtree(path)
+        """Delete all but a kept state. Raises StorageError, and deletes nothing, if a plain engine finds one."""
+        if not self._is_kept and (kept := self._root / _KEPT).exists():
+            raise StorageError(f"{kept} belongs to a TransactionalEngine: start the node with that one")
+        RealFiles().sync_directory(str(self._root))  # a killed process may have left the renames of `install` unflushed
+        with suppress(FileNotFoundError):
+            shutil.rmtree(self._root / _SCRATCH)
+        for path in [*self._root.glob(f"{_TEMPORARY}*")]:
+            shutil.rmtree(path, ignore_errors=True)  # a stopped node of this process may still be deleting it
 
     def new_temporary(self) -> Path:
         """Create an empty directory, which the next start deletes."""
         return Path(tempfile.mkdtemp(prefix=_TEMPORARY, dir=self._root))
 
+    def live_bytes(self) -> int:
+        """Return the disk space that the engine's files take, without the holes of sparse files."""
+        total = 0
+        for path in paths_below(self.live):
+            with suppress(OSError):  # a thread of the engine has deleted it
+                status = path.lstat()
+                total += min(status.st_size, 512 * getattr(status, "st_blocks", status.st_size))
+        return total
+
+    def describe_lack(self, size_bytes: int) -> str:
+        """Return why the volume can't take a copy of `size_bytes`; "" if it can."""
+        free_bytes, volume_bytes = RealFiles().space(str(self._root))
+        need_bytes = size_bytes + min(size_bytes, _RESERVE_BYTES_MAX)
+        if not volume_bytes or need_bytes <= free_bytes:
+            return ""
+        return (
+            f"it needs {math.ceil(need_bytes / _MIB):,} MiB in {self._root}, but {free_bytes // _MIB:,} MiB are free: "
+            "free some space, or enlarge the volume"
+        )
+
     def install(self, draft: Path) -> None:
         """Replace `live` by `draft`. After a crash between the renames, the snapshot is unpacked again."""
         if self._is_kept:
-            for folder, _, _ in os.walk(draft):
-                RealFiles().sync_directory(folder)
+            for path in (*paths_below(draft), draft):
+                _flush(path)
         old = self.new_temporary()
+        old.rmdir()  # only its name is needed: renames within one directory take one flush
         with suppress(FileNotFoundError):
-            self.live.rename(old / "old")
+            self.live.rename(old)
         draft.rename(self.live)
         RealFiles().sync_directory(str(self._root))
-        shutil.rmtree(old)
+        shutil.rmtree(old, ignore_errors=True)
+
+
+def paths_below(directory: Path) -> Iterator[Path]:
+    """Yield all paths below `directory`, each directory before its contents. Symbolic links aren't followed."""
+    with suppress(FileNotFoundError):
+        for path in sorted(directory.iterdir()):
+            yield path
+            if path.is_dir() and not path.is_symlink():
+                yield from paths_below(path)
+
+
+def _flush(path: Path) -> None:
+    """Make the contents of a file or directory durable."""
+    if path.is_dir():
+        RealFiles().sync_directory(str(path))
+    elif path.is_file() and (sys.platform != "win32" or os.access(path, os.W_OK)):
+        with path.open("r+b" if sys.platform == "win32" else "rb") as file:  # Windows flushes only for a writer
+            RealFiles().sync(file.fileno())
