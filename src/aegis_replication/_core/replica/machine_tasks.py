@@ -190,6 +190,10 @@ class MachineTasks(MachineBase):
         self._start("writer", Purpose.CHECKPOINT, partial(self._write, self._machine.freeze), finish)
         return pieces
 
+    def start_backup_read(self, read: Callable[[], Any], then: Callable[[MachineTaskDone, Effects], None]) -> None:
+        """Read pieces of `freeze` from the disk, without waiting for later commands or copies."""
+        self._start("backup", Purpose.BACKUP, read, then)
+
     def start(self, parts: MachineParts, spec: GroupSpec) -> MachineStart:
         """Begin to do as `restore_machine`. Raft starts at the snapshot, since the state's position isn't known yet."""
         meta = spec.recovered.snapshot or _NO_SNAPSHOT

@@ -68,7 +68,7 @@ def _progress(replica: Replica) -> Iterator[str]:
             yield f"sending a snapshot to {target}, {100 * transfer.acknowledged // total} % of {total // MIB:,} MiB"
         else:
             yield f"preparing a snapshot for {target}"
-    if replica.raft.leader not in (None, replica.node) and (received := replica.snapshot_flow.received_bytes):
+    if (received := replica.snapshot_flow.received_bytes) and replica.stalls.is_behind:
         yield f"receiving a snapshot, {received // MIB:,} MiB so far"
     if replica.loading:
         yield f"its engine is {replica.loading}"
