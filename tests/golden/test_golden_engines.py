@@ -56,7 +56,10 @@ async def test_an_engine_refuses_the_log_or_snapshot_of_a_released_machine(is_ba
         await db.backup(tmp_path / "backup")
     if is_backup:
         await aegis.restore(tmp_path / "backup", path := tmp_path / "restored", cluster="new")
-    await assert_refused_unchanged(path, of_kind(Tally, "journal"), "isn't a StorageEngine")
+    with pytest.raises(aegis.ConfigError, match="isn't a StorageEngine"):
+        await aegis.open(path, state_machine=of_kind(Tally, "journal")).__aenter__()
+    async with aegis.open(path, state_machine=Journal()) as db:
+        await db.call(AddLine(b"a", b"c"))
 
 
 async def test_a_released_machine_refuses_the_files_of_an_engine(tmp_path):

@@ -180,7 +180,7 @@ def test_a_linked_file_may_be_deleted_but_not_changed(rest, tmp_path):
     path.write_bytes(b"new")
     adapter.checkpoints.finish_copies()
     with pytest.raises(aegis.StorageError, match="a has changed after the checkpoint"):
-        [*pieces]
+        list(pieces)
     pieces = frozen(adapter)
     path.unlink()
     assert [*pieces][1:] == [b"new"]
@@ -197,7 +197,7 @@ def test_without_room_no_checkpoint_begins_and_an_install_waits(tmp_path, monkey
             next(steps)
         assert "0 MiB are free" in target.checkpoints.lack
         assert state_of(target) == OLD
-    [*steps]
+    list(steps)
     assert (state_of(target), leftovers(target), target.checkpoints.lack) == (NEW, set(), "")
 
 

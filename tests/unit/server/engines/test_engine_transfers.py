@@ -75,7 +75,8 @@ async def test_a_transfer_uses_threads_and_waits_for_room(kind, tmp_path, monkey
         lacking.add(name)
         await cluster.start(name)
         await until(lambda: "waits for room" in caplog.text)
-        assert "waits for room" in warnings_of(node := cluster.nodes[name])
+        node = cluster.nodes[name]
+        assert "waits for room" in warnings_of(node)
         assert "its engine is loading" in warnings_of(node)
         lacking.clear()
         await until(lambda: node.replica().applied == leader.replica().applied)
