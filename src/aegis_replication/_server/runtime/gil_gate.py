@@ -3,58 +3,110 @@
 import sys
 import threading
 import time
-from collections import deque
 from collections.abc import Callable
 from typing import Final
 
 from aegis_replication._base.clock import system_time
 
-_DELAY_SECONDS: Final = 0.003  # that busy threads should add at most to each system call of the event loop
-_THREADS_MIN: Final = 2  # so that one busy shard never holds up the others
-_THREADS_MAX: Final = 6
-_SAMPLES_MIN: Final = 8
-_SAMPLES_MAX: Final = 64
+_SHORT_INTERVAL_SECONDS: Final = 0.001  # a switch interval at which the event loop can bear one more competitor
 _SLEEP_SECONDS: Final = 0.00025  # long enough for a waiting thread to take the GIL
-_PAUSE_SECONDS: Final = 0.02  # between samples, once the GIL has proved to be contended
+_LONG_SLEEP_SECONDS: Final = 0.01  # the same if that thread must also wait for a core
+_WARY_SECONDS: Final = 0.25  # of long sleeps after a refusal: among many short tries, one would pass by luck
+_SLEEPS: Final = 8
+_LATE_SLEEPS_MAX: Final = 2  # of those, since other processes delay a sleeper too
+_IDLE_SECONDS: Final = 0.06  # several switch intervals, after each of which a thread that wants the GIL wakes up
+_CLOCK_READS: Final = 200  # they take longer than such a thread is awake
+_EXEMPT_SECONDS: Final = 5.0  # after which a task may have returned to Python
+
+# macOS and Windows have no clocks of other threads.
+_cpu_clock_of: Final[Callable[[int], int] | None] = getattr(time, "pthread_getcpuclockid", None)
+_read_clock: Final[Callable[[int], int]] = getattr(time, "clock_gettime_ns", int)
 
 
-def count_competitors() -> float:
-    """Estimate how many other threads run Python code. Each delays a sleeper by a switch interval, on average."""
-    began = system_time()
-    time.sleep(_SLEEP_SECONDS)
-    return (system_time() - began - _SLEEP_SECONDS) / max(sys.getswitchinterval(), _DELAY_SECONDS / _THREADS_MAX)
+def _count_waits() -> int | None:
+    """Return how often this thread has blocked, which excludes waits for a core; None if the system doesn't tell."""
+    if sys.platform == "linux":
+        import resource
+
+        return resource.getrusage(resource.RUSAGE_THREAD).ru_nvcsw
+    else:
+        return None
+
+
+def is_gil_free(sleep_seconds: float, is_needed: Callable[[], bool]) -> bool:
+    """Return whether no thread is busy in Python, which delays each sleeper. Return False once it isn't needed."""
+    late = 0
+    for _ in range(_SLEEPS):
+        began, waits = system_time(), _count_waits()
+        time.sleep(sleep_seconds)
+        if waits is None or _count_waits() != waits + 1:  # otherwise only the sleep has blocked
+            late += system_time() - began >= sleep_seconds + sys.getswitchinterval()
+        if late > _LATE_SLEEPS_MAX or not is_needed():
+            return False
+    return True
+
+
+class _Occupant:
+    """What is known of the thread of a running task."""
+
+    def __init__(self) -> None:
+        self._cpu_ns, self._used_at, self._exempt_until = -1, 0.0, 0.0
+
+    def may_want_gil(self, thread: int) -> bool:
+        """Return False if the living `thread` is blocked, or has lately computed while this thread held the GIL."""
+        if _cpu_clock_of is None:
+            return True
+        readings = [*map(_read_clock, [_cpu_clock_of(thread)] * _CLOCK_READS)]  # one call, so the GIL stays here
+        now = system_time()
+        if len({*readings}) == _CLOCK_READS:
+            self._exempt_until = now + _EXEMPT_SECONDS
+        if readings[-1] != self._cpu_ns:
+            self._cpu_ns, self._used_at = readings[-1], now
+        return now >= self._exempt_until and now - self._used_at < _IDLE_SECONDS
 
 
 class GilGate:
-    """Lets a few tasks run at any time, and more only while fewer than that many threads want the GIL.
+    """Lets a task start while fewer than `limit` running ones may be busy in Python.
 
-    A fixed limit would let slow native calls, which don't delay the event loop, hold up all other shards. Python can't
-    pause a thread, so a task is judged only before it starts.
+    A limit on all tasks would let slow native calls, which don't delay the event loop, hold up the other shards. Python
+    can't pause a thread, so the gate acts only before a task starts.
     """
 
-    def __init__(self, measure: Callable[[], float] = count_competitors) -> None:
-        self.limit = min(max(round(_DELAY_SECONDS / sys.getswitchinterval()), _THREADS_MIN), _THREADS_MAX)
-        self._measure = measure
-        self._running = 0
-        self._has_left = threading.Condition()  # guards `_running`
-        self._entrance = threading.Lock()  # one at a time, so that each measurement includes the task before
+    def __init__(self) -> None:
+        # At least 2, so that one busy shard never holds up the others.
+        self.limit = 3 if sys.getswitchinterval() <= _SHORT_INTERVAL_SECONDS else 2
+        self._occupants: dict[int, _Occupant] = {}  # by thread
+        self._wary_until = 0.0
+        self._has_left = threading.Condition()  # guards `_occupants`
+        self._entrance = threading.Lock()  # one at a time, so that each decision includes the task before
 
     def enter(self, is_wanted: Callable[[], bool]) -> None:
-        """Wait until a task may run, or is no longer wanted. Either way, `leave` must follow."""
+        """Wait until this thread's task may run, or is no longer wanted. Either way, `leave` must follow."""
         with self._entrance:
-            samples: deque[float] = deque(maxlen=_SAMPLES_MAX)
-            while self._running >= self.limit and is_wanted():
-                samples.append(min(self._measure(), 3 * self.limit))  # a stall of the process says little
-                if len(samples) >= _SAMPLES_MIN:
-                    if round(sum(samples) / len(samples)) < self.limit:
+            while self._is_full() and is_wanted() and not is_gil_free(self._sleep_seconds, self._is_full):
+                with self._has_left:
+                    if not self._is_full() or self._count_competitors() < self.limit:
                         break
-                    with self._has_left:
-                        self._has_left.wait_for(lambda: self._running < self.limit, _PAUSE_SECONDS)
+                    if not self._has_left.wait(_IDLE_SECONDS / 3):
+                        self._wary_until = system_time() + _WARY_SECONDS
             with self._has_left:
-                self._running += 1
+                self._occupants[threading.get_ident()] = _Occupant()
 
     def leave(self) -> None:
-        """Record that a task has ended."""
+        """Record that this thread's task has ended."""
         with self._has_left:
-            self._running -= 1
+            del self._occupants[threading.get_ident()]
             self._has_left.notify()
+
+    @property
+    def _sleep_seconds(self) -> float:
+        """The length of the sleeps that test the GIL."""
+        return _LONG_SLEEP_SECONDS if system_time() < self._wary_until else _SLEEP_SECONDS
+
+    def _is_full(self) -> bool:
+        """Return whether at least `limit` tasks are running, of any kind."""
+        return len(self._occupants) >= self.limit
+
+    def _count_competitors(self) -> int:
+        """Return how many running tasks may want the GIL. The caller holds `_has_left`, so their threads can't end."""
+        return sum(each.may_want_gil(thread) for thread, each in self._occupants.items())
