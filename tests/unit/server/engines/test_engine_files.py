@@ -124,6 +124,7 @@ def cut_each_step(tmp_path, kind):
 
 @pytest.mark.posix
 @pytest.mark.parametrize("kind", [Folder, KeptFolder])
+@pytest.mark.promise("A power failure during a checkpoint")
 def test_a_power_cut_at_any_step_leaves_a_whole_state_with_its_own_position(kind, tmp_path):
     cut_each_step(tmp_path, kind)
 

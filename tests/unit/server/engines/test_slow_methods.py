@@ -101,6 +101,7 @@ async def test_a_stuck_leader_hands_over_to_a_replica_that_has_applied_more(shar
 
 
 @pytest.mark.parametrize(("method", "count"), [("add", 3), pytest.param("query", 1, marks=long)])
+@pytest.mark.promise("A slow method of an engine")
 async def test_a_leader_stays_if_a_successor_would_be_stuck_too(method, count, controls, monkeypatch):
     async with running(controls, 3) as (cluster, db):
         node = cluster.nodes[await cluster.wait_leader()]
@@ -173,6 +174,7 @@ async def test_a_query_whose_caller_has_given_up_is_not_started(end, replica, co
         assert (await first, await db.query(Count()), controls.calls["query"]) == (1, 1, 2)
 
 
+@pytest.mark.promise("A slow method of an engine")
 async def test_a_burst_of_commands_leaves_the_event_loop_free(controls):
     interval = sys.getswitchinterval()
     async with running(controls) as (_, db):

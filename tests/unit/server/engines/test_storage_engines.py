@@ -142,6 +142,7 @@ async def test_commands_go_on_while_a_backup_waits_for_its_copy(kind, controls, 
 
 
 @pytest.mark.parametrize("method", ["checkpoint", "copy"])
+@pytest.mark.promise("A failed checkpoint loses nothing")
 async def test_a_failed_checkpoint_keeps_the_log(method, controls, tmp_path):
     controls.broken = {method}
     async with cluster_of(Tally, controls, 1, **SHORT_LOG) as cluster:
