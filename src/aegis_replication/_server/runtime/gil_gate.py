@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Final
 
 from aegis_replication._base.clock import system_time
+from aegis_replication._base.system.resources import count_waits
 
 _SHORT_INTERVAL_SECONDS: Final = 0.001  # a switch interval at which the event loop can bear one more competitor
 _SLEEP_SECONDS: Final = 0.00025  # long enough for a waiting thread to take the GIL
@@ -23,23 +24,13 @@ _cpu_clock_of: Final[Callable[[int], int] | None] = getattr(time, "pthread_getcp
 _read_clock: Final[Callable[[int], int]] = getattr(time, "clock_gettime_ns", int)
 
 
-def _count_waits() -> int | None:
-    """Return how often this thread has blocked, which excludes waits for a core; None if the system doesn't tell."""
-    if sys.platform == "linux":
-        import resource
-
-        return resource.getrusage(resource.RUSAGE_THREAD).ru_nvcsw
-    else:
-        return None
-
-
 def is_gil_free(sleep_seconds: float, is_needed: Callable[[], bool]) -> bool:
     """Return whether no thread is busy in Python, which delays each sleeper. Return False once it isn't needed."""
     late = 0
     for _ in range(_SLEEPS):
-        began, waits = system_time(), _count_waits()
+        began, waits = system_time(), count_waits()
         time.sleep(sleep_seconds)
-        if waits is None or _count_waits() != waits + 1:  # otherwise only the sleep has blocked
+        if waits is None or count_waits() != waits + 1:  # otherwise only the sleep has blocked
             late += system_time() - began >= sleep_seconds + sys.getswitchinterval()
         if late > _LATE_SLEEPS_MAX or not is_needed():
             return False

@@ -55,7 +55,7 @@ def test_native_calls_do_not_count_beside_a_thread_that_is_busy_in_python(step, 
 @pytest.mark.parametrize(("sleep_seconds", "admitted"), [(0.0003, 3), (0.02, 2)])
 def test_without_clocks_of_threads_the_limit_holds_while_the_gil_is_contended(sleep_seconds, admitted, monkeypatch):
     monkeypatch.setattr(gil_gate, "_cpu_clock_of", None)
-    monkeypatch.setattr(gil_gate, "_count_waits", lambda: None)
+    monkeypatch.setattr(gil_gate, "count_waits", lambda: None)
     monkeypatch.setattr(gil_gate, "system_time", itertools.count(0.0, sleep_seconds).__next__)
     monkeypatch.setattr(sys, "getswitchinterval", lambda: 0.005)
 
