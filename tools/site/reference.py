@@ -106,7 +106,7 @@ def ungrouped_members(cls: type) -> set[str]:
     inherited = [name for base in _documented_bases(cls) for name in dir(base)]
     public = {name: getattr(cls, name) for name in dir(cls) if not name.startswith("_")}
     shown = {name for name, member in public.items() if not (is_internal(member) or inspect.ismemberdescriptor(member))}
-    return shown - {*grouped, *inherited}
+    return shown - {*grouped, *inherited, "timeout"}  # `connect` documents it, and a blocking client has no such member
 
 
 def is_internal(member: Any) -> bool:

@@ -29,6 +29,7 @@ pwritev = _system.pwritev
 allocate = _system.allocate
 forget_cached = _system.forget_cached
 sync_descriptor = _system.sync_descriptor
+open_to_sync = _system.open_to_sync
 sync_directory = _system.sync_directory
 replace = _system.replace
 unlink = _system.unlink

@@ -3,13 +3,13 @@
 import math
 import os
 import shutil
-import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from aegis_replication._base.system.files import open_to_sync
 from aegis_replication.errors import StorageError
 from aegis_replication.storage.files import RealFiles
 
@@ -89,6 +89,8 @@ def _flush(path: Path) -> None:
     """Make the contents of a file or directory durable."""
     if path.is_dir():
         RealFiles().sync_directory(str(path))
-    elif path.is_file() and (sys.platform != "win32" or os.access(path, os.W_OK)):
-        with path.open("r+b" if sys.platform == "win32" else "rb") as file:  # Windows flushes only for a writer
-            RealFiles().sync(file.fileno())
+    elif path.is_file() and (descriptor := open_to_sync(str(path))) is not None:
+        try:
+            RealFiles().sync(descriptor)
+        finally:
+            os.close(descriptor)

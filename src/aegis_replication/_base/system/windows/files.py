@@ -157,6 +157,11 @@ def forget_cached(descriptor: int) -> None:
     pass
 
 
+def open_to_sync(path: str) -> int | None:
+    """Open a file for writing, which a flush needs here. Return None for a read-only file."""
+    return open_file(path, os.O_RDWR) if os.access(path, os.W_OK) else None
+
+
 def sync_descriptor(descriptor: int) -> None:
     _flush_file(msvcrt.get_osfhandle(descriptor))  # `os.fsync` would report every failure as EBADF
 
