@@ -4,7 +4,7 @@ import pytest
 
 from aegis_replication._core.consensus.messages import AppendEntries, AppendReply, VoteReply
 from aegis_replication._core.consensus.output import Output
-from aegis_replication._core.consensus.peer_info import PeerInfo
+from aegis_replication._core.consensus.peer_info import IS_THREADED, PeerInfo
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication.log import EntryId
 from tests.support.raft_replicas import (
@@ -231,5 +231,39 @@ def test_timeout_is_normal_again_a_minute_after_a_block() -> None:
         told(raft, "a", append(1, (1, 1)))
 
     pass_time(raft, 350)
+
+    assert raft.leader is None
+
+
+def test_follower_waits_two_seconds_for_a_leader_with_a_storage_engine() -> None:
+    raft = replica("b")
+    raft.on_introduction("a", PeerInfo(features=IS_THREADED))
+    told(raft, "a", append(1, (1, 1)))
+
+    pass_time(raft, 1_950)
+    assert raft.leader == "a"
+    pass_time(raft, 250)
+    assert raft.leader is None
+
+
+def test_leader_waits_two_seconds_for_followers_with_a_storage_engine() -> None:
+    raft = leader()
+    for peer in "bc":
+        raft.on_introduction(peer, PeerInfo(features=IS_THREADED))
+    pass_time(raft, 100, answering="bc")
+
+    pass_time(raft, 1_950)
+    assert raft.is_leader
+    pass_time(raft, 400)
+    assert not raft.is_leader
+
+
+def test_follower_replaces_a_killed_leader_with_a_storage_engine_at_once() -> None:
+    raft = replica("b")
+    raft.on_introduction("a", PeerInfo(features=IS_THREADED))
+    told(raft, "a", append(1, (1, 1)))
+
+    raft.on_peer_disconnected("a")
+    pass_time(raft, 100)
 
     assert raft.leader is None
