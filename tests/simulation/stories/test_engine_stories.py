@@ -94,8 +94,8 @@ def test_query_waits_until_its_read_index_is_applied() -> None:
 
 def test_leader_that_stalls_beyond_its_lease_answers_no_query() -> None:
     cluster, leader, _ = started(lease=True)
-    cluster.hosts[leader].stall_ms = 1_500.0
-    stalled_until_ms = cluster.clock.now_ms + 1_500.0
+    cluster.hosts[leader].stall_ms = 3_500.0
+    stalled_until_ms = cluster.clock.now_ms + 3_500.0
     cluster.run(60)
     cluster.isolate(leader)
     count(cluster, 1)
