@@ -65,8 +65,10 @@ class EngineCheckpoints:
         copy.may_be_empty = not any(path.is_file() for path in paths_below(self._directories.live))
         rest: object = self._engine.checkpoint(copy.directory)
         if callable(rest):
-            self._unfinished.append((copy, rest))
-            copy.files = _hard_links(list_files(copy.directory))
+            try:
+                copy.files = _hard_links(list_files(copy.directory))
+            finally:  # `rest` releases the engine's view. It is queued last, because a busy copier takes it at once
+                self._unfinished.append((copy, rest))
         elif rest is None:
             self._complete(copy)
         else:
