@@ -49,7 +49,6 @@ async def test_an_engine_class_serves_typed_results_and_refusals(shards):
 
 @both
 async def test_a_stuck_follower_holds_a_bounded_log_and_catches_up(kind, controls):
-    # The commands are small, because a leader repeats refused entries only after the time that a slow link would need.
     async with cluster_of(kind, controls, max_unapplied_bytes=1_024, **SHORT_LOG) as cluster:
         node = cluster.nodes[name := await follower_of(cluster)]
         controls.held = {(name, "add")}
