@@ -37,7 +37,8 @@ def _check_metadata(history: History) -> None:
             driver.engine.commit()
         _engine(driver).flush()
         require((found := _metadata(driver)) == expected, f"it returns {found!r:.300}, not {expected}")
-    with blaming("a restart loses flushed data"), history.replica(driver.directory) as restarted:
+    mistake = "a restart loses flushed data, or `close` leaves files open"
+    with blaming(mistake), history.replica(driver.directory) as restarted:
         require(_metadata(restarted) == expected, "the metadata differs")
         history.expect(restarted, history.end)
 

@@ -98,6 +98,7 @@ class Driver:
 
     def checkpoint(self, directory: Path, meanwhile: Callable[[], object] = lambda: None) -> None:
         """Take a checkpoint. Call `meanwhile` after its view is fixed, and before another thread copies it."""
+        may_be_empty = not any(map(Path.is_file, self.directory.rglob("*")))
         copy, may_copy = self.engine.checkpoint(directory), threading.Event()
         require(copy is None or callable(copy), f"it must return None or a function, not {copy!r:.80}")
         with ThreadPoolExecutor(1) as copier:
@@ -109,7 +110,8 @@ class Driver:
                 may_copy.set()
             copied.result()
         paths = [*directory.rglob("*")]
-        require(paths and not any(map(Path.is_symlink, paths)), "it must write at least one file, and no symbolic link")
+        require(paths or may_be_empty, "it must write at least one file into the given directory")
+        require(not any(map(Path.is_symlink, paths)), "it must write no symbolic link")
 
     def _run(self, request: Any) -> Outcome:
         """Run a handler. The request and the result are copied, as the network does."""

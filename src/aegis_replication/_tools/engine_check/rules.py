@@ -134,8 +134,9 @@ def _shifted_clock() -> Iterator[None]:
 def _check_copies(history: History) -> None:
     """Check checkpoints, and opening them."""
     checkpoints = _take_checkpoints(history)
+    mistake = "a checkpoint omits data, or `open` overwrites it or looks for it under another path"
     for position, files in checkpoints.items():
-        with blaming("a checkpoint omits data, or changes it"), history.replica(history.new_directory(files)) as copy:
+        with blaming(mistake), history.replica(history.new_directory(files)) as copy:
             history.replay(copy, position, history.end)  # later commands show what no query reads, such as a counter
     with blaming("`open` after `close` keeps old state"), history.replica() as reused:
         history.replay(reused, 0, history.end)
@@ -171,7 +172,10 @@ def _check_view(history: History, position: int) -> None:
     with blaming("a checkpoint and a command can't run side by side"), history.replica() as source:
         history.replay(source, 0, position, asks=False)
         source.checkpoint(files, partial(history.replay, source, position, position + 1))
-    mistake = "a checkpoint fixes its view late, so commands would apply twice (fix it before `checkpoint` returns)"
+    mistake = (
+        "a checkpoint fixes its view late, so commands would apply twice "
+        "(fix it before `checkpoint` returns, and hard-link no file that changes)"
+    )
     with blaming(mistake), history.replica(history.new_directory(files)) as copy:
         history.replay(copy, position, history.end)
 

@@ -215,6 +215,12 @@ class LinksItsFile(File):
         os.link(self.path, directory / "links")
 
 
+class KeepsItsLock(Sqlite):
+    def open(self, directory):
+        (directory / "lock").touch(exist_ok=False)
+        super().open(directory)
+
+
 def changed(base, **members):
     return type("Changed", (base,), members)
 
@@ -236,10 +242,13 @@ WRONG = {
     "exception": (changed(File, on_refusal=lambda self, name: 1 / 0), "Shorten.* would stop every replica"),
     "omitted row": (omitting("b"), r"a checkpoint omits data.*Resolve\(name='b'\) returns None"),
     "omitted counter": (omitting("serial"), "a checkpoint omits data"),
-    "no files": (changed(File, checkpoint=lambda self, directory: None), "`checkpoint` fails: .*one file"),
+    "unsaved memory": (changed(File, checkpoint=lambda self, directory: None), "a checkpoint omits data"),
+    "other path": (changed(File, open=lambda self, directory: File.open(self, directory / "db")), ".*another path"),
+    "lock kept": (KeepsItsLock, ".*`close` leaves files open"),
+    "no files": (changed(Sqlite, checkpoint=lambda self, directory: None), "`checkpoint` fails: .*one file"),
     "live view": (changed(File, view=lambda self: self.rows), LATE),
     "begin without a read": (changed(Sqlite, fix_view=""), LATE),
-    "hard link": (LinksItsFile, LATE),
+    "hard link": (LinksItsFile, f"{LATE}.*hard-link"),
     "metadata apart": (MetadataApart, OUTSIDE),
     "metadata lost": (changed(Sqlite, load_metadata=lambda self: {}), "`load_metadata` must return"),
     "digest of order": (changed(File, digest=lambda self: repr(self.rows).encode()), DIGEST),
@@ -259,6 +268,12 @@ WRONG = {
 )
 def test_lawful_engine_passes(engine):
     check_machine(engine, iter(COMMANDS), iter(QUERIES))
+
+
+def test_checkpoint_may_be_empty_while_the_engine_has_no_file():
+    engine = changed(File, checkpoint=lambda self, directory: File.checkpoint(self, directory) if self.rows else None)
+
+    check_machine(engine, COMMANDS, QUERIES)
 
 
 @pytest.mark.parametrize(("engine", "mistake"), WRONG.values(), ids=WRONG)
