@@ -2,8 +2,11 @@
 
 import inspect
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any, Union
+
+import msgspec
 
 from aegis_replication._base.clock import system_time
 from aegis_replication._base.timed_thread import record_handler
@@ -12,6 +15,7 @@ from aegis_replication._server.engines.declarations import checked_handlers
 from aegis_replication._server.engines.faults import guarded
 from aegis_replication.errors import CommandFailed, InvalidArgument
 from aegis_replication.state_machine.base import FAILED, Failure
+from aegis_replication.state_machine.commands import encode_query
 from aegis_replication.storage_engine import Command, StorageEngine
 
 
@@ -46,5 +50,8 @@ def _run(method: Callable[[Any], Any], request: Any) -> Any:
         return Failure(FAILED, (refusal.kind, refusal.message))
     finally:
         record_handler(began_at)
+    if not isinstance(result, int | Failure | None):
+        with suppress(Exception):  # OwnMachine reports a result that can't be sent
+            return msgspec.Raw(encode_query(result))  # as in a request, NumPy's numbers become Python's
     # OwnMachine would run a generator as the steps of a command, but reports a generator expression as unsendable.
     return (each for each in result) if inspect.isgenerator(result) else result

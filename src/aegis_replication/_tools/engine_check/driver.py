@@ -13,6 +13,7 @@ import msgspec
 from aegis_replication._server.engines.declarations import checked_handlers
 from aegis_replication.errors import CommandFailed
 from aegis_replication.state_machine._requests import result_decoder
+from aegis_replication.state_machine.commands import encode_query
 from aegis_replication.storage_engine import StorageEngine, TransactionalEngine
 
 _FIRST_TIME: Final = datetime(2025, 1, 1, tzinfo=UTC)
@@ -123,12 +124,12 @@ class Driver:
         except Exception as error:
             return Outcome("raises", error)
         with blaming(f"the result of {kind.__name__} can't be sent as its declared type"):
-            return Outcome("returns", result_decoder(kind).decode(msgspec.msgpack.encode(result)))
+            return Outcome("returns", result_decoder(kind).decode(encode_query(result)))
 
 
 def as_received(request: Any) -> Any:
     """Return a request as a node decodes it."""
-    return msgspec.msgpack.decode(msgspec.msgpack.encode(request), type=type(request))
+    return msgspec.msgpack.decode(encode_query(request), type=type(request))
 
 
 def metadata_at(position: int) -> Mapping[bytes, bytes]:

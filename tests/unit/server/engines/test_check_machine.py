@@ -10,7 +10,7 @@ from contextlib import closing
 
 import pytest
 
-from aegis_replication import CommandFailed, InvalidArgument, PerReplica
+from aegis_replication import CommandFailed, InvalidArgument, LocalCluster, PerReplica
 from aegis_replication._tools.engine_check import rules
 from aegis_replication.storage_engine import Command, Query, StorageEngine, TransactionalEngine, handles
 from aegis_replication.testing import check_machine
@@ -274,6 +274,21 @@ def test_checkpoint_may_be_empty_while_the_engine_has_no_file():
     engine = changed(File, checkpoint=lambda self, directory: File.checkpoint(self, directory) if self.rows else None)
 
     check_machine(engine, COMMANDS, QUERIES)
+
+
+async def test_check_and_node_both_accept_numpy_scalars_in_requests_and_results():
+    numpy = pytest.importorskip("numpy")
+    engine = changed(
+        File,
+        shorten=lambda self, command: numpy.int64(File.shorten(self, command)),
+        resolve=lambda self, query: numpy.str_(query.name in self.rows),
+    )
+    commands = [*map(Shorten, numpy.array(["a", "b"]))]
+
+    check_machine(engine, commands, QUERIES)
+    async with LocalCluster(1, state_machine=engine) as cluster:
+        db = cluster.client()
+        assert (await db.call(commands[0]), await db.query(Resolve("a"))) == (1, "True")
 
 
 @pytest.mark.parametrize(("engine", "mistake"), WRONG.values(), ids=WRONG)
