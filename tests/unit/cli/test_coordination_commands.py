@@ -125,7 +125,7 @@ def test_lease_keep_retries_while_its_lease_can_be_alive(error: Any, outage: ran
             raise error("renew lease", "no leader")
         return {1: [60_000 if elapsed < 100 else 0]}
 
-    db = Mock(_topology=AsyncMock(return_value=Mock(each=renew)))
+    db = Mock(_dispatcher=Mock(topology=AsyncMock(return_value=Mock(each=renew))))
 
     with pytest.raises(sync.LeaseLost if ends_at == 100 else error):
         leases.keep("1f", target=Mock(call=lambda use: virtual_time.run(use(db))))
