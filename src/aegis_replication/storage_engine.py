@@ -75,6 +75,9 @@ class StorageEngine(ABC):
     readers: int = 0
     """How many queries may run beside commands. Each must see every finished `commit`, and no part of a command."""
 
+    comparable_format: int = 0
+    """Only replicas with the same number are compared. Increase it when you change how `digest` is computed."""
+
     replica: ReplicaInfo
     """The replica that this engine holds. The node sets it after `__init__`."""
 

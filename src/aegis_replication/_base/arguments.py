@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from enum import Enum
-from numbers import Number
+from numbers import Complex, Number
 from operator import index
 from reprlib import repr as shortened
 from typing import TypeVar
@@ -31,8 +31,10 @@ def as_real_number(value: object) -> float | None:
         return value
     if isinstance(value, bool) or not isinstance(value, Number):
         return None
+    if isinstance(value, Complex) and value.imag != 0:  # numpy would drop the imaginary part
+        return None
     try:
-        return float(value)  # type: ignore[arg-type]  # complex numbers raise
+        return float(value)  # type: ignore[arg-type]  # a TypeError tells that it isn't one
     except (TypeError, ValueError, OverflowError):
         return None
 

@@ -43,6 +43,7 @@ class EngineAdapter:
         engine.replica = replica
         handlers = Handlers(engine)
         self.engine, self.kind, self.check = engine, engine.kind, engine.check
+        self.comparable_format = engine.comparable_format
         self.handlers, self.query = handlers.commands, handlers.query
         self._transactional = engine if isinstance(engine, TransactionalEngine) else None
         self._directories = EngineDirectories(replica.directory, is_kept=self._transactional is not None)

@@ -289,6 +289,8 @@ async def test_check_and_node_both_accept_numpy_scalars_in_requests_and_results(
     async with LocalCluster(1, state_machine=engine) as cluster:
         db = cluster.client()
         assert (await db.call(commands[0]), await db.query(Resolve("a"))) == (1, "True")
+        with pytest.raises(InvalidArgument, match="complex64"):
+            await db.call(Shorten(numpy.complex64(1j)))
 
 
 @pytest.mark.parametrize(("engine", "mistake"), WRONG.values(), ids=WRONG)

@@ -49,6 +49,24 @@ async def test_a_digest_finds_a_diverged_replica():
         assert not replica_status(node.replica()).not_compared
 
 
+async def test_a_replica_with_another_comparable_format_is_not_compared():
+    class Deployed(Digested):
+        comparable_format = property(lambda self: int(self.replica.node == "n3"))
+
+        def digest(self):
+            return super().digest() * (1 + self.comparable_format)
+
+    async with cluster_of(Deployed, Controls()) as cluster:
+        await add(db := cluster.client(), 2)
+        await db.transfer_leader("n1")
+        await all_applied(cluster)
+
+        comparison = begin_comparison(cluster)
+
+        await until(lambda: hasattr(engine_of(cluster.nodes["n2"]), "digested") and comparison._current is None)
+        assert not comparison.differing
+
+
 async def test_a_lagging_replica_digests_exactly_the_compared_entry():
     async with cluster_of(Digested, controls := Controls()) as cluster:
         node = cluster.nodes[name := await follower_of(cluster)]
