@@ -20,10 +20,12 @@ from typing import Any
 import aegis_replication as aegis
 from aegis_replication._server.observability.rows import home_of
 from aegis_replication._tools.harness.processes import LocalProcesses
+from aegis_replication.errors import ChangeRefused
 from aegis_replication.storage_engine import Command, Query, StorageEngine, TransactionalEngine, handles
 
 MIB = 1024 * 1024
 FILE_MIB = 16
+HANDOVER_ATTEMPTS = 10
 PEAK_MIB_MAX = 300
 TIMEOUT_SECONDS = 1200
 
@@ -161,6 +163,17 @@ class Trial:
             groups = await self.groups()
             self.is_ending = "n4" in groups and groups["n4"]["applied_index"] >= goal
 
+    async def hand_over(self) -> None:
+        """Make the new node the leader, so that it answers queries. A slow flush can make an attempt time out."""
+        for _ in range(HANDOVER_ATTEMPTS - 1):
+            try:
+                await self.db.transfer_leader("n4")
+                return
+            except ChangeRefused as error:
+                say(str(error))
+                await asyncio.sleep(2)
+        await self.db.transfer_leader("n4")
+
     async def term(self) -> int:
         """Return the highest term."""
         return max(int(each["term"]) for each in (await self.groups()).values())
@@ -175,7 +188,7 @@ async def measure(cluster: LocalProcesses, asked: argparse.Namespace) -> bool:
         term, writes, began = await trial.term(), trial.writes, time.monotonic()
         await asyncio.gather(trial.join(), *(trial.keep_writing(asked.write_bytes) for _ in range(asked.writers)))
         seconds, elections = time.monotonic() - began, await trial.term() - term
-        await db.transfer_leader("n4")
+        await trial.hand_over()
         is_whole = await db.query(Totals()) == (trial.writes, files * FILE_MIB * MIB)
     peaks = {name: peak_mib(node.pid) for name, node in cluster.nodes.items()}
     say(f"n4 caught up in {seconds:.0f} s, and holds {'all' if is_whole else 'the WRONG'} data")
