@@ -38,7 +38,11 @@ class Keys(dict):
             raise LimitExceeded("the value", len(value), 100)
         self[key] = value
 
-    async def _topology(self, name):
+    @property
+    def _dispatcher(self):
+        return self
+
+    async def topology(self, name):
         return SimpleNamespace(each=AsyncMock(return_value={}))  # no shard tracks expiry
 
     async def list(self, **_):

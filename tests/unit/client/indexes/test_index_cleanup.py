@@ -271,6 +271,6 @@ async def test_close_does_not_wait_for_other_cleanups() -> None:
         await cleaned(db)
 
         indexes = users_of(db)._indexes
-        cleanup.clean_in_background(db, indexes.declared[0], partial(asyncio.Event().wait))
+        cleanup.clean_in_background(indexes.client, indexes.declared[0], partial(asyncio.Event().wait))
 
         assert await seconds_to_close(db) < 0.1
