@@ -152,15 +152,20 @@ def test_restarted_engine_holds_each_command_once(kind: EngineKind) -> None:
 
 def test_restarted_replica_takes_no_snapshot_behind_its_engine() -> None:
     cluster, _, follower = started()
+    earlier = replica(cluster, follower).raft.snapshot_meta()
     count(cluster, 3)
+    position = replica(cluster, follower).applied
     cluster.crash(follower, losing="nothing")
-    cluster.isolate(follower)  # so that it doesn't learn that the last entry is committed
+    cluster.isolate(follower)  # so that only its engine shows that the last entry is committed
 
     cluster.start(follower)
+    replica(cluster, follower).snapshots.planned = earlier
     replica(cluster, follower).snapshots.make_due()
     cluster.run(400)
 
-    assert replica(cluster, follower).snapshots.newest is None
+    newest = replica(cluster, follower).snapshots.newest
+    assert newest is not None
+    assert newest.index == position
     check_counter(cluster, follower, 4)
 
 

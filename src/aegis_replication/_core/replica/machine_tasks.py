@@ -46,7 +46,7 @@ class MachineTasks(MachineBase):
         self.not_compared = "" if threaded.has_digest else f"the {threaded.inner.kind} engine has no digest method"
         self.is_loaded = False
         # The last entry that the state held when it was loaded. A restart passes over the entries up to it.
-        self.loaded_index = 0
+        self.loaded_term = self.loaded_index = 0
         self._failure: Exception | None = None  # after which the state may hold a part of a change. Tasks set it
 
     def _start(
@@ -229,7 +229,8 @@ class MachineTasks(MachineBase):
             self._status.await_task()
             yield
         position = yield from cast(Any, self._await(purpose, work, pieces))
-        self.is_loaded, self.loaded_index, self._results = True, position.index, deque()
+        self.loaded_term, self.loaded_index = position.term, position.index
+        self.is_loaded, self._results = True, deque()
 
     def _restore(self, position: EntryId, pieces: Iterable[bytes]) -> EntryId:
         """In a task: load a snapshot."""

@@ -19,6 +19,7 @@ from aegis_replication._core.replica.snapshot_sending import SnapshotSending
 from aegis_replication._core.replica.snapshots import Snapshots
 from aegis_replication.errors import CorruptRecord, IncompatibleVersion
 from aegis_replication.events import SnapshotInstalled, SnapshotMade
+from aegis_replication.log import EntryId
 from aegis_replication.state_machine.own import MachineFailed
 
 TRANSFER_KEPT_MS: Final = 60_000.0
@@ -288,6 +289,10 @@ class SnapshotFlow:
             return
         self._commands.applied = restoring.index
         self._status.finish_load()
+        if (tasks := self._commands.tasks) is not None and tasks.loaded_index > self._raft.log.committed:
+            # An engine holds only committed entries. A leader can't wait for a majority to commit them again: that
+            # majority may need a snapshot, and none is taken before these entries are passed.
+            self._raft.commit_if_held(EntryId(tasks.loaded_term, tasks.loaded_index))
         self._raft.resume_candidacy()
         if restoring.installed is not None:
             effects.events.append(restoring.installed)
