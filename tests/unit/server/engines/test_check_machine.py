@@ -299,7 +299,7 @@ def test_mistake_of_an_engine_is_named(engine, mistake):
         check_machine(engine, COMMANDS, QUERIES)
 
 
-@pytest.mark.posix
+@pytest.mark.posix("copies files that are locked on Windows")
 def test_metadata_in_a_second_transaction_is_named():
     with pytest.raises(AssertionError, match=f"^{OUTSIDE}.*after a kill"):
         check_machine(TwoCommits, COMMANDS, QUERIES)

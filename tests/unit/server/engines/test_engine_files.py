@@ -122,14 +122,14 @@ def cut_each_step(tmp_path, kind):
     assert len(cuts.trees) > 20
 
 
-@pytest.mark.posix
+@pytest.mark.posix("models the flushes of POSIX")
 @pytest.mark.parametrize("kind", [Folder, KeptFolder])
 @pytest.mark.promise("A power failure during a checkpoint")
 def test_a_power_cut_at_any_step_leaves_a_whole_state_with_its_own_position(kind, tmp_path):
     cut_each_step(tmp_path, kind)
 
 
-@pytest.mark.posix
+@pytest.mark.posix("models the flushes of POSIX")
 @pytest.mark.parametrize("name", ["c", "b"])
 def test_the_power_cuts_find_a_file_or_directory_that_was_not_flushed(name, tmp_path, monkeypatch):
     flush = directories._flush
@@ -150,8 +150,16 @@ def fill_disk(directory):
         (lambda directory: lambda: fill_disk(directory), "No space left"),
         (lambda directory: None, "it is empty"),
         (lambda directory: (directory / "a").write_text("1"), "returned 1: return None"),
-        pytest.param(lambda directory: (directory / "a").symlink_to("."), "symbolic link", marks=pytest.mark.posix),
-        pytest.param(lambda directory: os.mkfifo(directory / "a"), "special file", marks=pytest.mark.posix),
+        pytest.param(
+            lambda directory: (directory / "a").symlink_to("."),
+            "symbolic link",
+            marks=pytest.mark.posix("needs symbolic links"),
+        ),
+        pytest.param(
+            lambda directory: os.mkfifo(directory / "a"),
+            "special file",
+            marks=pytest.mark.posix("needs a FIFO"),
+        ),
     ],
 )
 def test_a_failed_checkpoint_is_named_and_leaves_no_files(checkpoint, text, tmp_path):
