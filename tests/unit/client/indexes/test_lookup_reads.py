@@ -48,7 +48,7 @@ shards = pytest.mark.parametrize("db", [{"shards": 2}], indirect=True, ids=["sha
 async def notes(db: aegis.Client, monkeypatch: pytest.MonkeyPatch) -> Any:
     for module in (reading, _lookups, joins, lookups):
         monkeypatch.setattr(module, "REPLY_BYTES_MAX", REPLY_BYTES)
-    monkeypatch.setattr(cleanup, "clean_in_background", lambda *_: None)  # stale entries stay
+    monkeypatch.setattr(cleanup, "_start", lambda *_: None)  # stale entries stay
     notes = db.collection("notes/", Note, key=int, indexes=[Index("title", unique=True), Index("owner", "rank")])
     await notes.build_indexes()
     return notes
