@@ -1,0 +1,123 @@
+"""A replicated SQL database: each node runs the same statements on its own SQLite file.
+
+python examples/sql_engine.py
+aegis node start --state-machine examples/sql_engine.py:SqlEngine ...
+
+sql_sandbox.py keeps the statements deterministic, and lists their limits. The engine has no `digest`, because commands
+would wait while it reads every row. Replicas therefore aren't compared.
+"""
+
+import asyncio
+import sqlite3
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
+from pathlib import Path
+from queue import SimpleQueue
+
+from sql_sandbox import Parameters, Reader, Result, Rows, Writer
+
+import aegis_replication as aegis
+from aegis_replication.storage_engine import Command, Query, TransactionalEngine, handles
+
+
+class Execute(Command[Result], frozen=True, tag=1):
+    """A statement that may write. If it fails, it changes nothing and raises CommandFailed."""
+
+    sql: str
+    parameters: Parameters = ()
+
+
+class Transaction(Command[list[Result]], frozen=True, tag=2):
+    """Statements that succeed or fail together."""
+
+    statements: Sequence[Execute]
+
+
+class Select(Query[Rows], frozen=True, tag=3):
+    """A statement that only reads."""
+
+    sql: str
+    parameters: Parameters = ()
+
+
+class SqlEngine(TransactionalEngine):
+    """A SQLite database with one connection for commands, and one for each concurrent query."""
+
+    kind = "sqlite"
+    readers = 4
+
+    def open(self, directory: Path) -> None:
+        self.path = directory / "data.db"
+        self.db = Writer(self.path)
+        # Leave WAL checkpoints to this connection: before SQLite 3.51.3, those of another can lose commits.
+        self.db.executescript("pragma journal_mode = wal; pragma synchronous = normal; pragma fullfsync = on")
+        self.db.execute("create table if not exists aegis_metadata (key primary key, value) without rowid")
+        self.idle = SimpleQueue[Reader]()
+        for _ in range(self.readers):
+            self.idle.put(Reader(self.path))
+
+    def close(self) -> None:
+        while not self.idle.empty():
+            self.idle.get().close()
+        self.db.close()
+
+    @handles(Execute)
+    def execute(self, command: Execute) -> Result:
+        return self.db.run([(command.sql, command.parameters)])[0]
+
+    @handles(Transaction)
+    def transaction(self, command: Transaction) -> list[Result]:
+        return self.db.run([(each.sql, each.parameters) for each in command.statements])
+
+    @handles(Select)
+    def select(self, query: Select) -> Rows:
+        reader = self.idle.get()
+        try:
+            return reader.run(query.sql, query.parameters)
+        finally:
+            self.idle.put(reader)
+
+    def begin(self) -> None:
+        self.db.begin()
+
+    def commit(self) -> None:
+        self.db.execute("commit")
+
+    def save_metadata(self, changes: Mapping[bytes, bytes | None]) -> None:
+        for key, value in changes.items():
+            if value is None:
+                self.db.write("delete from aegis_metadata where key = ?", (key,))
+            else:
+                self.db.write("replace into aegis_metadata values (?, ?)", (key, value))
+
+    def load_metadata(self) -> dict[bytes, bytes]:
+        return dict(self.db.execute("select key, value from aegis_metadata"))
+
+    def flush(self) -> None:
+        # One synchronous write flushes the whole WAL. A WAL checkpoint may skip that while a reader is active.
+        self.db.executescript("pragma synchronous = full; pragma user_version = 1; pragma synchronous = normal")
+
+    def checkpoint(self, directory: Path) -> Callable[[], None]:
+        view = sqlite3.connect(self.path, check_same_thread=False)
+        view.executescript("begin; select count(*) from sqlite_schema")  # only a read fixes the view
+
+        def copy() -> None:
+            with closing(view), closing(sqlite3.connect(directory / "data.db")) as target:
+                target.execute("pragma synchronous = off")  # the node flushes what it keeps
+                view.backup(target)
+
+        return copy
+
+
+async def main() -> None:
+    async with aegis.LocalCluster(3, state_machine=SqlEngine) as cluster:
+        db = cluster.client()
+        await db.call(Execute("create table accounts (name text primary key, amount int check (amount >= 0)) strict"))
+        await db.call(Execute("insert into accounts values (?, 100), (?, 0)", ["ada", "bob"]))
+        add = "update accounts set amount = amount + ? where name = ?"
+        await db.call(Transaction([Execute(add, [30, "bob"]), Execute(add, [-30, "ada"])]))
+        print("accounts:", await db.query(Select("select * from accounts order by name")))
+
+
+if __name__ == "__main__":
+    asyncio.run(main())

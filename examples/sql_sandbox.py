@@ -1,0 +1,327 @@
+"""SQLite connections on which a client's command has the same effect on every replica. sql_engine.py uses them.
+
+- All nodes need the same builds of Python and of SQLite, 3.38 or later, and the same limits in this file.
+- A command can't use the clock, the time zone, randomness or a RESERVED word: pass such values as parameters. Use
+  RETURNING instead of last_insert_rowid().
+- There are no temporary tables, no deferred foreign keys, and no virtual tables but FTS5's.
+- A row has at most 1 MiB, and the result of a request 4 MiB.
+- A statement fails after STEPS_MAX steps, enough to index some 30 million rows. FTS5's steps are counted only roughly,
+  so replicas may disagree about a full-text command that ends within about 1 % of the limit.
+- What a command writes or sorts must fit in memory. Steps don't measure bytes.
+- After the rowid 2**63 - 1, SQLite picks random ones. It is refused, unless one statement both adds and removes it.
+"""
+
+import re
+import sqlite3
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import partial
+from itertools import count
+from math import inf
+from pathlib import Path
+from typing import Any, NoReturn
+
+from msgspec import Struct
+from msgspec.msgpack import encode
+
+import aegis_replication as aegis
+
+Parameters = Sequence[Any] | Mapping[str, Any]
+Statement = tuple[str, Parameters]
+Rows = list[tuple[Any, ...]]
+
+STEPS_MAX = 300_000_000  # of SQLite's virtual machine: unlike a timeout, they run out at the same row on every node
+STEPS_PER_TICK = 100_000
+ROW_BYTES_MAX = 2**20
+RESULT_BYTES_MAX = 4 * 2**20
+LARGEST_ROWID = 2**63 - 1
+
+# What the authorizer doesn't see, or can't tell from SQLite's own work.
+RESERVED = re.compile(r"\b((aegis|sqlite|pragma)_\w+|dbstat|bytecode|tables_used|_rowid_|initially)\b")
+FIRST_WORD = re.compile(r"(?s)(?:[\s;\ufeff]|--[^\n]*|/\*.*?\*/)*+(\w*)")
+QUERY_VERBS = ("select", "values", "with")
+SCHEMA_VERBS = ("create", "drop", "alter")
+COMMAND_VERBS = ("insert", "replace", "update", "delete", "reindex", *SCHEMA_VERBS, *QUERY_VERBS)
+# The errors that are the same on every node. Only a commit writes to disk, so FULL means that rowids have run out.
+ERRORS = ["ERROR", "CONSTRAINT", "MISMATCH", "TOOBIG", "AUTH", "INTERRUPT", "FULL"]
+SQL_ERRORS = {getattr(sqlite3, f"SQLITE_{error}") for error in ERRORS}
+
+
+class Result(Struct, frozen=True, array_like=True):
+    """The rows that a statement has returned, and the number that it has changed, as `sqlite3` reports them."""
+
+    rows: Rows
+    rowcount: int
+
+
+class Guarded(sqlite3.Connection):
+    """A connection whose callbacks can refuse a statement. replicated_sql.py also builds on it."""
+
+    _refusal = ""
+
+    def _refuse(self, reason: str, *_: object) -> NoReturn:
+        self._refusal = reason  # sqlite3 drops the exception of a callback, and fails the statement
+        raise ValueError(reason)
+
+    def _guard_functions(self, calendar: sqlite3.Connection, allowed: Sequence[str] = ()) -> None:
+        """Refuse the functions that differ between nodes. The connection `calendar` computes dates."""
+        # A DEFAULT bypasses the authorizer, so replace the functions. 2048 is the flag SQLITE_DETERMINISTIC.
+        for name, is_builtin, kind, _, arity, flags in self.execute("pragma function_list").fetchall():
+            if name in ("date", "time", "datetime", "julianday", "unixepoch", "strftime", "timediff"):
+                self.create_function(name, arity, partial(self._date, calendar, name), deterministic=True)
+            elif kind == "s" and not (is_builtin and flags & 2048) and name not in allowed:
+                self.create_function(name, arity, partial(self._refuse, f"{name}() differs between nodes"))
+
+    def _date(self, calendar: sqlite3.Connection, name: str, *arguments: Any) -> Any:
+        times = [each.decode("latin-1") if isinstance(each, bytes) else str(each) for each in arguments]
+        words = {each.partition("\0")[0].lower() for each in times[name == "strftime" :]}
+        if not words or words & {"now", "subsec", "subsecond", "localtime", "utc"}:
+            self._refuse(f"{name}() of the current time or the local zone differs between nodes")
+        return calendar.execute(f"select {name}({', '.join('?' * len(arguments))})", arguments).fetchone()[0]
+
+
+class Limited(Guarded):
+    """A connection that limits the steps and results of clients' statements."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(path, isolation_level=None, check_same_thread=False)
+        self._steps_left, self._bytes_left = inf, 0
+        self.set_progress_handler(self._tick, STEPS_PER_TICK)
+
+    def _tick(self) -> None:
+        self._steps_left -= STEPS_PER_TICK
+        if self._steps_left <= 0:
+            self._refuse(f"the statement takes more than {STEPS_MAX:,} steps")
+
+    def _verb(self, sql: str, allowed: Sequence[str]) -> str:
+        """Return the first word of `sql`, which must be among `allowed`."""
+        found = FIRST_WORD.match(sql)
+        if not found or (verb := found[1].lower()) not in allowed:
+            self._refuse(f"the statement must begin with one of: {', '.join(allowed)}")
+        return verb
+
+    def _fetch(self, sql: str, parameters: Parameters, steps: float) -> tuple[Rows, sqlite3.Cursor]:
+        """Run a statement within the limits. Return its rows and its closed cursor."""
+        rows, cursor, self._steps_left = [], self.cursor(), steps
+        usual_length = self.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, ROW_BYTES_MAX)  # metadata may be longer
+        try:
+            for row in cursor.execute(sql, parameters):
+                rows.append(row)
+                self._bytes_left -= len(encode(row))
+                if self._bytes_left < 0:
+                    self._refuse(f"the result exceeds {RESULT_BYTES_MAX:,} bytes")
+        finally:
+            self._steps_left = inf
+            cursor.close()
+            self.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, usual_length)
+        return rows, cursor
+
+    def _failure(self, error: Exception) -> aegis.CommandFailed:
+        if self._refusal:
+            return aegis.CommandFailed("Refused", self._refusal)
+        return aegis.CommandFailed(type(error).__name__, str(error))
+
+
+class Reader(Limited):
+    """A connection for queries. They change nothing, so they may use the clock, randomness and sqlite_schema."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(path)
+        self.execute("pragma query_only = on")
+        self.set_authorizer(self._authorize)
+
+    def run(self, sql: str, parameters: Parameters) -> Rows:
+        """Return the rows of a client's query. Raises CommandFailed."""
+        self._refusal, self._bytes_left = "", RESULT_BYTES_MAX
+        try:
+            self._verb(sql, QUERY_VERBS)
+            return self._fetch(sql, parameters, STEPS_MAX)[0]
+        except (sqlite3.Error, ValueError, OverflowError) as error:
+            raise self._failure(error) from None
+
+    def _authorize(self, action: int, table: str | None, name: str | None, *_: str | None) -> int:
+        if (table or "").startswith("aegis_") or name == "fts3_tokenizer":  # that function takes a raw pointer
+            self._refuse(f"{table or name} is reserved")
+        return sqlite3.SQLITE_OK
+
+
+class Plan(Struct):
+    """The first word of a statement, and its writes as (action, table, trigger), which the authorizer reports."""
+
+    verb: str
+    writes: set[tuple[int, str, str | None]] = set()
+
+
+class Writer(Limited):
+    """The connection for commands. No command can end its transaction or one of its savepoints.
+
+    It records the statements of the transaction, and repeats them if SQLite rolls it back, as after RAISE(ROLLBACK) or
+    too many steps. That can also undo a command, so quick commands need no savepoint until one of their batch fails.
+    """
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(path)
+        self.executescript("pragma cache_spill = off; pragma temp_store = memory; pragma foreign_keys = on")
+        self._calendar = sqlite3.connect(":memory:", check_same_thread=False)
+        self._guard_functions(self._calendar, allowed=("match", "bm25", "highlight", "snippet"))
+        self._history: list[Statement] = []
+        self._uses_savepoints = False
+        self._serial = count()
+        self._read_schema()
+
+    def close(self) -> None:
+        super().close()
+        self._calendar.close()
+
+    def begin(self) -> None:
+        """Begin the transaction of a batch."""
+        self._history, self._uses_savepoints = [], False
+        self.write("begin immediate")
+
+    def write(self, sql: str, parameters: Parameters = ()) -> None:
+        """Run a statement of the engine itself, unchecked. Within a transaction, never write with `execute`."""
+        self.execute(sql, parameters)
+        self._history.append((sql, parameters))
+
+    @contextmanager
+    def savepoint(self) -> Iterator[None]:
+        """Undo the changes of the block if it raises."""
+        start = len(self._history)
+        self.write("savepoint block")
+        try:
+            yield
+        except Exception:
+            if self.in_transaction:
+                self.execute("rollback to block")
+                self.execute("release block")
+                del self._history[start:]
+                self._read_schema()
+            else:
+                self._rewind(start)
+            raise
+        self.write("release block")
+
+    def run(self, statements: Sequence[Statement]) -> list[Result]:
+        """Run a client's statements, all or none. Raises CommandFailed, or an error that other nodes may not have."""
+        try:
+            return self._attempt(statements, is_cached=True)
+        except aegis.CommandFailed as failure:
+            if isinstance(failure.__cause__, sqlite3.IntegrityError):
+                raise
+        # Caches differ between replicas. A cached statement carries steps over from earlier calls, and may report
+        # another error first, so newly prepared ones decide.
+        return self._attempt(statements, is_cached=False)
+
+    def _attempt(self, statements: Sequence[Statement], *, is_cached: bool) -> list[Result]:
+        self._refusal, self._bytes_left = "", RESULT_BYTES_MAX
+        start, has_savepoint = len(self._history), self._uses_savepoints
+        try:
+            if not has_savepoint:
+                return [self._run_one(*each, is_cached=is_cached) for each in statements]
+            with self.savepoint():
+                return [self._run_one(*each, is_cached=is_cached) for each in statements]
+        except (sqlite3.Error, ValueError, OverflowError, aegis.InvalidCommand) as error:
+            code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR)
+            # FTS5 reports CORRUPT_VTAB when a client hasn't kept an index in step with its external content.
+            if code & 0xFF not in SQL_ERRORS and code != sqlite3.SQLITE_CORRUPT_VTAB:
+                raise
+            if not has_savepoint:
+                self._rewind(start)
+            raise self._failure(error) from error
+
+    def _rewind(self, length: int) -> None:
+        """Roll the transaction back, and repeat its first `length` statements."""
+        del self._history[length:]
+        self._uses_savepoints = True
+        try:
+            self.rollback()
+            for statement in self._history:
+                self.execute(*statement).fetchall()
+            self._read_schema()
+        except sqlite3.Error as error:
+            raise RuntimeError("the transaction can't be restored") from error
+
+    def _tick(self) -> None:
+        self._uses_savepoints = True  # repeating a slow statement would cost more
+        super()._tick()
+
+    def _run_one(self, sql: str, parameters: Parameters, *, is_cached: bool) -> Result:
+        plan = self._plans.get(sql) or self._admit(sql)
+        if plan.verb == "alter":
+            # The schema may have used the "name" of a new column as a string. Any renaming rewrites it as 'name'.
+            self.write("alter table aegis_metadata rename value to value")
+        text, steps = (sql, 0.9 * STEPS_MAX) if is_cached else (f"/* aegis_{next(self._serial)} */{sql}", STEPS_MAX)
+        self._running = plan
+        try:
+            rows, cursor = self._fetch(text, parameters, steps)
+        finally:
+            self._running = None
+        self._history.append((sql, parameters))
+        if plan.verb in SCHEMA_VERBS:
+            self._read_schema()
+        self._finish_writes(plan, cursor)
+        return Result(rows, cursor.rowcount)
+
+    def _admit(self, sql: str) -> Plan:
+        """Check the text of a statement, and return its new plan."""
+        plan, text = Plan(self._verb(sql, COMMAND_VERBS)), sql.lower()
+        for pattern in self._reserved:
+            if found := pattern.search(text):
+                self._refuse(f"{found[0]} is reserved: if it is part of a value, pass a parameter")
+        if plan.verb == "alter":
+            check_alter(text)
+        if len(self._plans) >= 500:
+            self._read_schema()
+        self._plans[sql] = plan
+        return plan
+
+    def _authorize(self, action: int, table: str | None, name: str | None, schema: str | None, via: str | None) -> int:
+        if self._running is None:
+            return sqlite3.SQLITE_OK
+        if action == sqlite3.SQLITE_INSERT and schema != "main":
+            self._refuse("temporary tables, views and triggers aren't replicated")
+        if action == sqlite3.SQLITE_CREATE_VTABLE and str(name).lower() not in ("fts5", "fts5vocab"):
+            self._refuse("a virtual table must use fts5")
+        if table and action in (sqlite3.SQLITE_INSERT, sqlite3.SQLITE_UPDATE, sqlite3.SQLITE_DELETE):
+            self._running.writes.add((action, table, via))
+        return sqlite3.SQLITE_OK
+
+    def _finish_writes(self, plan: Plan, cursor: sqlite3.Cursor) -> None:
+        """Write what FTS5 has buffered, and refuse the largest rowid. A plain insert needs no statement for either."""
+        is_plain = len(plan.writes) == 1 and cursor.rowcount == 1 and cursor.lastrowid != LARGEST_ROWID
+        for action, table, _ in plan.writes:
+            if table in self._full_text:
+                with self.savepoint():  # otherwise the commit would write it, and the index would depend on batches
+                    self._check_rowids(f"{table}_content", f"{table}_docsize")
+            elif action == sqlite3.SQLITE_UPDATE or (action == sqlite3.SQLITE_INSERT and not is_plain):
+                self._check_rowids(table)
+
+    def _check_rowids(self, *tables: str) -> None:
+        for table in self._with_rowids.intersection(tables):
+            if self.execute(f"select 1 from {quoted(table)} where _rowid_ = {LARGEST_ROWID}").fetchall():
+                self._refuse("the largest rowid is reserved")
+
+    def _read_schema(self) -> None:
+        """List the tables, and forget all plans."""
+        self._plans: dict[str, Plan] = {}
+        self._running: Plan | None = None
+        self.set_authorizer(self._authorize)  # expires the cached statements, so that it sees each of them again
+        tables = self.execute("pragma main.table_list").fetchall()
+        self._full_text = {name for _, name, kind, *_ in tables if kind == "virtual"}
+        self._with_rowids = {name for _, name, kind, _, lacks, _ in tables if kind in ("table", "shadow") and not lacks}
+        shadows = (rf"\b{re.escape(name.lower())}_(data|idx|config|docsize)\b" for name in sorted(self._full_text))
+        self._reserved = [RESERVED, *map(re.compile, shadows)]
+
+
+def check_alter(text: str) -> None:
+    """Refuse an added column whose value in the existing rows would fail, or differ from that in an index or a copy."""
+    if {"add", "as"} <= set(re.split(r"\W", text)):
+        raise aegis.InvalidCommand("a generated column can't be added later: it may fail for existing rows")
+    truth = "" if re.search(r"(char|clob|text)\b", text) else "|true|false"
+    if re.search(rf"\bdefault\b(?!\s*([-+]?\.?\d{{1,15}}(?![\dx])|x?'|(null{truth})\b))", text):
+        raise aegis.InvalidCommand("the default of an added column must be a short number, a string or NULL")
+
+
+def quoted(name: str) -> str:
+    """Return a name as SQL."""
+    return '"' + name.replace('"', '""') + '"'
