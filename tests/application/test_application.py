@@ -7,17 +7,17 @@ from pathlib import Path
 
 import pytest
 
+from tests.application.application import Bank
 from tests.application.bugs import BUGS
 from tests.application.scenario import Outcome, run_seed
 from tests.support.variants import long
 
 SEARCHED_SEEDS = range(40)  # any change of the product changes the runs, so no single seed is known to detect a bug
-# Where the search begins, for bugs that few seeds detect. An outdated entry only makes the search longer.
-LIKELY_SEEDS = {
-    "behind_node_answers": 6,
-    "fence_ignored": 1,
-    "lost_claim_still_writes": 4,
-    "unknown_counts_as_aborted": 1,
+# Few runs of the whole application detect these bugs, so their runs play only the roles concerned, with these pauses.
+FOCUSED_ROLES = {
+    "behind_node_answers": {"use_objects": 0.1},
+    "fence_ignored": {"pay_out": 0.1},
+    "lost_claim_still_writes": {"transfer": 0.3, "work": 0.05},
 }
 
 
@@ -66,10 +66,11 @@ def test_failure_names_its_seed_and_command() -> None:
         ("behind_node_answers", "object_reads_include_earlier_calls"),
     ],
 )
-def test_check_detects_bug(bug: str, check: str) -> None:
-    seeds = dict.fromkeys([LIKELY_SEEDS.get(bug, 0), *SEARCHED_SEEDS])
+def test_check_detects_bug(bug: str, check: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    if roles := FOCUSED_ROLES.get(bug):
+        monkeypatch.setattr(Bank, "roles", lambda bank: {getattr(bank, name): pause for name, pause in roles.items()})
 
     with BUGS[bug].applied():
-        problems = (problem for seed in seeds for problem in run_seed(seed).problems)
+        problems = (problem for seed in SEARCHED_SEEDS for problem in run_seed(seed).problems)
 
         assert any(problem.startswith(f"{check}:") for problem in problems)
