@@ -19,6 +19,7 @@ endif
 BIN := $(VENV)/bin
 INSTALLED := $(VENV)/.installed
 POSTGRES_INSTALLED := $(VENV)/.postgres-installed
+DUCKDB_INSTALLED := $(VENV)/.duckdb-installed
 ACCEPTANCE_INSTALLED := $(VENV)/.acceptance-installed
 DOCS_INSTALLED := $(VENV)/.docs-installed
 UWSGI_INSTALLED := $(VENV)/.uwsgi-installed
@@ -62,7 +63,7 @@ WORKERS ?= 4
 # The versions that `make test-pythons` runs: those of the classifiers in pyproject.toml.
 PYTHONS ?= 3.11 3.12 3.13 3.14 3.15
 
-.PHONY: help install install-extras install-frameworks install-windows test-windows demo test test-long test-released test-pythons test-postgres test-manual test-frameworks test-grpc test-browser test-deploy test-machines check-deploy test-etcdctl test-interop bench-gateway test-lowest test-newest check format cost bench bench-python bench-peers sim sim-many application index-versions class-versions soak aging mutants scenarios laws fuzz sync references lock docs site clean
+.PHONY: help install install-extras install-frameworks install-windows test-windows demo demo-duckdb test test-long test-released test-pythons test-postgres test-duckdb test-manual test-frameworks test-grpc test-browser test-deploy test-machines check-deploy test-etcdctl test-interop bench-gateway test-lowest test-newest check format cost bench bench-python bench-peers sim sim-many application index-versions class-versions soak aging mutants scenarios laws fuzz sync references lock docs site clean
 
 # The order of a set of strings is the same in each run. `make test PYTHONHASHSEED=random` looks for what depends on it.
 test test-long test-released test-newest: export PYTHONHASHSEED ?= 0
@@ -71,6 +72,9 @@ test test-long test-released test-newest: export PYTHONHASHSEED ?= 0
 
 demo: install ## three nodes, a real data set, the leader killed, nothing lost
 	$(BIN)/aegis demo --check
+
+demo-duckdb: $(DUCKDB_INSTALLED) ## a sharded DuckDB loses a node, and still answers as one plain DuckDB does
+	$(BIN)/python examples/duckdb_demo.py
 
 test: install ## the tests of every change; TESTS=tests/paper for a part
 	$(BIN)/pytest $(TESTS) -m 'not long' -n $(WORKERS) --dist loadgroup
@@ -142,6 +146,9 @@ test-windows: install-windows ## the quick tests and those of tests/windows, wit
 
 test-postgres: $(POSTGRES_INSTALLED) ## commits with two PostgreSQL servers, under kills and pauses
 	$(BIN)/pytest tests/postgres -n 2
+
+test-duckdb: demo-duckdb ## the example on DuckDB: its demonstration, its determinism and what it refuses
+	$(BIN)/pytest tests/duckdb_example
 
 test-browser: install $(ACCEPTANCE_INSTALLED) ## the status page in the chromium on PATH; screenshots go to build/screenshots
 	$(BIN)/pytest tests/browser
@@ -237,6 +244,7 @@ lock: $(LOCK_VENV)/bin/uv ## resolve requirements/*.txt anew, with hashes (LOCK_
 	$(LOCK) $(LOCK_ARGS) --group acceptance -c requirements/docs.txt -c requirements/dev.txt -o requirements/acceptance.txt
 	$(LOCK) $(LOCK_ARGS) --group frameworks -c requirements/bench.txt -c requirements/docs.txt -c requirements/dev.txt -o requirements/frameworks.txt
 	$(LOCK) $(LOCK_ARGS) --group uwsgi -o requirements/uwsgi.txt
+	$(LOCK) $(LOCK_ARGS) --group duckdb -o requirements/duckdb.txt
 	$(LOCK) $(LOCK_ARGS) --group interop -o requirements/interop.txt
 	$(LOCK) $(LOCK_ARGS) --group postgres -c requirements/bench.txt -c requirements/docs.txt -o requirements/postgres.txt
 	$(subst --universal --python-version 3.11,--python-platform windows --python-version $(WINDOWS_VERSION),$(LOCK)) $(LOCK_ARGS) \
@@ -244,7 +252,7 @@ lock: $(LOCK_VENV)/bin/uv ## resolve requirements/*.txt anew, with hashes (LOCK_
 
 ##@ Environment
 
-install-extras: $(ACCEPTANCE_INSTALLED) $(DOCS_INSTALLED) $(POSTGRES_INSTALLED) $(UWSGI_INSTALLED) ## add the packages of the site and of the other test targets to .venv
+install-extras: $(ACCEPTANCE_INSTALLED) $(DOCS_INSTALLED) $(DUCKDB_INSTALLED) $(POSTGRES_INSTALLED) $(UWSGI_INSTALLED) ## add the packages of the site and of the other test targets to .venv
 
 install-frameworks: $(FRAMEWORKS_INSTALLED) $(UPSTREAM_UNPACKED) ## add the packages of `make test-frameworks`, and download the frameworks' own tests
 
@@ -255,7 +263,7 @@ install-windows: $(WINDOWS_INSTALLED) ## Wine, and Python for Windows in build/w
 	$(WINDOWS_PYTHON) -m pip install --quiet --disable-pip-version-check --no-index --no-deps --force-reinstall \
 		build/windows/wheel/*.whl
 
-bench-peers: $(BENCH_INSTALLED) ## add the packages that benchmarks/ compares with to .venv
+bench-peers: $(BENCH_INSTALLED) $(DUCKDB_INSTALLED) ## add the packages that benchmarks/ compares with to .venv
 
 clean: ## remove .venv and everything built or cached
 	rm -rf .venv .venv-* build dist site .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache .demo
@@ -304,6 +312,10 @@ $(UWSGI_INSTALLED): requirements/uwsgi.txt | $(INSTALLED)
 
 $(POSTGRES_INSTALLED): requirements/postgres.txt | $(INSTALLED)
 	$(INSTALL_LOCKED) --no-compile -r requirements/postgres.txt
+	@touch $@
+
+$(DUCKDB_INSTALLED): requirements/duckdb.txt | $(INSTALLED)
+	$(INSTALL_LOCKED) --no-compile -r requirements/duckdb.txt
 	@touch $@
 
 $(FRAMEWORKS_INSTALLED): requirements/frameworks.txt | $(INSTALLED)

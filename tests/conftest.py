@@ -50,7 +50,7 @@ gc.set_threshold(50_000, 10, 10)
 FIRST = tuple(f"tests/{each}/" for each in ("windows", "process", "application", "aging", "simulation", "properties"))
 
 # These tests need other programs, and run only when their path is named.
-collect_ignore = ["browser", "deploy", "frameworks", "interop", "machines", "manual", "windows_host"]
+collect_ignore = ["browser", "deploy", "duckdb_example", "frameworks", "interop", "machines", "manual", "windows_host"]
 
 SMALL_SEGMENT_BYTES = 2 * 1024 * 1024
 

@@ -8,6 +8,7 @@ import subprocess
 import sys
 import textwrap
 import zipfile
+from importlib.util import find_spec
 from pathlib import Path
 from typing import NamedTuple
 
@@ -20,7 +21,11 @@ pytestmark = pytest.mark.long
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
 MISUSES = HERE / "misuses.py"
-PROGRAMS = [HERE / "subjects.py", HERE / "uses.py", *sorted((ROOT / "examples").glob("*.py"))]
+# DuckDB is in a dependency group of its own.
+EXAMPLES = [
+    path for path in sorted((ROOT / "examples").glob("*.py")) if "duckdb" not in path.name or find_spec("duckdb")
+]
+PROGRAMS = [HERE / "subjects.py", HERE / "uses.py", *EXAMPLES]
 PAGES = [ROOT / "README.md", ROOT / "docs" / "how-to" / "typed-values.md"]
 PYTHON_BLOCK = re.compile(r"^```python[^\n]*\n(.*?)^```", flags=re.MULTILINE | re.DOTALL)
 
