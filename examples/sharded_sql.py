@@ -1,4 +1,6 @@
-"""One SQL database for each group of tenants: the machine of replicated_sql.py on hash shards.
+"""The earlier sharded database, kept for its directories. For a new one, follow sharded_sql_engine.py.
+
+One SQL database for each group of tenants: the machine of replicated_sql.py on hash shards.
 
 python examples/sharded_sql.py
 aegis node start --shards 4 --state-machine examples/sharded_sql.py:tenants ...

@@ -7,7 +7,8 @@
 - A row has at most 1 MiB, and the result of a request 4 MiB.
 - A statement fails after STEPS_MAX steps, enough to index some 30 million rows. FTS5's steps are counted only roughly,
   so replicas may disagree about a full-text command that ends within about 1 % of the limit.
-- What a command writes or sorts must fit in memory. Steps don't measure bytes.
+- What a command writes or sorts must fit in memory. Steps don't measure bytes, so an endless insert of large rows can
+  exhaust it on every node.
 - After the rowid 2**63 - 1, SQLite picks random ones. It is refused, unless one statement both adds and removes it.
 """
 

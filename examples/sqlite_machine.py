@@ -1,4 +1,6 @@
-"""A replicated machine that keeps its state in SQLite: accounts, and transfers that happen once, whatever crashes.
+"""An earlier example, kept for the directories that it has written. For a new database, follow sql_engine.py.
+
+A replicated machine that keeps its state in SQLite: accounts, and transfers that happen once, whatever crashes.
 
 Each entry of the log is one transaction of the database, together with the log's position and the clients' sessions.
 So a node that starts again takes from the log only what its database doesn't hold yet.

@@ -29,6 +29,8 @@ LAST = {
     "sharded_accounts.py": "each deposit was counted once: True",
     "sharded_orders.py": "each order is there once: True",
     "sharded_sql.py": "sum of all shards: 21",
+    "sharded_sql_engine.py": "sum of all shards: 21",
+    "sql_engine.py": "accounts: [('ada', 70), ('bob', 30)]",
     "two_phase_commit.py": "committed",
     "watch_the_cluster.py": "still degraded",
 }

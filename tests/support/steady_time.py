@@ -10,6 +10,7 @@ import selectors
 import socket
 import sys
 from math import inf
+from pathlib import Path
 from typing import Any
 
 from aegis_replication._base import clock, loop_thread, short_paths
@@ -111,4 +112,5 @@ def install() -> None:
 if __name__ == "__main__":
     install()
     del sys.argv[0]
+    sys.path[0] = str(Path(sys.argv[0]).parent)  # as when Python runs the script
     runpy.run_path(sys.argv[0], run_name="__main__")
