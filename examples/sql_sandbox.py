@@ -39,6 +39,7 @@ LARGEST_ROWID = 2**63 - 1
 
 # What the authorizer doesn't see, or can't tell from SQLite's own work.
 RESERVED = re.compile(r"\b((aegis|sqlite|pragma)_\w+|dbstat|bytecode|tables_used|_rowid_|initially)\b")
+FTS5_SUFFIXES = "data|idx|config|docsize|content"  # of the tables behind a full-text table, which are also reserved
 FIRST_WORD = re.compile(r"(?s)(?:[\s;\ufeff]|--[^\n]*|/\*.*?\*/)*+(\w*)")
 QUERY_VERBS = ("select", "values", "with")
 SCHEMA_VERBS = ("create", "drop", "alter")
@@ -167,7 +168,9 @@ class Writer(Limited):
         self._guard_functions(self._calendar, allowed=("match", "bm25", "highlight", "snippet"))
         self._history: list[Statement] = []
         self._uses_savepoints = False
-        self._serial = count()
+        self._plans: dict[str, Plan] = {}
+        self._running: Plan | None = None  # None during the engine's own statements
+        self._serial = count()  # makes a text unique, so that it misses the cache
         self._read_schema()
 
     def close(self) -> None:
@@ -251,6 +254,7 @@ class Writer(Limited):
         if plan.verb == "alter":
             # The schema may have used the "name" of a new column as a string. Any renaming rewrites it as 'name'.
             self.write("alter table aegis_metadata rename value to value")
+        # The margin exceeds the steps that a cached statement can carry over.
         text, steps = (sql, 0.9 * STEPS_MAX) if is_cached else (f"/* aegis_{next(self._serial)} */{sql}", STEPS_MAX)
         self._running = plan
         try:
@@ -304,13 +308,12 @@ class Writer(Limited):
 
     def _read_schema(self) -> None:
         """List the tables, and forget all plans."""
-        self._plans: dict[str, Plan] = {}
-        self._running: Plan | None = None
+        self._plans.clear()
         self.set_authorizer(self._authorize)  # expires the cached statements, so that it sees each of them again
         tables = self.execute("pragma main.table_list").fetchall()
         self._full_text = {name for _, name, kind, *_ in tables if kind == "virtual"}
         self._with_rowids = {name for _, name, kind, _, lacks, _ in tables if kind in ("table", "shadow") and not lacks}
-        shadows = (rf"\b{re.escape(name.lower())}_(data|idx|config|docsize)\b" for name in sorted(self._full_text))
+        shadows = (rf"\b{re.escape(name.lower())}_({FTS5_SUFFIXES})\b" for name in sorted(self._full_text))
         self._reserved = [RESERVED, *map(re.compile, shadows)]
 
 

@@ -13,10 +13,11 @@ ENDLESS = "with recursive n(i) as (select 1 union all select i + 1 from n)"
 LARGEST = 2**63 - 1
 FAILING = [
     *("pragma foreign_keys = off", "attach ':memory:' as other", "analyze", "vacuum", "explain select 1", ""),
+    "select random()",
     *("commit", "/* */ END", "rollback", "begin immediate", "release block", "rollback to block", "select 1; commit"),
     *("create temp table x (a)", "create view temp.x as select 1", "create virtual table temp.x using fts5(a)"),
     *("create trigger temp.x after insert on t begin select 1; end", "create virtual table x using rtree(a, b, c)"),
-    *("select random()", "select date(v) from t", "select last_insert_rowid()", "select changes()"),
+    *("select date(v) from t", "select last_insert_rowid()", "select changes()", "drop table words_content"),
     *("select * from sqlite_schema", "delete from aegis_metadata", "delete from words_data", "select '\0'"),
     *("create table x (p references t deferrable initially deferred)", "alter table t add x as (v ->> 'a')"),
     *(f"insert or {how} into t (v) values ('new'), ('now')" for how in ("abort", "fail", "rollback")),
